@@ -61,15 +61,15 @@ def __getattr__(name: str) -> object:
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-def main(words: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code. `words` are the arguments without the program name.
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run one command and return its exit code. `arguments` are the arguments without the program name.
 
-    If `words` is omitted, the process exits directly, except for the daemon.
+    If `arguments` is omitted, the process exits directly, except for the daemon.
     """
     _occupy_standard_descriptors()
-    given = _as_options(list(sys.argv[1:] if words is None else words))
+    given = _as_options(list(sys.argv[1:] if arguments is None else arguments))
     code = errors.guarded(given, lambda: _run(given))
-    if words is None and given[:1] != ["up"]:
+    if arguments is None and given[:1] != ["up"]:
         # All output has been written, and an orderly interpreter shutdown would add a tenth to the command's time.
         sys.stderr.flush()
         os._exit(code)
@@ -88,15 +88,15 @@ def _occupy_standard_descriptors() -> None:
             setattr(sys, name, os.fdopen(descriptor, "w", closefd=False))
 
 
-def _run(words: list[str]) -> int:
+def _run(arguments: list[str]) -> int:
     # Imports create no garbage, and collecting during them takes a tenth of the time. Commands enable the collector
     # again when they start to work.
     gc.disable()
-    page = _page_without_cyclopts(words)
+    page = _page_without_cyclopts(arguments)
     if page is not None:
         print(page)
         return 0
-    tokens = with_command_marked(with_globals_last(words))
+    tokens = with_command_marked(with_globals_last(arguments))
     if tokens[:1] == ["submit"]:
         from gpulayer.cli import plain_submit, submission
 
@@ -106,28 +106,28 @@ def _run(words: list[str]) -> int:
     return code if isinstance(code, int) else 0
 
 
-def _as_options(words: list[str]) -> list[str]:
+def _as_options(arguments: list[str]) -> list[str]:
     """Translate `gpulayer help [COMMAND]` and `gpulayer version` to the corresponding options."""
-    if words[:1] == ["help"]:
-        return [*words[1:], "--help"]
-    return ["--version"] if words == ["version"] else words
+    if arguments[:1] == ["help"]:
+        return [*arguments[1:], "--help"]
+    return ["--version"] if arguments == ["version"] else arguments
 
 
-def _page_without_cyclopts(words: list[str]) -> str | None:
+def _page_without_cyclopts(arguments: list[str]) -> str | None:
     """Return the output of `--version`, `--help` or `GROUP --help`; None for any other arguments."""
-    if words == ["--version"]:
+    if arguments == ["--version"]:
         return __version__
-    asked = [word for word in words if word not in _HELP_FLAGS]
-    if len(words) > 2 or len(asked) > 1 or (asked and (words[0] not in GROUPS)):
+    names = [argument for argument in arguments if argument not in _HELP_FLAGS]
+    if len(arguments) > 2 or len(names) > 1 or (names and (arguments[0] not in GROUPS)):
         return None
     from gpulayer.cli.help import group_page
 
-    if asked:
-        line, commands = GROUPS[asked[0]]
-        rows = {name: words for name, (_, words) in commands.items()}
-        return group_page(f"gpulayer {asked[0]} COMMAND", line, {"Commands": rows})
+    if names:
+        line, commands = GROUPS[names[0]]
+        rows = {name: summary for name, (_, summary) in commands.items()}
+        return group_page(f"gpulayer {names[0]} COMMAND", line, {"Commands": rows})
     rows = {name: line for name, (_, line) in COMMANDS.items()}
-    rows |= {f"{group} {name}": words for group, (_, made) in GROUPS.items() for name, (_, words) in made.items()}
+    rows |= {f"{group} {name}": summary for group, (_, made) in GROUPS.items() for name, (_, summary) in made.items()}
     options = {
         "--help, -h": "Show this page, or a command's: gpulayer submit --help.",
         "--version": "Show the version.",

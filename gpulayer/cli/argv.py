@@ -32,10 +32,10 @@ SUBMIT_FLAGS = frozenset(
 )
 
 
-def with_globals_last(words: Sequence[str]) -> list[str]:
+def with_globals_last(arguments: Sequence[str]) -> list[str]:
     """Move connection options that precede the command behind it."""
     moved: list[str] = []
-    rest = list(words)
+    rest = list(arguments)
     while rest:
         if rest[0] in GLOBALS and len(rest) > 1:
             moved += rest[:2]
@@ -49,40 +49,40 @@ def with_globals_last(words: Sequence[str]) -> list[str]:
     return rest[:named] + moved + rest[named:]
 
 
-def with_command_marked(words: Sequence[str]) -> list[str]:
+def with_command_marked(arguments: Sequence[str]) -> list[str]:
     """Insert `--` before the job's command in a submit, if it is missing."""
-    if not words or words[0] != "submit":
-        return list(words)
-    place = command_place(words)
-    if place == len(words) or words[place] == "--":
-        return list(words)
-    return [*words[:place], "--", *words[place:]]
+    if not arguments or arguments[0] != "submit":
+        return list(arguments)
+    place = command_place(arguments)
+    if place == len(arguments) or arguments[place] == "--":
+        return list(arguments)
+    return [*arguments[:place], "--", *arguments[place:]]
 
 
-def command_place(words: Sequence[str]) -> int:
+def command_place(arguments: Sequence[str]) -> int:
     """Return the index at which submit's options end: that of `--` or of the command, or the length."""
     place = 1
-    while place < len(words):
-        word = words[place]
-        if word == "--" or not word.startswith("-") or word == "-":
+    while place < len(arguments):
+        argument = arguments[place]
+        if argument == "--" or not argument.startswith("-") or argument == "-":
             return place
         # An unknown flag such as -d must not swallow the next option, whose value would become the command.
-        is_before_option = "".join(words[place + 1 : place + 2]).startswith("--") and words[place + 1] != "--"
-        place += 1 if word in SUBMIT_FLAGS or "=" in word or is_before_option else 2
-    return len(words)
+        is_before_option = "".join(arguments[place + 1 : place + 2]).startswith("--") and arguments[place + 1] != "--"
+        place += 1 if argument in SUBMIT_FLAGS or "=" in argument or is_before_option else 2
+    return len(arguments)
 
 
-def is_attached_batch(words: Sequence[str]) -> bool:
+def is_attached_batch(arguments: Sequence[str]) -> bool:
     """Return whether exit codes below 125 are another program's: for an attached batch, `job exec` and `job shell`.
 
     A job file is not considered, although it may describe a service.
     """
-    options = with_globals_last(words)
+    options = with_globals_last(arguments)
     if not options or options[0] != "submit":
         return options[:2] in (["job", "exec"], ["job", "shell"])
     own = options[1 : command_place(options)]
     return not {"--service", "--detach", "--dry-run", "--help", "-h", "--version"} & {
-        word.partition("=")[0] for word in own
+        argument.partition("=")[0] for argument in own
     }
 
 

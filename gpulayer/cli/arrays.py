@@ -54,7 +54,7 @@ class ArrayProgress:
                 self._note(f"gpulayer: {progress_text(self._tasks)} in {self._elapsed()}")
             self._has_ended.set()
 
-    def tell(self, status: JobStatusJson) -> None:
+    def report(self, status: JobStatusJson) -> None:
         with self._lock:
             self._tasks = status["tasks"]
             self._report_wait(status)

@@ -122,25 +122,27 @@ _NOT_A_COMMAND = {
 }
 
 
-def command_names(words: Sequence[str]) -> list[str]:
-    """Return the commands of the group that `words` names, or else the top-level ones."""
-    group = next((word for word in words if word in GROUPS), None) if len(words) > 1 else None
+def command_names(arguments: Sequence[str]) -> list[str]:
+    """Return the commands of the group that `arguments` names, or else the top-level ones."""
+    group = next((argument for argument in arguments if argument in GROUPS), None) if len(arguments) > 1 else None
     return list(GROUPS[group][1]) if group is not None else [*COMMANDS, *GROUPS]
 
 
-def command_meant(words: Sequence[str]) -> str:
+def command_meant(arguments: Sequence[str]) -> str:
     """Guess the intended command, such as `job logs` for `logs` or `node list` for `nodes`; empty if there is none."""
-    group, word = words[:2] if len(words) > 1 and words[0] in GROUPS else ("", words[0] if words else "")
-    if not group and word.endswith("s") and "list" in GROUPS.get(word[:-1], ("", {}))[1]:
-        return f"{word[:-1]} list"
+    group, argument = (
+        arguments[:2] if len(arguments) > 1 and arguments[0] in GROUPS else ("", arguments[0] if arguments else "")
+    )
+    if not group and argument.endswith("s") and "list" in GROUPS.get(argument[:-1], ("", {}))[1]:
+        return f"{argument[:-1]} list"
     for name, (_, commands) in GROUPS.items():
-        for meant in (word, _ELSEWHERE.get(word)):
+        for meant in (argument, _ELSEWHERE.get(argument)):
             if meant in commands and group in ("", name):
                 return f"{name} {meant}"
     return ""
 
 
-def instead_of_command(words: Sequence[str]) -> str:
-    """Return the hint for a command that only other tools have; empty for any other word."""
-    word = words[1] if len(words) > 1 and words[0] == "job" else words[0] if words else ""
-    return _NOT_A_COMMAND.get(word, "")
+def instead_of_command(arguments: Sequence[str]) -> str:
+    """Return the hint for a command that only other tools have; empty for any other command."""
+    argument = arguments[1] if len(arguments) > 1 and arguments[0] == "job" else arguments[0] if arguments else ""
+    return _NOT_A_COMMAND.get(argument, "")

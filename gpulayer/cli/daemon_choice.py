@@ -74,7 +74,7 @@ class DaemonChoice:
         from gpulayer.client.stream import OutageReporter
         from gpulayer.client.sync import connect
 
-        def tell(is_away: bool) -> None:
+        def report_outage(is_away: bool) -> None:
             if is_away:
                 note(f"no daemon responds; waiting for it to come back ({meanwhile})")
             else:
@@ -86,5 +86,5 @@ class DaemonChoice:
         if not self.names_a_daemon():
             self.wait_for_start()
         client = connect(self.url, self.token, self.data_dir)
-        client.absence = OutageReporter(tell)
+        client.absence = OutageReporter(report_outage)
         return client

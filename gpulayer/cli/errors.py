@@ -82,7 +82,7 @@ class SubmitFailed(Exception):
         self.is_attached_batch = is_attached_batch
 
 
-def guarded(words: Sequence[str], command: Callable[[], int]) -> int:
+def guarded(arguments: Sequence[str], command: Callable[[], int]) -> int:
     """Run `command` and return its exit code, reporting any error on stderr."""
     try:
         # A name that is not UTF-8 must not crash the command that prints it.
@@ -92,9 +92,9 @@ def guarded(words: Sequence[str], command: Callable[[], int]) -> int:
         sys.stdout.flush()
         return code
     except GpulayerError as error:
-        return _tell(error, is_attached_batch(words))
+        return _report(error, is_attached_batch(arguments))
     except SubmitFailed as carried:
-        return _tell(carried.error, carried.is_attached_batch)
+        return _report(carried.error, carried.is_attached_batch)
     except KeyboardInterrupt:
         return INTERRUPTED
     except BaseExceptionGroup as group:
@@ -108,19 +108,19 @@ def guarded(words: Sequence[str], command: Callable[[], int]) -> int:
     except OSError as error:
         if not _has_working_directory():
             gone = InvalidRequest("the current directory no longer exists", hint="change to a directory that exists")
-            return _tell(gone, is_attached_batch(words))
+            return _report(gone, is_attached_batch(arguments))
         # Only writes to stdout get here. All other I/O reports its own errors.
         if error.errno not in _OUTPUT_REFUSED:
             raise
         _discard(sys.stdout)
-        return _tell(GpulayerError(f"cannot write the output: {error.strerror}"), is_attached_batch(words))
+        return _report(GpulayerError(f"cannot write the output: {error.strerror}"), is_attached_batch(arguments))
     except Exception as error:
         # Imported here, because that takes longer than some whole commands.
         from cyclopts import CycloptsError
 
         if not isinstance(error, CycloptsError):
             raise
-        return _tell(_as_invalid(error, words), is_attached_batch(words))
+        return _report(_as_invalid(error, arguments), is_attached_batch(arguments))
 
 
 def _has_working_directory() -> bool:
@@ -136,7 +136,7 @@ def _discard(stream: TextIO) -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
-def _tell(error: GpulayerError, attached: bool) -> int:
+def _report(error: GpulayerError, attached: bool) -> int:
     sys.stdout.flush()
     try:
         print(f"gpulayer: {_safe(error.message)}", file=sys.stderr)
@@ -155,7 +155,7 @@ def _safe(text: str) -> str:
     return "\n".join(map(escaped, text.split("\n")))
 
 
-def _as_invalid(error: CycloptsError, words: Sequence[str]) -> InvalidRequest:
+def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidRequest:
     """Convert a parser error to a message and a hint."""
     import cyclopts
 
@@ -163,16 +163,16 @@ def _as_invalid(error: CycloptsError, words: Sequence[str]) -> InvalidRequest:
     see_help = f"see {f'gpulayer {name}'.strip()} --help"
     if name == "secret set" and not isinstance(error, cyclopts.MissingArgumentError):
         return value_as_argument()  # the parser's errors quote arguments
-    if name == "submit" and any(word.partition("=")[0] == "--port" for word in words):
+    if name == "submit" and any(argument.partition("=")[0] == "--port" for argument in arguments):
         return InvalidRequest(
             "submit has no option --port", hint="gpulayer chooses the port and sets $PORT; drop --port"
         )
     match error:
-        case cyclopts.UnknownCommandError(unused_tokens=[word, *_]):
-            typed, known = with_globals_last(words), command_names(words)
-            meant = f"gpulayer {found}" if (found := command_meant(typed)) else _closest(word, known)
+        case cyclopts.UnknownCommandError(unused_tokens=[argument, *_]):
+            typed, known = with_globals_last(arguments), command_names(arguments)
+            meant = f"gpulayer {found}" if (found := command_meant(typed)) else _closest(argument, known)
             hint = instead_of_command(typed) or (f"did you mean {meant}?" if meant else f"commands: {', '.join(known)}")
-            return InvalidRequest(f'unknown command "{word}"', hint=hint)
+            return InvalidRequest(f'unknown command "{argument}"', hint=hint)
         case cyclopts.UnknownOptionError():
             option = (error.token.keyword or error.token.value).partition("=")[0]
             known = [each[2:] for argument in error.argument_collection for each in argument.names if each[:2] == "--"]
@@ -207,7 +207,7 @@ def value_as_argument() -> InvalidRequest:
     )
 
 
-def _closest(word: str, known: Sequence[str]) -> str:
+def _closest(argument: str, known: Sequence[str]) -> str:
     import difflib
 
-    return next(iter(difflib.get_close_matches(word, known, n=1, cutoff=_NEAR)), "")
+    return next(iter(difflib.get_close_matches(argument, known, n=1, cutoff=_NEAR)), "")

@@ -13,7 +13,7 @@ from gpulayer.cli.arrays import ArrayProgress
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
-from gpulayer.cli.render import clean, exit_text, note, reason_code, reason_sentence, say, say_json
+from gpulayer.cli.render import clean, exit_text, note, print_json, print_line, reason_code, reason_sentence
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
@@ -49,14 +49,14 @@ def until_ready(
     status: JobStatusJson | None = None
     progress = ServiceProgress(job, restarts_forever=restarts_forever, in_foreground=in_foreground, revision=revision)
     if before is not None:
-        progress.know(before)
+        progress.mark_reported(before)
     progress.begin()
     try:
         for status in job.watch(wait_seconds):
-            progress.tell(status)
+            progress.report(status)
             if status["state"] in ENDED_STATES:
                 if not in_foreground:
-                    _say_last_lines(status["replicas"])
+                    _print_last_lines(status["replicas"])
                 raise ended(status)
             back = status["rolled_back"]
             # A later update that superseded this one is rolled back together with it.
@@ -66,12 +66,12 @@ def until_ready(
                 raise _rolled_back(job, status, back)
             is_updated = status["rollout"] is None
             if is_updated and is_all_ready(status) and not any(replica["surplus"] for replica in status["replicas"]):
-                _say_ready(status, json=json)
+                _print_ready(status, json=json)
                 return
             gone = [replica for replica in status["replicas"] if replica["state"] == "ended"]
             others_are_ready = all(replica["state"] in ("ready", "ended") for replica in status["replicas"])
             if gone and others_are_ready and status["on_replica_end"] == "keep":
-                _say_last_lines(gone)
+                _print_last_lines(gone)
                 raise JobEnded(
                     f"job {job.name} is {status['state']}: replica {gone[0]['index']} has ended permanently "
                     f"({reason_sentence(gone[0]['reason'])})",
@@ -132,17 +132,17 @@ def left_running(job: Job, before: JobStatusJson | None = None, revision: int = 
     )
 
 
-def _say_ready(status: JobStatusJson, *, json: bool) -> None:
+def _print_ready(status: JobStatusJson, *, json: bool) -> None:
     if json:
-        say_json(status)
+        print_json(status)
         return
-    say(status["id"])
+    print_line(status["id"])
     for replica in status["replicas"]:
         if replica["endpoint"]:
-            say(replica["endpoint"])
+            print_line(replica["endpoint"])
 
 
-def _say_last_lines(replicas: Iterable[ReplicaJson]) -> None:
+def _print_last_lines(replicas: Iterable[ReplicaJson]) -> None:
     """Print the last exit and the last output of each replica."""
     for replica in replicas:
         if replica["last_exit"]:
@@ -248,7 +248,7 @@ def until_ended(
         if shows_output:
             output.start()
         for status in job.watch(wait_seconds):
-            progress.tell(status)
+            progress.report(status)
             if status["state"] in ENDED_STATES:
                 progress.end()
                 output.finish()

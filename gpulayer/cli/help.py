@@ -57,8 +57,8 @@ def columns(title: str, rows: Iterable[tuple[str, str]]) -> str:
     listed = list(rows)
     label_width = min(_LABEL_WIDTH_MAX, max(len(label) for label, _ in listed))
     lines = [f"{title}:"]
-    for label, words in listed:
-        wrapped = textwrap.wrap(" ".join(words.split()), width() - label_width - 4, break_on_hyphens=False) or [""]
+    for label, text in listed:
+        wrapped = textwrap.wrap(" ".join(text.split()), width() - label_width - 4, break_on_hyphens=False) or [""]
         if len(label) > label_width:
             lines.append(f"  {label}")
             label = ""
@@ -76,14 +76,14 @@ class Pages:
 
     def __call__(self, console: Any, options: Any, panel: HelpPanel) -> None:
         if panel.entries:
-            rows = [(_label(entry), _words(entry)) for entry in panel.entries]
+            rows = [(_label(entry), _description(entry)) for entry in panel.entries]
             print(columns(_plain(panel.title), rows) + "\n")
 
     def render_usage(self, console: Any, options: Any, usage: Any) -> None:
         text = _plain(usage).strip()
-        words = next((each for command, each in _REST.items() if f" {command} " in text), "JOB…")
-        text = text.removeprefix("Usage:").strip().replace("[ARGS...]", words)
-        print(f"Usage: {text.replace('[ARGS]', words)}\n")
+        rest = next((each for command, each in _REST.items() if f" {command} " in text), "JOB…")
+        text = text.removeprefix("Usage:").strip().replace("[ARGS...]", rest)
+        print(f"Usage: {text.replace('[ARGS]', rest)}\n")
 
     def render_description(self, console: Any, options: Any, description: Any) -> None:
         text = _plain(description)
@@ -104,9 +104,9 @@ def _label(entry: Any) -> str:
     return label.removesuffix(metavar) + (value or otherwise)
 
 
-def _words(entry: Any) -> str:
-    words = _plain(entry.description)
-    return f"{words} ({', '.join(entry.choices)})" if entry.choices else words
+def _description(entry: Any) -> str:
+    text = _plain(entry.description)
+    return f"{text} ({', '.join(entry.choices)})" if entry.choices else text
 
 
 def _plain(renderable: Any) -> str:

@@ -36,10 +36,10 @@ def refresh(connection: Connection, nodes: Iterable[NodeJson]) -> None:
     if not isinstance(address, Secure) or len(address.trusts) != 1 or not address.trusts[0].cluster:
         return
     known = next((each for each in read_logins(os.environ) if each.trust == address.trusts[0]), None)
-    told = endpoints_of(nodes)
-    if known is None or not told:
+    current = endpoints_of(nodes)
+    if known is None or not current:
         return
-    endpoints = tuple(dict.fromkeys((known.endpoints[0], *told)))
+    endpoints = tuple(dict.fromkeys((known.endpoints[0], *current)))
     if endpoints != known.endpoints:
         # The old addresses remain usable.
         with suppress(StorageFailed):

@@ -21,7 +21,7 @@ from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.private_node import Signals, private_node
 from gpulayer.cli.progress import waiting_line
-from gpulayer.cli.render import clean, note, say
+from gpulayer.cli.render import clean, note, print_line
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
@@ -71,9 +71,11 @@ def run_locally(connection: DaemonChoice, request: JobRequest, wait_seconds: flo
             ) as client:
                 warn_before_submit(request, client)
                 client.on_upload = UploadPrinter()
-                answer = client.submit_document(request)
-                job = _LocalJob(client, answer["id"], answer["name"])
-                _refuse_what_never_fits(client, job, answer.get("warning"), wants_gpus=spec.requirements.gpus_milli > 0)
+                response = client.submit_document(request)
+                job = _LocalJob(client, response["id"], response["name"])
+                _refuse_what_never_fits(
+                    client, job, response.get("warning"), wants_gpus=spec.requirements.gpus_milli > 0
+                )
                 return _follow(job, request, wait_seconds, signals, json=json)
         except KeyboardInterrupt:
             assert signals.first is not None
@@ -92,7 +94,7 @@ def local_client(connection: DaemonChoice, *, needs_engine: bool) -> Iterator[Cl
 def _refuse_what_never_fits(client: Client, job: Job, warning: ReasonJson | None, *, wants_gpus: bool) -> None:
     """Fail if the job can never fit, because no other node will join. A slow GPU driver is waited for first."""
     deadline = time.monotonic() + DRIVER_SECONDS_MAX
-    reason, is_told = warning, False
+    reason, is_reported = warning, False
     while reason is not None and reason["code"] == "never_fits":
         (node,) = client.nodes()
         may_come = node["gpu_detect"] == "error"
@@ -102,8 +104,8 @@ def _refuse_what_never_fits(client: Client, job: Job, warning: ReasonJson | None
                 if text not in reason["text"]:
                     note(f"gpulayer: not detected: {clean(text)}")
             raise GpulayerError(clean(reason["text"]), hint=_for_here(reason["hint"]), code=reason["code"])
-        if not is_told:
-            is_told = True
+        if not is_reported:
+            is_reported = True
             at_most = format_duration(DRIVER_SECONDS_MAX)
             note(f"gpulayer: waiting up to {at_most} for the GPU driver: {clean(reason['text'])}")
         time.sleep(DRIVER_POLL_SECONDS)
@@ -151,9 +153,9 @@ def _follow_service(job: _LocalJob, request: JobRequest, stopper: _Stopper, *, j
                 raise
             # One replica has ended permanently, and the policy keeps the others.
             note(f"gpulayer: {error.message}")
-            say(job.id)
+            print_line(job.id)
             for endpoint in job.endpoints():
-                say(endpoint)
+                print_line(endpoint)
         sys.stdout.flush()
         stopper.is_ready()
         status = _watched_to_its_end(job)
@@ -168,19 +170,19 @@ def _follow_service(job: _LocalJob, request: JobRequest, stopper: _Stopper, *, j
 def _watched_to_its_end(job: _LocalJob) -> JobStatusJson:
     """Report new endpoints and waits until the job ends. The log shows the starts and exits."""
     assert job.seen is not None
-    said = {replica["index"]: _words_of(replica) for replica in job.seen["replicas"]}
+    reported = {replica["index"]: _state_line(replica) for replica in job.seen["replicas"]}
     for status in job.watch():
         if status["state"] in ENDED_STATES:
             return status
         for replica in status["replicas"]:
-            words = _words_of(replica)
-            if words and said.get(replica["index"]) != words:
-                said[replica["index"]] = words
-                note(f"replica {replica['index']}: {words}")
+            text = _state_line(replica)
+            if text and reported.get(replica["index"]) != text:
+                reported[replica["index"]] = text
+                note(f"replica {replica['index']}: {text}")
     raise AssertionError("a watch ends with an ended state")
 
 
-def _words_of(replica: ReplicaJson) -> str:
+def _state_line(replica: ReplicaJson) -> str:
     if replica["state"] == "ready" and replica["endpoint"]:
         return f"ready at {replica['endpoint']}"
     return waiting_line(replica).text
@@ -252,30 +254,30 @@ class _Stopper:
         self._wait_seconds = wait_seconds
         self._end_node = end_node
         # SimpleQueue.put is the only way to wake a thread that is safe in a signal handler.
-        self._told: SimpleQueue[Literal["stop", "ready", "over"]] = SimpleQueue()
+        self._requests: SimpleQueue[Literal["stop", "ready", "over"]] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="stopper", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        self._told.put("stop")
+        self._requests.put("stop")
 
     def is_ready(self) -> None:
         """Cancel the timeout, because the service is ready."""
-        self._told.put("ready")
+        self._requests.put("ready")
 
     def close(self) -> None:
         """Wait for the thread, after which the attributes are final."""
-        self._told.put("over")
+        self._requests.put("over")
         self._thread.join(CANCEL_SECONDS_MAX)
 
     def _run(self) -> None:
-        told = self._next(self._wait_seconds)
-        if told == "ready":
-            told = self._next(None)
-        if told == "over":
+        request = self._next(self._wait_seconds)
+        if request == "ready":
+            request = self._next(None)
+        if request == "over":
             return
         self.has_stopped_it = True
-        if told is None:
+        if request is None:
             self.time_is_over = self._timeout()
         elif not _is_output_closed():
             grace = format_duration(self._spec.stop_grace_seconds)
@@ -300,7 +302,7 @@ class _Stopper:
 
     def _next(self, seconds: float | None) -> Literal["stop", "ready", "over"] | None:
         try:
-            return self._told.get(timeout=seconds)
+            return self._requests.get(timeout=seconds)
         except Empty:
             return None
 

@@ -20,14 +20,14 @@ TYPES: Mapping[str, Any] = {
 }
 
 
-def parse(words: Sequence[str]) -> tuple[list[str], dict[str, Any]] | None:
-    """Return the arguments of `submit` for `OPTION… -- COMMAND…`, or None if cyclopts must parse the words."""
+def parse(arguments: Sequence[str]) -> tuple[list[str], dict[str, Any]] | None:
+    """Return the arguments of `submit` for `OPTION… -- COMMAND…`, or None if cyclopts must parse them."""
     options: dict[str, Any] = {}
-    rest = iter(words)
-    for word in rest:
-        if word == "--":
+    rest = iter(arguments)
+    for argument in rest:
+        if argument == "--":
             break
-        name, equals, text = word.partition("=")
+        name, equals, text = argument.partition("=")
         key = name[2:].replace("-", "_")
         kind = TYPES.get(key) if name.startswith("--") and "_" not in name else None
         if kind is bool:
@@ -42,7 +42,7 @@ def parse(words: Sequence[str]) -> tuple[list[str], dict[str, Any]] | None:
 
 
 def _value(kind: Any, text: str) -> str | int | None:
-    # cyclopts gives a meaning to a leading hyphen, to JSON, and to the words for None.
+    # cyclopts gives a meaning to a leading hyphen, to JSON, and to the spellings of None.
     if not text.strip() or text.lstrip()[0] in "-[{" or text.lower() in ("none", "null"):
         return None
     if kind is int:

@@ -31,22 +31,22 @@ _SCRIPT_HEAD_BYTES = 4096
 def warn_before_submit(request: JobRequest, client: Client) -> None:
     """Print one note for each likely mistake."""
     spec = request.spec
-    said = [str(trap) for trap in command_lint.at_submit(spec)]
+    notes = [str(finding) for finding in command_lint.at_submit(spec)]
     is_here = client.is_local and spec.image is None
     if spec.workdir is None and spec.argv:
-        said += islice(_files_not_shipped(spec, files_of(request)), 1)
+        notes += islice(_files_not_shipped(spec, files_of(request)), 1)
     elif spec.workdir is not None and is_here:
-        said += islice(_files_not_in_workdir(spec, spec.workdir), 1)
+        notes += islice(_files_not_in_workdir(spec, spec.workdir), 1)
     if is_here:
-        said += _programs_here(spec, client)
+        notes += _programs_here(spec, client)
     if _has_waiting_input():
-        said.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
-    said += _ineffective_options(spec)
-    said += _slurm_directives(spec)
-    said += secret_notes(dict(spec.env))
+        notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
+    notes += _ineffective_options(spec)
+    notes += _slurm_directives(spec)
+    notes += secret_notes(dict(spec.env))
     if suggestion := command_lint.missing_check(spec):
-        said.append(str(suggestion))
-    for text in said:
+        notes.append(str(suggestion))
+    for text in notes:
         note(f"note: {clean(text)}")
 
 
@@ -137,7 +137,7 @@ _EVERYWHERE = ("/usr/local/bin", "/usr/bin", "/bin", "/usr/sbin", "/sbin")
 
 def _programs_here(spec: JobSpec, client: Client) -> Iterator[str]:
     """Warn about programs that this shell finds and the job does not, typically in an activated environment."""
-    found = {name: _which(name, os.environ.get("PATH", "")) for name in _looked_up(spec)}
+    found = {name: _which(name, os.environ.get("PATH", "")) for name in _program_names(spec)}
     here = {name: path for name, path in found.items() if path and os.path.dirname(path) not in _EVERYWHERE}
     if not here:
         return
@@ -155,7 +155,7 @@ def _programs_here(spec: JobSpec, client: Client) -> Iterator[str]:
             yield f"{name} is {path} here, but the job uses {whose} and finds {other}; {instead}"
 
 
-def _looked_up(spec: JobSpec) -> list[str]:
+def _program_names(spec: JobSpec) -> list[str]:
     """Return the program names that are looked up in PATH, or none if the command changes PATH itself."""
     line = read(spec.argv)
     changes = any(word.startswith("PATH=") or word.endswith("activate") for word in line.words)

@@ -101,9 +101,9 @@ class _Node:
         self._is_ready = False
         # An anonymous file needs no clean-up.
         self._log = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
-        words = [] if data_dir is None else [os.path.abspath(os.path.expanduser(data_dir))]
+        arguments = [] if data_dir is None else [os.path.abspath(os.path.expanduser(data_dir))]
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "gpulayer.node.private", *words],
+            [sys.executable, "-P", "-m", "gpulayer.node.private", *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self._log,
@@ -117,14 +117,14 @@ class _Node:
         """Return a client once the node is ready. Raises GpulayerError with the node's error or its last log lines."""
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            told = json.loads(line)
-            if "error" in told:
-                error = told["error"]
+            message = json.loads(line)
+            if "error" in message:
+                error = message["error"]
                 kind = BY_CODE.get(error["kind"], GpulayerError)
                 raise kind(error["message"], hint=error["hint"], code=error["code"])
-            if "directory" in told:
-                self._directory = Path(told["directory"])
-            if "ready" in told:
+            if "directory" in message:
+                self._directory = Path(message["directory"])
+            if "ready" in message:
                 self._is_ready = True
                 client = connect(data_dir=self._directory)
                 client.absence = _NodeLiveness(self)
@@ -144,9 +144,9 @@ class _Node:
         how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
         self._log.seek(0)
         last = self._log.read().decode(errors="replace").strip().splitlines()[-_LAST_LINES:]
-        said = f": {clean(' | '.join(last))}" if last else ""
+        output = f": {clean(' | '.join(last))}" if last else ""
         return GpulayerError(
-            f"the private node (pid {self._process.pid}) {how}{said}", hint="its replicas were stopped"
+            f"the private node (pid {self._process.pid}) {how}{output}", hint="its replicas were stopped"
         )
 
     def close(self, grace_seconds: float) -> None:

@@ -36,7 +36,7 @@ _LAST_LINES = 5
 _LINES_ABOUT_A_RUN = 4
 
 
-def _say_output(lines: Iterable[LogLine]) -> None:
+def _print_output(lines: Iterable[LogLine]) -> None:
     for line in [line for line in lines if line.kind == "output"][-_LAST_LINES:]:
         note(f"  {clean(line.text)}")
 
@@ -73,7 +73,7 @@ class _Progress(ABC):
     prefix = ""
 
     def __init__(self) -> None:
-        self._told: dict[int, object] = {}
+        self._reported: dict[int, object] = {}
         self._hints: set[str] = set()
         self._warnings: set[str] = set()
         self._latest: JobStatusJson | None = None
@@ -89,26 +89,26 @@ class _Progress(ABC):
     def end(self) -> None:
         self._has_ended.set()
 
-    def tell(self, status: JobStatusJson) -> None:
+    def report(self, status: JobStatusJson) -> None:
         with self._lock:
             self._latest = status
-            self._tell(status)
+            self._report(status)
 
-    def know(self, status: JobStatusJson) -> None:
+    def mark_reported(self, status: JobStatusJson) -> None:
         """Treat this status as already reported."""
         for replica in status["replicas"]:
-            self._told[replica["index"]] = (replica["attempt"], replica["run"], self._words(replica).text)
+            self._reported[replica["index"]] = (replica["attempt"], replica["run"], self._line_of(replica).text)
 
-    def _tell(self, status: JobStatusJson) -> None:
+    def _report(self, status: JobStatusJson) -> None:
         # Replicas with the same news share one line.
         news: dict[ProgressLine, list[int]] = {}
         for replica in status["replicas"]:
-            words = self._words(replica)
-            if words.text and self._told.get(replica["index"]) != (replica["attempt"], replica["run"], words.text):
-                news.setdefault(words, []).append(replica["index"])
-            self._told[replica["index"]] = (replica["attempt"], replica["run"], words.text)
-        for words, indexes in news.items():
-            self._say(indexes, words)
+            line = self._line_of(replica)
+            if line.text and self._reported.get(replica["index"]) != (replica["attempt"], replica["run"], line.text):
+                news.setdefault(line, []).append(replica["index"])
+            self._reported[replica["index"]] = (replica["attempt"], replica["run"], line.text)
+        for line, indexes in news.items():
+            self._print_news(indexes, line)
         for replica in status["replicas"]:
             warning = replica["warning"]
             if warning and warning["code"] in _GPU_WARNINGS and warning["text"] not in self._warnings:
@@ -116,11 +116,11 @@ class _Progress(ABC):
                 note(f"{self.prefix}warning: {clean(warning['text'])}")
                 self._advise(warning["hint"])
 
-    def _say(self, indexes: list[int], words: ProgressLine) -> None:
+    def _print_news(self, indexes: list[int], line: ProgressLine) -> None:
         self._news_at = time.monotonic()
-        said = f"{'warning: ' if words.is_warning else ''}{_named(indexes)}: {words.text}"
-        note(f"{self.prefix}{said}{words.then and f'; {clean(words.then)}'}")
-        self._advise(words.hint)
+        text = f"{'warning: ' if line.is_warning else ''}{_named(indexes)}: {line.text}"
+        note(f"{self.prefix}{text}{line.then and f'; {clean(line.then)}'}")
+        self._advise(line.hint)
 
     def _advise(self, hint: str) -> None:
         if hint and hint not in self._hints:
@@ -128,7 +128,7 @@ class _Progress(ABC):
             note(f"hint: {clean(hint)}")
 
     @abstractmethod
-    def _words(self, replica: ReplicaJson) -> ProgressLine:
+    def _line_of(self, replica: ReplicaJson) -> ProgressLine:
         """Return the line that a replica's state deserves, if any."""
 
     @abstractmethod
@@ -140,20 +140,20 @@ class _Progress(ABC):
         return ""
 
     def _remind(self) -> None:
-        said, said_at = "", self._news_at
+        reminder, reminded_at = "", self._news_at
         while not self._has_ended.wait(_QUIET_SECONDS):
             with self._lock:
                 if self._latest is None:
                     continue
                 if not self._is_late:
                     self._is_late = True
-                    self._tell(self._latest)
+                    self._report(self._latest)
                 held = [replica for replica in self._latest["replicas"] if self._is_held(replica)]
-                words = clean(describe_replicas(held))
-                quiet_seconds = time.monotonic() - max(self._news_at, said_at)
-                if held and quiet_seconds >= (_REPEAT_SECONDS if words == said else _REMIND_SECONDS):
-                    said, said_at = words, time.monotonic()
-                    note(f"{self.prefix}still waiting: {words}")
+                text = clean(describe_replicas(held))
+                quiet_seconds = time.monotonic() - max(self._news_at, reminded_at)
+                if held and quiet_seconds >= (_REPEAT_SECONDS if text == reminder else _REMIND_SECONDS):
+                    reminder, reminded_at = text, time.monotonic()
+                    note(f"{self.prefix}still waiting: {text}")
                     self._advise(self._hint_for_waiting(held))
 
 
@@ -182,15 +182,15 @@ class ServiceProgress(_Progress):
         self._attempts: dict[int, int] = {}
         """By replica: the attempt from before the change."""
 
-    def know(self, status: JobStatusJson) -> None:
-        super().know(status)
+    def mark_reported(self, status: JobStatusJson) -> None:
+        super().mark_reported(status)
         self._attempts = {replica["index"]: replica["attempt"] for replica in status["replicas"]}
         for replica in status["replicas"]:
             if replica["last_exit"]:
                 self._exits[replica["index"]] = (replica["attempt"], replica["last_exit"]["run"])
 
-    def _tell(self, status: JobStatusJson) -> None:
-        super()._tell(status)
+    def _report(self, status: JobStatusJson) -> None:
+        super()._report(status)
         for replica in status["replicas"]:
             failed_run = self._ended_run(replica)
             if failed_run and not self._is_explained:
@@ -208,11 +208,11 @@ class ServiceProgress(_Progress):
         if last_exit is None or state in ("stopping", "ended"):
             return 0
         which = (replica["attempt"], last_exit["run"])
-        is_told = self._exits.get(replica["index"]) == which
+        is_reported = self._exits.get(replica["index"]) == which
         self._exits[replica["index"]] = which
-        if is_told:
+        if is_reported:
             return 0
-        self._say([replica["index"]], ProgressLine(clean(last_exit["text"])))
+        self._print_news([replica["index"]], ProgressLine(clean(last_exit["text"])))
         return last_exit["run"] if last_exit["ended_by"] == "itself" else 0
 
     def _explain(self, replica: ReplicaJson, run: int) -> None:
@@ -237,12 +237,12 @@ class ServiceProgress(_Progress):
         """Show the last output of a failed new instance, unless a failure has been shown already."""
         if not self._is_explained:
             lines = self._last_lines(previous=True)
-            _say_output(line for line in lines if line.attempt > self._attempts.get(line.replica, 0))
+            _print_output(line for line in lines if line.attempt > self._attempts.get(line.replica, 0))
 
     def _show_last_output(self, replica: ReplicaJson, run: int) -> None:
         lines = self._last_lines(replica=replica["index"], run=run)
         # Another attempt may have a run with the same number.
-        _say_output(line for line in lines if line.attempt == replica["attempt"])
+        _print_output(line for line in lines if line.attempt == replica["attempt"])
 
     def _last_lines(self, **which: Any) -> list[LogLine]:
         try:
@@ -250,11 +250,11 @@ class ServiceProgress(_Progress):
         except GpulayerError:
             return []
 
-    def _words(self, replica: ReplicaJson) -> ProgressLine:
+    def _line_of(self, replica: ReplicaJson) -> ProgressLine:
         reason = replica["reason"]
         match replica["state"]:
             case "ready" if replica["successor"]:
-                return self._words_of(replica["successor"])
+                return self._successor_line(replica["successor"])
             case "ready" if self._revision and not self._is_new(replica):
                 # The old instance being ready says nothing about the update.
                 return ProgressLine()
@@ -287,11 +287,11 @@ class ServiceProgress(_Progress):
         is_begun_since = replica["attempt"] > self._attempts.get(replica["index"], 0)
         return is_begun_since and replica["revision"] == self._revision
 
-    def _unless_it_is_routine(self, words: ProgressLine) -> ProgressLine:
+    def _unless_it_is_routine(self, line: ProgressLine) -> ProgressLine:
         """Hide the wait for capacity during an update, which is normal when all GPUs are in use."""
-        return ProgressLine() if self._revision and not words.is_warning else words
+        return ProgressLine() if self._revision and not line.is_warning else line
 
-    def _words_of(self, successor: SuccessorInstance) -> ProgressLine:
+    def _successor_line(self, successor: SuccessorInstance) -> ProgressLine:
         """Describe the new instance that will take over."""
         what, reason = f"revision {successor['revision']}", successor["reason"]
         if reason and reason["code"] == "pulling":
@@ -299,8 +299,8 @@ class ServiceProgress(_Progress):
         if not successor["node"]:
             if not reason or reason["code"] in _NORMAL_START_REASONS:
                 return ProgressLine()
-            words = waiting_line({**successor, "state": "waiting"})
-            return self._unless_it_is_routine(words._replace(text=f"{what}: {words.text}"))
+            line = waiting_line({**successor, "state": "waiting"})
+            return self._unless_it_is_routine(line._replace(text=f"{what}: {line.text}"))
         return ProgressLine(f"{what} placed on {successor['node']}")
 
     def _is_held(self, replica: ReplicaJson) -> bool:
@@ -327,7 +327,7 @@ class BatchProgress(_Progress):
         self._begun: dict[int, int] = {}
         """By replica: the attempt that was seen running."""
 
-    def _tell(self, status: JobStatusJson) -> None:
+    def _report(self, status: JobStatusJson) -> None:
         for replica in status["replicas"]:
             index, attempt = replica["index"], replica["attempt"]
             begun = self._begun.get(index, attempt)
@@ -337,7 +337,7 @@ class BatchProgress(_Progress):
                     self._report_start_over(index, begun)
             if replica["pid"]:
                 self._begun[index] = attempt
-        super()._tell(status)
+        super()._report(status)
 
     def _report_start_over(self, index: int, attempt: int) -> None:
         """Report that a replica starts over. Only the events still have the cause."""
@@ -352,12 +352,12 @@ class BatchProgress(_Progress):
         self._news_at = time.monotonic()
         note(f"{self.prefix}{clean(why)}")
 
-    def _words(self, replica: ReplicaJson) -> ProgressLine:
+    def _line_of(self, replica: ReplicaJson) -> ProgressLine:
         return waiting_line(replica)
 
-    def _say(self, indexes: list[int], words: ProgressLine) -> None:
-        super()._say(indexes, words)
-        if words.is_warning and not self._in_foreground:
+    def _print_news(self, indexes: list[int], line: ProgressLine) -> None:
+        super()._print_news(indexes, line)
+        if line.is_warning and not self._in_foreground:
             self._advise(
                 f"it stays in the queue; Ctrl-C leaves it there, `gpulayer job cancel {self._job.name}` removes it"
             )

@@ -31,12 +31,12 @@ _UUID_BEGINNING = 12
 _DEVICE_WIDTH_MAX = 16
 
 
-def say(text: str = "") -> None:
-    """Print a line on stdout without flushing. `say_now` flushes."""
+def print_line(text: str = "") -> None:
+    """Print a line on stdout without flushing. `print_now` flushes."""
     sys.stdout.write(text + "\n")
 
 
-def say_now(text: str) -> None:
+def print_now(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
@@ -48,7 +48,7 @@ def note(text: str) -> None:
     sys.stderr.flush()
 
 
-def say_json(document: object, *, indent: int | None = 2) -> None:
+def print_json(document: object, *, indent: int | None = 2) -> None:
     """Print a JSON document. With `indent=None` it is one line, and is flushed."""
     # JSON is UTF-8. In any other locale, only its ASCII subset is valid.
     is_utf8 = sys.stdout.encoding.lower() in ("utf-8", "utf8")
@@ -85,7 +85,7 @@ class Row(NamedTuple):
     notes: Sequence[str] = ()
 
 
-def fitted_table(
+def print_table(
     headers: Sequence[str],
     rows: Sequence[Row],
     *,
@@ -117,11 +117,11 @@ def fitted_table(
         else:
             first, *more = wrapped(" ".join(shortened(word, widths[-1]) for word in line[-1].split()), widths[-1])
         text = _GAP.join([*before, first]).rstrip()
-        say(f"\033[1m{text}\033[0m" if index == 0 and sys.stdout.isatty() else text)
+        print_line(f"\033[1m{text}\033[0m" if index == 0 and sys.stdout.isatty() else text)
         for text in more:
-            say(indent + text)
+            print_line(indent + text)
         for sentence in rows[index - 1].notes if index else ():
-            say_wrapped(sentence, indent=_NOTE_INDENT)
+            print_wrapped(sentence, indent=_NOTE_INDENT)
 
 
 def _fitting(widths: list[int], headers: Sequence[str], names: Collection[str]) -> list[int]:
@@ -138,10 +138,10 @@ def _fitting(widths: list[int], headers: Sequence[str], names: Collection[str]) 
     return widths
 
 
-def say_wrapped(text: str, *, indent: str = "", first: str | None = None) -> None:
+def print_wrapped(text: str, *, indent: str = "", first: str | None = None) -> None:
     """Print wrapped text. `first` replaces the indent on the first line."""
     for place, line in enumerate(wrapped(clean(text), screen_width() - len(indent))):
-        say((first if place == 0 and first is not None else indent) + line)
+        print_line((first if place == 0 and first is not None else indent) + line)
 
 
 def wrapped(text: str, width: int) -> list[str]:

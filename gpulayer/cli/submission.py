@@ -14,7 +14,7 @@ from gpulayer.cli.daemon_choice import DaemonChoice
 from gpulayer.cli.errors import Interrupted, SubmitFailed
 from gpulayer.cli.job_options import given_keys, request_from_keys
 from gpulayer.cli.preflight import warn_before_submit
-from gpulayer.cli.render import clean, note, pairs, refusal_lines, say, say_json
+from gpulayer.cli.render import clean, note, pairs, print_json, print_line, refusal_lines
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.calls import files_of
@@ -92,10 +92,10 @@ def submit(
         warn_before_submit(request, client)
         if dry_run:
             _check_bundle(request)
-            return _say_dry_run(client.dry_run(request), json=json)
-        answer = _submitted(client, request)
-        job = Job(client, answer["id"], answer["name"])
-        code = _detach(job, answer, json=json) if detach else _follow(job, request, wait_seconds, json=json)
+            return _print_dry_run(client.dry_run(request), json=json)
+        response = _submitted(client, request)
+        job = Job(client, response["id"], response["name"])
+        code = _detach(job, response, json=json) if detach else _follow(job, request, wait_seconds, json=json)
         if request.spec.is_exposed:
             for line in url_lines(job, wait=True):
                 note(line)
@@ -154,7 +154,7 @@ def _submit_locally(
     if dry_run:
         _check_bundle(request)
         with local_client(connection, needs_engine=request.spec.image is not None) as client:
-            return _say_dry_run(client.dry_run(request), json=json)
+            return _print_dry_run(client.dry_run(request), json=json)
     return run_locally(connection, request, wait_seconds, json=json)
 
 
@@ -175,12 +175,12 @@ def _submitted(client: Client, request: JobRequest) -> "SubmittedJson":
         ) from None
 
 
-def _detach(job: Job, answer: "SubmittedJson", *, json: bool) -> int:
+def _detach(job: Job, response: "SubmittedJson", *, json: bool) -> int:
     if json:
-        say_json(answer)
+        print_json(response)
     else:
-        say(answer["id"])
-    _say_warning(answer.get("warning"))
+        print_line(response["id"])
+    _print_warning(response.get("warning"))
     return 0
 
 
@@ -203,7 +203,7 @@ def _restarts_forever(request: JobRequest) -> bool:
     return request.spec.max_restarts is None and request.spec.restart == "always"
 
 
-def _say_warning(reason: "ReasonJson | None") -> None:
+def _print_warning(reason: "ReasonJson | None") -> None:
     """Print why the job cannot start until a user intervenes, if there is such a reason."""
     if reason:
         waits = "" if reason["code"] == "never_fits" else "the job is waiting: "
@@ -225,20 +225,20 @@ def _check_bundle(request: JobRequest) -> None:
     note(f"bundle: {counted(files, 'file')}, {format_bytes(size)}, not uploaded{largest}")
 
 
-def _say_dry_run(found: "DryRunJson", *, json: bool) -> int:
+def _print_dry_run(found: "DryRunJson", *, json: bool) -> int:
     """Print a dry run. Returns 0 if the job fits, and otherwise 1, without an error message."""
     if json:
-        say_json(found)
-        _say_warning(found.get("warning"))
+        print_json(found)
+        _print_warning(found.get("warning"))
         return 0 if found["fits"] else 1
     for _, group in groupby(found["replicas"], key=lambda each: (each["node"], each["devices"], each["refusals"])):
         first, *others = group
         indexes = f"{first['index']}-{others[-1]['index']}" if others else first["index"]
         devices = ",".join(device["uuid"] for device in first["devices"])
-        say(pairs(replica=indexes, node=first["node"] or "none", devices=devices or None))
+        print_line(pairs(replica=indexes, node=first["node"] or "none", devices=devices or None))
         for line in refusal_lines(first["refusals"]):
-            say(f"  {line}")
-    say(clean(found["summary"]))
+            print_line(f"  {line}")
+    print_line(clean(found["summary"]))
     if warning := found.get("warning"):
         note(f"hint: {clean(warning['hint'])}")
     return 0 if found["fits"] else 1

@@ -53,7 +53,7 @@ def unit_text(arguments: Sequence[str], environment: Mapping[str, str], *, is_us
         ordering="" if is_user else _ORDERING,
         environment="".join(f"Environment={_quoted(f'{name}={value}')}\n" for name, value in environment.items()),
         # Only the arguments of ExecStart expand variables.
-        command=" ".join(_quoted(word).replace("$", "$$") for word in (*own_command(), "up", *arguments)),
+        command=" ".join(_quoted(argument).replace("$", "$$") for argument in (*own_command(), "up", *arguments)),
         # The kernel should kill other processes first. Replicas are reset to 0.
         privileged="" if is_user else "OOMScoreAdjust=-900\n",
         target="default.target" if is_user else "multi-user.target",
@@ -72,9 +72,11 @@ def own_command() -> list[str]:
     return [sys.executable, "-m", "gpulayer"]
 
 
-def _quoted(word: str) -> str:
+def _quoted(argument: str) -> str:
     """Quote a word as systemd.syntax(7) specifies."""
-    if not word.isprintable():
-        raise InvalidRequest(f"{word!r} cannot be written into a unit", hint="use a path without control characters")
-    escaped = word.replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')
+    if not argument.isprintable():
+        raise InvalidRequest(
+            f"{argument!r} cannot be written into a unit", hint="use a path without control characters"
+        )
+    escaped = argument.replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"' if any(char in escaped for char in " '\";\\") or not escaped else escaped

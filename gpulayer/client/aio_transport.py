@@ -20,16 +20,16 @@ from gpulayer.client.address import Address, UnixSocket
 from gpulayer.client.calls import Call, Feed
 from gpulayer.client.connection_routes import Route, Routes, wrong_authority
 from gpulayer.client.http_common import (
-    ANSWER_BYTES_MAX,
-    ANSWER_SECONDS_MAX,
     CONNECT_SECONDS_MAX,
-    NoAnswer,
+    RESPONSE_BYTES_MAX,
+    RESPONSE_SECONDS_MAX,
+    NoResponse,
     connectable,
     document_in,
     encoded,
     error_in,
     expecting_api_response,
-    no_answer,
+    no_response,
     not_connected,
 )
 from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamState
@@ -58,7 +58,7 @@ class AsyncTransport:
         """Send a request and return its result. Raises the error that the response describes."""
         async with self.open(call, call.path) as response:
             with self._awaiting_response():
-                content = await _whole(response, ANSWER_SECONDS_MAX)
+                content = await _whole(response, RESPONSE_SECONDS_MAX)
         document = document_in(content, self.address)
         with expecting_api_response(self.address):
             return call.read(document)
@@ -85,7 +85,7 @@ class AsyncTransport:
 
     @asynccontextmanager
     async def open(
-        self, call: Call[Any] | Feed[Any], path: str, seconds: float = ANSWER_SECONDS_MAX
+        self, call: Call[Any] | Feed[Any], path: str, seconds: float = RESPONSE_SECONDS_MAX
     ) -> AsyncGenerator[httpx.Response, None]:
         """Send a request and yield its successful response, whose connection is closed with the block."""
         async with AsyncExitStack() as stack:
@@ -108,7 +108,7 @@ class AsyncTransport:
                 with self._awaiting_response(seconds, route), self._socket_name() as uds:
                     transport = await stack.enter_async_context(httpx.AsyncHTTPTransport(uds=uds, verify=verify))
                     response = await transport.handle_async_request(request)
-            except NoAnswer:
+            except NoResponse:
                 raise
             except (PermissionDenied, Unreachable) as error:
                 failed.append(error)
@@ -152,13 +152,13 @@ class AsyncTransport:
             with anyio.fail_after(seconds):
                 yield
         except TimeoutError as error:
-            raise no_answer(address, in_time=False) from error
+            raise no_response(address, in_time=False) from error
         except (httpx.ConnectError, httpx.ConnectTimeout, OSError) as error:
             if route is not None and route.trust is not None and _is_untrusted(error):
                 raise wrong_authority(route) from error
             raise not_connected(address, _os_error(error)) from error
         except httpx.TransportError as error:
-            raise no_answer(address, in_time=True) from error
+            raise no_response(address, in_time=True) from error
 
 
 async def _documents(response: httpx.Response, stream: StreamState) -> AsyncGenerator[Any, None]:
@@ -192,8 +192,8 @@ async def _whole(response: httpx.Response, seconds: float) -> bytes:
             if chunk is None:
                 break
             size += len(chunk)
-            if size > ANSWER_BYTES_MAX:
-                raise httpx.RemoteProtocolError(f"the response exceeds {ANSWER_BYTES_MAX} bytes")
+            if size > RESPONSE_BYTES_MAX:
+                raise httpx.RemoteProtocolError(f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
             parts.append(chunk)
     return b"".join(parts)
 

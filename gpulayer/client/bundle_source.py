@@ -66,5 +66,5 @@ def script_in(argv: Sequence[str]) -> str | None:
             rest = rest[1:]
     elif not _INTERPRETER.fullmatch(os.path.basename(program)):
         return program if "/" in program and not os.path.isabs(program) else None
-    first = next((word for word in rest if not _PLAIN_OPTION.fullmatch(word)), "-")
+    first = next((argument for argument in rest if not _PLAIN_OPTION.fullmatch(argument)), "-")
     return None if first.startswith("-") else first

@@ -17,7 +17,7 @@ from urllib.parse import quote, urlencode
 
 from msgspec import Struct
 
-from gpulayer.client.http_common import NoAnswer
+from gpulayer.client.http_common import NoResponse
 from gpulayer.client.waits import JobWaits
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
 from gpulayer.model.redaction import WithSecrets
@@ -134,8 +134,8 @@ class SubmitRetries:
 
     def pause_after(self, error: Unreachable) -> float:
         """Return the seconds until the next try, or raise `error` if there is none."""
-        # `no_answer` comes from a node that forwarded the request and got no response.
-        self._was_sent = self._was_sent or isinstance(error, NoAnswer) or error.code == "no_answer"
+        # `no_response` comes from a node that forwarded the request and got no response.
+        self._was_sent = self._was_sent or isinstance(error, NoResponse) or error.code == "no_answer"
         delay_seconds = next(self._delays_seconds, None)
         # If no daemon ever accepted the connection, nothing was sent.
         if delay_seconds is None or not self._was_sent:

@@ -67,7 +67,7 @@ def json_keys(keys: Mapping[str, Any]) -> dict[str, Any]:
     if type(made.get("status")) is int:
         made["status"] = str(made["status"])
     command = made.get("command")
-    if isinstance(command, list | tuple) and all(isinstance(word, str) for word in command):
+    if isinstance(command, list | tuple) and all(isinstance(argument, str) for argument in command):
         made["command"] = shlex.join(command)
     return made
 

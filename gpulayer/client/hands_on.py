@@ -26,13 +26,13 @@ Path: TypeAlias = str | os.PathLike[str]
 def execute(
     open_session: Opener, command: Sequence[Path], replica: int | None, input: bytes | str, timeout: float | None
 ) -> ExecResult:
-    words, seconds = validation.words_of(command), seconds_at_most(timeout)
+    arguments, seconds = validation.arguments_of(command), seconds_at_most(timeout)
     if not isinstance(input, bytes | str):
         raise validation.wrong("input", input, "bytes or a string", 'use a value such as input=b"yes"')
     left = memoryview(input.encode() if isinstance(input, str) else input)
     deadline = None if seconds is None else time.monotonic() + seconds
     output = {Kind.DATA: bytearray(), Kind.STDERR: bytearray()}
-    with closing(open_session("exec", {"command": words, "replica": replica})) as session:
+    with closing(open_session("exec", {"command": arguments, "replica": replica})) as session:
         has_input = True
         while session.result is None:
             while has_input and session.can_send:
@@ -40,12 +40,14 @@ def execute(
                 session.send(Frame(Kind.DATA, bytes(left[:PAYLOAD_BYTES_MAX])) if left else Frame(Kind.EOF))
                 left = left[PAYLOAD_BYTES_MAX:]
             if deadline is not None and time.monotonic() >= deadline:
-                raise WaitTimeout(f"{words[0]} did not end within {seconds:g}s, and was stopped", hint="raise timeout")
+                raise WaitTimeout(
+                    f"{arguments[0]} did not end within {seconds:g}s, and was stopped", hint="raise timeout"
+                )
             for frame in session.poll(seconds=None if deadline is None else max(0, deadline - time.monotonic()))[0]:
                 output[frame.kind] += frame.payload
             if sum(map(len, output.values())) > OUTPUT_BYTES_MAX:
                 hint = "write it to a file and use copy_from"
-                raise Refused(f"the output of {words[0]} exceeds {OUTPUT_BYTES_MAX // 2**20} MiB", hint=hint)
+                raise Refused(f"the output of {arguments[0]} exceeds {OUTPUT_BYTES_MAX // 2**20} MiB", hint=hint)
     return ExecResult(session.result["exit_code"], bytes(output[Kind.DATA]), bytes(output[Kind.STDERR]))
 
 

@@ -14,16 +14,16 @@ from gpulayer.model.locations import API_PORT, PEER_PORT, SOCKET_NAME
 
 CONNECT_SECONDS_MAX = 5.0
 # A write commits within milliseconds. Half a minute allows for a stalled disk.
-ANSWER_SECONDS_MAX = 30.0
+RESPONSE_SECONDS_MAX = 30.0
 # Callers of a readiness probe prefer a quick no to a long wait.
 READY_SECONDS_MAX = 5.0
 # The status of a job with 10,000 replicas has about 10 MB.
-ANSWER_BYTES_MAX = 64 * 2**20
+RESPONSE_BYTES_MAX = 64 * 2**20
 # sun_path holds 108 bytes including the terminating NUL (unix(7)).
 _SOCKET_PATH_BYTES_MAX = 107
 
 
-class NoAnswer(Unreachable):
+class NoResponse(Unreachable):
     """The daemon accepted the connection but did not respond, so the request may or may not have taken effect."""
 
 
@@ -83,10 +83,10 @@ def error_in(content: bytes, status: int) -> GpulayerError:
     return error
 
 
-def no_answer(address: Address, *, in_time: bool) -> NoAnswer:
+def no_response(address: Address, *, in_time: bool) -> NoResponse:
     """Return the error for a missing response. `in_time` means that the connection closed before the timeout."""
     what = "closed the connection before it responded" if in_time else "did not respond in time"
-    return NoAnswer(f"the daemon at {address} {what}", hint="see its log; gpulayer status shows whether it is back")
+    return NoResponse(f"the daemon at {address} {what}", hint="see its log; gpulayer status shows whether it is back")
 
 
 def not_connected(address: Address, error: OSError) -> GpulayerError:

@@ -14,6 +14,7 @@ from msgspec import Struct
 from gpulayer.client.bundle_source import PENDING_DIGEST, BundleSource
 from gpulayer.client.check import Check, definition_of, patch_of
 from gpulayer.client.validation import (
+    arguments_of,
     flag,
     path,
     quantity,
@@ -23,7 +24,6 @@ from gpulayer.client.validation import (
     text_pairs,
     texts,
     whole,
-    words_of,
     wrong,
 )
 from gpulayer.model.errors import InvalidRequest
@@ -353,7 +353,7 @@ def _read(option: Option, key: str, value: Any) -> Any:
         case "capability":
             return parse_capability(text(key, value), key)
         case "command":
-            return words_of(value)
+            return arguments_of(value)
         case "directory":
             return _absolute(value)
         case "bundle":

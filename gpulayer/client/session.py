@@ -14,13 +14,13 @@ from typing import Any
 
 import h11
 
-from gpulayer.client.http_common import ANSWER_SECONDS_MAX, encoded, error_in
+from gpulayer.client.http_common import RESPONSE_SECONDS_MAX, encoded, error_in
 from gpulayer.client.transport import Transport
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.session import HEARTBEAT_SECONDS, PAYLOAD_BYTES_MAX, WINDOW_BYTES, Frame, FrameReader, Kind
 from gpulayer.wire.api.errors import error_from_json
 
-SILENCE_SECONDS_MAX = max(ANSWER_SECONDS_MAX, 6 * HEARTBEAT_SECONDS)
+SILENCE_SECONDS_MAX = max(RESPONSE_SECONDS_MAX, 6 * HEARTBEAT_SECONDS)
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -42,7 +42,7 @@ class Session:
         self._last_seen_at = time.monotonic()
         try:
             while self._status != 200:
-                self._exchange((), None)
+                self._poll_once((), None)
         except BaseException:
             self.close()
             raise
@@ -61,7 +61,7 @@ class Session:
 
     def poll(self, inputs: Iterable[int] = (), seconds: float | None = None) -> tuple[list[Frame], list[int]]:
         """Wait for progress. Return the frames that have arrived, and the descriptors in `inputs` that are readable."""
-        readable = self._exchange(inputs, seconds) if not self._received else []
+        readable = self._poll_once(inputs, seconds) if not self._received else []
         frames, self._received = self._received, []
         for at, frame in enumerate(frames):
             if frame.kind == Kind.END:
@@ -95,7 +95,7 @@ class Session:
             self._unacknowledged += frame.size
             self._write(frame.encoded())
 
-    def _exchange(self, inputs: Iterable[int], seconds: float | None) -> list[int]:
+    def _poll_once(self, inputs: Iterable[int], seconds: float | None) -> list[int]:
         own, poll = self._socket.fileno(), select.poll()
         poll.register(own, select.POLLIN | (select.POLLOUT if self._unsent else 0))
         for fd in inputs:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gpulayer.client.calls import Feed
-from gpulayer.client.http_common import NoAnswer
+from gpulayer.client.http_common import NoResponse
 from gpulayer.model.errors import GpulayerError, Unreachable, WaitTimeout
 
 # The daemon sends a keepalive every 15 s. Three missed ones mean that it is gone.
@@ -37,9 +37,9 @@ OUTAGE_REPORTED_AFTER_SECONDS = 2.0
 class OutageReporter:
     """Reports a daemon's outage and its return, once each for all streams of a client."""
 
-    def __init__(self, tell: Callable[[bool], None]) -> None:
-        """`tell` gets True for an outage and False for the return, in the thread of the stream that notices."""
-        self._notify = tell
+    def __init__(self, notify: Callable[[bool], None]) -> None:
+        """`notify` gets True for an outage and False for the return, in the thread of the stream that notices."""
+        self._notify = notify
         self._is_reported = False
         self._lock = threading.Lock()
 
@@ -134,7 +134,7 @@ class StreamState:
 
     def pause_after(self, error: Unreachable, now: float) -> float:
         """Return the seconds until the next try. Raises `error` if there is none, or WaitTimeout after the deadline."""
-        if isinstance(error, NoAnswer) and now >= self._until:
+        if isinstance(error, NoResponse) and now >= self._until:
             raise _timeout_error() from None
         was_open, is_first = self._opened_at is not None, self._lost_at is None and self._last is None
         if not self._feed.is_resumed or (is_first and not was_open):

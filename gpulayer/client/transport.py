@@ -17,15 +17,15 @@ from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.client.calls import Call, Feed
 from gpulayer.client.connection_routes import Route, Routes, wrong_authority
 from gpulayer.client.http_common import (
-    ANSWER_BYTES_MAX,
-    ANSWER_SECONDS_MAX,
-    NoAnswer,
+    RESPONSE_BYTES_MAX,
+    RESPONSE_SECONDS_MAX,
+    NoResponse,
     connectable,
     document_in,
     encoded,
     error_in,
     expecting_api_response,
-    no_answer,
+    no_response,
     not_connected,
 )
 from gpulayer.client.http_connection import HttpConnection
@@ -47,9 +47,9 @@ class Transport:
         """Send a request and return its result. Raises the error that the response describes."""
         opened = self.open(call, call.path)
         try:
-            content = opened.read_all(ANSWER_BYTES_MAX)
+            content = opened.read_all(RESPONSE_BYTES_MAX)
         except OSError as error:
-            raise self._no_answer(error) from error
+            raise self._no_response(error) from error
         finally:
             opened.close()
         document = document_in(content, self.address)
@@ -82,7 +82,7 @@ class Transport:
                 pause_seconds = stream.pause_after(error, time.monotonic())
             time.sleep(pause_seconds)
 
-    def open(self, call: Call[Any] | Feed[Any], path: str, seconds: float = ANSWER_SECONDS_MAX) -> HttpConnection:
+    def open(self, call: Call[Any] | Feed[Any], path: str, seconds: float = RESPONSE_SECONDS_MAX) -> HttpConnection:
         """Send a request and return once a successful response has begun. The caller reads and closes it."""
         connection, route = self._connected()
         try:
@@ -96,9 +96,9 @@ class Transport:
                 status = connection.request(call.method, path, headers, content)
                 if status < 400:
                     return connection
-                content = connection.read_all(ANSWER_BYTES_MAX)
+                content = connection.read_all(RESPONSE_BYTES_MAX)
             except OSError as error:
-                raise self._no_answer(error) from error
+                raise self._no_response(error) from error
         except BaseException:
             connection.close()
             raise
@@ -112,19 +112,19 @@ class Transport:
         except IndexError:
             connection, route = self._connected()
         try:
-            connection.socket.settimeout(ANSWER_SECONDS_MAX)
+            connection.socket.settimeout(RESPONSE_SECONDS_MAX)
             headers = route.headers | {"Content-Type": "application/octet-stream"}
             status = connection.request("POST", path, headers, content)
-            answer = connection.read_all(ANSWER_BYTES_MAX)
+            response = connection.read_all(RESPONSE_BYTES_MAX)
         except OSError as error:
             connection.close()
-            raise self._no_answer(error) from error
+            raise self._no_response(error) from error
         if connection.is_reusable:
             idle.append((connection, route))
         else:
             connection.close()
         if status >= 400:
-            raise error_in(answer, status)
+            raise error_in(response, status)
 
     def connect(self) -> tuple[socket.socket, Mapping[str, str]]:
         """Return a new connection to the daemon, and the headers that a request on it needs."""
@@ -153,8 +153,8 @@ class Transport:
             return HttpConnection(connected), route
         raise self._routes.best_error(failed)
 
-    def _no_answer(self, error: Exception) -> NoAnswer:
-        return no_answer(self.address, in_time=not isinstance(error, TimeoutError))
+    def _no_response(self, error: Exception) -> NoResponse:
+        return no_response(self.address, in_time=not isinstance(error, TimeoutError))
 
 
 def pid_behind(connected: socket.socket) -> int | None:

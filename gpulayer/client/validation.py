@@ -13,7 +13,7 @@ from gpulayer.model.units import parse_size
 _SHOWN_CHARS_MAX = 80
 
 
-def words_of(command: Any) -> tuple[str, ...]:
+def arguments_of(command: Any) -> tuple[str, ...]:
     """Return a command's arguments as strings. Paths are accepted."""
     if isinstance(command, str | bytes | os.PathLike | Mapping) or not isinstance(command, Iterable):
         raise wrong(
@@ -22,7 +22,7 @@ def words_of(command: Any) -> tuple[str, ...]:
             "a list of arguments",
             'use a list such as ["python", "serve.py"], or ["sh", "-c", "…"] to run it in a shell',
         )
-    return tuple(path(f"command[{place}]", word, "a string") for place, word in enumerate(command))
+    return tuple(path(f"command[{place}]", argument, "a string") for place, argument in enumerate(command))
 
 
 def path(key: str, value: Any, what: str = "a path") -> str:

@@ -15,7 +15,8 @@ export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ?
 /** Capitalize a message, unless it may begin with a name. */
 export const sentence = (text) =>
   text.replace(/^(?=(the|this|there|no|cannot|fits|would) )./, (first) => first.toUpperCase());
-export const words = (code) => code.replaceAll("_", " ").replace(/\b([cg]pu)(?=s?\b)/g, (name) => name.toUpperCase());
+export const codeText = (code) =>
+  code.replaceAll("_", " ").replace(/\b([cg]pu)(?=s?\b)/g, (name) => name.toUpperCase());
 
 export function size(mib) {
   if (mib == null) return NONE;

@@ -1,7 +1,7 @@
 // The small parts that views are made of.
 
 import { h, redraw } from "./dom.js";
-import { NONE, date, duration, sentence, words } from "./format.js";
+import { NONE, date, duration, sentence, codeText } from "./format.js";
 import { colourOf, nowUtc } from "./live.js";
 import { pageUrl, param, setParam } from "./router.js";
 
@@ -13,7 +13,7 @@ const TONES = {
 };
 const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state));
 
-export const badge = (state, tone = toneOf(state)) => h("span.badge", { class: tone }, words(state));
+export const badge = (state, tone = toneOf(state)) => h("span.badge", { class: tone }, codeText(state));
 export const jobBadge = (job) => badge(job.crash_looping ? "crash_looping" : job.state);
 export const nodeBadges = (node) =>
   h(
@@ -45,7 +45,7 @@ export function hint(text) {
   return text ? h("div.hint", parts) : null;
 }
 
-export const reason = (why) => why && h("div.reason", why.text || words(why.code), hint(why.hint));
+export const reason = (why) => why && h("div.reason", why.text || codeText(why.code), hint(why.hint));
 
 export function errorBox(error) {
   return error && h("div.notice.bad", { role: "alert" }, sentence(error.message), hint(error.hint));

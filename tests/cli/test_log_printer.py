@@ -18,7 +18,7 @@ from gpulayer.api.logs.interleave import LogMerge, SelectedLog, parse_offset
 from gpulayer.api.logs.remote import RemoteLog
 from gpulayer.api.routes import internal
 from gpulayer.cli.log_printer import LogPrinter
-from gpulayer.cli.render import say_json
+from gpulayer.cli.render import print_json
 from gpulayer.client.logs import log_line
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.runtime.process.replica_logs import LINE_BYTES_MAX
@@ -95,5 +95,5 @@ def test_merged_output_keeps_lines_whole_and_shows_progress_bars() -> None:
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
 def test_json_is_valid_in_every_locale(encoding: str) -> None:
     with redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding, "backslashreplace")) as out:
-        say_json("café 🚀 \udcff", indent=None)
+        print_json("café 🚀 \udcff", indent=None)
     assert json.loads(out.buffer.getvalue().decode()) == "café 🚀 \udcff"

@@ -15,7 +15,7 @@ from gpulayer.cli import submission
 from gpulayer.cli.commands.jobs import job_list
 from gpulayer.cli.commands.nodes import node_list
 from gpulayer.cli.commands.resources import resources_list
-from gpulayer.cli.commands.status import SERVICES_SHOWN_MAX, say_cluster
+from gpulayer.cli.commands.status import SERVICES_SHOWN_MAX, print_cluster
 from gpulayer.core.placement.capacity import node_capacity
 from gpulayer.model.node import Block
 from gpulayer.wire.api.nodes import node_to_json, resources_to_json
@@ -103,7 +103,7 @@ def test_job_list_accepts_a_daemon_that_reports_no_location(render: Render) -> N
 def test_status_names_running_services(render: Render) -> None:
     def job_lines(*services: object) -> str:
         document = status([stock(0)]) | {"services": list(services), "unhealthy": [FLAKY]}
-        return render(100, lambda: say_cluster(document)).rpartition("\n\n")[2]
+        return render(100, lambda: print_cluster(document)).rpartition("\n\n")[2]
 
     output = job_lines(LLM, job("worker"))
     assert all(part in output for part in ("llm", LLM["endpoint"], "worker", "gpu1", "crash-looping"))
@@ -120,7 +120,7 @@ def test_dry_run_groups_equal_replicas_and_equal_refusals(render: Render) -> Non
     waiting = [{"node": None, "devices": [], "refusals": refusals}] * 17
     replicas = [each | {"index": index} for index, each in enumerate(placed + waiting)]
     document = {"fits": False, "summary": "17 of 20 would wait", "replicas": replicas}
-    output = render(100, lambda: submission._say_dry_run(document, json=False))
+    output = render(100, lambda: submission._print_dry_run(document, json=False))
     groups = [line.split()[0] for line in output.splitlines() if line.startswith("replica=")]
     assert groups == ["replica=0-1", "replica=2", "replica=3-19"]
     assert output.count("0 of 4 GPUs free") == 1
@@ -145,7 +145,7 @@ def test_an_empty_node_that_accepts_no_replicas_does_not_look_full(
     ]
     connection = responding(nodes=[node_to_json(each) for each in stocks], resources=resources_to_json(stocks))
     for command in (
-        lambda: say_cluster(status(stocks)),
+        lambda: print_cluster(status(stocks)),
         lambda: node_list(connection=connection),
         lambda: resources_list(connection=connection),
     ):

@@ -252,7 +252,7 @@ def test_an_answer_that_comes_slowly_is_waited_for_and_one_that_stops_is_not(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As in the other client: it is each piece that must come in time. All of it had to, here."""
-    monkeypatch.setattr(aio_transport, "ANSWER_SECONDS_MAX", 1.5)
+    monkeypatch.setattr(aio_transport, "RESPONSE_SECONDS_MAX", 1.5)
 
     async def slowly() -> None:
         assert await gl.aio.connect(f"unix://{tmp_path}/slow").status() == {"node": "n" * 60}

@@ -9,7 +9,7 @@ import pytest
 
 import gpulayer as gl
 from gpulayer.client.calls import Feed
-from gpulayer.client.http_common import NoAnswer
+from gpulayer.client.http_common import NoResponse
 from gpulayer.client.stream import LINE_BYTES_MAX, RECONNECT_SECONDS_MAX, Lines, OutageReporter, StreamLost, StreamState
 
 REFUSED = gl.Unreachable("no daemon answers")
@@ -112,7 +112,7 @@ def test_time_that_is_over_is_a_timeout_whatever_happened() -> None:
     state.got({"offset": "1"})
     assert isinstance(state.silence(now=9.0), StreamLost)
     assert isinstance(state.silence(now=10.0), gl.WaitTimeout)
-    for error in (NoAnswer("late"), StreamLost(), REFUSED):
+    for error in (NoResponse("late"), StreamLost(), REFUSED):
         with pytest.raises(gl.WaitTimeout):
             state.pause_after(error, now=10.0)
     with pytest.raises(gl.WaitTimeout):

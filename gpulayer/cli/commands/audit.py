@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import clean, note, say, say_json
+from gpulayer.cli.render import clean, note, print_json, print_line
 from gpulayer.model.units import counted
 
 
@@ -18,17 +18,17 @@ def audit(*, json: Json = False, connection: Connection = LOCAL) -> int:
     silent = [each for each in nodes if each["error"] is not None]
     code = 1 if differences or silent else 0
     if json:
-        say_json(found)
+        print_json(found)
         return code
     for difference in differences:
         pids = ",".join(str(pid) for pid in difference["pids"])
         where = f"{difference['node']}: " if len(nodes) > 1 else ""
-        say(f"{where}{difference['kind']}: {clean(difference['text'])}{pids and f' (pid {pids})'}")
+        print_line(f"{where}{difference['kind']}: {clean(difference['text'])}{pids and f' (pid {pids})'}")
         if difference["hint"]:
             note(f"hint: {clean(difference['hint'])}")
     for each in silent:
-        say(f"{each['node']}: not checked: {clean(each['error'])}")
-    say(
+        print_line(f"{each['node']}: not checked: {clean(each['error'])}")
+    print_line(
         f"{counted(len(differences), 'difference')}; {counted(found['replicas_checked'], 'replica')} and "
         f"{counted(found['processes_seen'], 'process', 'processes')} checked on "
         f"{', '.join(each['node'] for each in nodes if each['error'] is None)}"

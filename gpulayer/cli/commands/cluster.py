@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import Row, clean, fitted_table, note, pairs, say, say_json, say_wrapped, utc
+from gpulayer.cli.render import Row, clean, note, pairs, print_json, print_line, print_table, print_wrapped, utc
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
@@ -25,10 +25,10 @@ def cluster_status(*, json: Json = False, connection: Connection = LOCAL) -> Non
     """
     found = connection.client().cluster()
     if json:
-        say_json(found)
+        print_json(found)
         return
     keys = found["keys"]
-    say_wrapped(
+    print_wrapped(
         pairs(
             cluster=found["cluster_id"],
             leader=found["leader"] or "none",
@@ -42,25 +42,25 @@ def cluster_status(*, json: Json = False, connection: Connection = LOCAL) -> Non
         first="",
     )
     if found["log_unknown"]:
-        say_wrapped(f"from this node's log replica: {clean(found['log_unknown'])}", indent="  ", first="")
+        print_wrapped(f"from this node's log replica: {clean(found['log_unknown'])}", indent="  ", first="")
         if found["log"] is None:
-            say("this node has no log; gpulayer node list --json shows the voters")
+            print_line("this node has no log; gpulayer node list --json shows the voters")
     if found["authority"] is not None:
-        say(f"authority {found['authority']}")
+        print_line(f"authority {found['authority']}")
     for group in found.get("versions", ()):  # a daemon of release 0.1.0 reports none
-        say_wrapped(_version_line(group), indent="  ", first="")
+        print_wrapped(_version_line(group), indent="  ", first="")
     if found["members"]:
-        say()
-        fitted_table(
+        print_line()
+        print_table(
             ("NODE", "ROLE", "STATE", "LOG", "LAST SEEN"), [_member(each) for each in found["members"]], names=("NODE",)
         )
     for name, text in list(found["others"].items())[:OTHERS_MAX]:
-        say_wrapped(f"{name} has no log: {clean(text)}", indent="  ", first="")
+        print_wrapped(f"{name} has no log: {clean(text)}", indent="  ", first="")
     if found["log"] is not None:
-        _say_disk(found["log"])
+        _print_disk(found["log"])
     if keys["ring"]:
-        say()
-        fitted_table(("KEY", "STATE", "INSTALLED"), [_key(key, keys["rotation"]) for key in keys["ring"]])
+        print_line()
+        print_table(("KEY", "STATE", "INSTALLED"), [_key(key, keys["rotation"]) for key in keys["ring"]])
 
 
 def _version_line(group: VersionGroup) -> str:
@@ -75,18 +75,18 @@ def _member(found: LogMemberState) -> Row:
     """Return the row for a voter or standby."""
     log = f"{found['lag']} behind" if found["lag"] else "" if found["match"] is None else "current"
     silence = found["answered_seconds_ago"]
-    answered = "" if silence is None else "now" if silence < 1 else f"{format_duration(round(silence))} ago"
+    last_seen = "" if silence is None else "now" if silence < 1 else f"{format_duration(round(silence))} ago"
     remark = [clean(found["remark"])] if found["remark"] else []
-    return Row((found["name"], found["part"], found["state"], log, answered), remark)
+    return Row((found["name"], found["part"], found["state"], log, last_seen), remark)
 
 
-def _say_disk(log: LogState) -> None:
+def _print_disk(log: LogState) -> None:
     """Describe the responding node's log and disk."""
     waits = log["waiting_write_seconds"]
     disk = f"the last disk write took {log['last_write_seconds'] * 1000:.1f} ms"
     if waits >= 1:
         disk = f"a disk write has been pending for {format_duration(round(waits))}"
-    say_wrapped(
+    print_wrapped(
         f"log of {log['node']}: {log['last_index']} entries, snapshot at {log['snapshot_index']}; {disk}",
         indent="  ",
         first="",
@@ -107,7 +107,7 @@ def cluster_rotate_keys(*, json: Json = False, connection: Connection = LOCAL) -
     """
     keys = connection.client().rotate_keys()
     if json:
-        say_json(keys)
+        print_json(keys)
         return
     newest = max(keys["ring"], key=lambda key: key["installed_at_utc"])["id"]  # it may already be in use
     note(

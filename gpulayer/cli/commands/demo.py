@@ -10,10 +10,10 @@ import tempfile
 import time
 from pathlib import Path
 
-from gpulayer.cli.demo import keeper
+from gpulayer.cli.demo import background
 from gpulayer.cli.demo.cluster import Cluster, removed_afterwards, sigterm_as_interrupt
 from gpulayer.cli.demo.failures import show_failures
-from gpulayer.cli.render import say_now
+from gpulayer.cli.render import print_now
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import format_duration
 
@@ -34,7 +34,7 @@ def demo(*, keep: bool = False, stop: bool = False) -> int:
     if keep and stop:
         raise InvalidRequest("--keep and --stop cannot be combined", hint="run gpulayer demo --stop, and then --keep")
     if keep or stop:
-        return keeper.start() if keep else keeper.stop()
+        return background.start() if keep else background.stop()
     begun = time.monotonic()
     with (
         sigterm_as_interrupt(),
@@ -43,5 +43,5 @@ def demo(*, keep: bool = False, stop: bool = False) -> int:
     ):
         show_failures(cluster)
         cluster.leave()
-    say_now(f"cleaned up; {format_duration(round(time.monotonic() - begun, 1))} in total")
+    print_now(f"cleaned up; {format_duration(round(time.monotonic() - begun, 1))} in total")
     return 0

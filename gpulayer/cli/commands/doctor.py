@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import clean, say, say_json, say_wrapped
+from gpulayer.cli.render import clean, print_json, print_line, print_wrapped
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.units import counted
@@ -42,13 +42,13 @@ def doctor(*, json: Json = False, config: str | None = None, data_dir: str | Non
     findings = list(_findings(load_config(UpOptions(config=config, data_dir=data_dir), os.environ, uid=os.getuid())))
     errors, warnings = (sum(each.status == status for each in findings) for status in ("error", "warning"))
     if json:
-        say_json({"errors": errors, "warnings": warnings, "findings": [asdict(each) for each in findings]})
+        print_json({"errors": errors, "warnings": warnings, "findings": [asdict(each) for each in findings]})
     else:
         for each in findings:
-            say_wrapped(clean(each.text), indent=_INDENT, first=f"{each.status:<9}{each.check:<9}")
+            print_wrapped(clean(each.text), indent=_INDENT, first=f"{each.status:<9}{each.check:<9}")
             if each.hint:
-                say_wrapped(f"hint: {clean(each.hint)}", indent=_INDENT)
-        say(f"{counted(errors, 'error')}, {counted(warnings, 'warning')}")
+                print_wrapped(f"hint: {clean(each.hint)}", indent=_INDENT)
+        print_line(f"{counted(errors, 'error')}, {counted(warnings, 'warning')}")
     return 1 if errors else 0
 
 

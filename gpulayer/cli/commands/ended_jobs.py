@@ -8,7 +8,7 @@ from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.commands.jobs import job_handle
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import JobName, Json, whole_job
-from gpulayer.cli.render import clean, note, reason_sentence, say, say_json
+from gpulayer.cli.render import clean, note, print_json, print_line, reason_sentence
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted, parse_duration
@@ -39,21 +39,23 @@ def job_rerun(
     """
     whole_job(job, "rerun")
     wait_seconds, client = wait_limit(wait, detach or json), connection.client()
-    answer = job_handle(client, job).rerun_document(failed)
-    what = answer["name"] if answer["tasks"] is None else f"{counted(answer['tasks'], 'task')} of {answer['name']}"
-    note(f"rerunning {what}; the earlier job remains available as {answer['rerun_of']}")
+    response = job_handle(client, job).rerun_document(failed)
+    what = (
+        response["name"] if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of {response['name']}"
+    )
+    note(f"rerunning {what}; the earlier job remains available as {response['rerun_of']}")
     if detach or json:
-        say_json(answer) if json else say(answer["id"])
-        if answer["warning"]:
-            note(f"warning: {reason_sentence(answer['warning'])}")
-            note(f"hint: {clean(answer['warning']['hint'])}")
+        print_json(response) if json else print_line(response["id"])
+        if response["warning"]:
+            note(f"warning: {reason_sentence(response['warning'])}")
+            note(f"hint: {clean(response['warning']['hint'])}")
         return 0
     from gpulayer.cli.follow import until_ended, until_ready
 
-    again = Job(client, answer["id"], answer["name"])
+    again = Job(client, response["id"], response["name"])
     spec = again.spec()
     if spec["kind"] == "batch":
-        return until_ended(again, wait_seconds, replicas=spec["replicas"], tasks=answer["tasks"])
+        return until_ended(again, wait_seconds, replicas=spec["replicas"], tasks=response["tasks"])
     until_ready(again, wait_seconds, restarts_forever=False, json=False)
     return 0
 
@@ -90,8 +92,8 @@ def job_prune(
     seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")
     removed = connection.client().prune(job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run)
     if json:
-        say_json(removed)
+        print_json(removed)
         return
     for each in removed:
-        say(f"{each['id']} {each['name']}")
+        print_line(f"{each['id']} {each['name']}")
     note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}")

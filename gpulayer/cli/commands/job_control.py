@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.commands.jobs import check_replica, job_handle
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
-from gpulayer.cli.render import clean, note, reason_sentence, say_json
+from gpulayer.cli.render import clean, note, print_json, reason_sentence
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import UntilEnded, ended
 from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, WaitTimeout
@@ -46,23 +46,23 @@ def job_wait(*job: str, timeout: str | None = None, json: Json = False, connecti
     statuses: list[JobStatusJson] = []
     failed: list[JobEnded] = []
     late: list[WaitTimeout] = []
-    for asked in handles:
-        until = UntilEnded(asked.name, seconds)
+    for handle in handles:
+        until = UntilEnded(handle.name, seconds)
         try:
-            status = asked.wait(max(0.0, deadline - time.monotonic()))
+            status = handle.wait(max(0.0, deadline - time.monotonic()))
         except WaitTimeout:
-            status = asked.status()
+            status = handle.status()
         statuses.append(status)
         if not until.is_over(status):
             late.append(until.timeout())
         elif status["state"] != "succeeded":
             failed.append(ended(status))
-            if len(failed) > 1 or asked is not handles[-1]:
+            if len(failed) > 1 or handle is not handles[-1]:
                 note(f"gpulayer: {failed[-1].message}")  # report it now, because the others may take hours
         elif not json:
             note(f"job {status['name']} succeeded")
     if json:
-        say_json(statuses[0] if len(job) == 1 else statuses)
+        print_json(statuses[0] if len(job) == 1 else statuses)
     for error in late if failed else late[1:]:
         note(f"gpulayer: {error.message}")
     if failed or late:
@@ -75,18 +75,18 @@ def job_restart(job: JobOrReplica, /, *, json: Json = False, connection: Connect
     Replicas that have ended permanently start again too. For a rolling restart, use gpulayer job update JOB --renew.
     """
     name, index = job_and_replica(job)
-    asked = job_handle(connection.client(), name)
+    handle = job_handle(connection.client(), name)
     if index is not None:
-        check_replica(asked.status(), index)
-    answer = asked.restart(None if index is None else [index])
+        check_replica(handle.status(), index)
+    response = handle.restart(None if index is None else [index])
     if json:
-        say_json(answer)
+        print_json(response)
         return
-    for sentence in answer.get("skipped", ()):
+    for sentence in response.get("skipped", ()):
         note(f"skipped: {clean(sentence)}")
-    which = ", ".join(str(replica) for replica in answer["replicas"])
-    number = "replica" if len(answer["replicas"]) == 1 else "replicas"
-    note(f"restarting {number} {which} of {answer['name']}; see: gpulayer job status {answer['name']}")
+    which = ", ".join(str(replica) for replica in response["replicas"])
+    number = "replica" if len(response["replicas"]) == 1 else "replicas"
+    note(f"restarting {number} {which} of {response['name']}; see: gpulayer job status {response['name']}")
 
 
 def job_scale(
@@ -113,16 +113,16 @@ def job_scale(
     if not _NUMBER.fullmatch(replicas):
         raise InvalidRequest(f"replicas: {replicas!r} is not a number", hint=f"for example: gpulayer job scale {job} 3")
     wait_seconds = wait_limit(wait, detach)
-    asked = connection.client().job(job)
-    before = asked.status()
-    answer = asked.scale(_number_of_replicas(replicas, before))
-    if answer["warning"]:
-        note(f"warning: {reason_sentence(answer['warning'])}")
-        note(f"hint: {clean(answer['warning']['hint'])}")
-    told = f"scaling {answer['name']} to {counted(answer['replicas'], 'replica')}"
-    if not answer["replicas"]:
-        told = f"parking {answer['name']}; resume it with: gpulayer job scale {answer['name']} N"
-    follow_change(asked, before, answer, told, wait_seconds, detach=detach, json=json)
+    handle = connection.client().job(job)
+    before = handle.status()
+    response = handle.scale(_number_of_replicas(replicas, before))
+    if response["warning"]:
+        note(f"warning: {reason_sentence(response['warning'])}")
+        note(f"hint: {clean(response['warning']['hint'])}")
+    summary = f"scaling {response['name']} to {counted(response['replicas'], 'replica')}"
+    if not response["replicas"]:
+        summary = f"parking {response['name']}; resume it with: gpulayer job scale {response['name']} N"
+    follow_change(handle, before, response, summary, wait_seconds, detach=detach, json=json)
 
 
 def _number_of_replicas(text: str, status: JobStatusJson) -> int:
@@ -163,16 +163,16 @@ def job_stop(
             hint=f"use gpulayer job stop {job}.0, or gpulayer job cancel {job} to end the whole job",
         )
     wait_seconds = wait_limit(wait, detach)
-    asked = connection.client().job(name)
-    before = asked.status()
+    handle = connection.client().job(name)
+    before = handle.status()
     check_replica(before, index)
-    answer = asked.stop(index, shrink)
+    response = handle.stop(index, shrink)
     if before.get("tasks"):
-        say_json(answer) if json else note(f"cancelling task {index} of {answer['name']}; the other tasks go on")
+        print_json(response) if json else note(f"cancelling task {index} of {response['name']}; the other tasks go on")
         return
-    then = f"the service shrinks to {counted(answer['replicas'], 'replica')}" if shrink else "it will be replaced"
-    told = f"stopping {answer['name']}.{index}; {then}"
-    follow_change(asked, before, answer, told, wait_seconds, detach=detach, json=json)
+    then = f"the service shrinks to {counted(response['replicas'], 'replica')}" if shrink else "it will be replaced"
+    summary = f"stopping {response['name']}.{index}; {then}"
+    follow_change(handle, before, response, summary, wait_seconds, detach=detach, json=json)
 
 
 def wait_limit(wait: str | None, detach: bool) -> float | None:
@@ -184,20 +184,20 @@ def wait_limit(wait: str | None, detach: bool) -> float | None:
 def follow_change(
     job: Job,
     before: JobStatusJson,
-    answer: Named,
-    told: str,
+    response: Named,
+    summary: str,
     wait_seconds: float | None,
     *,
     detach: bool,
     json: bool,
     revision: int = 0,
 ) -> None:
-    """Print `told`, then follow the change unless `detach` is set. `revision` is the one that an update must reach."""
+    """Print `summary`, then follow the change unless `detach` is set. An update must reach `revision`."""
     if detach and json:
-        say_json(answer)
+        print_json(response)
         return
     try:
-        note(told)
+        note(summary)
         if not detach:
             from gpulayer.cli.follow import until_ready
 
@@ -234,27 +234,27 @@ def job_cancel(*job: str, wait: str | None = None, json: Json = False, connectio
         if len(job) == 1:
             raise
         raise type(error)(f"{error.message}; nothing was cancelled", hint=error.hint, code=error.code) from error
-    answers: dict[str, CancelledJson | JobStatusJson] = {}
+    responses: dict[str, CancelledJson | JobStatusJson] = {}
     failed: list[GpulayerError] = []
-    for asked in handles:
+    for handle in handles:
         try:
-            answers[asked.id] = asked.cancel()
+            responses[handle.id] = handle.cancel()
         except GpulayerError as error:
             failed.append(error)
     if wait_seconds is not None:
         deadline = time.monotonic() + wait_seconds
-        for asked in handles:
+        for handle in handles:
             try:
-                if asked.id in answers:
-                    answers[asked.id] = asked.wait(max(0.0, deadline - time.monotonic()))
+                if handle.id in responses:
+                    responses[handle.id] = handle.wait(max(0.0, deadline - time.monotonic()))
             except WaitTimeout:
-                message = f"job {asked.name} is still stopping after {format_duration(wait_seconds)}"
-                hint = f"the cancellation continues; see gpulayer job status {asked.name}"
+                message = f"job {handle.name} is still stopping after {format_duration(wait_seconds)}"
+                hint = f"the cancellation continues; see gpulayer job status {handle.name}"
                 failed.insert(0, WaitTimeout(message, hint=hint))
-    if json and (answers or len(job) > 1):
-        say_json(next(iter(answers.values())) if len(job) == 1 else list(answers.values()))
-    for answer in () if json else answers.values():
-        note(f"job {answer['name']} is {answer['state']}")
+    if json and (responses or len(job) > 1):
+        print_json(next(iter(responses.values())) if len(job) == 1 else list(responses.values()))
+    for response in () if json else responses.values():
+        note(f"job {response['name']} is {response['state']}")
     for other in failed[1:]:
         note(f"gpulayer: {other.message}")
     if failed:

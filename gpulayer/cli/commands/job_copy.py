@@ -9,7 +9,7 @@ from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, job_and_replica
-from gpulayer.cli.render import clean, note, say_json
+from gpulayer.cli.render import clean, note, print_json
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted
 
@@ -64,7 +64,7 @@ def job_cp(
     else:
         copied = job.copy_to(source, path, replica=replica, exclude=exclude)
     if json:
-        say_json(copied)
+        print_json(copied)
     else:
         note(f"copied {counted(copied['files'], 'file')}, {copied['bytes']:,} bytes")
         if skipped := copied["skipped"]:

@@ -12,7 +12,7 @@ from functools import partial
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import JobOrReplica, job_and_replica
-from gpulayer.cli.render import clean, note, say_now
+from gpulayer.cli.render import clean, note, print_now
 from gpulayer.client.session import Session
 from gpulayer.client.sync import open_session
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
@@ -47,7 +47,7 @@ def job_port_forward(job: JobOrReplica, ports: str, /, *, connection: Connection
     except OSError as error:
         raise Refused(f"cannot listen on port {given[1]}: {error.strerror}", hint="choose another, or 0") from None
     with listener:
-        say_now(f"127.0.0.1:{listener.getsockname()[1]}")
+        print_now(f"127.0.0.1:{listener.getsockname()[1]}")
         note(f"forwarding to {job}; Ctrl-C stops")
         slots = threading.Semaphore(CONNECTIONS_MAX)
         while slots.acquire():

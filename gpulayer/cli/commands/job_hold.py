@@ -6,7 +6,7 @@ import time
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
-from gpulayer.cli.render import note, reason_code, say_json
+from gpulayer.cli.render import note, print_json, reason_code
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import WaitTimeout
 from gpulayer.model.units import format_duration, parse_duration
@@ -26,17 +26,17 @@ def job_hold(job: JobOrReplica, /, *, wait: str = "2m", json: Json = False, conn
     """
     name, index = job_and_replica(job)
     seconds = parse_duration(wait, "wait")
-    asked = connection.client().job(name)
-    answer = asked.hold(index)
-    replica = f"{answer['name']}.{answer['replicas'][0]}"
+    handle = connection.client().job(name)
+    response = handle.hold(index)
+    replica = f"{response['name']}.{response['replicas'][0]}"
     deadline = time.monotonic() + seconds
-    while not _is_held(asked, answer["replicas"][0]):
+    while not _is_held(handle, response["replicas"][0]):
         if time.monotonic() >= deadline:
             message = f"the command of {replica} has not stopped after {format_duration(seconds)}"
-            raise WaitTimeout(message, hint=f"the hold still applies; see gpulayer job status {answer['name']}")
+            raise WaitTimeout(message, hint=f"the hold still applies; see gpulayer job status {response['name']}")
         time.sleep(POLL_SECONDS)
     if json:
-        say_json(answer)
+        print_json(response)
     else:
         note(f"{replica} is held; debug it with: gpulayer job shell {replica}")
         note(f"start it again with: gpulayer job release {replica}")
@@ -50,9 +50,9 @@ def _is_held(job: Job, index: int) -> bool:
 def job_release(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
     """Start the command of a held replica again, after ending its shells. JOB means every held replica."""
     name, index = job_and_replica(job)
-    answer = connection.client().job(name).release(index)
+    response = connection.client().job(name).release(index)
     if json:
-        say_json(answer)
+        print_json(response)
     else:
-        which = ", ".join(f"{answer['name']}.{each}" for each in answer["replicas"])
-        note(f"released {which}; see: gpulayer job status {answer['name']}")
+        which = ", ".join(f"{response['name']}.{each}" for each in response["replicas"])
+        note(f"released {which}; see: gpulayer job status {response['name']}")

@@ -13,7 +13,7 @@ from gpulayer.cli.commands.jobs import check_replica
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
-from gpulayer.cli.render import clean, note, say_json
+from gpulayer.cli.render import clean, note, print_json
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
@@ -73,19 +73,19 @@ def job_logs(
     client = connection.client()
     status: JobStatusJson | None = None
     try:
-        asked = client.job(name)
-        status = asked.status()
+        handle = client.job(name)
+        status = handle.status()
     except Unreachable as error:
         if error.code != "no_leader":
             raise
         # Without a leader, the node can still serve the logs of the replicas that it knows.
         note(f"{error.message}; showing the logs that this node knows of")
-        asked = Job(client, name, name)
+        handle = Job(client, name, name)
     if chosen is not None and status is not None:
         check_replica(status, chosen)
     prefixed = chosen is None and (status is None or len(status["replicas"]) > 1 or bool(status.get("tasks")))
     which: dict[str, Any] = {"replica": chosen, "previous": previous, "run": run, "since": since_utc, "tail": tail}
-    lines = followed_lines(asked, **which) if follow and not json else asked.logs(follow=follow, **which)
+    lines = followed_lines(handle, **which) if follow and not json else handle.logs(follow=follow, **which)
     line, is_batch = None, status is not None and status["kind"] == "batch"
     last: dict[int, LogLine] = {}
     with_header: set[int] = set()
@@ -98,7 +98,7 @@ def job_logs(
                 if follow and line.unavailable == "unreachable":
                     note(f"{clean(line.text)}; waiting for the node")
             if json:
-                say_json(asdict(line), indent=None)
+                print_json(asdict(line), indent=None)
             if json or line.unavailable:
                 continue
             if line.unfinished_at is None:  # a preview may not be printed at all
@@ -129,6 +129,6 @@ def _raise_unavailable(gaps: list[LogLine], job: str) -> NoReturn:
 def _whose(line: LogLine, before: LogLine) -> LogLine:
     """Return a header for a change of instance, as `tail -f` prints for a change of file."""
     # The two instances of a replica that is being moved have the same revision.
-    is_told_by_revision = line.revision is not None and line.revision != before.revision
-    whose = f"revision {line.revision}" if is_told_by_revision else f"attempt {line.attempt}"
+    revisions_differ = line.revision is not None and line.revision != before.revision
+    whose = f"revision {line.revision}" if revisions_differ else f"attempt {line.attempt}"
     return replace(line, kind="supervisor", text=f"{whose}:")

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, Literal
 
 from gpulayer.cli.arrays import progress_text
-from gpulayer.cli.commands.status import say_events
+from gpulayer.cli.commands.status import print_events
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, whole_job
 from gpulayer.cli.render import (
@@ -17,19 +17,19 @@ from gpulayer.cli.render import (
     ago,
     clean,
     exit_text,
-    fitted_table,
     job_state,
     location,
     note,
     pairs,
+    print_json,
+    print_line,
+    print_now,
+    print_table,
+    print_wrapped,
     reason_code,
     reason_sentence,
     reason_text,
     refusal_lines,
-    say,
-    say_json,
-    say_now,
-    say_wrapped,
     utc,
 )
 from gpulayer.cli.urls import url_lines
@@ -96,7 +96,7 @@ def job_list(
     """
     found = connection.client().jobs("all" if all else state, stale, mine=mine, owner=owner)
     if json:
-        say_json(found)
+        print_json(found)
         return
     # Scripts may split the table of a cluster with one owner by position.
     is_shared = len({job.get("owner") for job in found} - {None}) > 1 or any(job.get("user_job") for job in found)
@@ -124,7 +124,7 @@ def job_list(
     optional = ["ID"] if len({job["name"] for job in found}) == len(found) else []
     optional += ["KIND", "AGE", "GPUS", "RESTARTS", *of_owner]
     names = ("NAME", "WHERE") if any(len(location(job)) > _ENDPOINT_WIDTH for job in found) else ("NAME",)
-    fitted_table(headers, rows, names=names, optional=optional, cuts_last=True, is_whole_elsewhere=True)
+    print_table(headers, rows, names=names, optional=optional, cuts_last=True, is_whole_elsewhere=True)
 
 
 def _list_reason(job: JobJson) -> str:
@@ -150,15 +150,15 @@ def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connecti
         found = handle.status(index) if found.get("tasks") else found
         found["replicas"] = [replica for replica in found["replicas"] if replica["index"] == index]
     if json:
-        say_json(found)
+        print_json(found)
         return
     is_served = found.get("gateway") and found["state"] not in (*ENDED_STATES, "stopping")
-    say_status(found, count, url_lines(handle, wait=False) if is_served else ())
+    print_status(found, count, url_lines(handle, wait=False) if is_served else ())
 
 
-def say_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()) -> None:
+def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()) -> None:
     """Print the status of a job that has `count` replicas."""
-    say(
+    print_line(
         pairs(
             job=found["name"],
             id=found["id"],
@@ -171,69 +171,71 @@ def say_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()) 
     )
     if image := found.get("image"):  # absent from a 0.1.0 daemon's response
         digest = f" ({image['digest'].rpartition('@')[2][:19]})" if image["digest"] else ""
-        say(f"image: {clean(image['reference'] + digest)}")
+        print_line(f"image: {clean(image['reference'] + digest)}")
     if found["command"]:
-        say(f"command: {clean(shlex.join(found['command']))}")
+        print_line(f"command: {clean(shlex.join(found['command']))}")
     ended_text = f", ended {ago(found['ended_at_utc'])} ago" if found["ended_at_utc"] else ""
     by = f" by {found['owner']}" if found.get("owner") else ""
-    say(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text}){by}")
+    print_line(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text}){by}")
     if gateway := found.get("gateway"):
-        say(f"gateway: {_gateway_text(gateway)}")
+        print_line(f"gateway: {_gateway_text(gateway)}")
     for line in addresses:
-        say(line)
+        print_line(line)
     if back := found["rolled_back"]:
-        say(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
+        print_line(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
     if scaling := found.get("autoscaling"):  # absent from a 0.1.0 daemon's response
-        _say_autoscaling(scaling)
+        _print_autoscaling(scaling)
     if (tasks := found.get("tasks")) and (indices := found["task_indices"]):
-        _say_array(found, tasks, indices)
+        _print_array(found, tasks, indices)
         return
-    told = None
+    job_reason = None
     if count != 1 or not _is_same(found["reason"], found["replicas"][0]["reason"]):
-        told = found["reason"]
-        _say_reason(told, "")
+        job_reason = found["reason"]
+        _print_reason(job_reason, "")
     for alike in _grouped(found["replicas"]):
-        _say_replica(alike[0], told, last=alike[-1]["index"])
+        _print_replica(alike[0], job_reason, last=alike[-1]["index"])
 
 
-def _say_array(found: JobStatusJson, tasks: TasksJson, indices: TaskIndicesJson) -> None:
+def _print_array(found: JobStatusJson, tasks: TasksJson, indices: TaskIndicesJson) -> None:
     has_ended = found["state"] in ENDED_STATES
     limits = pairs(parallelism=None if has_ended else tasks["parallelism"], retries_used=tasks["retries"] or None)
-    say(f"tasks: {progress_text(tasks)}{limits and f' ({limits})'}")
+    print_line(f"tasks: {progress_text(tasks)}{limits and f' ({limits})'}")
     for state in _TASK_STATES:
         if indices[state]:
             listed = indices[state].split(",")
             more = f",… ({tasks[state]} in all; see --json)" if len(listed) > _RANGES_SHOWN_MAX else ""
             label = "not started" if state == "waiting" and has_ended else state
-            say(f"  {label}: {','.join(listed[:_RANGES_SHOWN_MAX])}{more}")
-    _say_reason(found["reason"], "")
+            print_line(f"  {label}: {','.join(listed[:_RANGES_SHOWN_MAX])}{more}")
+    _print_reason(found["reason"], "")
     ended = [task for task in found["replicas"] if task["state"] == "ended"]
     others = [task for task in found["replicas"] if task["state"] != "ended"]
     for task in (*ended[:_TASKS_SHOWN_MAX], *others[:_TASKS_SHOWN_MAX]):
-        _say_replica(task, found["reason"], last=task["index"])
+        _print_replica(task, found["reason"], last=task["index"])
     if max(len(ended), len(others)) > _TASKS_SHOWN_MAX:
-        say(f"see any other task with: gpulayer job status {found['name']}.N")
+        print_line(f"see any other task with: gpulayer job status {found['name']}.N")
 
 
-def _say_autoscaling(scaling: AutoscalingJson) -> None:
-    say(
+def _print_autoscaling(scaling: AutoscalingJson) -> None:
+    print_line(
         f"autoscaling: {scaling['min_replicas']} to {scaling['max_replicas']} replicas, "
         f"target concurrency {scaling['target_concurrency']}, "
         f"scale down after {format_duration(round(scaling['scale_down_after_seconds']))}"
     )
     if load := scaling["load"]:
-        say(
+        print_line(
             f"  load: {load['in_flight']} in flight ({load['held']} held), {load['requests_per_second']:.3g} "
             f"requests/s; needs {counted(load['needed_replicas'], 'replica')}"
         )
         if load["limited_by"]:
-            say(f"  limited: {_LIMITS.get(load['limited_by'], load['limited_by'])}")
+            print_line(f"  limited: {_LIMITS.get(load['limited_by'], load['limited_by'])}")
     start, throughput = scaling["start_seconds"], scaling["throughput"]
     start_text = "unknown" if start is None else format_duration(round(start, 1))
     throughput_text = "unknown" if throughput is None else f"{throughput:.3g} requests/s per replica"
-    say(f"  measured: start time {start_text}, throughput {throughput_text}")
+    print_line(f"  measured: start time {start_text}, throughput {throughput_text}")
     if last := scaling["last_decision"]:
-        say(f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {clean(last['text'])}")
+        print_line(
+            f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {clean(last['text'])}"
+        )
 
 
 def _gateway_text(gateway: JobGateway) -> str:
@@ -264,13 +266,13 @@ def _grouped(replicas: Iterable[ReplicaJson]) -> list[list[ReplicaJson]]:
     return groups
 
 
-def _say_replica(replica: ReplicaJson, told: ReasonJson | None, *, last: int) -> None:
-    """Print a replica, or a group up to index `last`. The hint of `told`, the job's reason, is not repeated."""
+def _print_replica(replica: ReplicaJson, job_reason: ReasonJson | None, *, last: int) -> None:
+    """Print a replica, or a group up to index `last`. The hint of `job_reason` is not repeated."""
     devices = ",".join(
         device["uuid"] if device["share"] == 1 else f"{device['uuid']}:{device['share']:g}"
         for device in replica["devices"]
     )
-    say(
+    print_line(
         pairs(
             task=replica["index"] if last == replica["index"] else f"{replica['index']}-{last}",
             state=replica["state"],
@@ -288,21 +290,21 @@ def _say_replica(replica: ReplicaJson, told: ReasonJson | None, *, last: int) ->
             up=ago(replica["started_at_utc"]) if replica["pid"] and replica["started_at_utc"] else None,
         )
     )
-    _say_reason(replica["reason"], "  ", told)
+    _print_reason(replica["reason"], "  ", job_reason)
     if replica["next"]:
-        say(f"  next: {clean(replica['next'])}")
+        print_line(f"  next: {clean(replica['next'])}")
     for old in replica.get("draining", ()):
-        say(f"  attempt {old['attempt']} on {old['node']}: {reason_text(old['reason'])}")
+        print_line(f"  attempt {old['attempt']} on {old['node']}: {reason_text(old['reason'])}")
     if (check := replica.get("check")) and check["last"]:
-        say(f"  check: {_check_text(check['last'], check['failures'])}")
+        print_line(f"  check: {_check_text(check['last'], check['failures'])}")
     if replica["last_exit"]:
-        say(f"  last exit: {exit_text(replica['last_exit'])}")
+        print_line(f"  last exit: {exit_text(replica['last_exit'])}")
     if replica["warning"]:
-        say(f"  warning: {reason_text(replica['warning'])}")
+        print_line(f"  warning: {reason_text(replica['warning'])}")
     if replica["last_lines"]:
-        say("  last output:")
+        print_line("  last output:")
         for line in replica["last_lines"]:
-            say(f"    {clean(line)}")
+            print_line(f"    {clean(line)}")
 
 
 def _check_text(last: CheckResult, failures: int) -> str:
@@ -316,11 +318,11 @@ def _check_text(last: CheckResult, failures: int) -> str:
     return clean(f"{text}: {last['output']}" if last["output"] else text)
 
 
-def _say_reason(reason: ReasonJson | None, indent: str, told: ReasonJson | None = None) -> None:
+def _print_reason(reason: ReasonJson | None, indent: str, job_reason: ReasonJson | None = None) -> None:
     if reason:
-        say(f"{indent}reason: {reason_text(reason)}")
-        if reason["hint"] and not (told and told["hint"] == reason["hint"]):
-            say(f"{indent}hint: {clean(reason['hint'])}")
+        print_line(f"{indent}reason: {reason_text(reason)}")
+        if reason["hint"] and not (job_reason and job_reason["hint"] == reason["hint"]):
+            print_line(f"{indent}hint: {clean(reason['hint'])}")
 
 
 def job_events(
@@ -345,7 +347,7 @@ def job_events(
         Start each line with its offset.
     """
     found = job_handle(connection.client(), whole_job(job, "events")).events(after=since, follow=follow)
-    say_events(found, json=json, follow=follow, offsets=offsets)
+    print_events(found, json=json, follow=follow, offsets=offsets)
 
 
 def job_explain(
@@ -364,36 +366,36 @@ def job_explain(
         # An array explains only some of its tasks unless one is named.
         found = job_handle(connection.client(), job).explain(then)
     if json:
-        say_json(found)
+        print_json(found)
         return
-    say_wrapped(pairs(job=found["name"], id=found["id"], state=found["state"]), indent="  ", first="")
-    told = None
+    print_wrapped(pairs(job=found["name"], id=found["id"], state=found["state"]), indent="  ", first="")
+    job_reason = None
     if len(found["replicas"]) != 1 or not _is_same(found["reason"], found["replicas"][0]["reason"]):
-        told = found["reason"]
-        _say_reason(told, "")
+        job_reason = found["reason"]
+        _print_reason(job_reason, "")
     for replica in found["replicas"]:
         if index is None or replica["index"] == index:
-            _say_explanation(replica, told, is_about_then=then)
+            _print_explanation(replica, job_reason, is_about_then=then)
 
 
-def _say_explanation(replica: ExplainedReplica, told: ReasonJson | None, *, is_about_then: bool) -> None:
+def _print_explanation(replica: ExplainedReplica, job_reason: ReasonJson | None, *, is_about_then: bool) -> None:
     devices = ",".join(device["uuid"] for device in replica["devices"] or ())
-    say(pairs(replica=replica["index"], state=replica["state"], node=replica["node"], devices=devices or None))
-    _say_reason(replica["reason"], "  ", told)
+    print_line(pairs(replica=replica["index"], state=replica["state"], node=replica["node"], devices=devices or None))
+    _print_reason(replica["reason"], "  ", job_reason)
     for why in replica["why"]:
-        say(f"  {clean(why)}")
+        print_line(f"  {clean(why)}")
     if choice := replica["choice"]:
         others = ", ".join(f"{clean(other['node'])} (score {other['price']:g})" for other in choice["next_best"])
         beside = f"next best: {others}" if others else "no other node fitted"
-        say(f"  chosen with {clean(choice['text'])}; {beside}")
+        print_line(f"  chosen with {clean(choice['text'])}; {beside}")
     if is_about_then and replica["then"] is None:
-        say("  the log no longer has the verdicts from the time of placement")
+        print_line("  the log no longer has the verdicts from the time of placement")
     for line in refusal_lines(replica["then"] or ()):
-        say(f"  then {line}")
+        print_line(f"  then {line}")
     for line in refusal_lines(replica["refusals"]):
-        say(f"  {line}")
+        print_line(f"  {line}")
     for entry in replica["history"]:
-        say(f"  {format_duration(round(entry['ago_seconds'], 1))} ago: {clean(entry['text'])}")
+        print_line(f"  {format_duration(round(entry['ago_seconds'], 1))} ago: {clean(entry['text'])}")
 
 
 def job_endpoints(
@@ -411,24 +413,24 @@ def job_endpoints(
     whole_job(job, "endpoints")
     ready: list[str] = []
     if wait is not None:
-        asked = connection.client().job(job)
-        ready = asked.endpoints(wait=parse_duration(wait, "wait"))
+        handle = connection.client().job(job)
+        ready = handle.endpoints(wait=parse_duration(wait, "wait"))
     else:
-        asked = job_handle(connection.client(), job)
+        handle = job_handle(connection.client(), job)
     if watch:
-        for place, listed in enumerate(asked.watch_endpoints()):
+        for place, listed in enumerate(handle.watch_endpoints()):
             if json:
-                say_json(listed, indent=None)
+                print_json(listed, indent=None)
             else:
-                say_now("\n".join(([""] if place else []) + [item["endpoint"] for item in listed]))
+                print_now("\n".join(([""] if place else []) + [item["endpoint"] for item in listed]))
                 _note_unverified(listed)
         return
-    listed = _once_gossiped(asked, ready)
+    listed = _once_gossiped(handle, ready)
     if json:
-        say_json(listed)
+        print_json(listed)
         return
     for item in listed:
-        say(item["endpoint"])
+        print_line(item["endpoint"])
     _note_unverified(listed)
 
 
@@ -440,16 +442,16 @@ def job_url(job: JobOrReplica, /, *, json: Json = False, connection: Connection 
     name, index = job_and_replica(job)
     found = job_handle(connection.client(), name).url_document(index)
     if json:
-        say_json(found)
+        print_json(found)
     else:
-        say(clean(found["url"]))
+        print_line(clean(found["url"]))
 
 
-def _once_gossiped(asked: Job, ready: Sequence[str]) -> list[ReadyEndpoint]:
+def _once_gossiped(handle: Job, ready: Sequence[str]) -> list[ReadyEndpoint]:
     """List the endpoints, waiting briefly until gossip has caught up with those that the leader reported as ready."""
     deadline = time.monotonic() + GOSSIP_SECONDS_MAX
     while True:
-        listed = asked.endpoint_documents()
+        listed = handle.endpoint_documents()
         if {item["endpoint"] for item in listed}.issuperset(ready) or time.monotonic() > deadline:
             return listed
         time.sleep(0.05)

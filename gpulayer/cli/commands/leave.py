@@ -37,7 +37,7 @@ def leave(*, stop_all: bool = False, connection: Connection = LOCAL) -> None:
     """
     client, address = connection.client(), find_address(connection.url, connection.data_dir, os.environ)
     if stop_all:
-        _say_what_ends(client)
+        _print_what_ends(client)
     leave_and_wait(client, stop_all=stop_all)
     _check_nothing_is_kept(address)
     note("left the cluster; the daemon has exited")
@@ -54,7 +54,7 @@ def _check_nothing_is_kept(address: Address) -> None:
         )
 
 
-def _say_what_ends(client: Client) -> None:
+def _print_what_ends(client: Client) -> None:
     """List the jobs that will be cancelled, with their replicas on other nodes."""
     try:
         nodes, jobs = client.nodes(), client.jobs("live")
@@ -77,16 +77,16 @@ def _say_what_ends(client: Client) -> None:
 
 def leave_and_wait(client: Client, *, stop_all: bool) -> None:
     """Ask the daemon to leave, report its progress, and return once it has exited."""
-    told: int | None = None
+    reported: int | None = None
     has_left, warning = False, ""
     daemon = _daemon_process(client)
     try:
         for progress in client.leave(stop_all=stop_all):
             has_left, warning = progress["state"] == "left", progress.get("warning", "")
             left = progress.get("left")
-            if left and left != told:
+            if left and left != reported:
                 note(f"stopping: {left} {'replica' if left == 1 else 'replicas'} left")
-                told = left
+                reported = left
     except Unreachable:
         # The daemon may exit before it has finished its response.
         if not has_left:

@@ -8,7 +8,7 @@ import sys
 
 from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import Row, fitted_table, note, say_json
+from gpulayer.cli.render import Row, note, print_json, print_table
 from gpulayer.client import cluster_calls, logins
 from gpulayer.client.address import Secure, Trust, https_url, parse_url
 from gpulayer.client.logins import Login, forget, read_logins, save
@@ -92,10 +92,10 @@ def _list_logins(json: bool) -> None:
         for each in read_logins(os.environ)
     ]
     if json:
-        say_json(found)
+        print_json(found)
         return
     rows = [Row((each["cluster"], each["url"], each["fingerprint"])) for each in found]
-    fitted_table(("CLUSTER", "URL", "FINGERPRINT"), rows, is_whole_elsewhere=True)
+    print_table(("CLUSTER", "URL", "FINGERPRINT"), rows, is_whole_elsewhere=True)
 
 
 def _address(url: str) -> Secure:
@@ -116,13 +116,13 @@ def _known(address: Secure) -> Login | None:
 
 def _confirmed_ca(address: Secure, wanted: str | None, known: Login | None) -> str:
     """Fetch the CA, and return it once a fingerprint, an earlier login or the user has confirmed it."""
-    said = _checked_fingerprint(wanted) if wanted is not None else ""
+    expected = _checked_fingerprint(wanted) if wanted is not None else ""
     ca_pem = fetch_ca(address)
     found = logins.fingerprint(ca_pem)
-    if said:
-        if said != found:
+    if expected:
+        if expected != found:
             raise PermissionDenied(
-                f"the CA at {address} is {found}, not {said}",
+                f"the CA at {address} is {found}, not {expected}",
                 hint="check the URL; if it is the right cluster, the connection is being intercepted",
                 code="wrong_authority",
             )
@@ -136,7 +136,7 @@ def _confirmed_ca(address: Secure, wanted: str | None, known: Login | None) -> s
             ),
             code="wrong_authority",
         )
-    if known is None and not _asked(address, found):
+    if known is None and not _user_confirms(address, found):
         raise PermissionDenied(
             f"the CA at {address} was not confirmed",
             hint="gpulayer cluster status on a node shows the right fingerprint",
@@ -153,7 +153,7 @@ def _checked_fingerprint(text: str) -> str:
     return f"sha256:{match[1]}"
 
 
-def _asked(address: Secure, found: str) -> bool:
+def _user_confirms(address: Secure, found: str) -> bool:
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise InvalidRequest(
             f"cannot confirm the CA {found} without a terminal",

@@ -10,7 +10,7 @@ from cyclopts import Parameter
 from gpulayer.cli.commands.recovery import confirm
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, NodeName
-from gpulayer.cli.render import clean, note, reason_sentence, say, say_json
+from gpulayer.cli.render import clean, note, print_json, print_line, reason_sentence
 from gpulayer.client.stream import OUTAGE_REPORTED_AFTER_SECONDS, RECONNECT_SECONDS_MAX
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Unreachable
@@ -27,17 +27,17 @@ POLL_SECONDS = 0.5
 def node_cordon(node: NodeName, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
     """Stop placing new replicas on a node, until gpulayer node uncordon. Running replicas stay."""
     done = connection.client().cordon(node)
-    say_json(done) if json else say(f"{done['name']}: cordoned; no new replicas are placed on it")
+    print_json(done) if json else print_line(f"{done['name']}: cordoned; no new replicas are placed on it")
 
 
 def node_uncordon(node: NodeName, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
     """Allow placement on a node again, and end its drain. Replicas that have not moved yet stay."""
     done = connection.client().uncordon(node)
     if json:
-        say_json(done)
+        print_json(done)
     else:
         blocked = _blocks_of(done, None)
-        say(f"{done['name']}: {blocked[0]['text'] if blocked else 'uncordoned; it accepts new replicas'}")
+        print_line(f"{done['name']}: {blocked[0]['text'] if blocked else 'uncordoned; it accepts new replicas'}")
 
 
 def node_block(
@@ -71,10 +71,10 @@ def node_block(
         )
     done = connection.client().block(node, gpu=gpu, lasts_seconds=seconds, reason=reason)
     if json:
-        say_json(done)
+        print_json(done)
         return
     for block in _blocks_of(done, done["gpu"]):
-        say(f"{done['name']}{' ' + block['gpu'] if block['gpu'] else ''}: {clean(block['text'])}")
+        print_line(f"{done['name']}{' ' + block['gpu'] if block['gpu'] else ''}: {clean(block['text'])}")
 
 
 def node_unblock(
@@ -89,11 +89,11 @@ def node_unblock(
     """
     done = connection.client().unblock(node, gpu=gpu)
     if json:
-        say_json(done)
+        print_json(done)
         return
     left = [f"{block['gpu'] or 'the node'} is {clean(block['text'])}" for block in done["blocks"]]
     left += [f"it is still {mark}" for mark in done["marks"] if mark != "blocked"]
-    say("; ".join([f"{done['name']}: unblocked {gpu or ''}".rstrip(), *left]))
+    print_line("; ".join([f"{done['name']}: unblocked {gpu or ''}".rstrip(), *left]))
 
 
 def _blocks_of(state: NodeCareJson, gpu: str | None) -> list[Block]:
@@ -129,13 +129,13 @@ def node_drain(
     if wait:
         state = _wait_until_empty(client, state)
     if json:
-        say_json(state)
+        print_json(state)
     elif state["left"]:
-        say(f"{state['name']}: {counted(len(state['left']), 'replica')} remaining")
+        print_line(f"{state['name']}: {counted(len(state['left']), 'replica')} remaining")
         for line in why_left(state):
-            say(f"  {line}")
+            print_line(f"  {line}")
     else:
-        say(f"{state['name']}: drained; no replicas remain")
+        print_line(f"{state['name']}: drained; no replicas remain")
 
 
 def node_remove(
@@ -167,15 +167,15 @@ def node_remove(
             f"the replicas of {node} will count as lost; any that still run there are never stopped, and may run twice"
         )
     done = client.remove_node(node, abandon_replicas=abandon_replicas)
-    say_json(done) if json else say(f"{done['name']}: removed from the cluster")
+    print_json(done) if json else print_line(f"{done['name']}: removed from the cluster")
 
 
 def _wait_until_empty(client: Client, state: NodeCareJson) -> NodeCareJson:
-    told: list[str] = []
+    reported: list[str] = []
     while state["left"]:
         lines = why_left(state)
-        if lines != told:
-            told = lines
+        if lines != reported:
+            reported = lines
             note(
                 f"{counted(len(lines), 'replica')} remaining: "
                 + "; ".join(lines[:5])
@@ -189,15 +189,15 @@ def _wait_until_empty(client: Client, state: NodeCareJson) -> NodeCareJson:
 def _poll_drain(client: Client, node: str) -> NodeCareJson:
     """Poll the drain, retrying through an election or a daemon restart, because a drain may take hours."""
     lost_at = time.monotonic()
-    is_told = False
+    is_reported = False
     while True:
         try:
             state = client.drained(node)
         except Unreachable as error:
             if time.monotonic() - lost_at > RECONNECT_SECONDS_MAX:
                 raise
-            if not is_told and time.monotonic() - lost_at > OUTAGE_REPORTED_AFTER_SECONDS:
-                is_told = True
+            if not is_reported and time.monotonic() - lost_at > OUTAGE_REPORTED_AFTER_SECONDS:
+                is_reported = True
                 note(f"{clean(error.message)}; retrying (the drain continues; Ctrl-C stops waiting)")
             time.sleep(POLL_SECONDS)
         else:

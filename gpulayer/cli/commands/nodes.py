@@ -11,13 +11,13 @@ from gpulayer.cli.options import Json, NodeName
 from gpulayer.cli.render import (
     Row,
     clean,
-    fitted_table,
     gpus_of,
     pairs,
+    print_json,
+    print_line,
+    print_table,
+    print_wrapped,
     reason_sentence,
-    say,
-    say_json,
-    say_wrapped,
     short_names,
 )
 from gpulayer.model.units import counted, format_duration, format_size
@@ -43,9 +43,9 @@ def node_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
     found = connection.client().nodes()
     refresh(connection, found)
     if json:
-        say_json(found)
+        print_json(found)
         return
-    fitted_table(
+    print_table(
         (*NODE_HEADERS, "VERSION"),
         [Row((*node_cells(node), _version_cell(node)), troubles(node)) for node in found],
         names=("NODE", "ADDRESS"),
@@ -62,10 +62,10 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
     """Show one node's state, capacity, GPUs and replicas."""
     found = connection.client().node(node)
     if json:
-        say_json(found)
+        print_json(found)
         return
     load = found["load"]
-    _say_pairs(
+    _print_pairs(
         node=found["name"],
         id=found["id"],
         state=_state_and_marks(found).replace(" ", "_"),
@@ -76,11 +76,11 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
         supported_level=found.get("supported_level"),
     )
     for trouble in [*troubles(found), *found["warnings"]]:
-        say_wrapped(trouble, indent="  ")
-    _say_pairs(address=found["address"] or None, api=found["api"], peers=found["peer_address"])
+        print_wrapped(trouble, indent="  ")
+    _print_pairs(address=found["address"] or None, api=found["api"], peers=found["peer_address"])
     if gateway := found.get("gateway"):
-        _say_pairs(gateway=gateway["url"], domain=gateway["domain"])
-    _say_pairs(
+        _print_pairs(gateway=gateway["url"], domain=gateway["domain"])
+    _print_pairs(
         cpus=f"{found['cpus_free']:g}/{found['cpus']:g}",
         memory=f"{format_size(found['memory_free_mib'])}/{format_size(found['memory_mib'])}",
         disk=f"{format_size(found['disk_free_mib'])}/{format_size(found['disk_usable_mib'])}",
@@ -88,32 +88,32 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
         memory_load=f"{load['memory_percent']}%" if load else None,
         disk_load=f"{load['disk_percent']}%" if load else None,
     )
-    _say_pairs(**{f"numa{near['id']}": f"{near['cpus']}:{format_size(near['memory_mib'])}" for near in found["numa"]})
-    _say_pairs(**found["drivers"])
+    _print_pairs(**{f"numa{near['id']}": f"{near['cpus']}:{format_size(near['memory_mib'])}" for near in found["numa"]})
+    _print_pairs(**found["drivers"])
     if found["labels"]:
-        _say_pairs(labels=",".join(f"{key}={value}" for key, value in found["labels"].items()))
+        _print_pairs(labels=",".join(f"{key}={value}" for key, value in found["labels"].items()))
     if found["volumes"]:
-        _say_pairs(volumes=",".join(f"{name}={path}" for name, path in found["volumes"].items()))
+        _print_pairs(volumes=",".join(f"{name}={path}" for name, path in found["volumes"].items()))
     if engine := found.get("containers"):  # absent from a 0.1.0 daemon's response
-        _say_pairs(engine=engine["engine"], engine_version=engine["version"], engine_error=engine["error"])
+        _print_pairs(engine=engine["engine"], engine_version=engine["version"], engine_error=engine["error"])
     if gpus_of(found):
-        say()
-        say_devices([found])
-    say()
+        print_line()
+        print_devices([found])
+    print_line()
     if not found["replicas"]:
-        say("no replicas")
+        print_line("no replicas")
         return
-    fitted_table(
+    print_table(
         ("REPLICA", "STATE", "ENDPOINT", "GPUS", "RESTARTS", "REASON"),
         [_replica_row(replica) for replica in found["replicas"]],
         names=("REPLICA", "ENDPOINT"),
     )
 
 
-def _say_pairs(**fields: object) -> None:
-    words = pairs(**fields)
-    if words:
-        say_wrapped(words, indent="  ", first="")
+def _print_pairs(**fields: object) -> None:
+    text = pairs(**fields)
+    if text:
+        print_wrapped(text, indent="  ", first="")
 
 
 def _replica_row(replica: NodeReplica) -> Row:
@@ -191,8 +191,8 @@ def is_troubled(node: NodeFields) -> bool:
     return node["state"] != "alive" or bool(node["marks"] or node["conditions"] or troubles(node))
 
 
-def say_devices(nodes: Iterable[NodeFields]) -> None:
-    fitted_table(
+def print_devices(nodes: Iterable[NodeFields]) -> None:
+    print_table(
         ("NODE", "GPU", "MODEL", "MEMORY", "FREE", "HELD BY"),
         [row for node in nodes for row in _device_rows(node)],
         names=("NODE", "GPU", "MODEL"),

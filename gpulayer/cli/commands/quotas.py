@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import Row, fitted_table, note, say_json
+from gpulayer.cli.render import Row, note, print_json, print_table
 
 
 def quota_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
     """List the owners who have a quota or hold GPUs."""
     found = connection.client().quotas()
     if json:
-        say_json(found)
+        print_json(found)
         return
     rows = [
         Row((each["owner"], f"{each['held_gpus']:g}", "-" if each["max_gpus"] is None else f"{each['max_gpus']:g}"))
         for each in found
     ]
-    fitted_table(("OWNER", "HELD GPUS", "MAX GPUS"), rows, is_whole_elsewhere=True)
+    print_table(("OWNER", "HELD GPUS", "MAX GPUS"), rows, is_whole_elsewhere=True)
 
 
 def quota_set(owner: str, /, *, max_gpus: float, json: Json = False, connection: Connection = LOCAL) -> None:
@@ -32,7 +32,7 @@ def quota_set(owner: str, /, *, max_gpus: float, json: Json = False, connection:
     """
     made = connection.client().set_quota(owner, max_gpus)
     if json:
-        say_json(made)
+        print_json(made)
         return
     note(f"the GPU quota of {owner} is {made['max_gpus']:g}, of which {made['held_gpus']:g} in use")
 

@@ -13,7 +13,7 @@ from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import clean, note, say_json, utc
+from gpulayer.cli.render import clean, note, print_json, utc
 from gpulayer.model.errors import InvalidRequest, StorageFailed, Unreachable
 from gpulayer.model.units import counted
 
@@ -40,11 +40,11 @@ def cluster_recover(*, yes: bool = False, json: Json = False, connection: Connec
         _recover_stopped(_stopped(connection, error), is_confirmed=yes, as_json=json)
         return
     if not yes:
-        _say_plan(plan)
+        _print_plan(plan)
         confirm("this node becomes the only voter, and entries that only the missing nodes have are lost")
     found = client.recover(confirmed=True)
     if json:
-        say_json(found)
+        print_json(found)
     else:
         note(
             f"{found['node']} is the leader, in generation {found['generation']}; other nodes get its log as they "
@@ -52,7 +52,7 @@ def cluster_recover(*, yes: bool = False, json: Json = False, connection: Connec
         )
 
 
-def _say_plan(plan: RecoveredJson) -> None:
+def _print_plan(plan: RecoveredJson) -> None:
     note(f"the log of {plan['node']} ends at entry {plan['last_index']}, written at {utc(plan['last_change_utc'])}")
     for name, why in plan["missing"].items():
         note(f"missing: {name}: {clean(why)}")
@@ -97,7 +97,7 @@ def _recover_stopped(path: Path, *, is_confirmed: bool, as_json: bool) -> None:
         confirm("this node will start as the only voter, and entries that only other nodes have are lost")
     found = recover_stopped(path)
     if as_json:
-        say_json({"node": found.name, "index": found.state.index, "generation": found.state.generation})
+        print_json({"node": found.name, "index": found.state.index, "generation": found.state.generation})
     else:
         note(
             "recovered: gpulayer up on this data directory will lead the cluster, in generation "
@@ -169,10 +169,10 @@ def cluster_restore(
     found = read_backup(read_bytes(file, "backup", 2 * STATE_BYTES_MAX), file)
     os.umask(0o077)
     restore(given.data_dir, found, given.name)
-    words = [f"--data-dir {data_dir}"] * bool(data_dir) + [f"--name {name}"] * bool(name)
+    arguments = [f"--data-dir {data_dir}"] * bool(data_dir) + [f"--name {name}"] * bool(name)
     note(
         f"restored {counted(len(found.state.jobs), 'job')} as of {utc(found.made_at_utc)}; start the daemon with: "
-        + " ".join(["gpulayer up", *words])
+        + " ".join(["gpulayer up", *arguments])
     )
     if batches := [job.name for job in found.state.jobs.values() if job.is_live and job.spec.kind == "batch"]:
         named = ", ".join(sorted(batches)[:5]) + (" and others" if len(batches) > 5 else "")

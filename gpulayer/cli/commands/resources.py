@@ -11,7 +11,17 @@ from gpulayer.cli.commands.nodes import accepts_replicas, away_sentences, free_o
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, request_from_keys
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import Row, clean, fitted_table, note, refusal_lines, say, say_json, say_wrapped, short_names
+from gpulayer.cli.render import (
+    Row,
+    clean,
+    note,
+    print_json,
+    print_line,
+    print_table,
+    print_wrapped,
+    refusal_lines,
+    short_names,
+)
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import REPLICAS_MAX
 from gpulayer.model.units import MILLI, format_size
@@ -47,14 +57,14 @@ def resources_detect(*, json: Json = False, config: str | None = None, data_dir:
     gc.enable()
     from gpulayer.runtime.accelerators.survey import DriverQuery, survey
 
-    asked = DriverQuery()  # start early, because it takes as long as everything below
+    query = DriverQuery()  # start early, because it takes as long as everything below
     from gpulayer.node.config import UpOptions, load_config
     from gpulayer.runtime.host.detect import detect_host
 
     given = load_config(UpOptions(config=config, data_dir=data_dir), os.environ, uid=os.getuid())
     host = detect_host(given.data_dir)
     found = survey(
-        asked,
+        query,
         data_dir=given.data_dir,
         declared=given.accelerators,
         excluded=given.devices_excluded,
@@ -63,11 +73,11 @@ def resources_detect(*, json: Json = False, config: str | None = None, data_dir:
     for warning in (*given.warnings, *found.warnings):
         note(f"warning: {clean(warning)}")
     if json:
-        say_json(_document(host, found, given))
+        print_json(_document(host, found, given))
     else:
-        _say_host(host, found, given)
-        _say_devices(found)
-        _say_undetected([*found.undetected, *host.undetected])
+        _print_host(host, found, given)
+        _print_devices(found)
+        _print_undetected([*found.undetected, *host.undetected])
     return 1 if found.gpu_detect == "error" else 0
 
 
@@ -130,51 +140,51 @@ def _device_document(found: SurveyedDevice) -> dict[str, object]:
     }
 
 
-def _say_host(host: Host, found: Survey, given: Config) -> None:
-    _say("host", f"{host.hostname}, {host.kernel}")
+def _print_host(host: Host, found: Survey, given: Config) -> None:
+    _print_fact("host", f"{host.hostname}, {host.kernel}")
     cpus_milli, memory_mib = given.cpus_milli or host.cpus_milli, given.memory_mib or host.memory_mib
     part = f", {cpus_milli / MILLI:g} of them for jobs" if cpus_milli != host.cpus * MILLI else ""
-    _say("cpu", f"{host.cpu_model}, {host.cpus} CPUs{part}")
+    _print_fact("cpu", f"{host.cpu_model}, {host.cpus} CPUs{part}")
     part = f", {format_size(memory_mib)} of it for jobs" if memory_mib != host.memory_all_mib else ""
     available = host.memory_available_mib
     left = "" if available is None else f", {format_size(available)} available"
-    _say("memory", f"{format_size(host.memory_all_mib)}{part}{left}")
+    _print_fact("memory", f"{format_size(host.memory_all_mib)}{part}{left}")
     if host.disk_mib:
         free = f"{format_size(host.disk_free_mib)} free"
-        _say("disk", f"{format_size(host.disk_mib)}, {free}, at {host.disk_path}")
+        _print_fact("disk", f"{format_size(host.disk_mib)}, {free}, at {host.disk_path}")
     gpus_near = _names_by_numa(found)
     for near in host.numa:
         gpus = gpus_near.get(near.id, ())
         parts = [f"CPUs {near.cpus}" if near.cpus else "no CPUs", format_size(near.memory_mib)]
         parts += [f"GPUs {_ranges(gpus)}"] if gpus else []
-        _say(f"numa {near.id}", ", ".join(parts))
+        _print_fact(f"numa {near.id}", ", ".join(parts))
     drivers = ", ".join(f"{name} {version}" for name, version in _drivers(host, found, given).items())
     if drivers:
-        _say("drivers", drivers)
+        _print_fact("drivers", drivers)
     if given.volumes:
-        _say("volumes", ", ".join(f"{name} at {path}" for name, path in given.volumes))
+        _print_fact("volumes", ", ".join(f"{name} at {path}" for name, path in given.volumes))
     for group in _links(found):
-        _say("nvlink", group)
+        _print_fact("nvlink", group)
 
 
-def _say(label: str, text: str) -> None:
-    say_wrapped(text, indent=" " * (_LABEL_WIDTH + 2), first=f"{label:{_LABEL_WIDTH}}  ")
+def _print_fact(label: str, text: str) -> None:
+    print_wrapped(text, indent=" " * (_LABEL_WIDTH + 2), first=f"{label:{_LABEL_WIDTH}}  ")
 
 
-def _say_devices(found: Survey) -> None:
+def _print_devices(found: Survey) -> None:
     gpus = [each for each in found.devices if each.device.kind != "cpu"]
-    say()
+    print_line()
     if not gpus:
-        say("no GPUs")
+        print_line("no GPUs")
         return
     names = _short_names(found)
-    fitted_table(
+    print_table(
         ("GPU", "MODEL", "MEMORY", "CC", "NUMA", "FOR JOBS"),
         [_device_row(each, names[each.device.uuid]) for each in gpus],
         names=("GPU", "MODEL"),
     )
-    say()
-    fitted_table(
+    print_line()
+    print_table(
         ("GPU", "UUID", "PCI BUS ID"),
         [Row((names[each.device.uuid], each.device.uuid, each.device.pci_bus_id or "-")) for each in gpus],
         names=("GPU",),
@@ -189,7 +199,7 @@ def _device_row(found: SurveyedDevice, name: str) -> Row:
     usage = [f"{busy_percent}% busy"] if busy_percent is not None else []
     usage += [f"{format_size(used_mib)} used"] if used_mib is not None else []
     notes += [", ".join(usage)] if usage else []
-    notes += [_user_words(user) for user in users[:USERS_SHOWN_MAX]]
+    notes += [_process_text(user) for user in users[:USERS_SHOWN_MAX]]
     more = max(found.user_count, len(users)) - USERS_SHOWN_MAX
     notes += [f"and {more} more processes"] if more > 0 else []
     cells = (
@@ -199,12 +209,12 @@ def _device_row(found: SurveyedDevice, name: str) -> Row:
         format_size(device.memory_mib) if device.memory_mib else "-",
         device.compute_capability or "-",
         "-" if device.numa_node is None else device.numa_node,
-        _use_words(found),
+        _availability(found),
     )
     return Row(cells, notes)
 
 
-def _use_words(found: SurveyedDevice) -> str:
+def _availability(found: SurveyedDevice) -> str:
     if found.usable_milli == MILLI:
         return "yes, declared" if found.device.source == "declared" else "yes"
     part = f"{found.usable_milli / MILLI:g} of it" if found.usable_milli else "no"
@@ -214,7 +224,7 @@ def _use_words(found: SurveyedDevice) -> str:
 _STATES = {"in_use": "in use", "unhealthy": "unhealthy", "excluded": "excluded", "split": "MIG mode", "usable": ""}
 
 
-def _user_words(user: User) -> str:
+def _process_text(user: User) -> str:
     """Describe a process: `pid 4711 of root, 20GiB: python train.py`."""
     whose = f" of {user.user}" if user.user else ""
     size = "" if user.memory_mib is None else f", {format_size(user.memory_mib)}"
@@ -223,13 +233,13 @@ def _user_words(user: User) -> str:
     return f"pid {user.pid}{whose}{size}{ours}{command and ': ' + command}"
 
 
-def _say_undetected(reasons: Sequence[str]) -> None:
+def _print_undetected(reasons: Sequence[str]) -> None:
     if not reasons:
         return
-    say()
-    say("not detected:")
+    print_line()
+    print_line("not detected:")
     for reason in reasons:
-        say_wrapped(reason, indent="    ", first="  - ")
+        print_wrapped(reason, indent="    ", first="  - ")
 
 
 # --- topology -----------------------------------------------------------------------------------------------------
@@ -310,35 +320,35 @@ def resources_list(
     """
     keys = given_keys(options)
     if fits:
-        _say_fits(keys, file, connection, json=json)
+        _print_fits(keys, file, connection, json=json)
         return
     if keys or file is not None:
         name = next(iter(keys), "file").replace("_", "-")
         raise InvalidRequest(f"--{name} applies only with --fits", hint="add --fits")
     found = connection.client().resources()
     if json:
-        say_json(found)
+        print_json(found)
         return
     if found["models"]:
-        fitted_table(
+        print_table(
             ("MODEL", "MEMORY", "IDLE", "ALL", "MOST", "ON NODE"),
             [_model_row(model) for model in found["models"]],
             names=("MODEL",),
         )
     else:
-        say("no GPUs")
-    say()
-    say("idle/all by node:")
-    fitted_table(
+        print_line("no GPUs")
+    print_line()
+    print_line("idle/all by node:")
+    print_table(
         ("NODE", "CPUS", "MEMORY", "GPUS", "DISK", "DRIVER", "CUDA"),
         [_node_row(node) for node in found["nodes"]],
         names=("NODE",),
     )
     if found["away"]:
-        say()
-        say("not alive, and not counted above:")
+        print_line()
+        print_line("not alive, and not counted above:")
         for sentence in away_sentences(found["away"]):
-            say_wrapped(sentence, indent="    ", first="  ")
+            print_wrapped(sentence, indent="    ", first="  ")
 
 
 _FIT_KEYS = {key for key, flag in FLAGS.items() if flag.option.group == "needs"} | {
@@ -350,7 +360,7 @@ _FIT_KEYS = {key for key, flag in FLAGS.items() if flag.option.group == "needs"}
 add_job_options(resources_list, only=_FIT_KEYS)
 
 
-def _say_fits(keys: Mapping[str, Any], file: str | None, connection: Connection, *, json: bool) -> None:
+def _print_fits(keys: Mapping[str, Any], file: str | None, connection: Connection, *, json: bool) -> None:
     if file is not None:
         from gpulayer.cli.job_file import with_file
 
@@ -358,28 +368,28 @@ def _say_fits(keys: Mapping[str, Any], file: str | None, connection: Connection,
     request = request_from_keys({**keys, "command": ["true"]})
     found = connection.client().fits(request)
     if json:
-        say_json(found)
+        print_json(found)
         return
     count, able = found["replicas"], [node for node in found["nodes"] if node["replicas"]]
     limit = " (one per node; --spread any allows more)" if count and request.spec.spread == "node" else ""
     # A node's count stops at the most replicas that a job may have.
     rows = [Row((node["node"], "no limit" if node["replicas"] >= REPLICAS_MAX else node["replicas"])) for node in able]
     if count >= REPLICAS_MAX:
-        say("no limit: as many replicas as a job may have could start now")
+        print_line("no limit: as many replicas as a job may have could start now")
     else:
-        say(f"{count} replica{'' if count == 1 else 's'} could start now{limit}")
+        print_line(f"{count} replica{'' if count == 1 else 's'} could start now{limit}")
     if able:
-        say()
-        fitted_table(("NODE", "REPLICAS"), rows, names=("NODE",))
+        print_line()
+        print_table(("NODE", "REPLICAS"), rows, names=("NODE",))
     if refusals := [node["refusal"] for node in found["nodes"] if node["refusal"]]:
-        say()
+        print_line()
         for line in refusal_lines(refusals):
-            say(line)
+            print_line(line)
 
 
 def _model_row(model: ModelCapacity) -> Row:
     """Return a model's row, with a note about the GPUs that are not idle."""
-    taken = [f"{model[use]} {words}" for use, words in _USES.items() if model[use]]
+    taken = [f"{model[use]} {label}" for use, label in _USES.items() if model[use]]
     taken += [f"{model['share_open']:g} available as shares"] if model["share_open"] else []
     cells = (
         model["model"],

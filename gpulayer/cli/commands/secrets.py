@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.errors import value_as_argument
 from gpulayer.cli.options import Json, needing_current_version
-from gpulayer.cli.render import Row, ago, clean, fitted_table, note, say_json
+from gpulayer.cli.render import Row, ago, clean, note, print_json, print_table
 from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_bytes
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.secret import checked_secret_name, checked_value
@@ -44,7 +44,7 @@ def secret_set(name: str, /, *, file: str | None = None, json: Json = False, con
     if remark := _remark(name, value):
         note(f"note: {remark}; it was stored like that")
     if json:
-        say_json(stored)
+        print_json(stored)
         return
     note(f"set secret {name} of {clean(stored['owner'])} to version {stored['version']}")
     if stored["jobs"]:
@@ -97,13 +97,13 @@ def secret_list(
     with needing_current_version("secrets"):
         found = connection.client().secrets(all=all, owner=owner)
     if json:
-        say_json(found)
+        print_json(found)
         return
     rows = [
         Row((each["name"], each["owner"], str(each["version"]), ago(each["set_at_utc"]), each["key"], _jobs_of(each)))
         for each in found
     ]
-    fitted_table(("NAME", "OWNER", "VERSION", "AGE", "KEY", "JOBS"), rows, is_whole_elsewhere=True)
+    print_table(("NAME", "OWNER", "VERSION", "AGE", "KEY", "JOBS"), rows, is_whole_elsewhere=True)
 
 
 def _jobs_of(secret: SecretJson) -> str:
@@ -128,4 +128,4 @@ def secret_remove(
         Remove this owner's secret. Needs the role admin.
     """
     connection.client().remove_secret(name, owner=owner)
-    say_json({"name": name, "removed": True}) if json else note(f"removed secret {name}")
+    print_json({"name": name, "removed": True}) if json else note(f"removed secret {name}")

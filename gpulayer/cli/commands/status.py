@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from gpulayer.cli.commands.nodes import NODE_HEADERS, is_troubled, node_cells, say_devices, troubles
+from gpulayer.cli.commands.nodes import NODE_HEADERS, is_troubled, node_cells, print_devices, troubles
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Follow, Json, JsonLines
 from gpulayer.cli.render import (
     Row,
     clean,
-    fitted_table,
     job_state,
     location,
     pairs,
+    print_json,
+    print_line,
+    print_now,
+    print_table,
+    print_wrapped,
     reason_text,
-    say,
-    say_json,
-    say_now,
-    say_wrapped,
     utc,
 )
 from gpulayer.model.units import format_duration
@@ -40,14 +40,14 @@ def status(*, json: Json = False, connection: Connection = LOCAL) -> None:
     """
     found = connection.client().status()
     if json:
-        say_json(found)
+        print_json(found)
     else:
-        say_cluster(found)
+        print_cluster(found)
 
 
-def say_cluster(found: StatusJson) -> None:
+def print_cluster(found: StatusJson) -> None:
     """Print the status on one screen, however many nodes there are."""
-    say_wrapped(
+    print_wrapped(
         pairs(
             cluster=found["cluster_id"] or None,
             leader=found["leader"],
@@ -60,61 +60,61 @@ def say_cluster(found: StatusJson) -> None:
         first="",
     )
     for warning in found["warnings"]:
-        say(f"warning: {clean(warning)}")
-    say()
+        print_line(f"warning: {clean(warning)}")
+    print_line()
     is_folded = len(found["nodes"]) > NODES_EACH_MAX
-    _say_nodes(found, is_folded=is_folded)
+    _print_nodes(found, is_folded=is_folded)
     if found["gpus"]:
-        say()
+        print_line()
         headers, has_away = ["MODEL", "FREE", "ALL"], any(gpu["away"] for gpu in found["gpus"])
         usage = [
             Row((gpu["model"], f"{gpu['free']:g}", f"{gpu['all']:g}", *([f"{gpu['away']:g}"] if has_away else [])))
             for gpu in found["gpus"]
         ]
-        fitted_table(headers + (["AWAY"] if has_away else []), usage, names=("MODEL",))
+        print_table(headers + (["AWAY"] if has_away else []), usage, names=("MODEL",))
         if not is_folded:
-            say()
-            say_devices(found["nodes"])
-    say()
+            print_line()
+            print_devices(found["nodes"])
+    print_line()
     by_state = ", ".join(f"{count} {state}" for state, count in found["jobs"].items() if count)
     if found["log_unknown"]:
-        say(f"jobs: {by_state or 'none'} (as reported by the nodes)")
-        _say_job(f"the queue is unknown: {clean(found['log_unknown'])}")
+        print_line(f"jobs: {by_state or 'none'} (as reported by the nodes)")
+        _print_job(f"the queue is unknown: {clean(found['log_unknown'])}")
         return
-    say(f"jobs: {by_state or 'none'}")
+    print_line(f"jobs: {by_state or 'none'}")
     services = found.get("services", [])  # a 0.1.0 daemon reports none
     for job in services[:SERVICES_SHOWN_MAX]:
         where = f", {job['ready']} of {job['replicas']} ready: {location(job)}" if job["replicas"] else ""
-        _say_job(f"{job['name']} is {job['state']}{where}")
+        _print_job(f"{job['name']} is {job['state']}{where}")
     if len(services) > SERVICES_SHOWN_MAX:
-        _say_job("more services are running: gpulayer job list")
+        _print_job("more services are running: gpulayer job list")
     queued = {job["id"] for job in found["queued"]}
     for waiting in found["queued"]:
-        _say_job(f"{waiting['name']} is waiting: {reason_text(waiting['reason']) or 'about to be placed'}")
+        _print_job(f"{waiting['name']} is waiting: {reason_text(waiting['reason']) or 'about to be placed'}")
     for job in found["unhealthy"]:
         if job["id"] not in queued:
             why = reason_text(job["reason"])
             ready = f"{job['ready']} of {job['replicas']} ready"
-            _say_job(f"{job['name']} is {job_state(job)}, {ready}{why and ': ' + why}")
+            _print_job(f"{job['name']} is {job_state(job)}, {ready}{why and ': ' + why}")
 
 
-def _say_nodes(found: StatusJson, *, is_folded: bool) -> None:
-    told = set(found["warnings"])  # the responding node's warnings have been printed
+def _print_nodes(found: StatusJson, *, is_folded: bool) -> None:
+    reported = set(found["warnings"])  # the responding node's warnings have been printed
     shown = [node for node in found["nodes"] if not is_folded or is_troubled(node)]
     if is_folded:
-        say("nodes: " + ", ".join(f"{count} {state}" for state, count in found["nodes_by_state"].items()))
+        print_line("nodes: " + ", ".join(f"{count} {state}" for state, count in found["nodes_by_state"].items()))
     rows = [
-        Row(node_cells(node), [clean(trouble) for trouble in troubles(node) if trouble not in told])
+        Row(node_cells(node), [clean(trouble) for trouble in troubles(node) if trouble not in reported])
         for node in shown[: TROUBLED_SHOWN_MAX if is_folded else None]
     ]
     if rows:
-        fitted_table(NODE_HEADERS, rows, names=("NODE", "ADDRESS"))
+        print_table(NODE_HEADERS, rows, names=("NODE", "ADDRESS"))
     if len(shown) > len(rows):
-        say(f"and {len(shown) - len(rows)} more: gpulayer node list")
+        print_line(f"and {len(shown) - len(rows)} more: gpulayer node list")
 
 
-def _say_job(text: str) -> None:
-    say_wrapped(text, indent="    ", first="  ")
+def _print_job(text: str) -> None:
+    print_wrapped(text, indent="    ", first="  ")
 
 
 def events(
@@ -137,21 +137,21 @@ def events(
         Start each line with its offset.
     """
     client = connection.client(meanwhile="jobs keep running; Ctrl-C stops waiting")
-    say_events(client.events(after=since, follow=follow), json=json, follow=follow, offsets=offsets)
+    print_events(client.events(after=since, follow=follow), json=json, follow=follow, offsets=offsets)
 
 
-def say_events(found: Iterable[EventJson], *, json: bool, follow: bool, offsets: bool) -> None:
+def print_events(found: Iterable[EventJson], *, json: bool, follow: bool, offsets: bool) -> None:
     """Print one line per event: time, subject, node and text."""
     if not (json or follow or offsets):
         # A node that was unreachable delivers its events late, so sort them by time.
         found = sorted(found, key=lambda event: event["at_utc"])
     for event in found:
         if json:
-            say_json(event, indent=None)
+            print_json(event, indent=None)
             continue
         subject = event["job_name"] or event["job"]
         if subject and event["replica"] is not None:
             subject = f"{subject}.{event['replica']}"
         offset = event["offset"] if offsets else ""
-        words = (offset, utc(event["at_utc"]), subject, event["node"], clean(event["text"]))
-        (say_now if follow else say)(" ".join(str(word) for word in words if word))
+        parts = (offset, utc(event["at_utc"]), subject, event["node"], clean(event["text"]))
+        (print_now if follow else print_line)(" ".join(str(part) for part in parts if part))

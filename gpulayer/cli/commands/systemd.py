@@ -15,7 +15,7 @@ from typing import Annotated, Any, TypeAlias
 
 from cyclopts import Parameter
 
-from gpulayer.cli.render import clean, note, say
+from gpulayer.cli.render import clean, note, print_line
 from gpulayer.cli.systemd_unit import own_command, unit_text
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
 from gpulayer.model.locations import CONFIG_PATH, config_home, user_config_path
@@ -108,11 +108,11 @@ def systemd(
     checked = load_config(options, {}, uid=os.geteuid())
     if print:
         for key, value in settings.items():
-            arguments += [word for each in (value if key == "join" else [value]) for word in (f"--{key}", each)]
+            arguments += [argument for each in (value if key == "join" else [value]) for argument in (f"--{key}", each)]
         arguments += ["--run-as", run_as] if run_as else []
         if token_file:  # unlike the flag, the variable allows the file to be deleted after the join
             environment["GPULAYER_JOIN_TOKEN_FILE"] = str(_absolute(token_file))
-        say(unit_text(arguments, environment, is_user=user).rstrip("\n"))
+        print_line(unit_text(arguments, environment, is_user=user).rstrip("\n"))
         return
     unit = unit_text(arguments, environment, is_user=user)
     scope = ["--user"] if user else []
@@ -134,8 +134,8 @@ def systemd(
         note(f"warning: the unit runs {own_command()[0]}, which may be gone after a reboot; move it to /usr/local/bin")
     if not now:
         note(f"wrote {unit_path}; now run:")
-        say(" ".join(["systemctl", *scope, "daemon-reload"]))
-        say(" ".join(["systemctl", *scope, "enable", "--now", "gpulayer"]))
+        print_line(" ".join(["systemctl", *scope, "daemon-reload"]))
+        print_line(" ".join(["systemctl", *scope, "enable", "--now", "gpulayer"]))
         return
     note(f"wrote {unit_path}; starting the daemon")
     _start(scope, previous)
@@ -143,7 +143,7 @@ def systemd(
         token_copy.unlink(missing_ok=True)
     if user and _run("loginctl", "--no-ask-password", "enable-linger", str(os.geteuid())).returncode != 0:
         note(f"warning: the daemon and its jobs end when you log out; run: sudo loginctl enable-linger {os.geteuid()}")
-    say("gpulayer is running and enabled; check this host with: gpulayer doctor")
+    print_line("gpulayer is running and enabled; check this host with: gpulayer doctor")
 
 
 def _absolute(path: str) -> Path:
@@ -186,11 +186,11 @@ def _provide_account(name: str) -> None:
         raise InvalidRequest(f"--run-as: {error}", hint="name a new account, such as gpulayer-jobs") from None
 
 
-def _known(look_up: Callable[[str], object], *names: str) -> list[str]:
+def _known(find: Callable[[str], object], *names: str) -> list[str]:
     found = []
     for name in names:
         with suppress(KeyError):
-            look_up(name)
+            find(name)
             found.append(name)
     return found
 

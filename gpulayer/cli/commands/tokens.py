@@ -10,7 +10,7 @@ from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import Row, fitted_table, note, say, say_json, utc
+from gpulayer.cli.render import Row, note, print_json, print_line, print_table, utc
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
 from gpulayer.model.units import format_duration, parse_duration
@@ -77,7 +77,7 @@ def token_create(
         join_token = client.create_join_token(
             uses=1 if uses is None else uses, lasts_seconds=seconds, advertise=advertise or "", node=node
         )
-        say_json(join_token) if json else _say_join_token(join_token, seconds)
+        print_json(join_token) if json else _print_join_token(join_token, seconds)
         return
     if role is None:
         raise InvalidRequest(
@@ -93,9 +93,9 @@ def token_create(
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
     made = client.create_token(role, label, job=job, user=user, lasts_seconds=lasts_seconds, max_gpus=max_gpus)
     if json:
-        say_json(made)
+        print_json(made)
         return
-    say(made["token"])
+    print_line(made["token"])
     scope = f" for {'all services' if job is None else f'service {job}'}" if role == "invoke" else ""
     scope += f" for {user}" if user else ""
     scope += "" if made.get("max_gpus") is None else f", with a GPU quota of {made['max_gpus']:g}"
@@ -103,8 +103,8 @@ def token_create(
     note(f"role {made['role']}{scope}; revoke it with: gpulayer token revoke {made['id']}")
 
 
-def _say_join_token(made: NewJoinTokenJson, seconds: float) -> None:
-    say(_command_to_join(made))
+def _print_join_token(made: NewJoinTokenJson, seconds: float) -> None:
+    print_line(_command_to_join(made))
     within, revoke = format_duration(seconds), f"revoke it with: gpulayer token revoke {made['id']}"
     if made["node"] is not None:
         note(
@@ -132,7 +132,7 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
     """List the API tokens and join tokens, without their secrets."""
     found = connection.client().tokens()
     if json:
-        say_json(found)
+        print_json(found)
         return
     rows = [
         Row(
@@ -147,7 +147,7 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
         )
         for token in found
     ]
-    fitted_table(("ID", "ROLE", "JOB", "USER", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
+    print_table(("ID", "ROLE", "JOB", "USER", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
 
 
 def _job_of(token: ListedToken) -> str:
@@ -170,10 +170,12 @@ def whoami(*, json: Json = False, connection: Connection = LOCAL) -> None:
     """Show your role, and the name that owns your jobs and secrets."""
     found = connection.client().whoami()
     if json:
-        say_json(found)
+        print_json(found)
         return
     how = "the local socket" if found["token"] is None else f"token {found['token']}"
-    say(f"{found['name']}, with the role {found['role']} through {how} {_expiry(found['expires_at_utc'])}".strip())
+    print_line(
+        f"{found['name']}, with the role {found['role']} through {how} {_expiry(found['expires_at_utc'])}".strip()
+    )
 
 
 def token_revoke(token_id: str, /, *, connection: Connection = LOCAL) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import needing_current_version
-from gpulayer.cli.render import say, say_json
+from gpulayer.cli.render import print_json, print_line
 from gpulayer.cli.top import terminal
 from gpulayer.cli.top.screen import Link, View, layout, pressed, snapshot
 from gpulayer.cli.top.tables import Tables
@@ -42,10 +42,10 @@ def top(*, once: bool = False, json: bool = False, connection: Connection = LOCA
     with needing_current_version("the overview"):
         overview = client.overview()
     if json:
-        say_json(overview)
+        print_json(overview)
     elif once or not terminal.is_interactive():
         for line in snapshot(Tables(overview), terminal.size()[0] if sys.stdout.isatty() else None):
-            say(terminal.painted(line))
+            print_line(terminal.painted(line))
     else:
         try:
             _show(client, overview)

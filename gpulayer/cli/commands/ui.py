@@ -15,7 +15,7 @@ from cyclopts import Parameter
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, needing_current_version
 from gpulayer.cli.page_relay import LINK_SECONDS, PageRelay
-from gpulayer.cli.render import note, say_json, say_now
+from gpulayer.cli.render import note, print_json, print_now
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import format_duration
 
@@ -46,10 +46,10 @@ def ui(
         role = client.whoami()["role"]
     relay = PageRelay(client, port)
     if json:
-        say_json({"url": relay.url, "link": relay.link(), "role": role}, indent=None)
+        print_json({"url": relay.url, "link": relay.link(), "role": role}, indent=None)
         sys.stdout.flush()
     else:
-        say_now(relay.link())
+        print_now(relay.link())
     note(f"this link signs in one browser as {role}, within {format_duration(LINK_SECONDS)}; Ctrl-C stops")
     if not no_browser and _has_desktop():
         # Some browsers return only when they are closed.

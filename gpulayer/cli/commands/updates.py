@@ -12,7 +12,7 @@ from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.preflight import secret_notes
-from gpulayer.cli.render import Row, ago, clean, fitted_table, note, reason_sentence, say_json
+from gpulayer.cli.render import Row, ago, clean, note, print_json, print_table, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.requests import changes_of
@@ -75,13 +75,13 @@ def job_update(
     """
     whole_job(job, "update")
     wait_seconds, healthy = wait_limit(wait, detach), parse_duration(min_healthy, "min-healthy")
-    asked = given_keys({**options, "command": command})
+    given = given_keys({**options, "command": command})
     request, changes = None, dict[str, Any]()
     if file is None:
-        changes = _changes(asked, tuple(word for word in unset if not word.startswith(_ONE_SECRET)))
+        changes = _changes(given, tuple(item for item in unset if not item.startswith(_ONE_SECRET)))
         changes_of(changes, "cli")
     else:
-        keys = with_file(file, asked) | {"service": True}
+        keys = with_file(file, given) | {"service": True}
         request = request_from_keys(keys)
         changes = {"replicas": request.spec.replicas} if "replicas" in keys else {}
     if not (changes or unset) and request is None and not renew:
@@ -100,30 +100,30 @@ def job_update(
     before = handle.status()
     if changes.get("check"):
         validate_change(changes["check"], handle.spec().get("check"))
-    dropped = [word.removeprefix(_ONE_SECRET) for word in unset if word.startswith(_ONE_SECRET)]
+    dropped = [item.removeprefix(_ONE_SECRET) for item in unset if item.startswith(_ONE_SECRET)]
     if dropped or changes.get("secrets"):
         changes["secrets"] = _secrets_after(handle, dropped, changes.get("secrets", []))
     env = changes.get("env") or {} if request is None else dict(request.spec.env)
     for text in secret_notes(env):
         note(f"note: {clean(text)}")
     try:
-        answer = handle.update(request, renew=renew, max_unavailable=max_unavailable, min_healthy=healthy, **changes)
+        response = handle.update(request, renew=renew, max_unavailable=max_unavailable, min_healthy=healthy, **changes)
     except InvalidRequest as error:
         raise (request is None and error.field and _as_typed(handle, changes)) or error from None
     if before["kind"] == "batch":
-        what = f"updated (changed: {', '.join(answer['changed'])})" if answer["changed"] else "unchanged"
-        say_json(answer) if json else note(f"{answer['name']} is {what}")
+        what = f"updated (changed: {', '.join(response['changed'])})" if response["changed"] else "unchanged"
+        print_json(response) if json else note(f"{response['name']} is {what}")
         return
-    _followed(handle, before, answer, wait_seconds, detach=detach, json=json)
+    _followed(handle, before, response, wait_seconds, detach=detach, json=json)
 
 
 def _secrets_after(job: Job, dropped: list[str], added: list[str] | None) -> list[str] | None:
     """Return the job's references without those that have a `dropped` name or variable, and with the `added` ones."""
     old = job.spec().get("secrets", [])
-    for word in dropped:
-        if not any(word in each.split("=") for each in old):
+    for item in dropped:
+        if not any(item in each.split("=") for each in old):
             hint = f"it uses {', '.join(old) or 'none'}"
-            raise InvalidRequest(f"unset: {job.name} does not use a secret {word!r}", hint=hint)
+            raise InvalidRequest(f"unset: {job.name} does not use a secret {item!r}", hint=hint)
     kept = (each for each in old if set(dropped).isdisjoint(each.split("=")))
     return None if added is None else merged_references(kept, added)
 
@@ -140,35 +140,35 @@ def _as_typed(job: Job, changes: dict[str, Any]) -> InvalidOption | None:
     return None
 
 
-def _changes(asked: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
+def _changes(given: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
     """Return the changes as arguments of `gl.service(…)`. None resets an option."""
-    changes = python_arguments(asked)
-    if check := check_keys(asked):
+    changes = python_arguments(given)
+    if check := check_keys(given):
         changes["check"] = check
     # `check` comes last, so that it conflicts with every other change of the check.
-    for word in sorted(unset, key=lambda word: word.removeprefix("--") == "check"):
-        kind, _, name = word.partition(".")
+    for item in sorted(unset, key=lambda item: item.removeprefix("--") == "check"):
+        kind, _, name = item.partition(".")
         key = kind.removeprefix("--").replace("-", "_")
-        if key == "command" and not name and "command" not in asked:
+        if key == "command" and not name and "command" not in given:
             changes["command"] = []  # the image's own
             continue
         if key == "check_path":
-            raise InvalidRequest(f"unset: {word!r} is not a service option", hint="--unset check removes the check")
+            raise InvalidRequest(f"unset: {item!r} is not a service option", hint="--unset check removes the check")
         if key not in _OPTIONS and not (name and key in ("env", "label")):
             from gpulayer.wire.api.fields import nearest
 
             known = [each.replace("_", "-") for each in _OPTIONS]
-            raise InvalidRequest(f"unset: {word!r} is not a service option", hint=nearest(kind, known))
+            raise InvalidRequest(f"unset: {item!r} is not a service option", hint=nearest(kind, known))
         python = FLAGS[key].option.python
-        if key in CHECK_OPTIONS and key != "check" and not name and key not in asked:
+        if key in CHECK_OPTIONS and key != "check" and not name and key not in given:
             changes.setdefault("check", {})[CHECK_OPTIONS[key]] = None
         elif name and key in ("env", "label"):
             changes.setdefault(python, {})[name] = None
         elif name:
             raise InvalidRequest(
-                f"unset: {word!r} is not a service option", hint="only env, secret and label take a name"
+                f"unset: {item!r} is not a service option", hint="only env, secret and label take a name"
             )
-        elif python in changes or key in asked:
+        elif python in changes or key in given:
             raise InvalidRequest(f"--{kind} and --unset {kind} cannot be combined", hint="remove one of them")
         else:
             changes[python] = None
@@ -178,7 +178,7 @@ def _changes(asked: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
 def _followed(
     job: Job,
     before: "JobStatusJson",
-    answer: "UpdatedJson",
+    response: "UpdatedJson",
     wait_seconds: float | None,
     *,
     detach: bool,
@@ -186,19 +186,19 @@ def _followed(
     otherwise: str = "renewing the replicas",
 ) -> None:
     """Report and follow an update. `otherwise` describes one that changes no option."""
-    if answer["warning"]:
-        note(f"warning: {reason_sentence(answer['warning'])}")
-        note(f"hint: {clean(answer['warning']['hint'])}")
-    if answer["revision"] == answer["was"] and not answer["changed"]:
-        told = f"{answer['name']} is unchanged (revision {answer['revision']})"
-    elif answer["revision"] == answer["was"]:
-        told = f"scaling {answer['name']}, which keeps revision {answer['revision']}"
+    if response["warning"]:
+        note(f"warning: {reason_sentence(response['warning'])}")
+        note(f"hint: {clean(response['warning']['hint'])}")
+    if response["revision"] == response["was"] and not response["changed"]:
+        summary = f"{response['name']} is unchanged (revision {response['revision']})"
+    elif response["revision"] == response["was"]:
+        summary = f"scaling {response['name']}, which keeps revision {response['revision']}"
     else:
-        what = f"changed: {', '.join(answer['changed'])}" if answer["changed"] else otherwise
-        told = f"updating {answer['name']} to revision {answer['revision']} ({what})"
-    revision = answer["revision"] if answer["revision"] != answer["was"] else 0
-    follow_change(job, before, answer, told, wait_seconds, detach=detach, json=json, revision=revision)
-    if not {"expose", "model", "expose_port"}.isdisjoint(answer["changed"]) and job.status().get("gateway"):
+        what = f"changed: {', '.join(response['changed'])}" if response["changed"] else otherwise
+        summary = f"updating {response['name']} to revision {response['revision']} ({what})"
+    revision = response["revision"] if response["revision"] != response["was"] else 0
+    follow_change(job, before, response, summary, wait_seconds, detach=detach, json=json, revision=revision)
+    if not {"expose", "model", "expose_port"}.isdisjoint(response["changed"]) and job.status().get("gateway"):
         for line in url_lines(job, wait=True):
             note(line)
 
@@ -227,8 +227,8 @@ def job_rollback(
     wait_seconds, healthy = wait_limit(wait, detach), parse_duration(min_healthy, "min-healthy")
     handle = connection.client().job(job)
     before = handle.status()
-    answer = handle.rollback(to, max_unavailable=max_unavailable, min_healthy=healthy)
-    _followed(handle, before, answer, wait_seconds, detach=detach, json=json, otherwise="cancelling the renewal")
+    response = handle.rollback(to, max_unavailable=max_unavailable, min_healthy=healthy)
+    _followed(handle, before, response, wait_seconds, detach=detach, json=json, otherwise="cancelling the renewal")
 
 
 def job_history(job: JobName, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
@@ -239,7 +239,7 @@ def job_history(job: JobName, /, *, json: Json = False, connection: Connection =
     whole_job(job, "history")
     found = connection.client().job(job).history()
     if json:
-        say_json(found)
+        print_json(found)
         return
     rows = [
         Row(
@@ -254,7 +254,7 @@ def job_history(job: JobName, /, *, json: Json = False, connection: Connection =
         )
         for each in found
     ]
-    fitted_table(("REVISION", "STATE", "AGE", "CHANGED", "REASON"), rows, names=("REVISION",))
+    print_table(("REVISION", "STATE", "AGE", "CHANGED", "REASON"), rows, names=("REVISION",))
 
 
 add_job_options(job_update, is_update=True)

@@ -11,7 +11,7 @@ from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, needing_current_version, parse_time
-from gpulayer.cli.render import Row, clean, fitted_table, note, say, say_json, say_wrapped
+from gpulayer.cli.render import Row, clean, note, print_json, print_line, print_table, print_wrapped
 from gpulayer.cli.spreadsheet import csv_line
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted, format_duration
@@ -59,7 +59,7 @@ def usage(
     with needing_current_version("usage reports"):
         report = connection.client().usage(since_utc=since_utc, until_utc=until_utc, by=by)
     if json:
-        say_json(report)
+        print_json(report)
     elif csv:
         _print_csv(report)
     else:
@@ -90,7 +90,7 @@ def _print_table(report: UsageJson) -> None:
     columns, rows = report["columns"], report["rows"]
     window = f"from {_time(report['since_utc'])} to {_time(report['until_utc'])}"
     if not rows:
-        say_wrapped(f"No GPU usage is recorded {window}.")
+        print_wrapped(f"No GPU usage is recorded {window}.")
         return
     width = max(len("GPU-HOURS"), len(_hours(rows[0]["gpu_hours"])))
     headers = ["ID" if column == "job_id" else column.upper() for column in columns]
@@ -101,20 +101,20 @@ def _print_table(report: UsageJson) -> None:
         ]
         for row in rows
     )
-    fitted_table(
+    print_table(
         ["GPU-HOURS".rjust(width), *headers],
         [*map(Row, cells)],
         names=("JOB", "OWNER", "NODE"),
         is_whole_elsewhere=True,
     )
-    say()
-    say_wrapped(f"{_hours(report['gpu_hours'])} GPU-hours {window}")
+    print_line()
+    print_wrapped(f"{_hours(report['gpu_hours'])} GPU-hours {window}")
     by_model: dict[str, float] = {}
     for row in rows:
         by_model[row["model"]] = by_model.get(row["model"], 0.0) + row["gpu_hours"]
     if 1 < len(by_model) < len(rows):
         for model, hours in sorted(by_model.items(), key=lambda item: -item[1]):
-            say(f"{_hours(hours).rjust(width)}  {clean(model)}")
+            print_line(f"{_hours(hours).rjust(width)}  {clean(model)}")
 
 
 def _warn(report: UsageJson) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TypeVar
 
-from gpulayer.cli.render import say_now
+from gpulayer.cli.render import print_now
 from gpulayer.client.sync import connect
 from gpulayer.model.errors import GpulayerError
 
@@ -31,12 +31,12 @@ LEAVE_SECONDS_MAX = 15.0
 _MARK = "DEMO_OF_GPULAYER"
 
 
-def wait_for(what: Callable[[], T], told: str) -> T:
+def wait_for(what: Callable[[], T], description: str) -> T:
     deadline = time.monotonic() + NOTICE_SECONDS_MAX
     while not (found := what()):
         if time.monotonic() > deadline:
             raise GpulayerError(
-                f"timed out after {NOTICE_SECONDS_MAX:g}s waiting for {told}", hint="report this as a bug"
+                f"timed out after {NOTICE_SECONDS_MAX:g}s waiting for {description}", hint="report this as a bug"
             )
         time.sleep(0.02)
     return found
@@ -73,7 +73,7 @@ def removed_afterwards(directory: Path) -> Iterator[Path]:
         with suppress(OSError):
             directory.rmdir()
         if keeps_logs and directory.exists():
-            say_now(f"the daemons' logs are in {directory}")
+            print_now(f"the daemons' logs are in {directory}")
 
 
 class Node:
@@ -87,9 +87,9 @@ class Node:
         config = directory / f"{name}.toml"
         mark = json.dumps(str(directory), ensure_ascii=False)
         config.write_text(f"[env]\n{_MARK} = {mark}\n{tables.format(node=name)}", encoding="utf-8")
-        words = ("up", "--data-dir", str(self.data_dir), "--config", str(config), "--name", name)
+        arguments = ("up", "--data-dir", str(self.data_dir), "--config", str(config), "--name", name)
         ports = ("--api-port", "0", "--peer-port", "0", "--gateway-port", "0")
-        self._command = [sys.executable, "-m", "gpulayer", *words, *ports, *more]
+        self._command = [sys.executable, "-m", "gpulayer", *arguments, *ports, *more]
         self._environment = {
             key: value
             for key, value in os.environ.items()
@@ -121,8 +121,8 @@ class Node:
                 how = (
                     "did not respond" if self.process.poll() is None else f"exited with code {self.process.returncode}"
                 )
-                words = " | ".join(last) or "its log is empty"
-                raise GpulayerError(f"the daemon of {self.name} {how}: {words}", hint="report this as a bug")
+                output = " | ".join(last) or "its log is empty"
+                raise GpulayerError(f"the daemon of {self.name} {how}: {output}", hint="report this as a bug")
             time.sleep(0.02)
 
     def leave(self) -> None:
@@ -140,9 +140,9 @@ class Node:
     def end(self) -> None:
         """Ask the daemon to leave, and kill it after a timeout. Used after a failure or Ctrl-C."""
         if self.process.poll() is None:
-            asking = threading.Thread(target=self._leave_quietly, daemon=True)
-            asking.start()
-            asking.join(LEAVE_SECONDS_MAX)
+            leaving = threading.Thread(target=self._leave_quietly, daemon=True)
+            leaving.start()
+            leaving.join(LEAVE_SECONDS_MAX)
             try:
                 self.process.wait(2.0)
             except subprocess.TimeoutExpired:
@@ -181,9 +181,9 @@ class Cluster:
     def _start(self) -> None:
         self.nodes.append(first := Node(self.directory, "n1", self._tables))
         first.wait_until_ready()
-        self.tell("n1 is running: gpulayer up")
+        self.report("n1 is running: gpulayer up")
         made = first.client.create_join_token(uses=NODES - 1, advertise="127.0.0.1")
-        self.tell(f"n1 creates a token for {NODES - 1} more nodes: gpulayer token create --join --uses {NODES - 1}")
+        self.report(f"n1 creates a token for {NODES - 1} more nodes: gpulayer token create --join --uses {NODES - 1}")
         for number in range(2, NODES + 1):
             join = ("--join", made["seed"])
             self.nodes.append(Node(self.directory, f"n{number}", self._tables, *join, token=made["token"]))
@@ -195,8 +195,8 @@ class Cluster:
                 f"{node.name} to see all {NODES}",
             )
 
-    def tell(self, text: str) -> None:
-        say_now(f"{time.monotonic() - self._begun:6.2f}s  {text}")
+    def report(self, text: str) -> None:
+        print_now(f"{time.monotonic() - self._begun:6.2f}s  {text}")
 
     def leave(self) -> None:
         """Let all nodes leave, the first one last."""

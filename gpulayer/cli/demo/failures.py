@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.demo.cluster import LEAVE_SECONDS_MAX, NODES, READY_SECONDS_MAX, Cluster, Node, wait_for
 from gpulayer.cli.demo.service import SERVER, Traffic
-from gpulayer.cli.render import say_now
+from gpulayer.cli.render import print_now
 from gpulayer.client.requests import batch, service
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import is_all_ready
@@ -29,46 +29,46 @@ CALM_SECONDS = 1.0
 
 
 def show_failures(cluster: Cluster) -> None:
-    tell, client = cluster.tell, cluster.nodes[-1].client
+    report, client = cluster.report, cluster.nodes[-1].client
     names = ", ".join(node.name for node in cluster.nodes)
-    tell(f"{names} form a cluster, with their data in {cluster.directory}")
+    report(f"{names} form a cluster, with their data in {cluster.directory}")
     script = cluster.directory / "serve.py"
     script.write_text(SERVER)
     options = "--service --name demo --replicas 2 --expose --public"
-    tell(f"on {cluster.nodes[-1].name}: gpulayer submit {options} -- python {script.name}")
+    report(f"on {cluster.nodes[-1].name}: gpulayer submit {options} -- python {script.name}")
     job = client.submit(service([sys.executable, str(script)], name="demo", replicas=2, expose=True, public=True))
     job.endpoints(wait=READY_SECONDS_MAX)
-    doomed, asked = _parts(cluster, job)
-    job = asked.client.job(job.id)
+    victim, observer = _parts(cluster, job)
+    job = observer.client.job(job.id)
     before = _when_ready(job)
     for replica in before:
-        tell(
+        report(
             f"replica {replica['index']} is ready at {replica['endpoint']} on {replica['node']} (pid {replica['pid']})"
         )
     url = job.url()
-    tell(f"sending {REQUESTS_PER_SECOND} requests per second to {url}, the gateway of {asked.name}")
+    report(f"sending {REQUESTS_PER_SECOND} requests per second to {url}, the gateway of {observer.name}")
     with Traffic(url, REQUESTS_PER_SECOND) as traffic:
         time.sleep(CALM_SECONDS)
         first = _kill_replica(cluster, job, before[0], traffic)
         time.sleep(CALM_SECONDS)
-        _kill_daemon(cluster, job, doomed, asked, traffic)
+        _kill_daemon(cluster, job, victim, observer, traffic)
         _kill_leader(cluster)
         time.sleep(CALM_SECONDS)
     cause = " (the killed replica was serving them)" if traffic.failed else ""
-    tell(f"requests: {traffic.answered} succeeded, {traffic.failed} failed{cause}")
+    report(f"requests: {traffic.succeeded} succeeded, {traffic.failed} failed{cause}")
     after = _when_ready(job)
     if after[1]["pid"] != before[1]["pid"] or after[0]["pid"] != first["pid"]:
         raise GpulayerError("a healthy replica was replaced", hint="report this as a bug")
-    tell("gpulayer job logs demo.0:")
+    report("gpulayer job logs demo.0:")
     for line in job.logs(replica=0):
-        say_now(f"         {line.text if line.kind == 'output' else '--- ' + line.text}")
-    if not traffic.answered:
+        print_now(f"         {line.text if line.kind == 'output' else '--- ' + line.text}")
+    if not traffic.succeeded:
         raise GpulayerError("no request succeeded", hint="report this as a bug")
     job.cancel(wait=CANCEL_SECONDS_MAX)
-    tell("gpulayer job cancel demo: all of its processes have ended")
+    report("gpulayer job cancel demo: all of its processes have ended")
     for node in cluster.nodes:
         _audit(node)
-    tell("gpulayer audit: 0 differences")
+    report("gpulayer audit: 0 differences")
 
 
 def _audit(node: Node) -> None:
@@ -88,14 +88,14 @@ def _when_ready(job: Job) -> list[ReplicaJson]:
 
 
 def _kill_replica(cluster: Cluster, job: Job, victim: ReplicaJson, traffic: Traffic) -> ReplicaJson:
-    cluster.tell(
-        f"kill -9 {victim['pid']} (replica 0); {traffic.answered} requests succeeded so far, {traffic.failed} failed"
+    cluster.report(
+        f"kill -9 {victim['pid']} (replica 0); {traffic.succeeded} requests succeeded so far, {traffic.failed} failed"
     )
     assert victim["pid"] is not None, "a ready replica has a process"
     os.kill(victim["pid"], signal.SIGKILL)
     killed_at = time.monotonic()
     after = _restarted(job, victim)
-    cluster.tell(
+    cluster.report(
         f"replica 0 is ready again at {after['endpoint']} (pid {after['pid']}),"
         f" {time.monotonic() - killed_at:.2f}s after the kill; restarts={after['restarts']}"
     )
@@ -105,28 +105,28 @@ def _kill_replica(cluster: Cluster, job: Job, victim: ReplicaJson, traffic: Traf
 def _parts(cluster: Cluster, job: Job) -> tuple[Node, Node]:
     """Choose the node whose daemon is killed, which has a replica and is not the first, and the node to query."""
     hosts = {replica["node"] for replica in job.status()["replicas"]}
-    doomed = next(node for node in cluster.nodes[1:] if node.name in hosts)
-    return doomed, next(node for node in cluster.nodes[1:] if node is not doomed)
+    victim = next(node for node in cluster.nodes[1:] if node.name in hosts)
+    return victim, next(node for node in cluster.nodes[1:] if node is not victim)
 
 
 def _kill_daemon(cluster: Cluster, job: Job, node: Node, other: Node, traffic: Traffic) -> None:
     failed = traffic.failed
-    cluster.tell(f"kill -9 {node.process.pid} (the daemon of {node.name}); its replica keeps serving")
+    cluster.report(f"kill -9 {node.process.pid} (the daemon of {node.name}); its replica keeps serving")
     node.process.kill()
     node.process.wait()
     killed_at = time.monotonic()
     wait_for(lambda: _seen_by(other, node.name)["state"] == "unsupervised", f"{other.name} to notice")
-    cluster.tell(
+    cluster.report(
         f"{time.monotonic() - killed_at:.2f}s after the kill, {other.name} reports {node.name} as unsupervised "
         "(its host is up, its daemon is down)"
     )
     time.sleep(CALM_SECONDS)
-    cluster.tell(f"requests failed meanwhile: {traffic.failed - failed}; restarting the daemon of {node.name}")
+    cluster.report(f"requests failed meanwhile: {traffic.failed - failed}; restarting the daemon of {node.name}")
     node.start()
     node.wait_until_ready()
     wait_for(lambda: _seen_by(other, node.name)["state"] == "alive", f"{node.name} to be alive again")
     wait_for(lambda: job.status()["state"] == "running", "the service to be running")
-    cluster.tell(f"{node.name} is alive again and has adopted its replica, whose pid is unchanged")
+    cluster.report(f"{node.name} is alive again and has adopted its replica, whose pid is unchanged")
 
 
 def _kill_leader(cluster: Cluster) -> None:
@@ -136,13 +136,13 @@ def _kill_leader(cluster: Cluster) -> None:
     name = wait_for(lambda: votes.cluster()["leader"], "a leader")
     led = next(node for node in cluster.nodes if node.name == name)
     other = next(node for node in cluster.nodes if node is not led)
-    cluster.tell(f"kill -9 {led.process.pid} (the daemon of {led.name}, the leader)")
+    cluster.report(f"kill -9 {led.process.pid} (the daemon of {led.name}, the leader)")
     led.process.kill()
     led.process.wait()
     killed_at = time.monotonic()
     other.client.submit(batch(["true"], name="next"))
     taken = time.monotonic() - killed_at
-    cluster.tell(
+    cluster.report(
         f"failover: {taken:.2f}s after the kill, {other.name} accepted the next job; "
         f"{other.client.cluster()['leader']} is the new leader"
     )

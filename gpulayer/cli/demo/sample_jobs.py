@@ -69,5 +69,5 @@ def submit_sample_jobs(cluster: Cluster) -> str:
     # The service has a replica on every node, so no node has enough free GPUs.
     client.submit(batch(command("train.py", _TRAIN), name="pretrain", gpus=GPUS_PER_NODE, priority=10))
     chat.update(env={"WORK_SECONDS": "0.04"})
-    cluster.tell("jobs: chat (a service), train, sweep (an array), pretrain (waits for GPUs), convert (fails)")
+    cluster.report("jobs: chat (a service), train, sweep (an array), pretrain (waits for GPUs), convert (fails)")
     return chat.url()

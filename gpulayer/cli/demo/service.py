@@ -36,7 +36,7 @@ class Traffic:
     """Sends requests to one URL without retrying, and counts the results."""
 
     def __init__(self, url: str, requests_per_second: float) -> None:
-        self.answered = 0
+        self.succeeded = 0
         self.failed = 0
         self._url, self._pause_seconds = url, 1 / requests_per_second
         self._is_over = threading.Event()
@@ -52,13 +52,13 @@ class Traffic:
 
     def _run(self) -> None:
         while not self._is_over.wait(self._pause_seconds):
-            if _answers(self._url):
-                self.answered += 1
+            if _succeeds(self._url):
+                self.succeeded += 1
             else:
                 self.failed += 1
 
 
-def _answers(url: str) -> bool:
+def _succeeds(url: str) -> bool:
     parts = urlsplit(url)
     connection = http.client.HTTPConnection(parts.netloc, timeout=REQUEST_SECONDS_MAX)
     try:

@@ -2,7 +2,7 @@
 
 import { jobPath, poll } from "../api.js";
 import { h } from "../dom.js";
-import { number, words } from "../format.js";
+import { number, codeText } from "../format.js";
 import { hasNoLeader } from "../live.js";
 import { badge, card, loaded, moreButton, muted, nodeLink, pager, reason, table } from "../widgets.js";
 
@@ -50,7 +50,7 @@ export function verdicts({ node, choice, refusals }) {
     const others = refused.get(shared)?.nodes ?? [];
     refused.set(shared, {
       nodes: [...others, name],
-      verdict: badge(words(code), "warn"),
+      verdict: badge(codeText(code), "warn"),
       text: others.length ? shared : text,
     });
   }

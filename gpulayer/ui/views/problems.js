@@ -1,7 +1,7 @@
 // List what needs attention, the most serious first.
 
 import { h } from "../dom.js";
-import { counted, duration, number, words } from "../format.js";
+import { counted, duration, number, codeText } from "../format.js";
 import { gpuName, gpusOf, idleSecondsOf, live, nowUtc } from "../live.js";
 import { badge, card, hint, jobLink, moreButton, nodeLink } from "../widgets.js";
 
@@ -28,7 +28,7 @@ function* ofNode(node) {
   for (const gpu of gpusOf(node)) {
     if (gpu.unhealthy) yield problem("bad", "GPU fault", `GPU ${gpuName(gpu)}: ${gpu.unhealthy}`);
   }
-  for (const name of node.conditions) yield problem("warn", name, CONDITIONS[name] ?? words(name));
+  for (const name of node.conditions) yield problem("warn", name, CONDITIONS[name] ?? codeText(name));
   if (node.marks.includes("draining")) yield problem("warn", "draining", "replicas have yet to move or end");
   for (const block of node.blocks) if (block.by_itself) yield problem("warn", "blocked", block.text);
   for (const text of [...node.warnings, ...(node.gateway?.problems ?? [])]) yield problem("warn", "warning", text);

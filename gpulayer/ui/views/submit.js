@@ -123,13 +123,16 @@ export function submitView() {
     else draft.preview = null;
   }
 
-  async function preview(asked) {
+  async function preview(candidate) {
     try {
-      Object.assign(asked, { preview: await request("POST", "/v1/jobs?dry_run=1", { body: asked.body }), error: null });
+      Object.assign(candidate, {
+        preview: await request("POST", "/v1/jobs?dry_run=1", { body: candidate.body }),
+        error: null,
+      });
     } catch (error) {
-      Object.assign(asked, { preview: null, error });
+      Object.assign(candidate, { preview: null, error });
     }
-    asked.isChecked = true;
+    candidate.isChecked = true;
     redraw();
   }
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.cli.commands.status import say_events
+from gpulayer.cli.commands.status import print_events
 from tests.integration.daemon import Daemon, get, interrupted, wait_for
 from tests.wording import pin
 
@@ -474,7 +474,7 @@ def test_events_are_sorted_by_time_unless_offsets_are_shown(capsys: pytest.Captu
     subject = {"job": "", "job_name": "", "replica": None, "node": "n1"}
     found = [{"offset": f"o{at}", "at_utc": at, "text": f"at {at}", **subject} for at in (1, 3, 2)]
     for is_raw, order in ((False, ["1", "2", "3"]), (True, ["1", "3", "2"])):
-        say_events(found, json=False, follow=False, offsets=is_raw)
+        print_events(found, json=False, follow=False, offsets=is_raw)
         assert [line.split()[-1] for line in capsys.readouterr().out.splitlines()] == order
 
 

@@ -103,7 +103,7 @@ def kept(tmp_path: Path) -> Iterator[str]:
         finish(tmp_path, "--stop")
 
 
-def keeper_pid(output: str) -> int:
+def background_pid(output: str) -> int:
     return int(re.findall(r"pid (\d+)", output)[0])
 
 
@@ -136,13 +136,13 @@ def test_a_kept_demo_has_jobs_and_a_page_until_it_is_stopped(tmp_path: Path, kep
 
 @pytest.mark.full
 def test_sigterm_ends_a_kept_demo(tmp_path: Path, kept: str) -> None:
-    os.kill(keeper_pid(kept), signal.SIGTERM)
+    os.kill(background_pid(kept), signal.SIGTERM)
     wait_for(lambda: not list(tmp_path.iterdir()) and not demo_processes(tmp_path))
 
 
 @pytest.mark.full
-def test_stop_cleans_up_after_a_killed_keeper(tmp_path: Path, kept: str) -> None:
-    os.kill(keeper_pid(kept), signal.SIGKILL)
+def test_stop_cleans_up_after_a_killed_background_process(tmp_path: Path, kept: str) -> None:
+    os.kill(background_pid(kept), signal.SIGKILL)
     finish(tmp_path, "--stop")
     assert not list(tmp_path.iterdir())
     assert not demo_processes(tmp_path)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from gpulayer.cli.render import Row, fitted_table, short_names, shortened
+from gpulayer.cli.render import Row, print_table, short_names, shortened
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Hold, shared_directory
 from tests.configs import clean_environment
 from tests.fakes.nvml import FakeNvml
@@ -448,7 +448,7 @@ def test_a_table_fits_whatever_the_names_are(capsys: pytest.CaptureFixture[str])
         Row(("n1", "MIG-8f2a6c1e", "H100", "1GiB", "-"), ["u" * 200]),
         Row(("n2", "", "", "", "   ")),
     ]
-    fitted_table(("NODE", "GPU", "MODEL", "MEMORY", "HELD BY"), rows, names=("NODE", "MODEL"))
+    print_table(("NODE", "GPU", "MODEL", "MEMORY", "HELD BY"), rows, names=("NODE", "MODEL"))
     lines = fitting(capsys.readouterr().out).splitlines()
     assert lines[1].startswith(LONG_NAME[:5])
     assert f"{LONG_NAME[-5:]}  0 " in lines[1]
@@ -457,7 +457,7 @@ def test_a_table_fits_whatever_the_names_are(capsys: pytest.CaptureFixture[str])
 
 
 def test_a_table_that_fits_is_left_as_it_is(capsys: pytest.CaptureFixture[str]) -> None:
-    fitted_table(("NODE", "HELD BY"), [Row(("n1", "web.0, web.1"))], names=("NODE",))
+    print_table(("NODE", "HELD BY"), [Row(("n1", "web.0, web.1"))], names=("NODE",))
     assert capsys.readouterr().out == "NODE  HELD BY\nn1    web.0, web.1\n"
 
 

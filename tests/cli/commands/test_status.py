@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gpulayer.cli.commands.nodes import away_sentences, state_of
-from gpulayer.cli.commands.status import say_cluster
+from gpulayer.cli.commands.status import print_cluster
 from gpulayer.core.placement.capacity import NodeUsage, node_capacity
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Accelerator, Capabilities, Node
@@ -59,7 +59,7 @@ def status(stocks: list[NodeUsage], log_unknown: str | None = None) -> Json:
 def test_two_hundred_nodes_are_one_screen_and_those_in_trouble_are_named(capsys: pytest.CaptureFixture[str]) -> None:
     stocks = [stock(number) for number in range(197)]
     stocks += [stock(197, "silent"), stock(198, "unsupervised"), stock(199, conditions=("sluggish",))]
-    say_cluster(status(stocks))
+    print_cluster(status(stocks))
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) <= 24
     assert max(map(len, lines)) <= 80
@@ -72,21 +72,21 @@ def test_two_hundred_nodes_are_one_screen_and_those_in_trouble_are_named(capsys:
 
 
 def test_status_stays_short_when_half_of_many_nodes_are_silent(capsys: pytest.CaptureFixture[str]) -> None:
-    say_cluster(status([stock(number, "silent" if number % 2 else "alive") for number in range(200)]))
+    print_cluster(status([stock(number, "silent" if number % 2 else "alive") for number in range(200)]))
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) <= 40
     assert "and 90 more: gpulayer node list" in lines
 
 
 def test_a_small_cluster_lists_every_node_and_device(capsys: pytest.CaptureFixture[str]) -> None:
-    say_cluster(status([stock(0), stock(1)]))
+    print_cluster(status([stock(0), stock(1)]))
     lines = capsys.readouterr().out.splitlines()
     assert max(map(len, lines)) <= 80
     assert sum("H100" in line for line in lines) == 1 + 16
 
 
 def test_without_a_leader_the_queue_is_reported_as_unknown(capsys: pytest.CaptureFixture[str]) -> None:
-    say_cluster(status([stock(0)], log_unknown="the leader n1 has been silent for 9s"))
+    print_cluster(status([stock(0)], log_unknown="the leader n1 has been silent for 9s"))
     output = capsys.readouterr().out
     assert "leader=" not in output
     pin(output.rpartition("\n\n")[2])

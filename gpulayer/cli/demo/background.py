@@ -1,6 +1,6 @@
-"""Keep a demo cluster running in a detached process, the keeper, until `gpulayer demo --stop` or SIGTERM.
+"""Keep a demo cluster running in a background process until `gpulayer demo --stop` or SIGTERM.
 
-Each user has one directory for it, which the keeper locks. If the keeper is killed, the next `--keep` or `--stop` gets
+Each user has one directory for it, which that process locks. If it is killed, the next `--keep` or `--stop` gets
 the lock and removes the processes and files that are left.
 """
 
@@ -24,31 +24,31 @@ from gpulayer.cli.demo.sample_jobs import CONFIG, submit_sample_jobs
 from gpulayer.cli.demo.service import Traffic
 from gpulayer.cli.errors import guarded
 from gpulayer.cli.page_relay import LINK_SECONDS, PageRelay
-from gpulayer.cli.render import say_now
+from gpulayer.cli.render import print_now
 from gpulayer.model.errors import Refused
 from gpulayer.model.units import format_duration
 
 REQUESTS_PER_SECOND = 10
-_PID_NAME = "keeper.pid"
+_PID_NAME = "keeper.pid"  # the name that a demo of release 0.2.0 has written
 
 
 def start() -> int:
-    """Fork the keeper, and return once its cluster runs. If it fails, return its exit code."""
+    """Fork the background process, and return once its cluster runs. If it fails, return its exit code."""
     directory = _directory()
     if not _lock_and_clear(directory):
         raise Refused(
             f"a demo cluster is already running in {directory}",
             hint=f"open its page with {_ui_command(directory)}, or end it with gpulayer demo --stop",
         )
-    is_ready, tell_ready = os.pipe()
+    is_ready, ready_fd = os.pipe()
     if (pid := os.fork()) == 0:
         try:
             os.close(is_ready)
             os.setsid()
-            os._exit(guarded(["demo", "--keep"], partial(_keep, directory, tell_ready)))
+            os._exit(guarded(["demo", "--keep"], partial(_keep, directory, ready_fd)))
         finally:
             os._exit(1)
-    os.close(tell_ready)
+    os.close(ready_fd)
     try:
         with sigterm_as_interrupt():
             if os.read(is_ready, 1):
@@ -64,14 +64,14 @@ def start() -> int:
 def stop() -> int:
     directory = _directory()
     if not os.path.lexists(directory):
-        say_now(f"no demo cluster is running in {directory}")
+        print_now(f"no demo cluster is running in {directory}")
         return 0
     signalled: set[int] = set()
 
     def has_ended() -> bool:
         if _lock_and_clear(directory):
             return True
-        # The file exists only while its keeper holds the lock, so the pid is not stale.
+        # The file exists only while that process holds the lock, so the pid is not stale.
         with suppress(FileNotFoundError, ProcessLookupError, ValueError):
             if (pid := int((directory / _PID_NAME).read_text())) not in signalled:
                 signalled.add(pid)
@@ -80,11 +80,11 @@ def stop() -> int:
 
     wait_for(has_ended, "the demo cluster to end")
     directory.rmdir()
-    say_now("the demo cluster has ended, and its files are removed")
+    print_now("the demo cluster has ended, and its files are removed")
     return 0
 
 
-def _keep(directory: Path, tell_ready: int) -> int:
+def _keep(directory: Path, ready_fd: int) -> int:
     os.chdir("/")
     with sigterm_as_interrupt(), removed_afterwards(directory):
         (directory / _PID_NAME).write_text(str(os.getpid()))
@@ -93,14 +93,14 @@ def _keep(directory: Path, tell_ready: int) -> int:
             relay = PageRelay(cluster.nodes[0].client)
             _print_instructions(cluster, relay, url)
             _close_terminal()
-            os.write(tell_ready, b"\n")
+            os.write(ready_fd, b"\n")
             with Traffic(url, REQUESTS_PER_SECOND):
                 relay.serve_forever()
     return 0
 
 
 def _print_instructions(cluster: Cluster, relay: PageRelay, url: str) -> None:
-    say_now(
+    print_now(
         f"\nThe demo cluster keeps running (pid {os.getpid()}). This link to its page works once, within "
         f"{format_duration(LINK_SECONDS)}:\n\n"
         f"  {relay.link()}\n\n"
@@ -129,7 +129,7 @@ def _ui_command(directory: Path) -> str:
 
 
 def _lock_and_clear(directory: Path) -> bool:
-    """Create, lock and empty the directory. Return False if a keeper has it.
+    """Create, lock and empty the directory. Return False if a running demo has it.
 
     The lock lasts until this process and its forks have exited.
     """
@@ -144,7 +144,7 @@ def _lock_and_clear(directory: Path) -> bool:
             )
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except FileNotFoundError:
-        return False  # its keeper has just removed it
+        return False  # an ending demo has just removed it
     with suppress(BlockingIOError, FileNotFoundError):
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         if os.path.samestat(os.fstat(descriptor), directory.lstat()):
