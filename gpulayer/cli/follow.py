@@ -253,7 +253,7 @@ def until_ended(
                 progress.end()
                 output.finish()
                 output.close(message_follows=status["state"] != "succeeded")
-                return _own_exit_code(status)
+                return _own_exit_code(job, status)
     except WaitTimeout:
         is_waiting = status is not None and status["state"] == "waiting"
         raise WaitTimeout(
@@ -275,7 +275,7 @@ def until_ended(
     raise AssertionError("a watch ends with an ended state")
 
 
-def _own_exit_code(status: JobStatusJson) -> int:
+def _own_exit_code(job: Job, status: JobStatusJson) -> int:
     if status["state"] == "succeeded":
         return 0
     error = ended(status)
@@ -288,8 +288,16 @@ def _own_exit_code(status: JobStatusJson) -> int:
         if error.hint:
             note(f"hint: {clean(error.hint)}")
         return NO_JOB_EXIT_CODE
-    if "--gpu-ids" in error.hint or (status.get("tasks") and error.hint):
+    if error.hint and (status.get("tasks") or (status["gpus"] and _has_rejected_gpu_uuid(job))):
         # A batch's own output usually explains its failure, but it cannot name these fixes.
         note(f"hint: {clean(error.hint)}")
     first = failed[0]
     return first["code"] or 128 + (first["signal"] or 0)
+
+
+def _has_rejected_gpu_uuid(job: Job) -> bool:
+    """Return whether a run could not parse its GPU's UUID. Once it has ended, only the events have that warning."""
+    try:
+        return any(event["data"].get("reason") == "gpu_uuid_rejected" for event in job.events())
+    except GpulayerError:
+        return False

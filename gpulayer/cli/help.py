@@ -99,9 +99,7 @@ def _label(entry: Any) -> str:
     value = next((value for value, names in _VALUES.items() if set(names.split()) & set(entry.positive_names)), None)
     if metavar not in ("STR", "INT") or not label.endswith(metavar):
         return label
-    # --label takes K=V for a node, and free text for a token.
-    otherwise = "K=V" if _plain(entry.description).startswith("K=V") else "TEXT"
-    return label.removesuffix(metavar) + (value or otherwise)
+    return label.removesuffix(metavar) + (value or "TEXT")
 
 
 def _description(entry: Any) -> str:

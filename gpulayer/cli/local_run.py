@@ -20,7 +20,7 @@ from gpulayer.cli.follow import until_ended, until_ready
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.private_node import Signals, private_node
-from gpulayer.cli.progress import waiting_line
+from gpulayer.cli.progress import ProgressLine, waiting_line
 from gpulayer.cli.render import clean, note, print_line
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.requests import JobRequest
@@ -170,22 +170,22 @@ def _follow_service(job: _LocalJob, request: JobRequest, stopper: _Stopper, *, j
 def _watched_to_its_end(job: _LocalJob) -> JobStatusJson:
     """Report new endpoints and waits until the job ends. The log shows the starts and exits."""
     assert job.seen is not None
-    reported = {replica["index"]: _state_line(replica) for replica in job.seen["replicas"]}
+    reported = {replica["index"]: _state_line(replica).identity for replica in job.seen["replicas"]}
     for status in job.watch():
         if status["state"] in ENDED_STATES:
             return status
         for replica in status["replicas"]:
-            text = _state_line(replica)
-            if text and reported.get(replica["index"]) != text:
-                reported[replica["index"]] = text
-                note(f"replica {replica['index']}: {text}")
+            line = _state_line(replica)
+            if line.text and reported.get(replica["index"]) != line.identity:
+                reported[replica["index"]] = line.identity
+                note(f"replica {replica['index']}: {line.text}")
     raise AssertionError("a watch ends with an ended state")
 
 
-def _state_line(replica: ReplicaJson) -> str:
+def _state_line(replica: ReplicaJson) -> ProgressLine:
     if replica["state"] == "ready" and replica["endpoint"]:
-        return f"ready at {replica['endpoint']}"
-    return waiting_line(replica).text
+        return ProgressLine(f"ready at {replica['endpoint']}")
+    return waiting_line(replica)
 
 
 class _LocalJob(Job):

@@ -50,13 +50,19 @@ class ProgressLine(NamedTuple):
     """The state will not change without a user's action."""
     then: str = ""
     """What happens next. It may be a countdown, so a change in it is not news."""
+    topic: str = ""
+    """If set, a change in `text` is not news while this stays the same."""
+
+    @property
+    def identity(self) -> str:
+        return self.topic or self.text
 
 
 def waiting_line(replica: ReplicaJson | SuccessorInstance) -> ProgressLine:
     """Describe why a replica is not placed, unless it is about to be, or that its image is being pulled."""
     reason = replica["reason"]
-    if reason and reason["code"] == "pulling":  # the reminders show its progress
-        return ProgressLine(clean(reason["text"].rpartition(": ")[0]))
+    if reason and reason["code"] == "pulling":  # the reminders show its further progress
+        return ProgressLine(reason_sentence(reason), topic=reason["code"])
     if replica["state"] != "waiting" or not reason or reason["code"] in _NORMAL_START_REASONS:
         return ProgressLine()
     sentence = reason_sentence(reason)
@@ -65,6 +71,10 @@ def waiting_line(replica: ReplicaJson | SuccessorInstance) -> ProgressLine:
     if reason["code"] in ("retrying", "dependency"):
         return ProgressLine(sentence)
     return ProgressLine(f"waiting: {sentence}", reason["hint"])
+
+
+def _news_key(replica: ReplicaJson, line: ProgressLine) -> tuple[int, int, str]:
+    return replica["attempt"], replica["run"], line.identity
 
 
 class _Progress(ABC):
@@ -97,16 +107,16 @@ class _Progress(ABC):
     def mark_reported(self, status: JobStatusJson) -> None:
         """Treat this status as already reported."""
         for replica in status["replicas"]:
-            self._reported[replica["index"]] = (replica["attempt"], replica["run"], self._line_of(replica).text)
+            self._reported[replica["index"]] = _news_key(replica, self._line_of(replica))
 
     def _report(self, status: JobStatusJson) -> None:
         # Replicas with the same news share one line.
         news: dict[ProgressLine, list[int]] = {}
         for replica in status["replicas"]:
             line = self._line_of(replica)
-            if line.text and self._reported.get(replica["index"]) != (replica["attempt"], replica["run"], line.text):
+            if line.text and self._reported.get(replica["index"]) != _news_key(replica, line):
                 news.setdefault(line, []).append(replica["index"])
-            self._reported[replica["index"]] = (replica["attempt"], replica["run"], line.text)
+            self._reported[replica["index"]] = _news_key(replica, line)
         for line, indexes in news.items():
             self._print_news(indexes, line)
         for replica in status["replicas"]:
@@ -295,7 +305,8 @@ class ServiceProgress(_Progress):
         """Describe the new instance that will take over."""
         what, reason = f"revision {successor['revision']}", successor["reason"]
         if reason and reason["code"] == "pulling":
-            return ProgressLine(f"{what}: {waiting_line(successor).text}")
+            line = waiting_line(successor)
+            return line._replace(text=f"{what}: {line.text}")
         if not successor["node"]:
             if not reason or reason["code"] in _NORMAL_START_REASONS:
                 return ProgressLine()

@@ -218,7 +218,7 @@ def reason_text(reason: ReasonJson | NodeRefusal | None) -> str:
     if not reason:
         return ""
     text = clean(reason["text"])
-    if text.startswith("pulling "):
+    if text and reason["code"] == "pulling":  # the text begins with that verb
         return text
     return f"{reason['code']}: {text}" if text else reason["code"]
 

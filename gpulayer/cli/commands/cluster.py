@@ -95,7 +95,8 @@ def _print_disk(log: LogState) -> None:
 
 def _key(key: GossipKey, rotation: str | None) -> Row:
     state = "active" if key["seals"] else "being distributed" if rotation == "installing" else "decrypts only"
-    plan = "retired once all live nodes use the new key" if state == "decrypts only" else "replaced automatically"
+    is_retiring = not key["seals"] and rotation != "installing"
+    plan = "retired once all live nodes use the new key" if is_retiring else "replaced automatically"
     remark = [f"known to a removed host; will be {plan}"] if key.get("exposed") else []
     return Row((key["id"], state, utc(key["installed_at_utc"])), remark)
 

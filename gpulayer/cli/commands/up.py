@@ -32,7 +32,7 @@ def up(
     join_secret_file: str | None = None,
     bootstrap: Annotated[tuple[str, ...], Parameter(name="--bootstrap")] = (),
     name: str | None = None,
-    label: Annotated[tuple[str, ...], Parameter(name="--label")] = (),
+    label: Annotated[tuple[str, ...], Parameter(name="--label", metavar="K=V")] = (),
     voter: Literal["yes", "no", "auto"] | None = None,
     run_as: str | None = None,
     log_format: Literal["auto", "json", "text"] | None = None,

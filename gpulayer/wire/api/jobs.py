@@ -25,6 +25,8 @@ from gpulayer.wire.api.job_spec import share
 from gpulayer.wire.api.schema import Count, Kind, Positive, Share, Utc, doc, one_of
 
 JobState: TypeAlias = Annotated[str, one_of(JOB_STATES)]
+# The reason that a replica has while its check is in this stage.
+_REASON_OF_STAGE: Mapping[CheckStage, str] = {"starting": "check_pending", "unhealthy": "check_failed"}
 
 
 class Named(TypedDict):
@@ -391,9 +393,10 @@ def full_status(
 def with_check_output(status: JobStatusJson) -> JobStatusJson:
     """Add a failing check's output to its replica's reason, for a caller who may read the job's logs."""
     for replica in status["replicas"]:
-        reason, last = replica["reason"], replica["check"] and replica["check"]["last"]
-        is_of_check = reason is not None and reason["code"] in ("check_pending", "check_failed")
-        if reason and is_of_check and last and last["output"] and reason["text"].endswith(last["summary"]):
+        reason, check = replica["reason"], replica["check"]
+        if reason is None or check is None or reason["code"] != _REASON_OF_STAGE.get(check["stage"]):
+            continue
+        if (last := check["last"]) and last["output"] and not last["passed"]:
             reason["text"] += f": {last['output']}"
     return status
 
