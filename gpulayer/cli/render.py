@@ -5,30 +5,24 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.model.errors import escaped
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import ExitJson, JobFields, JobJson, ReasonJson
-    from gpulayer.wire.api.node_types import NodeDevice, NodeFields
     from gpulayer.wire.api.responses.explain import NodeRefusal
 
-_GAP = "  "
 # No column is narrowed below this. The line wraps instead.
-_LAST_WIDTH_MIN = 12
+_COLUMN_WIDTH_MIN = 12
 # Optional columns are hidden to give the last column this much room.
 _LAST_WIDTH_WANTED = 28
 _REFUSING_NODES_NAMED_MAX = 5
 # The width for a file or a pipe.
 _WIDTH_OTHERWISE = 80
 _NOTE_INDENT = "    "
-# A prefix such as `GPU-8f2a6c1e` distinguishes thousands of devices.
-_UUID_BEGINNING = 12
-_DEVICE_WIDTH_MAX = 16
 
 
 def print_line(text: str = "") -> None:
@@ -99,43 +93,28 @@ def print_table(
     To make room, the `optional` columns are hidden in order, and those in `names` are shortened in the middle, because
     similar names differ at their ends. The last column wraps, or is cut with `cuts_last`.
     """
-    cells = [list(headers), *([clean(cell) for cell in row.cells] for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    if sys.stdout.isatty() or not is_whole_elsewhere:
-        for header in optional:
-            if sum(width + len(_GAP) for width in widths[:-1]) + min(widths[-1], _LAST_WIDTH_WANTED) > screen_width():
-                index = cells[0].index(header)
-                del widths[index]
-                for line in cells:
-                    del line[index]
-        widths = _fitting(widths, cells[0], names)
-    indent = " " * sum(width + len(_GAP) for width in widths[:-1])
-    for index, line in enumerate(cells):
-        before = [shortened(cell, width).ljust(width) for cell, width in zip(line, widths[:-1], strict=False)]
-        if cuts_last:
-            first, *more = [line[-1] if len(line[-1]) <= widths[-1] else line[-1][: widths[-1] - 1] + "…"]
-        else:
-            first, *more = wrapped(" ".join(shortened(word, widths[-1]) for word in line[-1].split()), widths[-1])
-        text = _GAP.join([*before, first]).rstrip()
-        print_line(f"\033[1m{text}\033[0m" if index == 0 and sys.stdout.isatty() else text)
-        for text in more:
-            print_line(indent + text)
-        for sentence in rows[index - 1].notes if index else ():
+    from gpulayer.cli.layout import Column, Table, plain
+
+    width = sys.maxsize if is_whole_elsewhere and not sys.stdout.isatty() else screen_width()
+    columns = [
+        Column(
+            header,
+            width_min=max(len(header), _COLUMN_WIDTH_MIN) if header in (*names, headers[-1]) else 0,
+            width_wanted=width,
+            hide_order=optional.index(header) + 1 if header in optional else 0,
+            is_name=True,
+            stays_if_empty=True,
+        )
+        for header in headers
+    ]
+    columns[-1] = columns[-1]._replace(width_wanted=_LAST_WIDTH_WANTED, is_name=False, wraps=not cuts_last)
+    (heading,), *body = Table(columns, [[str(cell) for cell in row.cells] for row in rows]).lines_by_row(width)
+    sys.stdout.write(f"\033[1m{plain(heading)}\033[0m\n" if sys.stdout.isatty() else f"{plain(heading)}\n")
+    for row, lines in zip(rows, body, strict=True):
+        for line in lines:
+            print_line(plain(line).rstrip())
+        for sentence in row.notes:
             print_wrapped(sentence, indent=_NOTE_INDENT)
-
-
-def _fitting(widths: list[int], headers: Sequence[str], names: Collection[str]) -> list[int]:
-    """Narrow the widest flexible column, until the table fits or none can be narrowed further."""
-    room = screen_width() - len(_GAP) * (len(widths) - 1)
-    widths = [min(width, room) for width in widths]
-    least = [max(len(header), _LAST_WIDTH_MIN) for header in headers]
-    can_give = [place for place, header in enumerate(headers) if header in names or place == len(headers) - 1]
-    while sum(widths) > room:
-        place = max(can_give, key=lambda place: widths[place] - least[place])
-        if widths[place] <= least[place]:
-            break
-        widths[place] -= 1
-    return widths
 
 
 def print_wrapped(text: str, *, indent: str = "", first: str | None = None) -> None:
@@ -153,14 +132,6 @@ def wrapped(text: str, width: int) -> list[str]:
     return textwrap.wrap(text, width, break_on_hyphens=False) or [""]
 
 
-def shortened(text: str, width: int) -> str:
-    """Shorten text in the middle: `gpu-clus…rack7-n3`."""
-    if len(text) <= width:
-        return text
-    tail = (width - 1) // 2
-    return text[: width - 1 - tail] + "…" + text[len(text) - tail :]
-
-
 def screen_width() -> int:
     """Return the terminal's width, or 80 without a terminal."""
     return max(40, _terminal_width()) if sys.stdout.isatty() else _WIDTH_OTHERWISE
@@ -170,37 +141,6 @@ def _terminal_width() -> int:
     import shutil
 
     return shutil.get_terminal_size().columns
-
-
-def gpus_of(node: NodeFields) -> list[NodeDevice]:
-    """Return a node's devices without those of kind cpu."""
-    return [device for device in node["devices"] if device["kind"] != "cpu"]
-
-
-class DeviceIdentity(TypedDict):
-    uuid: str
-    index: int | None
-    parent: str | None
-
-
-def short_names(devices: Sequence[DeviceIdentity], node_id: str) -> dict[str, str]:
-    """Return a short name for each device by UUID: its index, a UUID prefix, or its id without the node prefix."""
-    own = {device["uuid"]: device["uuid"].removeprefix(f"{node_id}-") for device in devices}
-    begun_by = Counter(name[:_UUID_BEGINNING] for name in own.values())
-    # NVIDIA and AMD GPUs on one host are numbered separately.
-    numbered = Counter(device["index"] for device in devices if not device["parent"])
-    names = {}
-    for device in devices:
-        name = own[device["uuid"]]
-        beginning = name[:_UUID_BEGINNING]
-        if device["index"] is not None and not device["parent"] and numbered[device["index"]] == 1:
-            name = str(device["index"])
-        elif name.startswith(("GPU-", "MIG-")) and begun_by[beginning] == 1:
-            name = beginning
-        else:
-            name = shortened(name, _DEVICE_WIDTH_MAX)
-        names[device["uuid"]] = name
-    return names
 
 
 def reason_code(reason: ReasonJson | None) -> str:

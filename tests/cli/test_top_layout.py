@@ -4,9 +4,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gpulayer.cli.layout import line_width
+from gpulayer.cli.top.paint import paint
 from gpulayer.cli.top.screen import PAGES, Link, View, layout, pressed, snapshot
 from gpulayer.cli.top.tables import Tables
-from gpulayer.cli.top.text import line_width, paint
 from tests.wording import pin
 
 NOW = 1_000_000.0

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.known_nodes import refresh
+from gpulayer.cli.layout import shortened
 from gpulayer.cli.options import Json, NodeName
 from gpulayer.cli.render import (
     Row,
     clean,
-    gpus_of,
     pairs,
     print_json,
     print_line,
     print_table,
     print_wrapped,
     reason_sentence,
-    short_names,
 )
 from gpulayer.model.units import counted, format_duration, format_size
 
@@ -32,6 +32,9 @@ _PENDING_RECORD_NOTES = {
     "none": "joining: its capacity and replicas are not known yet",
     "earlier": "restarted: this is its report from before the restart",
 }
+# A prefix such as `GPU-8f2a6c1e` distinguishes thousands of devices.
+_UUID_BEGINNING = 12
+_DEVICE_WIDTH_MAX = 16
 
 
 def node_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
@@ -189,6 +192,37 @@ def troubles(node: NodeFields, *, with_gpus: bool = True) -> list[str]:
 
 def is_troubled(node: NodeFields) -> bool:
     return node["state"] != "alive" or bool(node["marks"] or node["conditions"] or troubles(node))
+
+
+def gpus_of(node: NodeFields) -> list[NodeDevice]:
+    """Return a node's devices without those of kind cpu."""
+    return [device for device in node["devices"] if device["kind"] != "cpu"]
+
+
+class DeviceIdentity(TypedDict):
+    uuid: str
+    index: int | None
+    parent: str | None
+
+
+def short_names(devices: Sequence[DeviceIdentity], node_id: str) -> dict[str, str]:
+    """Return a short name for each device by UUID: its index, a UUID prefix, or its id without the node prefix."""
+    own = {device["uuid"]: device["uuid"].removeprefix(f"{node_id}-") for device in devices}
+    begun_by = Counter(name[:_UUID_BEGINNING] for name in own.values())
+    # NVIDIA and AMD GPUs on one host are numbered separately.
+    numbered = Counter(device["index"] for device in devices if not device["parent"])
+    names = {}
+    for device in devices:
+        name = own[device["uuid"]]
+        beginning = name[:_UUID_BEGINNING]
+        if device["index"] is not None and not device["parent"] and numbered[device["index"]] == 1:
+            name = str(device["index"])
+        elif name.startswith(("GPU-", "MIG-")) and begun_by[beginning] == 1:
+            name = beginning
+        else:
+            name = shortened(name, _DEVICE_WIDTH_MAX)
+        names[device["uuid"]] = name
+    return names
 
 
 def print_devices(nodes: Iterable[NodeFields]) -> None:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from gpulayer.cli.commands.nodes import accepts_replicas, away_sentences, free_of
+from gpulayer.cli.commands.nodes import accepts_replicas, away_sentences, free_of, short_names
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, request_from_keys
 from gpulayer.cli.options import Json
@@ -20,7 +20,6 @@ from gpulayer.cli.render import (
     print_table,
     print_wrapped,
     refusal_lines,
-    short_names,
 )
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import REPLICAS_MAX

@@ -6,8 +6,8 @@ import sys
 import textwrap
 from typing import NamedTuple
 
+from gpulayer.cli.layout import Line, Table, fitted, line_width, width_of
 from gpulayer.cli.top.tables import LEGEND, Tables
-from gpulayer.cli.top.text import Line, Table, fitted, line_width, width_of
 from gpulayer.model.errors import escaped
 from gpulayer.model.units import format_duration
 

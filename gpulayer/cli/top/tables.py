@@ -11,9 +11,10 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
-from gpulayer.cli.commands.nodes import is_troubled, state_of, troubles
-from gpulayer.cli.render import first_of, gpus_of, job_state, reason_sentence, short_names
-from gpulayer.cli.top.text import LEVELS, Cell, Column, Line, Part, Style, Table
+from gpulayer.cli.commands.nodes import gpus_of, is_troubled, short_names, state_of, troubles
+from gpulayer.cli.layout import Cell, Column, Line, Part, Style, Table
+from gpulayer.cli.render import first_of, job_state, reason_sentence
+from gpulayer.cli.top.paint import LEVELS
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.units import counted, format_duration
 

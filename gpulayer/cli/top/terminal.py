@@ -17,7 +17,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Self
 
-from gpulayer.cli.top.text import Line, line_width, paint
+from gpulayer.cli.layout import Line, line_width
+from gpulayer.cli.top.paint import paint
 
 # Use the alternate screen, hide the cursor, and do not wrap, in case a character is wider than expected.
 _ENTER, _LEAVE = "\033[?1049h\033[?25l\033[?7l", "\033[0m\033[?7h\033[?25h\033[?1049l"

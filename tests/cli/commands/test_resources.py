@@ -13,7 +13,9 @@ from typing import Any
 
 import pytest
 
-from gpulayer.cli.render import Row, print_table, short_names, shortened
+from gpulayer.cli.commands.nodes import short_names
+from gpulayer.cli.layout import shortened
+from gpulayer.cli.render import Row, print_table
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Hold, shared_directory
 from tests.configs import clean_environment
 from tests.fakes.nvml import FakeNvml

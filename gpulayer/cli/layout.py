@@ -1,11 +1,10 @@
-"""Styled lines and tables of a given width. Pure.
+"""Lay out styled lines and tables in a given width, for `gpulayer top` and for every command that prints a table. Pure.
 
-`paint` is the only source of escape sequences, and it escapes every control character in the text.
+All text is escaped before it is measured, so a line's width is what a terminal shows.
 """
 
 from __future__ import annotations
 
-import unicodedata
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -17,19 +16,6 @@ Line: TypeAlias = list[Part]
 Cell: TypeAlias = str | Part | Line
 
 _GAP = 2
-# The SGR parameters of each style, with and without colour.
-_SGR: dict[Style, tuple[str, str]] = {
-    "": ("", ""),
-    "bold": ("1", "1"),
-    "dim": ("2", "2"),
-    "reverse": ("7", "7"),
-    "good": ("32", ""),
-    "warning": ("33", "1"),
-    "bad": ("31", "1"),
-    "alert": ("1;7;31", "1;7"),
-}
-LEVELS = "▁▂▃▄▅▆▇█"
-_TO_ASCII = str.maketrans("…·↑↓" + LEVELS, "~.^v12345678")
 
 
 class Column(NamedTuple):
@@ -41,14 +27,21 @@ class Column(NamedTuple):
     """If set, the column is hidden when the table does not fit, the lowest first."""
     is_name: bool = False
     """It is cut in the middle, because similar names differ at their ends."""
+    width_wanted: int = 0
+    """If set, columns are hidden to give it this width, and not only `width_min`."""
+    wraps: bool = False
+    """Longer text continues on further lines. For the last column."""
+    stays_if_empty: bool = False
 
 
 def width_of(text: str) -> int:
     """Return the terminal columns that printable text takes."""
-    return len(text) if text.isascii() else sum(map(_char_width, text))
+    return len(text) if text.isascii() else sum(map(char_width, text))
 
 
-def _char_width(char: str) -> int:
+def char_width(char: str) -> int:
+    import unicodedata  # most output is ASCII
+
     if unicodedata.category(char) in ("Mn", "Me"):
         return 0
     return 2 if unicodedata.east_asian_width(char) in "WF" else 1
@@ -79,27 +72,23 @@ def fitted(cell: Cell, width: int) -> Line:
     return kept
 
 
+def shortened(text: str, width: int) -> str:
+    """Shorten text in the middle: `gpu-clus…rack7-n3`."""
+    if width_of(text) <= width:
+        return text
+    tail = (width - 1) // 2
+    return _head(text, width - 1 - tail) + "…" + _head(text[::-1], tail)[::-1]
+
+
 def _head(text: str, width: int) -> str:
     for count, char in enumerate(text):
-        if (width := width - _char_width(char)) < 0:
+        if (width := width - char_width(char)) < 0:
             return text[:count]
     return text
 
 
-def paint(line: Line, *, colour: bool | None, is_unicode: bool = True) -> str:
-    """Return a line for a terminal with or without `colour`, or with None as plain text."""
-    painted = []
-    for text, style in line:
-        safe = escaped(text)
-        if not is_unicode:
-            safe = "".join(char if char.isascii() else "?" * _char_width(char) for char in safe.translate(_TO_ASCII))
-        parameters = "" if colour is None else _SGR[style][not colour]
-        painted.append(f"\033[{parameters}m{safe}\033[0m" if parameters and safe else safe)
-    return "".join(painted)
-
-
 class Table:
-    """Rows under headers. A column without any content is hidden. Cells beyond the columns are only searched."""
+    """Rows under headers. Cells beyond the columns are only searched."""
 
     def __init__(self, columns: Sequence[Column], rows: Sequence[Sequence[Cell]]) -> None:
         self.columns, self.rows = columns, rows
@@ -107,44 +96,66 @@ class Table:
     def matching(self, wanted: str) -> Table:
         """Return the rows that contain this text in any column, ignoring case."""
         wanted = wanted.casefold()
-        rows = [row for row in self.rows if not wanted or any(wanted in _plain(cell).casefold() for cell in row)]
+        rows = [row for row in self.rows if not wanted or any(wanted in plain(cell).casefold() for cell in row)]
         return Table(self.columns, rows)
 
     def lines(self, width: int, first: int = 0, count: int | None = None) -> list[Line]:
         """Return the header and `count` rows. The widths suit all rows, so that scrolling does not move a column."""
+        return [line for row in self.lines_by_row(width, first, count) for line in row]
+
+    def lines_by_row(self, width: int, first: int = 0, count: int | None = None) -> list[list[Line]]:
+        """Return the lines of the header and of each row. They exceed `width` if no column can be narrowed further."""
         widths = self._widths(width)
         header: list[Cell] = [(column.header, "bold") for column in self.columns]
         rows = self.rows[first : None if count is None else first + count]
-        return [fitted(self._row(row, widths), width) for row in (header, *rows)]
+        return [[self._row(cells, widths) for cells in self._wrapped(row, widths)] for row in (header, *rows)]
 
     def _widths(self, room: int) -> dict[int, int]:
-        wanted, widths = {}, {}
+        """Return the width of each visible column, by its position."""
+        whole = {}
         for place, column in enumerate(self.columns):
-            texts = {_plain(row[place]) for row in self.rows}
-            if widest := max((width_of(escaped(text)) for text in texts), default=0):
-                wanted[place] = max(widest, len(column.header))
-                widths[place] = min(wanted[place], column.width_min or wanted[place])
+            texts = {plain(row[place]) for row in self.rows}
+            if (widest := max((width_of(escaped(text)) for text in texts), default=0)) or column.stays_if_empty:
+                whole[place] = min(max(widest, len(column.header)), room)
 
-        def spare() -> int:
+        def spare(widths: dict[int, int]) -> int:
             return room - sum(widths.values()) - _GAP * (len(widths) - 1)
 
-        for _, place in sorted((order, place) for place in widths if (order := self.columns[place].hide_order)):
-            if spare() < 0:
-                del widths[place]
+        wanted = {
+            at: min(width, self.columns[at].width_wanted or self.columns[at].width_min or width)
+            for at, width in whole.items()
+        }
+        for _, place in sorted((order, place) for place in whole if (order := self.columns[place].hide_order)):
+            if spare(wanted) < 0:
+                del wanted[place]
+        widths = {place: min(whole[place], self.columns[place].width_min or whole[place]) for place in wanted}
         # Share the rest evenly among the columns that were cut.
-        while spare() > 0 and (cut := [place for place in widths if widths[place] < wanted[place]]):
-            step = max(1, spare() // len(cut))
-            for place in cut[: spare()]:
-                widths[place] = min(wanted[place], widths[place] + step)
+        while (free := spare(widths)) > 0 and (cut := [place for place in widths if widths[place] < whole[place]]):
+            for place in cut[:free]:
+                widths[place] = min(whole[place], widths[place] + max(1, free // len(cut)))
         return widths
+
+    def _wrapped(self, row: Sequence[Cell], widths: dict[int, int]) -> list[Sequence[Cell]]:
+        """Return the row, followed by rows for the rest of a last cell that wraps."""
+        last = len(self.columns) - 1
+        if (
+            not (self.columns[last].wraps and last in widths)
+            or width_of(text := escaped(plain(row[last]))) <= widths[last]
+        ):
+            return [row]
+        import textwrap
+
+        text = " ".join(shortened(word, widths[last]) for word in text.split())
+        first, *more = textwrap.wrap(text, widths[last], break_on_hyphens=False) or [""]
+        return [[*row[:last], first], *([*[""] * last, each] for each in more)]
 
     def _row(self, row: Sequence[Cell], widths: dict[int, int]) -> Line:
         line: Line = []
         pending = 0
         for place, width in widths.items():
             column, cell = self.columns[place], _line(row[place])
-            if column.is_name and len(cell) == 1 and (text := cell[0][0]).isascii() and len(text) > width:
-                cell = [(text[: width // 2] + "…" + text[len(text) - (width - 1) // 2 :], cell[0][1])]
+            if column.is_name and len(cell) == 1:
+                cell = [(shortened(cell[0][0], width), cell[0][1])]
             cell = fitted(cell, width)
             free = width - line_width(cell)
             if free < width:
@@ -155,5 +166,6 @@ class Table:
         return line
 
 
-def _plain(cell: Cell) -> str:
+def plain(cell: Cell) -> str:
+    """Return the text without its styles."""
     return cell if isinstance(cell, str) else cell[0] if isinstance(cell, tuple) else "".join(text for text, _ in cell)
