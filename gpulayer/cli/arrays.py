@@ -8,7 +8,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final
 
-from gpulayer.cli.render import clean, note, reason_sentence
+from gpulayer.cli.render import note, reason_sentence
 from gpulayer.model import ranges
 from gpulayer.model.units import format_duration
 
@@ -70,13 +70,13 @@ class ArrayProgress:
             self._reason_code = reason["code"]
             self._note(f"gpulayer: waiting: {reason_sentence(reason)}")
             if reason["hint"]:
-                self._note(f"hint: {clean(reason['hint'])}")
+                self._note(f"hint: {reason['hint']}")
 
     def _report_failure(self, task: ReplicaJson) -> None:
         if task["index"] not in self._failed and len(self._failed) < _FAILURES_SHOWN_MAX:
             self._note(f"gpulayer: task {task['index']} failed: {reason_sentence(task['reason'])}")
             for line in () if self._failed else task["last_lines"]:
-                self._note(f"  {clean(line)}")
+                self._note(f"  {line}")
             self._failed.add(task["index"])
 
     def _tick(self) -> None:
@@ -98,7 +98,9 @@ class ArrayProgress:
             note(f"gpulayer: {text}")
 
     def _note(self, text: str) -> None:
-        note(f"\x1b[K{text}" if self._has_bar else text)
+        if self._has_bar:
+            sys.stderr.write("\x1b[K")
+        note(text)
 
     def _elapsed(self) -> str:
         return format_duration(round(time.monotonic() - self._began_at))

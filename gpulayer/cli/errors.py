@@ -139,20 +139,15 @@ def _discard(stream: TextIO) -> None:
 def _report(error: GpulayerError, attached: bool) -> int:
     sys.stdout.flush()
     try:
-        print(f"gpulayer: {_safe(error.message)}", file=sys.stderr)
+        print(f"gpulayer: {escaped(error.message)}", file=sys.stderr)
         if error.hint:
-            print(f"hint: {_safe(error.hint)}", file=sys.stderr)
+            print(f"hint: {escaped(error.hint)}", file=sys.stderr)
     except OSError:
         _discard(sys.stderr)  # the exit code still reports the error
     if isinstance(error, Interrupted):
         return INTERRUPTED
     code = next((code for kind, code in _CODES if isinstance(error, kind)), FAILED)
     return NO_JOB_EXIT_CODE if attached and code <= REFUSED else code
-
-
-def _safe(text: str) -> str:
-    """Escape a message, which may quote another user's job. Some messages have several lines."""
-    return "\n".join(map(escaped, text.split("\n")))
 
 
 def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidRequest:

@@ -13,7 +13,7 @@ from gpulayer.cli.arrays import ArrayProgress
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
-from gpulayer.cli.render import clean, exit_text, note, print_json, print_line, reason_code, reason_sentence
+from gpulayer.cli.render import exit_text, note, print_json, print_line, reason_code, reason_sentence
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
@@ -114,7 +114,7 @@ def _hint_of(status: JobStatusJson | None) -> str:
     """Return the first hint of a replica that is not ready, as a prefix for a longer hint."""
     replicas = status["replicas"] if status is not None else ()
     hints = [replica["reason"]["hint"] for replica in replicas if replica["state"] != "ready" and replica["reason"]]
-    return f"{clean(hints[0])}; " if hints and hints[0] else ""
+    return f"{hints[0]}; " if hints and hints[0] else ""
 
 
 def _how_to_end(job: Job, before: JobStatusJson | None, revision: int) -> str:
@@ -148,7 +148,7 @@ def _print_last_lines(replicas: Iterable[ReplicaJson]) -> None:
         if replica["last_exit"]:
             note(f"replica {replica['index']}: last exit: {exit_text(replica['last_exit'])}")
         for line in replica["last_lines"]:
-            note(f"  {clean(line)}")
+            note(f"  {line}")
 
 
 class _Output(threading.Thread):
@@ -181,9 +181,9 @@ class _Output(threading.Thread):
             # The rest is fetched at the end.
             self.failed = error
         except GpulayerError as error:
-            note(f"{BatchProgress.prefix}cannot show the job's output: {clean(error.message)}")
+            note(f"{BatchProgress.prefix}cannot show the job's output: {error.message}")
             if error.hint:
-                note(f"hint: {clean(error.hint)}")
+                note(f"hint: {error.hint}")
 
     def interrupt_if_failed(self, *_: object) -> None:
         """Handle SIGURG in the main thread. An OSError would be mistaken for a failure of the connection."""
@@ -204,7 +204,7 @@ class _Output(threading.Thread):
                 for line in self._job.logs(after=self._last):
                     self._show(line)
             except GpulayerError as error:
-                note(f"{BatchProgress.prefix}cannot show the end of the job's output: {clean(error.message)}")
+                note(f"{BatchProgress.prefix}cannot show the end of the job's output: {error.message}")
 
     def _show(self, line: LogLine) -> None:
         self._last = line.offset
@@ -279,18 +279,18 @@ def _own_exit_code(job: Job, status: JobStatusJson) -> int:
     if status["state"] == "succeeded":
         return 0
     error = ended(status)
-    note(f"gpulayer: {clean(error.message)}")
+    note(f"gpulayer: {error.message}")
     exits = [replica["last_exit"] for replica in status["replicas"] if replica["last_exit"]]
     failed = [found for found in exits if found["code"] or found["signal"]]
     # The replica that exited by itself is the cause. The others were stopped because of it.
     failed.sort(key=lambda found: found["ended_by"] != "itself")
     if not failed:
         if error.hint:
-            note(f"hint: {clean(error.hint)}")
+            note(f"hint: {error.hint}")
         return NO_JOB_EXIT_CODE
     if error.hint and (status.get("tasks") or (status["gpus"] and _has_rejected_gpu_uuid(job))):
         # A batch's own output usually explains its failure, but it cannot name these fixes.
-        note(f"hint: {clean(error.hint)}")
+        note(f"hint: {error.hint}")
     first = failed[0]
     return first["code"] or 128 + (first["signal"] or 0)
 

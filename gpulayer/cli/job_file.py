@@ -9,7 +9,7 @@ from typing import Any
 
 from gpulayer.cli.check_options import options_of_table, without_replaced
 from gpulayer.cli.job_options import FLAGS
-from gpulayer.cli.render import clean, note
+from gpulayer.cli.render import note
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.secret import merged_references
 from gpulayer.wire.api.fields import nearest
@@ -91,7 +91,7 @@ def _read(path: str) -> dict[str, Any]:
         raise InvalidRequest(f"{path}: {found.problem}", hint=found.hint)
     # Labels such as disk = "ssd" are common, and a wrong label shows up as a job that waits.
     for found in (*file.misplaced("labels", _TYPES), *file.misplaced("label", _TYPES)):
-        note(clean(f"note: {path}: {found.problem}; {found.hint}"))
+        note(f"note: {path}: {found.problem}; {found.hint}")
     keys: dict[str, Any] = {}
     for written, value in file.table.items():
         key = written.replace("-", "_")

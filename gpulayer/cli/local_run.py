@@ -21,7 +21,7 @@ from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.private_node import Signals, private_node
 from gpulayer.cli.progress import ProgressLine, waiting_line
-from gpulayer.cli.render import clean, note, print_line
+from gpulayer.cli.render import note, print_line
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
@@ -102,12 +102,12 @@ def _refuse_what_never_fits(client: Client, job: Job, warning: ReasonJson | None
             # The reason counts a broken GPU as absent, so show why it was not detected.
             for text in node["undetected"] if wants_gpus else ():
                 if text not in reason["text"]:
-                    note(f"gpulayer: not detected: {clean(text)}")
-            raise GpulayerError(clean(reason["text"]), hint=_for_here(reason["hint"]), code=reason["code"])
+                    note(f"gpulayer: not detected: {text}")
+            raise GpulayerError(reason["text"], hint=_for_here(reason["hint"]), code=reason["code"])
         if not is_reported:
             is_reported = True
             at_most = format_duration(DRIVER_SECONDS_MAX)
-            note(f"gpulayer: waiting up to {at_most} for the GPU driver: {clean(reason['text'])}")
+            note(f"gpulayer: waiting up to {at_most} for the GPU driver: {reason['text']}")
         time.sleep(DRIVER_POLL_SECONDS)
         waiting = [replica["reason"] for replica in job.status()["replicas"] if replica["state"] == "waiting"]
         reason = next((each for each in waiting if each), None)
@@ -236,7 +236,7 @@ class _Log(threading.Thread):
         except Unreachable:
             pass  # the node has ended, which the main thread notices too
         except GpulayerError as error:
-            note(f"gpulayer: cannot show the job's log: {clean(error.message)}")
+            note(f"gpulayer: cannot show the job's log: {error.message}")
 
     def finish(self) -> None:
         self.join(LOG_END_SECONDS_MAX)
@@ -296,7 +296,7 @@ class _Stopper:
         except GpulayerError as error:
             # The disk is full, so the cancel cannot commit. The shims stop the job when their node is gone.
             with suppress(OSError):
-                note(f"gpulayer: cannot cancel the job, so its node is stopped instead: {clean(error.message)}")
+                note(f"gpulayer: cannot cancel the job, so its node is stopped instead: {error.message}")
             self.has_ended_its_node = True
             self._end_node()
 
@@ -312,7 +312,7 @@ class _Stopper:
         with suppress(GpulayerError):
             status = self._job.status()
             if self._spec.kind == "service" or status["state"] == "waiting":
-                text += f": {clean(waiting_for(status))}"
+                text += f": {waiting_for(status)}"
         return WaitTimeout(text, hint="the job was stopped; allow more time with --wait")
 
 

@@ -7,10 +7,10 @@ import sys
 from collections.abc import Iterator
 from typing import Any, TextIO, TypeAlias
 
-from gpulayer.cli.render import clean, utc
+from gpulayer.cli.render import utc
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import InvalidRequest, escaped
 
 _Source: TypeAlias = tuple[int, int, int, str]
 """A replica, attempt, run and stream."""
@@ -52,7 +52,7 @@ class LogPrinter:
         stream = self._to or (sys.stdout if line.stream == "stdout" else sys.stderr)
         if line.kind != "output":
             self.end_line(stream)
-            self._write(stream, self._label(line) + f"--- {clean(line.text)}\n".encode())
+            self._write(stream, self._label(line) + f"--- {escaped(line.text)}\n".encode())
             return
         source = (line.replica, line.attempt, line.run, line.stream)
         was_begun = self._begun.get(source, (b"", 0))[1] > 0

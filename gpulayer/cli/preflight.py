@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 
-from gpulayer.cli.render import clean, note
+from gpulayer.cli.render import note
 from gpulayer.client.bundle_source import BundleSource, script_in
 from gpulayer.client.calls import files_of
 from gpulayer.client.requests import JobRequest
@@ -47,7 +47,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
     if suggestion := command_lint.missing_check(spec):
         notes.append(str(suggestion))
     for text in notes:
-        note(f"note: {clean(text)}")
+        note(f"note: {text}")
 
 
 def secret_notes(env: Mapping[str, str | None]) -> Iterator[str]:

@@ -17,7 +17,7 @@ from types import FrameType
 from typing import Any
 
 from gpulayer.cli.daemon_choice import DaemonChoice
-from gpulayer.cli.render import clean, note
+from gpulayer.cli.render import note
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.sync import Client, connect
 from gpulayer.model.errors import BY_CODE, GpulayerError, Unreachable
@@ -144,7 +144,7 @@ class _Node:
         how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
         self._log.seek(0)
         last = self._log.read().decode(errors="replace").strip().splitlines()[-_LAST_LINES:]
-        output = f": {clean(' | '.join(last))}" if last else ""
+        output = f": {' | '.join(last)}" if last else ""
         return GpulayerError(
             f"the private node (pid {self._process.pid}) {how}{output}", hint="its replicas were stopped"
         )

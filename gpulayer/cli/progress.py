@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from gpulayer.cli.render import clean, note, reason_code, reason_sentence
+from gpulayer.cli.render import note, reason_code, reason_sentence
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import describe_replicas
@@ -38,7 +38,7 @@ _LINES_ABOUT_A_RUN = 4
 
 def _print_output(lines: Iterable[LogLine]) -> None:
     for line in [line for line in lines if line.kind == "output"][-_LAST_LINES:]:
-        note(f"  {clean(line.text)}")
+        note(f"  {line.text}")
 
 
 class ProgressLine(NamedTuple):
@@ -123,19 +123,19 @@ class _Progress(ABC):
             warning = replica["warning"]
             if warning and warning["code"] in _GPU_WARNINGS and warning["text"] not in self._warnings:
                 self._warnings.add(warning["text"])
-                note(f"{self.prefix}warning: {clean(warning['text'])}")
+                note(f"{self.prefix}warning: {warning['text']}")
                 self._advise(warning["hint"])
 
     def _print_news(self, indexes: list[int], line: ProgressLine) -> None:
         self._news_at = time.monotonic()
         text = f"{'warning: ' if line.is_warning else ''}{_named(indexes)}: {line.text}"
-        note(f"{self.prefix}{text}{line.then and f'; {clean(line.then)}'}")
+        note(f"{self.prefix}{text}{line.then and f'; {line.then}'}")
         self._advise(line.hint)
 
     def _advise(self, hint: str) -> None:
         if hint and hint not in self._hints:
             self._hints.add(hint)
-            note(f"hint: {clean(hint)}")
+            note(f"hint: {hint}")
 
     @abstractmethod
     def _line_of(self, replica: ReplicaJson) -> ProgressLine:
@@ -159,7 +159,7 @@ class _Progress(ABC):
                     self._is_late = True
                     self._report(self._latest)
                 held = [replica for replica in self._latest["replicas"] if self._is_held(replica)]
-                text = clean(describe_replicas(held))
+                text = describe_replicas(held)
                 quiet_seconds = time.monotonic() - max(self._news_at, reminded_at)
                 if held and quiet_seconds >= (_REPEAT_SECONDS if text == reminder else _REMIND_SECONDS):
                     reminder, reminded_at = text, time.monotonic()
@@ -222,7 +222,7 @@ class ServiceProgress(_Progress):
         self._exits[replica["index"]] = which
         if is_reported:
             return 0
-        self._print_news([replica["index"]], ProgressLine(clean(last_exit["text"])))
+        self._print_news([replica["index"]], ProgressLine(last_exit["text"]))
         return last_exit["run"] if last_exit["ended_by"] == "itself" else 0
 
     def _explain(self, replica: ReplicaJson, run: int) -> None:
@@ -232,7 +232,7 @@ class ServiceProgress(_Progress):
         reason = replica["reason"]
         if reason and reason["hint"] and reason["code"] not in _NORMAL_START_REASONS:
             self._hints.add(reason["hint"])
-            note(f"hint: {clean(reason['hint'])}")
+            note(f"hint: {reason['hint']}")
         if self._restarts_forever:
             note(
                 "it will be restarted until Ctrl-C stops it"
@@ -361,7 +361,7 @@ class BatchProgress(_Progress):
         except GpulayerError:
             pass  # use the generic text
         self._news_at = time.monotonic()
-        note(f"{self.prefix}{clean(why)}")
+        note(f"{self.prefix}{why}")
 
     def _line_of(self, replica: ReplicaJson) -> ProgressLine:
         return waiting_line(replica)

@@ -1,8 +1,12 @@
-"""Format output: tables that fit the terminal, plain lines, and JSON."""
+"""Format output: tables that fit the terminal, plain lines, and JSON.
+
+Text may come from other users, so every function that prints escapes all that is not printable, including line breaks.
+"""
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -27,18 +31,19 @@ _NOTE_INDENT = "    "
 
 def print_line(text: str = "") -> None:
     """Print a line on stdout without flushing. `print_now` flushes."""
-    sys.stdout.write(text + "\n")
+    sys.stdout.write(escaped(text) + "\n")
 
 
-def print_now(text: str) -> None:
-    sys.stdout.write(text + "\n")
+def print_now(*lines: str) -> None:
+    for line in lines:
+        print_line(line)
     sys.stdout.flush()
 
 
 def note(text: str) -> None:
     """Print a progress line on stderr, so that stdout holds only the result."""
     sys.stdout.flush()
-    sys.stderr.write(text + "\n")
+    sys.stderr.write(escaped(text) + "\n")
     sys.stderr.flush()
 
 
@@ -46,14 +51,15 @@ def print_json(document: object, *, indent: int | None = 2) -> None:
     """Print a JSON document. With `indent=None` it is one line, and is flushed."""
     # JSON is UTF-8. In any other locale, only its ASCII subset is valid.
     is_utf8 = sys.stdout.encoding.lower() in ("utf-8", "utf8")
-    sys.stdout.write(json.dumps(document, ensure_ascii=not is_utf8, indent=indent) + "\n")
+    text = json.dumps(document, ensure_ascii=not is_utf8, indent=indent)
+    sys.stdout.write(re.sub(r"[^\n -~]", _as_printable_json, text) + "\n")
     if indent is None:
         sys.stdout.flush()
 
 
-def clean(text: object) -> str:
-    """Escape control characters, so that untrusted text is safe on one terminal line."""
-    return escaped(str(text))
+def _as_printable_json(char: re.Match[str]) -> str:
+    """Escape what JSON allows in a string but a terminal acts on, such as C1 controls and bidirectional overrides."""
+    return char[0] if char[0].isprintable() else json.dumps(char[0])[1:-1]
 
 
 def ago(at_utc: float | None) -> str:
@@ -69,7 +75,7 @@ def utc(at_utc: float) -> str:
 
 def pairs(**fields: object) -> str:
     """Format fields as `state=ready node=n1`, omitting None."""
-    return " ".join(f"{key}={clean(value)}" for key, value in fields.items() if value is not None)
+    return " ".join(f"{key}={value}" for key, value in fields.items() if value is not None)
 
 
 class Row(NamedTuple):
@@ -119,7 +125,7 @@ def print_table(
 
 def print_wrapped(text: str, *, indent: str = "", first: str | None = None) -> None:
     """Print wrapped text. `first` replaces the indent on the first line."""
-    for place, line in enumerate(wrapped(clean(text), screen_width() - len(indent))):
+    for place, line in enumerate(wrapped(escaped(text), screen_width() - len(indent))):
         print_line((first if place == 0 and first is not None else indent) + line)
 
 
@@ -150,14 +156,14 @@ def reason_code(reason: ReasonJson | None) -> str:
 
 def reason_sentence(reason: ReasonJson | None) -> str:
     """Return a reason's text, or an empty string for None."""
-    return clean(reason["text"] or reason["code"]) if reason else ""
+    return reason["text"] or reason["code"] if reason else ""
 
 
 def reason_text(reason: ReasonJson | NodeRefusal | None) -> str:
     """Return a reason as `code: text`, or an empty string for None."""
     if not reason:
         return ""
-    text = clean(reason["text"])
+    text = reason["text"]
     if text and reason["code"] == "pulling":  # the text begins with that verb
         return text
     return f"{reason['code']}: {text}" if text else reason["code"]
@@ -165,7 +171,7 @@ def reason_text(reason: ReasonJson | NodeRefusal | None) -> str:
 
 def exit_text(last_exit: ExitJson) -> str:
     """Describe a run's exit on one line."""
-    return f"run {last_exit['run']}: {clean(last_exit['text'])}, {ago(last_exit['ended_at_utc'])} ago"
+    return f"run {last_exit['run']}: {last_exit['text']}, {ago(last_exit['ended_at_utc'])} ago"
 
 
 def job_state(job: JobFields) -> str:
@@ -192,7 +198,7 @@ def refusal_lines(refusals: Iterable[NodeRefusal]) -> Iterator[str]:
     """Describe why nodes refuse a replica, with one line for all nodes that have the same reason."""
     nodes: dict[str, list[str]] = {}
     for refusal in refusals:
-        nodes.setdefault(reason_text(refusal), []).append(clean(refusal["node"]))
+        nodes.setdefault(reason_text(refusal), []).append(refusal["node"])
     for reason, names in nodes.items():
         named, more = ", ".join(names[:_REFUSING_NODES_NAMED_MAX]), len(names) - _REFUSING_NODES_NAMED_MAX
         yield f"not on {named}{f' and {more} more' if more > 0 else ''}: {reason}"

@@ -14,7 +14,7 @@ from gpulayer.cli.daemon_choice import DaemonChoice
 from gpulayer.cli.errors import Interrupted, SubmitFailed
 from gpulayer.cli.job_options import given_keys, request_from_keys
 from gpulayer.cli.preflight import warn_before_submit
-from gpulayer.cli.render import clean, note, pairs, print_json, print_line, refusal_lines
+from gpulayer.cli.render import note, pairs, print_json, print_line, refusal_lines
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.calls import files_of
@@ -207,8 +207,8 @@ def _print_warning(reason: "ReasonJson | None") -> None:
     """Print why the job cannot start until a user intervenes, if there is such a reason."""
     if reason:
         waits = "" if reason["code"] == "never_fits" else "the job is waiting: "
-        note(f"warning: {waits}{clean(reason['text'])}")
-        note(f"hint: {clean(reason['hint'])}")
+        note(f"warning: {waits}{reason['text']}")
+        note(f"hint: {reason['hint']}")
 
 
 def _check_bundle(request: JobRequest) -> None:
@@ -221,7 +221,7 @@ def _check_bundle(request: JobRequest) -> None:
     entries = scan(source.directory)
     PackedBundle(source.directory, entries)
     files, size = sum(entry.kind != "directory" for entry in entries), sum(entry.size for entry in entries)
-    largest = f"; largest: {clean(largest_files(entries))}" if size else ""
+    largest = f"; largest: {largest_files(entries)}" if size else ""
     note(f"bundle: {counted(files, 'file')}, {format_bytes(size)}, not uploaded{largest}")
 
 
@@ -238,9 +238,9 @@ def _print_dry_run(found: "DryRunJson", *, json: bool) -> int:
         print_line(pairs(replica=indexes, node=first["node"] or "none", devices=devices or None))
         for line in refusal_lines(first["refusals"]):
             print_line(f"  {line}")
-    print_line(clean(found["summary"]))
+    print_line(found["summary"])
     if warning := found.get("warning"):
-        note(f"hint: {clean(warning['hint'])}")
+        note(f"hint: {warning['hint']}")
     return 0 if found["fits"] else 1
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 
-from gpulayer.cli.render import clean, note
+from gpulayer.cli.render import note
 from gpulayer.client.bundle_source import UploadProgress
 from gpulayer.model.units import counted, format_bytes
 
@@ -23,7 +23,7 @@ class UploadPrinter:
         if progress.stage == "done":
             self._rewrite("")
             if progress.script:
-                note(f"note: shipped only {clean(progress.script)}; --bundle . ships the whole directory")
+                note(f"note: shipped only {progress.script}; --bundle . ships the whole directory")
             else:
                 note(f"bundle: {counted(progress.files, 'file')}, {format_bytes(progress.size_bytes)}; uploaded {done}")
         elif time.monotonic() - self._shown_at >= self._interval_seconds:

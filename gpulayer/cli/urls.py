@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from gpulayer.cli.render import clean
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import GpulayerError
 
@@ -12,7 +11,7 @@ def url_lines(job: Job, *, wait: bool) -> list[str]:
     try:
         found = job.url_document(wait=wait)
     except GpulayerError as error:
-        return [f"url: unknown ({clean(error.message)}); see gpulayer job url {job.name}"]
+        return [f"url: unknown ({error.message}); see gpulayer job url {job.name}"]
     is_http = not found["url"].startswith("tcp://")
     lines = [f"url: {found['url']}"] if is_http else []
     if found["models"]:
@@ -21,4 +20,4 @@ def url_lines(job: Job, *, wait: bool) -> list[str]:
         lines.append(f"tcp: {found['tcp']} (no authentication)")
     if is_http and not found["public"]:
         lines.append(f"requests need a key: gpulayer token create --role invoke --job {found['name']}")
-    return [clean(line) for line in lines]
+    return lines

@@ -4,6 +4,16 @@
 // place, which keeps the focus, the selection and the scroll position across live updates.
 
 const SVG_TAGS = new Set(["svg", "path", "line"]);
+// Characters with which a user's text could reorder or break a line. Tabs and line feeds are ordinary white space.
+const CONTROLS = /(?![\t\n])[\p{Cc}\p{Bidi_Control}\p{Zl}\p{Zp}]/gu;
+
+/** Return a value as text, with its control characters written as the command line shows them. */
+function escaped(value) {
+  return String(value).replace(CONTROLS, (char) => {
+    const hex = char.charCodeAt(0).toString(16);
+    return hex.length > 2 ? `\\u${hex.padStart(4, "0")}` : `\\x${hex.padStart(2, "0")}`;
+  });
+}
 
 /** Describe an element. `selector` is a tag with classes, such as "td.number". `props` may be omitted. */
 export function h(selector, ...children) {
@@ -16,7 +26,7 @@ export function h(selector, ...children) {
 
 function flatten(children) {
   // A missing child becomes empty text, so that its siblings keep their positions.
-  const text = (child) => (child == null || child === false ? "" : String(child));
+  const text = (child) => (child == null || child === false ? "" : escaped(child));
   return children.flat(Infinity).map((child) => (child?.isElement ? child : text(child)));
 }
 
@@ -75,7 +85,7 @@ function setProp(node, name, value, previous) {
   } else if (value == null || value === false) {
     node.removeAttribute(name);
   } else {
-    node.setAttribute(name, value === true ? "" : value);
+    node.setAttribute(name, value === true ? "" : escaped(value));
   }
 }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import clean, note, print_json, print_line
+from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.model.units import counted
 
 
@@ -23,11 +23,11 @@ def audit(*, json: Json = False, connection: Connection = LOCAL) -> int:
     for difference in differences:
         pids = ",".join(str(pid) for pid in difference["pids"])
         where = f"{difference['node']}: " if len(nodes) > 1 else ""
-        print_line(f"{where}{difference['kind']}: {clean(difference['text'])}{pids and f' (pid {pids})'}")
+        print_line(f"{where}{difference['kind']}: {difference['text']}{pids and f' (pid {pids})'}")
         if difference["hint"]:
-            note(f"hint: {clean(difference['hint'])}")
+            note(f"hint: {difference['hint']}")
     for each in silent:
-        print_line(f"{each['node']}: not checked: {clean(each['error'])}")
+        print_line(f"{each['node']}: not checked: {each['error']}")
     print_line(
         f"{counted(len(differences), 'difference')}; {counted(found['replicas_checked'], 'replica')} and "
         f"{counted(found['processes_seen'], 'process', 'processes')} checked on "

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import Row, clean, note, pairs, print_json, print_line, print_table, print_wrapped, utc
+from gpulayer.cli.render import Row, note, pairs, print_json, print_line, print_table, print_wrapped, utc
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def cluster_status(*, json: Json = False, connection: Connection = LOCAL) -> Non
         first="",
     )
     if found["log_unknown"]:
-        print_wrapped(f"from this node's log replica: {clean(found['log_unknown'])}", indent="  ", first="")
+        print_wrapped(f"from this node's log replica: {found['log_unknown']}", indent="  ", first="")
         if found["log"] is None:
             print_line("this node has no log; gpulayer node list --json shows the voters")
     if found["authority"] is not None:
@@ -55,7 +55,7 @@ def cluster_status(*, json: Json = False, connection: Connection = LOCAL) -> Non
             ("NODE", "ROLE", "STATE", "LOG", "LAST SEEN"), [_member(each) for each in found["members"]], names=("NODE",)
         )
     for name, text in list(found["others"].items())[:OTHERS_MAX]:
-        print_wrapped(f"{name} has no log: {clean(text)}", indent="  ", first="")
+        print_wrapped(f"{name} has no log: {text}", indent="  ", first="")
     if found["log"] is not None:
         _print_disk(found["log"])
     if keys["ring"]:
@@ -68,7 +68,7 @@ def _version_line(group: VersionGroup) -> str:
     names, more = ", ".join(group["nodes"][:NAMES_PER_VERSION_MAX]), len(group["nodes"]) - NAMES_PER_VERSION_MAX
     level = "" if group["supported_level"] is None else f" (supports level {group['supported_level']})"
     version = group["gpulayer_version"] or "unknown"
-    return clean(f"version {version}{level}: {names}") + (f" and {more} more" if more > 0 else "")
+    return f"version {version}{level}: {names}" + (f" and {more} more" if more > 0 else "")
 
 
 def _member(found: LogMemberState) -> Row:
@@ -76,7 +76,7 @@ def _member(found: LogMemberState) -> Row:
     log = f"{found['lag']} behind" if found["lag"] else "" if found["match"] is None else "current"
     silence = found["answered_seconds_ago"]
     last_seen = "" if silence is None else "now" if silence < 1 else f"{format_duration(round(silence))} ago"
-    remark = [clean(found["remark"])] if found["remark"] else []
+    remark = [found["remark"]] if found["remark"] else []
     return Row((found["name"], found["part"], found["state"], log, last_seen), remark)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from gpulayer.cli.render import note, print_line
+from gpulayer.cli.render import note
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 
 Shell = Literal["bash", "zsh", "fish"]
@@ -33,7 +33,7 @@ def completion(shell: Shell | None = None, /, *, install: bool = False) -> None:
             raise InvalidRequest(f"no completion for {found}", hint="use gpulayer completion bash, zsh or fish")
         shell = found
     if not install:
-        print_line(make_app().generate_completion(shell=shell))
+        print(make_app().generate_completion(shell=shell))
         return
     try:
         path = make_app().install_completion(shell=shell)

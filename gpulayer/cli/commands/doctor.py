@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import clean, print_json, print_line, print_wrapped
+from gpulayer.cli.render import print_json, print_line, print_wrapped
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.units import counted
@@ -45,9 +45,9 @@ def doctor(*, json: Json = False, config: str | None = None, data_dir: str | Non
         print_json({"errors": errors, "warnings": warnings, "findings": [asdict(each) for each in findings]})
     else:
         for each in findings:
-            print_wrapped(clean(each.text), indent=_INDENT, first=f"{each.status:<9}{each.check:<9}")
+            print_wrapped(each.text, indent=_INDENT, first=f"{each.status:<9}{each.check:<9}")
             if each.hint:
-                print_wrapped(f"hint: {clean(each.hint)}", indent=_INDENT)
+                print_wrapped(f"hint: {each.hint}", indent=_INDENT)
         print_line(f"{counted(errors, 'error')}, {counted(warnings, 'warning')}")
     return 1 if errors else 0
 

@@ -8,7 +8,7 @@ from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.commands.jobs import job_handle
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import JobName, Json, whole_job
-from gpulayer.cli.render import clean, note, print_json, print_line, reason_sentence
+from gpulayer.cli.render import note, print_json, print_line, reason_sentence
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted, parse_duration
@@ -48,7 +48,7 @@ def job_rerun(
         print_json(response) if json else print_line(response["id"])
         if response["warning"]:
             note(f"warning: {reason_sentence(response['warning'])}")
-            note(f"hint: {clean(response['warning']['hint'])}")
+            note(f"hint: {response['warning']['hint']}")
         return 0
     from gpulayer.cli.follow import until_ended, until_ready
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.commands.jobs import check_replica, job_handle
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
-from gpulayer.cli.render import clean, note, print_json, reason_sentence
+from gpulayer.cli.render import note, print_json, reason_sentence
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import UntilEnded, ended
 from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, WaitTimeout
@@ -83,7 +83,7 @@ def job_restart(job: JobOrReplica, /, *, json: Json = False, connection: Connect
         print_json(response)
         return
     for sentence in response.get("skipped", ()):
-        note(f"skipped: {clean(sentence)}")
+        note(f"skipped: {sentence}")
     which = ", ".join(str(replica) for replica in response["replicas"])
     number = "replica" if len(response["replicas"]) == 1 else "replicas"
     note(f"restarting {number} {which} of {response['name']}; see: gpulayer job status {response['name']}")
@@ -118,7 +118,7 @@ def job_scale(
     response = handle.scale(_number_of_replicas(replicas, before))
     if response["warning"]:
         note(f"warning: {reason_sentence(response['warning'])}")
-        note(f"hint: {clean(response['warning']['hint'])}")
+        note(f"hint: {response['warning']['hint']}")
     summary = f"scaling {response['name']} to {counted(response['replicas'], 'replica')}"
     if not response["replicas"]:
         summary = f"parking {response['name']}; resume it with: gpulayer job scale {response['name']} N"

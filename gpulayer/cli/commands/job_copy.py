@@ -9,7 +9,7 @@ from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, job_and_replica
-from gpulayer.cli.render import clean, note, print_json
+from gpulayer.cli.render import note, print_json
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted
 
@@ -68,4 +68,4 @@ def job_cp(
     else:
         note(f"copied {counted(copied['files'], 'file')}, {copied['bytes']:,} bytes")
         if skipped := copied["skipped"]:
-            note(f"skipped {clean(', '.join(skipped[:5]))}{' and more' if len(skipped) > 5 else ''}")
+            note(f"skipped {', '.join(skipped[:5])}{' and more' if len(skipped) > 5 else ''}")

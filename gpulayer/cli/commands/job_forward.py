@@ -12,7 +12,7 @@ from functools import partial
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import JobOrReplica, job_and_replica
-from gpulayer.cli.render import clean, note, print_now
+from gpulayer.cli.render import note, print_now
 from gpulayer.client.session import Session
 from gpulayer.client.sync import open_session
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
@@ -60,7 +60,7 @@ def _serve(local: socket.socket, connect: Callable[[], Session], slots: threadin
             local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             _relay(local, session)
     except GpulayerError as error:
-        note(f"warning: {clean(error.message)}")
+        note(f"warning: {error.message}")
     finally:
         slots.release()
 

@@ -13,7 +13,7 @@ from gpulayer.cli.commands.jobs import check_replica
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
-from gpulayer.cli.render import clean, note, print_json
+from gpulayer.cli.render import note, print_json
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
@@ -96,7 +96,7 @@ def job_logs(
             if line.unavailable:
                 unavailable[line.replica, line.attempt] = line
                 if follow and line.unavailable == "unreachable":
-                    note(f"{clean(line.text)}; waiting for the node")
+                    note(f"{line.text}; waiting for the node")
             if json:
                 print_json(asdict(line), indent=None)
             if json or line.unavailable:
@@ -120,10 +120,10 @@ def _raise_unavailable(gaps: list[LogLine], job: str) -> NoReturn:
     """Report every log that could not be read, and fail."""
     *others, last = sorted(gaps, key=lambda gap: gap.unavailable == "unreachable")
     for gap in others:
-        note(f"gpulayer: {clean(gap.text)}")
+        note(f"gpulayer: {gap.text}")
     if last.unavailable == "unreachable":
-        raise Unreachable(clean(last.text), hint="output is stored on the replica's node; see gpulayer node list")
-    raise NotFound(clean(last.text), hint=f"gpulayer job status {job} still shows how the job ended")
+        raise Unreachable(last.text, hint="output is stored on the replica's node; see gpulayer node list")
+    raise NotFound(last.text, hint=f"gpulayer job status {job} still shows how the job ended")
 
 
 def _whose(line: LogLine, before: LogLine) -> LogLine:

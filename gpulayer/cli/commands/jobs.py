@@ -15,7 +15,6 @@ from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines,
 from gpulayer.cli.render import (
     Row,
     ago,
-    clean,
     exit_text,
     job_state,
     location,
@@ -171,9 +170,9 @@ def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()
     )
     if image := found.get("image"):  # absent from a 0.1.0 daemon's response
         digest = f" ({image['digest'].rpartition('@')[2][:19]})" if image["digest"] else ""
-        print_line(f"image: {clean(image['reference'] + digest)}")
+        print_line(f"image: {image['reference'] + digest}")
     if found["command"]:
-        print_line(f"command: {clean(shlex.join(found['command']))}")
+        print_line(f"command: {shlex.join(found['command'])}")
     ended_text = f", ended {ago(found['ended_at_utc'])} ago" if found["ended_at_utc"] else ""
     by = f" by {found['owner']}" if found.get("owner") else ""
     print_line(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text}){by}")
@@ -233,9 +232,7 @@ def _print_autoscaling(scaling: AutoscalingJson) -> None:
     throughput_text = "unknown" if throughput is None else f"{throughput:.3g} requests/s per replica"
     print_line(f"  measured: start time {start_text}, throughput {throughput_text}")
     if last := scaling["last_decision"]:
-        print_line(
-            f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {clean(last['text'])}"
-        )
+        print_line(f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {last['text']}")
 
 
 def _gateway_text(gateway: JobGateway) -> str:
@@ -292,7 +289,7 @@ def _print_replica(replica: ReplicaJson, job_reason: ReasonJson | None, *, last:
     )
     _print_reason(replica["reason"], "  ", job_reason)
     if replica["next"]:
-        print_line(f"  next: {clean(replica['next'])}")
+        print_line(f"  next: {replica['next']}")
     for old in replica.get("draining", ()):
         print_line(f"  attempt {old['attempt']} on {old['node']}: {reason_text(old['reason'])}")
     if (check := replica.get("check")) and check["last"]:
@@ -304,7 +301,7 @@ def _print_replica(replica: ReplicaJson, job_reason: ReasonJson | None, *, last:
     if replica["last_lines"]:
         print_line("  last output:")
         for line in replica["last_lines"]:
-            print_line(f"    {clean(line)}")
+            print_line(f"    {line}")
 
 
 def _check_text(last: CheckResult, failures: int) -> str:
@@ -315,14 +312,14 @@ def _check_text(last: CheckResult, failures: int) -> str:
     text += f": {last['summary']}"
     if last["status"] is not None:
         text += f" in {last['latency_seconds'] * 1000:.0f} ms"
-    return clean(f"{text}: {last['output']}" if last["output"] else text)
+    return f"{text}: {last['output']}" if last["output"] else text
 
 
 def _print_reason(reason: ReasonJson | None, indent: str, job_reason: ReasonJson | None = None) -> None:
     if reason:
         print_line(f"{indent}reason: {reason_text(reason)}")
         if reason["hint"] and not (job_reason and job_reason["hint"] == reason["hint"]):
-            print_line(f"{indent}hint: {clean(reason['hint'])}")
+            print_line(f"{indent}hint: {reason['hint']}")
 
 
 def job_events(
@@ -383,11 +380,11 @@ def _print_explanation(replica: ExplainedReplica, job_reason: ReasonJson | None,
     print_line(pairs(replica=replica["index"], state=replica["state"], node=replica["node"], devices=devices or None))
     _print_reason(replica["reason"], "  ", job_reason)
     for why in replica["why"]:
-        print_line(f"  {clean(why)}")
+        print_line(f"  {why}")
     if choice := replica["choice"]:
-        others = ", ".join(f"{clean(other['node'])} (score {other['price']:g})" for other in choice["next_best"])
+        others = ", ".join(f"{other['node']} (score {other['price']:g})" for other in choice["next_best"])
         beside = f"next best: {others}" if others else "no other node fitted"
-        print_line(f"  chosen with {clean(choice['text'])}; {beside}")
+        print_line(f"  chosen with {choice['text']}; {beside}")
     if is_about_then and replica["then"] is None:
         print_line("  the log no longer has the verdicts from the time of placement")
     for line in refusal_lines(replica["then"] or ()):
@@ -395,7 +392,7 @@ def _print_explanation(replica: ExplainedReplica, job_reason: ReasonJson | None,
     for line in refusal_lines(replica["refusals"]):
         print_line(f"  {line}")
     for entry in replica["history"]:
-        print_line(f"  {format_duration(round(entry['ago_seconds'], 1))} ago: {clean(entry['text'])}")
+        print_line(f"  {format_duration(round(entry['ago_seconds'], 1))} ago: {entry['text']}")
 
 
 def job_endpoints(
@@ -422,7 +419,7 @@ def job_endpoints(
             if json:
                 print_json(listed, indent=None)
             else:
-                print_now("\n".join(([""] if place else []) + [item["endpoint"] for item in listed]))
+                print_now(*(([""] if place else []) + [item["endpoint"] for item in listed] or [""]))
                 _note_unverified(listed)
         return
     listed = _once_gossiped(handle, ready)
@@ -444,7 +441,7 @@ def job_url(job: JobOrReplica, /, *, json: Json = False, connection: Connection 
     if json:
         print_json(found)
     else:
-        print_line(clean(found["url"]))
+        print_line(found["url"])
 
 
 def _once_gossiped(handle: Job, ready: Sequence[str]) -> list[ReadyEndpoint]:

@@ -10,7 +10,7 @@ from cyclopts import Parameter
 from gpulayer.cli.commands.recovery import confirm
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, NodeName
-from gpulayer.cli.render import clean, note, print_json, print_line, reason_sentence
+from gpulayer.cli.render import note, print_json, print_line, reason_sentence
 from gpulayer.client.stream import OUTAGE_REPORTED_AFTER_SECONDS, RECONNECT_SECONDS_MAX
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Unreachable
@@ -74,7 +74,7 @@ def node_block(
         print_json(done)
         return
     for block in _blocks_of(done, done["gpu"]):
-        print_line(f"{done['name']}{' ' + block['gpu'] if block['gpu'] else ''}: {clean(block['text'])}")
+        print_line(f"{done['name']}{' ' + block['gpu'] if block['gpu'] else ''}: {block['text']}")
 
 
 def node_unblock(
@@ -91,7 +91,7 @@ def node_unblock(
     if json:
         print_json(done)
         return
-    left = [f"{block['gpu'] or 'the node'} is {clean(block['text'])}" for block in done["blocks"]]
+    left = [f"{block['gpu'] or 'the node'} is {block['text']}" for block in done["blocks"]]
     left += [f"it is still {mark}" for mark in done["marks"] if mark != "blocked"]
     print_line("; ".join([f"{done['name']}: unblocked {gpu or ''}".rstrip(), *left]))
 
@@ -198,7 +198,7 @@ def _poll_drain(client: Client, node: str) -> NodeCareJson:
                 raise
             if not is_reported and time.monotonic() - lost_at > OUTAGE_REPORTED_AFTER_SECONDS:
                 is_reported = True
-                note(f"{clean(error.message)}; retrying (the drain continues; Ctrl-C stops waiting)")
+                note(f"{error.message}; retrying (the drain continues; Ctrl-C stops waiting)")
             time.sleep(POLL_SECONDS)
         else:
             return state

@@ -12,7 +12,6 @@ from gpulayer.cli.layout import shortened
 from gpulayer.cli.options import Json, NodeName
 from gpulayer.cli.render import (
     Row,
-    clean,
     pairs,
     print_json,
     print_line,
@@ -259,8 +258,8 @@ def _device_row(node: NodeFields, name: str, device: NodeDevice) -> Row:
 def away_sentences(away: Sequence[AwayNodeJson]) -> list[str]:
     """Describe each node that is not alive."""
     return [
-        f"{node['name']} is {clean(state_of(node))}"
+        f"{node['name']} is {state_of(node)}"
         + (f", with {counted(node['gpus'], 'GPU')}" if node["gpus"] else "")
-        + (f": {clean(node['reason'])}" if node["reason"] else "")
+        + (f": {node['reason']}" if node["reason"] else "")
         for node in away
     ]

@@ -13,7 +13,7 @@ from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import clean, note, print_json, utc
+from gpulayer.cli.render import note, print_json, utc
 from gpulayer.model.errors import InvalidRequest, StorageFailed, Unreachable
 from gpulayer.model.units import counted
 
@@ -55,7 +55,7 @@ def cluster_recover(*, yes: bool = False, json: Json = False, connection: Connec
 def _print_plan(plan: RecoveredJson) -> None:
     note(f"the log of {plan['node']} ends at entry {plan['last_index']}, written at {utc(plan['last_change_utc'])}")
     for name, why in plan["missing"].items():
-        note(f"missing: {name}: {clean(why)}")
+        note(f"missing: {name}: {why}")
     if plan["giving_up"]:
         note(f"will discard their logs: {', '.join(plan['giving_up'])}")
 

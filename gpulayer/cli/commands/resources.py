@@ -13,7 +13,6 @@ from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, request
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import (
     Row,
-    clean,
     note,
     print_json,
     print_line,
@@ -70,7 +69,7 @@ def resources_detect(*, json: Json = False, config: str | None = None, data_dir:
         foreign_processes=given.foreign_processes,
     )
     for warning in (*given.warnings, *found.warnings):
-        note(f"warning: {clean(warning)}")
+        note(f"warning: {warning}")
     if json:
         print_json(_document(host, found, given))
     else:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.errors import value_as_argument
 from gpulayer.cli.options import Json, needing_current_version
-from gpulayer.cli.render import Row, ago, clean, note, print_json, print_table
+from gpulayer.cli.render import Row, ago, note, print_json, print_table
 from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_bytes
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.secret import checked_secret_name, checked_value
@@ -46,7 +46,7 @@ def secret_set(name: str, /, *, file: str | None = None, json: Json = False, con
     if json:
         print_json(stored)
         return
-    note(f"set secret {name} of {clean(stored['owner'])} to version {stored['version']}")
+    note(f"set secret {name} of {stored['owner']} to version {stored['version']}")
     if stored["jobs"]:
         note(f"still on an earlier version: {_jobs_of(stored)}; for a service, run gpulayer job update JOB --renew")
 
@@ -108,7 +108,7 @@ def secret_list(
 
 def _jobs_of(secret: SecretJson) -> str:
     names = [
-        clean(job["name"]) + ("" if job["version"] == secret["version"] else f" (version {job['version']})")
+        job["name"] + ("" if job["version"] == secret["version"] else f" (version {job['version']})")
         for job in secret["jobs"]
     ]
     more = f" and {len(names) - _JOBS_SHOWN_MAX} more" if len(names) > _JOBS_SHOWN_MAX else ""

@@ -10,7 +10,6 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Follow, Json, JsonLines
 from gpulayer.cli.render import (
     Row,
-    clean,
     job_state,
     location,
     pairs,
@@ -60,7 +59,7 @@ def print_cluster(found: StatusJson) -> None:
         first="",
     )
     for warning in found["warnings"]:
-        print_line(f"warning: {clean(warning)}")
+        print_line(f"warning: {warning}")
     print_line()
     is_folded = len(found["nodes"]) > NODES_EACH_MAX
     _print_nodes(found, is_folded=is_folded)
@@ -79,7 +78,7 @@ def print_cluster(found: StatusJson) -> None:
     by_state = ", ".join(f"{count} {state}" for state, count in found["jobs"].items() if count)
     if found["log_unknown"]:
         print_line(f"jobs: {by_state or 'none'} (as reported by the nodes)")
-        _print_job(f"the queue is unknown: {clean(found['log_unknown'])}")
+        _print_job(f"the queue is unknown: {found['log_unknown']}")
         return
     print_line(f"jobs: {by_state or 'none'}")
     services = found.get("services", [])  # a 0.1.0 daemon reports none
@@ -104,7 +103,7 @@ def _print_nodes(found: StatusJson, *, is_folded: bool) -> None:
     if is_folded:
         print_line("nodes: " + ", ".join(f"{count} {state}" for state, count in found["nodes_by_state"].items()))
     rows = [
-        Row(node_cells(node), [clean(trouble) for trouble in troubles(node) if trouble not in reported])
+        Row(node_cells(node), [trouble for trouble in troubles(node) if trouble not in reported])
         for node in shown[: TROUBLED_SHOWN_MAX if is_folded else None]
     ]
     if rows:
@@ -153,5 +152,5 @@ def print_events(found: Iterable[EventJson], *, json: bool, follow: bool, offset
         if subject and event["replica"] is not None:
             subject = f"{subject}.{event['replica']}"
         offset = event["offset"] if offsets else ""
-        parts = (offset, utc(event["at_utc"]), subject, event["node"], clean(event["text"]))
+        parts = (offset, utc(event["at_utc"]), subject, event["node"], event["text"])
         (print_now if follow else print_line)(" ".join(str(part) for part in parts if part))

@@ -6,6 +6,7 @@ import grp
 import os
 import pwd
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping
@@ -15,7 +16,7 @@ from typing import Annotated, Any, TypeAlias
 
 from cyclopts import Parameter
 
-from gpulayer.cli.render import clean, note, print_line
+from gpulayer.cli.render import note, print_line
 from gpulayer.cli.systemd_unit import own_command, unit_text
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
 from gpulayer.model.locations import CONFIG_PATH, config_home, user_config_path
@@ -112,7 +113,7 @@ def systemd(
         arguments += ["--run-as", run_as] if run_as else []
         if token_file:  # unlike the flag, the variable allows the file to be deleted after the join
             environment["GPULAYER_JOIN_TOKEN_FILE"] = str(_absolute(token_file))
-        print_line(unit_text(arguments, environment, is_user=user).rstrip("\n"))
+        sys.stdout.write(unit_text(arguments, environment, is_user=user))
         return
     unit = unit_text(arguments, environment, is_user=user)
     scope = ["--user"] if user else []
@@ -177,7 +178,7 @@ def _provide_account(name: str) -> None:
         ]
         done = _run("useradd", *options, "--shell=/bin/sh", *([f"--groups={groups}"] if groups else []), name)
         if done.returncode != 0:
-            text = f"cannot create the account {name}: {clean(' '.join(done.stdout.split()))}"
+            text = f"cannot create the account {name}: {' '.join(done.stdout.split())}"
             raise GpulayerError(text, hint="create it yourself, and run this command again")
         note(f"created the account {name}")
     try:
@@ -257,7 +258,7 @@ def _start(scope: list[str], previous: Mapping[Path, _Saved | None]) -> None:
     # Prefer the daemon's own output, which systemd's lines about every running replica would displace.
     own = _run(*journal, f"_SYSTEMD_{'USER_' if scope else ''}UNIT=gpulayer.service").stdout
     for line in (own or _run(*journal, unit).stdout).splitlines():
-        note(f"  {clean(line)}")
+        note(f"  {line}")
     for path, saved in previous.items():
         if saved is None:
             path.unlink(missing_ok=True)
@@ -279,7 +280,7 @@ def _systemctl(scope: list[str], *arguments: str) -> None:
     done = _run("systemctl", *scope, *arguments)
     if done.returncode != 0:
         hint = "log in as this user directly, not with su or sudo" if scope else "without systemd, run gpulayer up"
-        raise GpulayerError(f"systemctl {arguments[0]} failed: {clean(' '.join(done.stdout.split()))}", hint=hint)
+        raise GpulayerError(f"systemctl {arguments[0]} failed: {' '.join(done.stdout.split())}", hint=hint)
 
 
 def _run(*command: str) -> subprocess.CompletedProcess[str]:

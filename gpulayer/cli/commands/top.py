@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import needing_current_version
-from gpulayer.cli.render import print_json, print_line
+from gpulayer.cli.render import print_json
 from gpulayer.cli.top import terminal
 from gpulayer.cli.top.screen import Link, View, layout, pressed, snapshot
 from gpulayer.cli.top.tables import Tables
@@ -45,7 +45,7 @@ def top(*, once: bool = False, json: bool = False, connection: Connection = LOCA
         print_json(overview)
     elif once or not terminal.is_interactive():
         for line in snapshot(Tables(overview), terminal.size()[0] if sys.stdout.isatty() else None):
-            print_line(terminal.painted(line))
+            print(terminal.painted(line))
     else:
         try:
             _show(client, overview)

@@ -12,7 +12,7 @@ from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.preflight import secret_notes
-from gpulayer.cli.render import Row, ago, clean, note, print_json, print_table, reason_sentence
+from gpulayer.cli.render import Row, ago, note, print_json, print_table, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.requests import changes_of
@@ -105,7 +105,7 @@ def job_update(
         changes["secrets"] = _secrets_after(handle, dropped, changes.get("secrets", []))
     env = changes.get("env") or {} if request is None else dict(request.spec.env)
     for text in secret_notes(env):
-        note(f"note: {clean(text)}")
+        note(f"note: {text}")
     try:
         response = handle.update(request, renew=renew, max_unavailable=max_unavailable, min_healthy=healthy, **changes)
     except InvalidRequest as error:
@@ -188,7 +188,7 @@ def _followed(
     """Report and follow an update. `otherwise` describes one that changes no option."""
     if response["warning"]:
         note(f"warning: {reason_sentence(response['warning'])}")
-        note(f"hint: {clean(response['warning']['hint'])}")
+        note(f"hint: {response['warning']['hint']}")
     if response["revision"] == response["was"] and not response["changed"]:
         summary = f"{response['name']} is unchanged (revision {response['revision']})"
     elif response["revision"] == response["was"]:

@@ -11,7 +11,7 @@ from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, needing_current_version, parse_time
-from gpulayer.cli.render import Row, clean, note, print_json, print_line, print_table, print_wrapped
+from gpulayer.cli.render import Row, note, print_json, print_line, print_table, print_wrapped
 from gpulayer.cli.spreadsheet import csv_line
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted, format_duration
@@ -114,7 +114,7 @@ def _print_table(report: UsageJson) -> None:
         by_model[row["model"]] = by_model.get(row["model"], 0.0) + row["gpu_hours"]
     if 1 < len(by_model) < len(rows):
         for model, hours in sorted(by_model.items(), key=lambda item: -item[1]):
-            print_line(f"{_hours(hours).rjust(width)}  {clean(model)}")
+            print_line(f"{_hours(hours).rjust(width)}  {model}")
 
 
 def _warn(report: UsageJson) -> None:

@@ -101,13 +101,16 @@ def _keep(directory: Path, ready_fd: int) -> int:
 
 def _print_instructions(cluster: Cluster, relay: PageRelay, url: str) -> None:
     print_now(
-        f"\nThe demo cluster keeps running (pid {os.getpid()}). This link to its page works once, within "
-        f"{format_duration(LINK_SECONDS)}:\n\n"
-        f"  {relay.link()}\n\n"
-        f"another link:  {_ui_command(cluster.directory)}\n"
-        f"for commands:  export GPULAYER_DATA_DIR={shlex.quote(str(cluster.nodes[0].data_dir))}\n"
-        f"the service:   curl {url}\n"
-        "to end it:     gpulayer demo --stop"
+        "",
+        f"The demo cluster keeps running (pid {os.getpid()}). This link to its page works once, within "
+        f"{format_duration(LINK_SECONDS)}:",
+        "",
+        f"  {relay.link()}",
+        "",
+        f"another link:  {_ui_command(cluster.directory)}",
+        f"for commands:  export GPULAYER_DATA_DIR={shlex.quote(str(cluster.nodes[0].data_dir))}",
+        f"the service:   curl {url}",
+        "to end it:     gpulayer demo --stop",
     )
 
 
