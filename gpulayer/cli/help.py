@@ -68,7 +68,14 @@ def columns(title: str, rows: Iterable[tuple[str, str]]) -> str:
 
 
 # The trailing arguments of a command. The default is a list of jobs.
-_REST = {"submit": "[--] CMD ARG…", "update": "[-- CMD ARG…]", "login": "[URL]", "completion": "[SHELL]"}
+_REST = {
+    "submit": "[--] CMD ARG…",
+    "update": "[-- CMD ARG…]",
+    "exec": "-- CMD ARG…",
+    "prune": "[JOB…]",
+    "login": "[URL]",
+    "completion": "[SHELL]",
+}
 
 
 class Pages:

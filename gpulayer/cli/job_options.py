@@ -24,6 +24,7 @@ from gpulayer.model.units import format_duration, parse_duration
 
 # The title and the position of each group in the help.
 _GROUPS = {
+    "": ("Job", 5),
     "needs": ("Resources of each replica", 10),
     "policy": ("Placement and restarts", 20),
     "batch": ("Arrays, gangs and retries", 22),
@@ -111,7 +112,7 @@ def add_job_options(command: Callable[..., Any], *, is_update: bool = False, onl
             continue
         # An option that an update does not name keeps its value, so it has no default there.
         help = flag.help + (f" Default: {flag.default_text}." if flag.default_text and not is_update else "")
-        described = Parameter(help=help, group=groups.get(flag.option.group), metavar=flag.metavar or None)
+        described = Parameter(help=help, group=groups[flag.option.group], metavar=flag.metavar or None)
         if flag.option.kind == "choice":
             described = Parameter.combine(described, Parameter(converter=partial(_choice, flag.option)))
         unset: Any = False if flag.type is bool else () if flag.type == REPEATED else None

@@ -1,0 +1,36 @@
+"""Compare the help of every command with the options that its parser accepts."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from gpulayer.cli.app import make_app
+from gpulayer.cli.command_tree import COMMANDS, GROUPS
+
+NAMES = [*COMMANDS, *(f"{group} {name}" for group, (_, commands) in GROUPS.items() for name in commands)]
+# Accepted out of habit, and without any effect.
+HIDDEN = {"job cp": {"-r"}}
+
+
+@pytest.mark.parametrize("command", NAMES)
+def test_the_help_lists_every_option_of_the_parser(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    app = make_app()
+    arguments = app.parse_commands(command.split())[1][-1].assemble_argument_collection(
+        default_parameter=app.default_parameter
+    )
+    options = [each for each in arguments if each.field_info.kind is not each.field_info.VAR_POSITIONAL]
+    accepted = {name for each in options for name in each.names if name.startswith("-")}
+    app.help_print(command.split())
+    labels = re.findall(r"^  (-[\w-]+(?:, -[\w-]+)*)", capsys.readouterr().out, re.MULTILINE)
+    assert {name for label in labels for name in label.split(", ")} == accepted - HIDDEN.get(command, set())
+
+
+@pytest.mark.parametrize(
+    ("command", "usage"),
+    [("job exec", "JOB -- CMD ARG…"), ("job prune", "[JOB…]"), ("job cancel", "JOB…"), ("submit", "[--] CMD ARG…")],
+)
+def test_the_usage_names_the_trailing_arguments(command: str, usage: str, capsys: pytest.CaptureFixture[str]) -> None:
+    make_app().help_print(command.split())
+    assert capsys.readouterr().out.splitlines()[0] == f"Usage: gpulayer {command} [OPTIONS] {usage}"
