@@ -165,13 +165,13 @@ def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidReques
     match error:
         case cyclopts.UnknownCommandError(unused_tokens=[argument, *_]):
             typed, known = with_globals_last(arguments), command_names(arguments)
-            meant = f"gpulayer {found}" if (found := command_meant(typed)) else _closest(argument, known)
+            meant = f"gpulayer {found}" if (found := command_meant(typed)) else closest(argument, known)
             hint = instead_of_command(typed) or (f"did you mean {meant}?" if meant else f"commands: {', '.join(known)}")
             return InvalidRequest(f'unknown command "{argument}"', hint=hint)
         case cyclopts.UnknownOptionError():
             option = (error.token.keyword or error.token.value).partition("=")[0]
             known = [each[2:] for argument in error.argument_collection for each in argument.names if each[:2] == "--"]
-            meant = _closest(option.lstrip("-"), known)
+            meant = closest(option.lstrip("-"), known)
             hint = _OPTIONS_ELSEWHERE.get(option, "") if name == "submit" else ""
             hint = hint or (f"did you mean --{meant}?" if meant else see_help)
             return InvalidRequest(f"unknown option {option}", hint=hint, field=option.lstrip("-"))
@@ -189,7 +189,7 @@ def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidReques
         ):
             choices = get_args(error.target_type)
             hint = f"use one of {', '.join(choices)}"
-            if meant := _closest(value, choices):
+            if meant := closest(value, choices):
                 hint = f"did you mean {meant}? The choices are {', '.join(choices)}"
             return InvalidRequest(f"{option}: {value!r} is unknown", hint=hint, field=option.lstrip("-"))
     return InvalidRequest(" ".join(str(error).split()).rstrip("."), hint=see_help)
@@ -202,7 +202,8 @@ def value_as_argument() -> InvalidRequest:
     )
 
 
-def _closest(argument: str, known: Sequence[str]) -> str:
+def closest(argument: str, known: Sequence[str]) -> str:
+    """Return the known name that resembles the argument most, or an empty string."""
     import difflib
 
     return next(iter(difflib.get_close_matches(argument, known, n=1, cutoff=_NEAR)), "")

@@ -95,7 +95,7 @@ def parse_url(url: str, what: str = "url") -> Address:
         return UnixSocket(rest)
     if separator and scheme == "http":
         host, port = _host_and_port(rest, url, what)
-        if not _is_loopback(host):
+        if not is_loopback(host):
             raise InvalidRequest(
                 f"{what}: {url!r} would send the token over a network in clear text",
                 hint=f"use {https_url(host, port)}; beyond loopback, daemons accept only TLS",
@@ -125,7 +125,7 @@ def _host_and_port(rest: str, url: str, what: str) -> tuple[str, int]:
     return host, int(port_text) if port_text else API_PORT
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
     if host == "localhost":
         return True
     try:

@@ -14,7 +14,8 @@ CONTROLS = "\x9b\u202e\u2066\u2028\u2029"
 def test_text_from_users_cannot_reorder_or_break_a_line(page, tmp_path):
     daemon = Daemon(tmp_path, api_port=free_port())
     try:
-        daemon.start().wait_ended(daemon.batch(["sh", "-c", f"echo 'é{CONTROLS}gpj'; exit 1"], name="hostile"))
+        job = daemon.start().batch(["sh", "-c", f"echo 'é{CONTROLS}gpj'; exit 1"], name="hostile")
+        daemon.client().job(job).wait(60)
         sign_in(page, daemon, "admin")
         for path in ("/jobs/hostile", "/jobs/hostile/logs"):
             page.goto(address_of(daemon) + path)

@@ -419,7 +419,8 @@ def job_endpoints(
             if json:
                 print_json(listed, indent=None)
             else:
-                print_now(*(([""] if place else []) + [item["endpoint"] for item in listed] or [""]))
+                separator = [""] if place or not listed else []
+                print_now(*separator, *(item["endpoint"] for item in listed))
                 _note_unverified(listed)
         return
     listed = _once_gossiped(handle, ready)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.errors import closest
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, print_json, print_table
+from gpulayer.client.sync import Client
+from gpulayer.model.owners import token_owner
 
 
 def quota_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
@@ -30,11 +33,23 @@ def quota_set(owner: str, /, *, max_gpus: float, json: Json = False, connection:
     max_gpus
         A number of GPUs, such as 4 or 0.5.
     """
-    made = connection.client().set_quota(owner, max_gpus)
+    client = connection.client()
+    made = client.set_quota(owner, max_gpus)
+    _note_if_unknown(client, owner)
     if json:
         print_json(made)
         return
     note(f"the GPU quota of {owner} is {made['max_gpus']:g}, of which {made['held_gpus']:g} in use")
+
+
+def _note_if_unknown(client: Client, owner: str) -> None:
+    """Point out a name that may be mistyped. It is accepted, because a Unix user is unknown until their first job."""
+    known = {token.get("user") or token_owner(token["id"]) for token in client.tokens()} | {client.whoami()["name"]}
+    if owner in known or client.jobs("all", owner=owner):
+        return
+    meant = closest(owner, sorted(known))
+    advice = f"did you mean {meant}?" if meant else "gpulayer token list shows the users"
+    note(f"note: no token or job belongs to {owner}, so the quota has no effect yet; {advice}")
 
 
 def quota_remove(owner: str, /, *, connection: Connection = LOCAL) -> None:

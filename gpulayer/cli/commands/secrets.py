@@ -73,8 +73,9 @@ def _read_value(name: str, file: str | None) -> str:
 
 def _remark(name: str, value: str) -> str:
     """Describe what is probably not meant to be part of the value, without quoting it."""
-    if re.search(rf"(?m)^\s*(?:export\s+)?{re.escape(name)}\s*=", value):
-        return f"the value contains {name}=, like a line of an env file"
+    # Base64 also has "=", but only at its end.
+    if re.search(rf"(?m)^\s*(?:export\s+)?(?:{re.escape(name)}\s*=|[A-Za-z_]\w*[ \t]*=[ \t]*[^=\s])", value):
+        return 'the value looks like an env file (NAME=VALUE), but a job should probably get only the part after "="'
     if "\n" in value:
         return f"the value has {len(value.splitlines())} lines"
     if value != value.strip():

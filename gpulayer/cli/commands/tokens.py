@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import shlex
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table, utc
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.client.address import Loopback, Secure, is_loopback, parse_url
+from gpulayer.client.sync import Client
+from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
 from gpulayer.model.units import format_duration, parse_duration
 
@@ -36,7 +40,8 @@ def token_create(
 ) -> None:
     """Create a token and print it. It is never shown again.
 
-    With --join, the output is the command to run on the joining host.
+    With --join, the output is the command to run on the joining host. With --user, the command that connects that
+    person follows on stderr.
 
     Parameters
     ----------
@@ -101,6 +106,24 @@ def token_create(
     scope += "" if made.get("max_gpus") is None else f", with a GPU quota of {made['max_gpus']:g}"
     scope += "" if lasts is None or made["expires_at_utc"] is None else f", until {utc(made['expires_at_utc'])}"
     note(f"role {made['role']}{scope}; revoke it with: gpulayer token revoke {made['id']}")
+    if user is not None:
+        with suppress(GpulayerError):  # the token exists, so the command has succeeded
+            _print_how_to_connect(client, user)
+
+
+def _print_how_to_connect(client: Client, user: str) -> None:
+    """Print the command for a token's holder. It omits the token, because stderr often goes to a log."""
+    address = parse_url(client.url)
+    if not isinstance(address, Secure):
+        if not (own := endpoints_of(node for node in client.nodes() if node["is_self"])):
+            return
+        address = Loopback(*own[0]) if is_loopback(own[0][0]) else Secure((own[0],))
+    if isinstance(address, Secure):
+        login = shlex.join(["gpulayer", "login", str(address), "--fingerprint", client.cluster()["authority"] or ""])
+        note(f"{user} runs this and enters the token: {login}")
+    else:
+        settings = f"GPULAYER_URL={shlex.quote(str(address))} GPULAYER_TOKEN=<token>"
+        note(f"{user} runs this on the daemon's host, which listens on loopback only: export {settings}")
 
 
 def _print_join_token(made: NewJoinTokenJson, seconds: float) -> None:

@@ -1,6 +1,8 @@
 """gpulayer job update, rollback and history."""
 
 # No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
+import shlex
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
@@ -18,6 +20,7 @@ from gpulayer.cli.urls import url_lines
 from gpulayer.client.requests import changes_of
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.job import OPTIONS
 from gpulayer.model.options import InvalidOption
 from gpulayer.model.secret import merged_references
 from gpulayer.model.units import parse_duration
@@ -25,6 +28,7 @@ from gpulayer.model.units import parse_duration
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
     from gpulayer.wire.api.responses.job_actions import UpdatedJson
+    from gpulayer.wire.api.responses.specification import Specification
 
 _OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable and key != "env_file")
 _ONE_SECRET = "secret."
@@ -55,8 +59,8 @@ def job_update(
     """Update a running service: gpulayer job update JOB [options] [-- CMD ARG…]
 
     Replicas are replaced in turn. Each new one is ready before the old one stops, unless there is no room for both.
-    Options that are not given keep their values. If a new replica fails, the service is rolled back and the command
-    exits with 1.
+    Options that are not given keep their values. A repeatable option such as --model replaces its whole list, except
+    --env, --label and --secret. If a new replica fails, the service is rolled back and the command exits with 1.
 
     A batch job accepts --parallelism, --priority and --preemptible, which stop nothing.
 
@@ -97,12 +101,12 @@ def job_update(
     client = connection.client()
     client.on_upload = UploadPrinter()
     handle = client.job(job)
-    before = handle.status()
+    before, spec = handle.status(), handle.spec()
     if changes.get("check"):
-        validate_change(changes["check"], handle.spec().get("check"))
+        validate_change(changes["check"], spec.get("check"))
     dropped = [item.removeprefix(_ONE_SECRET) for item in unset if item.startswith(_ONE_SECRET)]
     if dropped or changes.get("secrets"):
-        changes["secrets"] = _secrets_after(handle, dropped, changes.get("secrets", []))
+        changes["secrets"] = _secrets_after(spec, dropped, changes.get("secrets", []))
     env = changes.get("env") or {} if request is None else dict(request.spec.env)
     for text in secret_notes(env):
         note(f"note: {text}")
@@ -114,16 +118,17 @@ def job_update(
         what = f"updated (changed: {', '.join(response['changed'])})" if response["changed"] else "unchanged"
         print_json(response) if json else note(f"{response['name']} is {what}")
         return
+    _note_removed(spec, handle.spec())
     _followed(handle, before, response, wait_seconds, detach=detach, json=json)
 
 
-def _secrets_after(job: Job, dropped: list[str], added: list[str] | None) -> list[str] | None:
+def _secrets_after(spec: "Specification", dropped: list[str], added: list[str] | None) -> list[str] | None:
     """Return the job's references without those that have a `dropped` name or variable, and with the `added` ones."""
-    old = job.spec().get("secrets", [])
+    old = spec.get("secrets", [])
     for item in dropped:
         if not any(item in each.split("=") for each in old):
             hint = f"it uses {', '.join(old) or 'none'}"
-            raise InvalidRequest(f"unset: {job.name} does not use a secret {item!r}", hint=hint)
+            raise InvalidRequest(f"unset: {spec['name']} does not use a secret {item!r}", hint=hint)
     kept = (each for each in old if set(dropped).isdisjoint(each.split("=")))
     return None if added is None else merged_references(kept, added)
 
@@ -173,6 +178,23 @@ def _changes(given: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
         else:
             changes[python] = None
     return changes
+
+
+def _note_removed(before: "Specification", after: "Specification") -> None:
+    """Name the values that a repeatable option loses. The response names only the option."""
+    kept = set(_repeated_options(after))
+    if removed := [each for each in _repeated_options(before) if each not in kept]:
+        note(f"note: the new revision removes {', '.join(removed)}; to keep a value, name it in the update too")
+
+
+def _repeated_options(spec: "Specification") -> Iterator[str]:
+    """Yield the values of the list options as flags. A header may hold a credential, so only its name is shown."""
+    values = dict(spec)
+    for option in OPTIONS.values():
+        if option.kind != "command" and isinstance(items := values.get(option.json), list):
+            yield from (f"--{option.cli} {shlex.quote(item)}" for item in items)
+    if check := spec.get("check"):
+        yield from (f"--check-header {header.partition(':')[0]}" for header in check["headers"] or ())
 
 
 def _followed(
@@ -226,8 +248,9 @@ def job_rollback(
     whole_job(job, "rollback")
     wait_seconds, healthy = wait_limit(wait, detach), parse_duration(min_healthy, "min-healthy")
     handle = connection.client().job(job)
-    before = handle.status()
+    before, spec = handle.status(), handle.spec()
     response = handle.rollback(to, max_unavailable=max_unavailable, min_healthy=healthy)
+    _note_removed(spec, handle.spec())
     _followed(handle, before, response, wait_seconds, detach=detach, json=json, otherwise="cancelling the renewal")
 
 
