@@ -1,6 +1,6 @@
-"""Generate the CLI reference from the parser, and the HTTP reference from the operation table.
+"""Generate the CLI, HTTP and Python references from the parser, the operation table and the signatures.
 
-Run `python -m tests.house.references` after changing a command, an option or an operation.
+Run `python -m tests.house.references` after changing a command, an option, an operation or a client method.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from gpulayer.api.http.application import CLIENT_OPERATIONS, openapi_document
 from gpulayer.cli.app import make_app
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
 from gpulayer.wire.api.fields import Json
+from tests.house import python_reference
 
 DOCS = Path(__file__).parents[2] / "docs"
 COMMAND = "python -m tests.house.references"
@@ -164,7 +165,21 @@ def _type(schema: Json) -> str:
     return " or ".join(f"array of {_type(schema['items'])}" if kind == "array" else kind for kind in kinds)
 
 
-PAGES = {DOCS / "cli-reference.md": cli_reference, DOCS / "http-reference.md": http_reference}
+def python_page() -> str:
+    return _page(
+        "# Python reference",
+        _GENERATED,
+        "This page lists the public names of `import gpulayer as gl`. [python.md](python.md) has examples. `gl.aio`\n"
+        "has the same `connect`, `Client`, `Job` and `Balancer`, with awaited calls and async generators.",
+        *python_reference.sections(),
+    )
+
+
+PAGES = {
+    DOCS / "cli-reference.md": cli_reference,
+    DOCS / "http-reference.md": http_reference,
+    DOCS / "python-reference.md": python_page,
+}
 
 if __name__ == "__main__":
     for path, generate in PAGES.items():

@@ -12,6 +12,8 @@ import pytest
 
 from gpulayer.model.errors import BY_CODE
 from gpulayer.model.replica import REASON_CODES
+from gpulayer.node import config
+from gpulayer.runtime.accelerators import declared
 from gpulayer.wire.api.errors import _STATUS_OF_CODE
 from tests.house import references
 
@@ -119,6 +121,14 @@ def test_every_command_in_the_documents_exists() -> None:
 @pytest.mark.parametrize("page", references.PAGES, ids=lambda page: page.name)
 def test_the_generated_references_are_current(page: Path) -> None:
     assert page.read_text() == references.PAGES[page](), f"run {references.COMMAND}"
+
+
+def test_the_configuration_page_lists_every_key() -> None:
+    tables = {table: keys for table, keys in config._KNOWN.items() if isinstance(keys, dict)}
+    keys = {f"{table}.{key}" for table in tables for key in tables[table]} | (config._KNOWN.keys() - tables.keys())
+    keys |= {f"accelerators.{key}" for key in declared.KEYS}
+    listed = re.findall(r"^\| `\[*([\w.]+)\]*` \|", (references.DOCS / "configuration.md").read_text(), re.MULTILINE)
+    assert not keys - set(listed)
 
 
 def codes_listed_under(heading: str) -> set[str]:
