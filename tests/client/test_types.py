@@ -93,5 +93,5 @@ async def main(job: gl.Job, other: gl.aio.Job) -> None:
 """)
     command = [sys.executable, "-m", "mypy", "--strict", str(tmp_path / "program.py")]
     output = subprocess.run(command, cwd=PACKAGE.parent, capture_output=True, text=True, timeout=300).stdout
-    assert re.findall(r'has no key "(\w+)"', output) == ["endpiont", "models", "stat", "replicas"], output
-    assert output.count(": error: ") == 4, output
+    keys = re.findall(r': error: (?:TypedDict "\w+" has no key )?"(\w+)"', output)
+    assert (keys, output.count(": error: ")) == (["endpiont", "models", "stat", "replicas"], 4), output

@@ -149,3 +149,10 @@ def test_a_batch_that_rejects_its_gpu_uuid_gets_the_hint(daemon: Daemon) -> None
 
     assert "--gpu-ids index" in stderr_of("import os; int(os.environ['CUDA_VISIBLE_DEVICES'])")
     assert "hint:" not in stderr_of("exit(1)")
+
+
+def test_the_reason_of_a_failing_check_ends_with_its_output(daemon: Daemon) -> None:
+    job = daemon.submit(SLEEP, port=False, check={"command": "echo loading; exit 1"})
+    replica = daemon.wait_replica(job, lambda each: each["reason"] and each["reason"]["text"].endswith(": loading"))
+    daemon.cancel(job)
+    assert replica["reason"]["code"] == "check_pending"
