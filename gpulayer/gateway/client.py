@@ -40,6 +40,7 @@ class Request(Protocol):
     def start(self, data: bytes) -> None: ...
     def from_client(self, data: bytes) -> None: ...
     def client_drained(self) -> None: ...
+    def reauthorize(self) -> None: ...
     def refuse(self, refusal: Refusal) -> None: ...
     def end(self) -> None: ...
 
@@ -76,6 +77,12 @@ class Clients:
                 sock.send(Refusal(503, "too_many_connections", text, "try again").reply().encoded(_CLOSE))
                 sock.recv(HEAD_BYTES_MAX)
         sock.close()
+
+    def reauthorize(self) -> None:
+        """End the requests that the router's current keys and services no longer allow."""
+        for client in list(self.open):
+            if isinstance(client, Client) and client.exchange is not None:
+                client.exchange.reauthorize()
 
     def retire(self) -> None:
         """Close the idle connections, and each other one after its request."""

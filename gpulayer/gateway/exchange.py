@@ -366,6 +366,12 @@ class Exchange(Call):
         self.end(is_complete=True)
         self._client.exchange_ended(is_reusable=self._is_reusable)
 
+    def reauthorize(self) -> None:
+        """End the request if its key has been revoked, or if it has none and its service is no longer public."""
+        self._client.clients.router.keys.recheck(self._grant)
+        if self._destination is not None and not self._grant.allows(spec := self._destination.service.spec):
+            self.refuse(self._grant.refusal(spec.name))
+
     def refuse(self, refusal: Refusal) -> None:
         if self._is_responding:
             if refusal.status >= 500 and not self._is_tunnel:

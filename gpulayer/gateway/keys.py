@@ -25,9 +25,11 @@ _KEY = re.compile(PREFIX + rb"[\w-]{16}")
 class Grant:
     """What the keys of one request allow."""
 
-    __slots__ = ("is_explicit", "is_presented", "services")
+    __slots__ = ("is_explicit", "is_presented", "keys", "services")
 
     def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        """The valid keys."""
         self.services: list[str] = []
         self.is_presented = False
         """The request has a key, valid or not."""
@@ -80,10 +82,17 @@ class Keys:
             head.passed = b"".join(line for line in head.passed.splitlines(keepends=True) if not _KEY.search(line))
         return grant
 
+    def recheck(self, grant: Grant) -> None:
+        """Remove from an earlier grant what its revoked keys allowed."""
+        keys, grant.keys, grant.services = grant.keys, [], []
+        for key in keys:
+            self._check(key, grant)
+
     def _check(self, key: bytes, grant: Grant) -> bool:
         grant.is_presented = True
         service = self.service_of(key)
         if service is not None:
+            grant.keys.append(key)
             grant.services.append(service)
         return service is not None
 

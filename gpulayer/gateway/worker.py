@@ -30,6 +30,8 @@ from gpulayer.gateway.router import Router
 from gpulayer.gateway.service import Context
 from gpulayer.gateway.tcp_relay import Relay
 from gpulayer.model.address import Address
+from gpulayer.model.gateway import GatewayKey
+from gpulayer.model.ids import JobId
 from gpulayer.wire import gateway as wire
 
 TICK_SECONDS = 0.25
@@ -74,6 +76,8 @@ class Worker:
         self._relays: dict[int, Listener] = {}
         self._relay_problems: list[str] = []
         self._updates = 0
+        self._access: tuple[tuple[GatewayKey, ...], set[JobId]] = (), set()
+        """The keys and the public services. Routes change often, and these seldom."""
         self._notices_left = NOTICES_PER_REPORT
         self._early_report_at = -math.inf
         self._exit_at: float | None = None
@@ -109,6 +113,10 @@ class Worker:
     def _update(self, routes: wire.Routes) -> None:
         self._set_contact(has_daemon=True, has_leader=routes.has_leader)
         self.router.update(routes)
+        access = routes.keys, {route.service.job for route in routes.routes if route.service.is_public}
+        if access != self._access:
+            self._access = access
+            self.clients.reauthorize()
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self.clients.connections_max = min(CONNECTIONS_MAX, max(1, (descriptors - SPARE_DESCRIPTORS) // 2))
         if not self._updates and self._exit_at is None:

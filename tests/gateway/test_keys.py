@@ -4,9 +4,12 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.gateway.harness import KEY, key_of, route
+from tests.gateway.harness import AUTHORIZED, KEY, key_of, route
+from tests.gateway.sockets import read_all, read_until, send
+from tests.integration.daemon import wait_for
 
 SIGN_IN = "/.gpulayer/sign-in"
+WEBSOCKET = {"Connection": "Upgrade", "Upgrade": "websocket"}
 
 
 @pytest.mark.parametrize(
@@ -111,3 +114,40 @@ def test_a_page_of_a_sibling_host_can_use_the_cookie_only_for_a_link(gateway, we
 
 def test_a_client_without_a_key_cannot_fill_the_memory_through_the_form(gateway, web):
     assert gateway.request("POST", SIGN_IN, bytes(20_000), {}).status == 413
+
+
+@pytest.mark.parametrize(
+    ("path", "upgrade", "first"),
+    [("/s/web/gate", {}, b"data: a 0"), ("/s/web/hang", {}, b""), ("/s/web/ws", WEBSOCKET, b"\r\n\r\n")],
+    ids=["stream", "no-response-yet", "websocket"],
+)
+def test_revoking_a_key_ends_its_open_requests_and_no_others(gateway, web, path, upgrade, first):
+    gateway.set_routes(route("web", web.port), keys=[key_of("gpl_mine", "web")])
+    with (
+        send(gateway, _get(path, {"Authorization": "Bearer gpl_mine", **upgrade})) as revoked,
+        send(gateway, _get("/s/web/gate", AUTHORIZED | {"Connection": "close"})) as other,
+    ):
+        read_until(revoked, first)
+        read_until(other, b"data: a 0")
+        wait_for(lambda: len(web.paths) == 2)
+        gateway.set_routes(route("web", web.port))
+        web.gate.set()
+        if first:
+            assert b"data: a 1" not in read_all(revoked)
+        else:
+            assert read_until(revoked, b"invalid_api_key").startswith(b"HTTP/1.1 401")
+        assert b"data: a 1" in read_all(other)
+
+
+def test_a_stream_without_a_key_ends_when_its_service_becomes_private(gateway, web):
+    gateway.set_routes(route("web", web.port, is_public=True))
+    with send(gateway, _get("/s/web/gate", {"Connection": "close"})) as sock:
+        read_until(sock, b"data: a 0")
+        gateway.set_routes(route("web", web.port))
+        web.gate.set()
+        assert b"data: a 1" not in read_all(sock)
+
+
+def _get(path, headers):
+    lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+    return f"GET {path} HTTP/1.1\r\nHost: localhost\r\n{lines}\r\n".encode()
