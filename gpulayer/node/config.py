@@ -26,6 +26,7 @@ from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, USER_SOCK
 from gpulayer.model.owners import USER_PATTERN
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.units import MILLI, parse_count, parse_cpus, parse_size
+from gpulayer.node.config_paths import expand_paths
 from gpulayer.node.gateway.config import KEYS as GATEWAY_KEYS
 from gpulayer.node.gateway.config import GatewayConfig, gateway_config
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
@@ -228,7 +229,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
     path = options.config or environ.get("GPULAYER_CONFIG") or next(filter(os.path.exists, defaults), "")
     table, warnings = _read_file(path) if path else ({}, [])
     warnings += _unknown_environment(environ)
-    merged: dict[str, Any] = {key: table[key] for key in _ENVIRONMENT if key in table}
+    merged: dict[str, Any] = {}
     for key in _ENVIRONMENT:
         text = environ.get(f"GPULAYER_{key.upper()}")
         if text:
@@ -236,6 +237,11 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         flag = getattr(options, key)
         if flag is not None:
             merged[key] = flag
+    try:
+        warnings += [f"{path}: {text}" for text in expand_paths(table, environ, uid=uid, skip=merged)]
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{path}: {error.message}", hint=error.hint) from error
+    merged = {key: table[key] for key in _ENVIRONMENT if key in table} | merged
     data_dir = merged.get("data_dir") or default_data_dir(environ, uid)
     seeds = _seeds(options, environ, table)
     bind = _checked_address("bind", str(merged.get("bind", "127.0.0.1")))
@@ -407,15 +413,13 @@ def _checked_labels(labels: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
             )
         if not str(value).isprintable():
             raise InvalidRequest(f"label {key}: {value!r:.80} is not printable text", hint="use a value such as zone=a")
-    return sorted_pairs({key: str(value) for key, value in labels.items()})
+    return sorted_pairs(
+        {key: str(value).lower() if isinstance(value, bool) else str(value) for key, value in labels.items()}
+    )
 
 
 def _checked_volumes(volumes: Mapping[str, Any], path: str) -> tuple[tuple[str, str], ...]:
     """Validate the volumes. They need not exist yet: worker/node_record.py polls for file systems mounted later."""
-    volumes = {
-        name: os.path.expanduser(each) if isinstance(each, str) and each.isprintable() else each
-        for name, each in volumes.items()
-    }
     for name, directory in volumes.items():
         checked_name(name, f"{path}: volumes")
         if not isinstance(directory, str) or not directory.startswith("/") or not directory.isprintable():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pwd
 from pathlib import Path
 
 import pytest
@@ -218,3 +219,42 @@ def test_a_wrong_token_is_not_repeated(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest) as caught:
         load_config(UpOptions(config=write(tmp_path, ""), join_token="gpj_" + "s" * 40), {}, uid=0)
     assert "ssss" not in str(caught.value)
+
+
+def test_a_boolean_label_is_spelled_as_in_a_job_file(tmp_path: Path) -> None:
+    config = load_config(UpOptions(config=write(tmp_path, '[labels]\nssd = true\nword = "True"')), {}, uid=0)
+    assert config.labels == (("ssd", "true"), ("word", "True"))
+
+
+def test_variables_are_expanded_in_every_path(tmp_path: Path) -> None:
+    keys = ("data_dir", "join_token_file", "join_secret_file", "secrets_key_file", "user_socket")
+    keys += ("gateway.tls_cert", "gateway.tls_key", "containers.engine", "volumes.data")
+    path = write(tmp_path, "".join(f'{key} = "$HOME/${{SITE}}/x"\n' for key in keys))
+    config = load_config(UpOptions(config=path), {"HOME": str(tmp_path), "SITE": "a"}, uid=0)
+    files = config.join_token_file, config.join_secret_file, config.secrets_key_file, *config.gateway.certificate
+    others = str(config.data_dir), config.user_socket, config.containers.engine, config.volumes[0][1]
+    assert ({*files, *others}, config.warnings) == ({f"{tmp_path}/a/x"}, ())
+
+
+def test_home_is_known_without_an_environment(tmp_path: Path) -> None:
+    config = load_config(UpOptions(config=write(tmp_path, 'data_dir = "$HOME/gl"')), {}, uid=0)
+    assert config.data_dir == Path(pwd.getpwuid(0).pw_dir, "gl")
+
+
+def test_an_unset_variable_in_a_path_is_reported(tmp_path: Path) -> None:
+    path = write(tmp_path, 'data_dir = "$SCRATCH/gl"\nvolumes.data = "/srv/$SITE"')
+    with pytest.raises(InvalidRequest, match="SCRATCH"):
+        load_config(UpOptions(config=path), {}, uid=0)
+    config = load_config(UpOptions(config=path, data_dir="/srv/gl"), {}, uid=0)
+    assert config.volumes == (("data", "/srv/$SITE"),)
+    assert ["$SITE" in text for text in config.warnings] == [True]
+
+
+def test_a_node_keeps_its_data_directory_with_a_literal_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "$HOME/gl").mkdir(parents=True)
+    (tmp_path / "$HOME/gl/node.json").touch()
+    config = load_config(UpOptions(config=write(tmp_path, 'data_dir = "$HOME/gl"')), {"HOME": "/home/a"}, uid=0)
+    assert (config.data_dir, len(config.warnings)) == (tmp_path / "$HOME/gl", 1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -59,8 +58,7 @@ def gateway_config(table: Mapping[str, Any], port: str | int | None) -> GatewayC
     if paths and tls == "off":
         raise InvalidRequest('gateway.tls_cert cannot be used with tls = "off"', hint="remove one of them")
     for key, path in paths.items():
-        paths[key] = os.path.expanduser(path) if path.isprintable() else ""
-        if not paths[key].startswith("/"):
+        if not path.startswith("/") or not path.isprintable():
             hint = "use a path such as /etc/gpulayer/gateway.pem"
             raise InvalidRequest(f"gateway.{key}: {path!r:.200} is not an absolute path", hint=hint)
     return GatewayConfig(
