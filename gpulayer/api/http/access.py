@@ -6,7 +6,7 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
 from gpulayer.api.http.problems import no_such_path
 from gpulayer.core.views.resolve import resolve_job
-from gpulayer.model.cluster import ROLES, ClusterState, Job
+from gpulayer.model.cluster import ROLES, ClusterState
 from gpulayer.model.errors import GpulayerError, PermissionDenied
 
 
@@ -36,32 +36,27 @@ def check_role(caller: Caller | None, operation: Operation) -> None:
         )
 
 
-def job_for_user(state: ClusterState, caller: Caller, operation: Operation, text: str) -> str:
-    """Return the `{job}` of a user's request, for a handler that resolves it in `state` before its first await.
+def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, text: str) -> str:
+    """Return the `{job}` of a request with the id of the job that this caller means.
 
-    Among ended jobs of one name, the user's own comes first. Raises PermissionDenied for somebody else's job, if the
-    operation is only for their own.
+    The handler must resolve the result in `state` before its first await. Raises PermissionDenied if a user names
+    somebody else's job, and the operation is only for their own.
     """
     name, dot, replica = text.partition(".")
     try:
-        job = resolve_job(state, name, caller.user)
+        job = resolve_job(state, name, caller.name)
     except GpulayerError:
         return text  # the handler reports it
-    if caller.may_enter(job) and state.live_job_named(job.id) in (None, job):
-        return f"{job.id}{dot}{replica}"
-    job = resolve_job(state, name)
     if operation.users == "own" and not caller.may_enter(job):
-        namesakes = [each for each in state.jobs.values() if each.name == name and caller.may_enter(each)]
-        own = max(namesakes, key=lambda each: each.submitted_at_index, default=None)
-        raise not_own(caller, job.name, job.owner, own)
-    return text
+        raise not_own(caller, job.name, job.owner)
+    return f"{job.id}{dot}{replica}"
 
 
-def not_own(caller: Caller, name: str, owner: str | None, instead: Job | None = None) -> PermissionDenied:
-    hint = "see gpulayer job list --mine" if instead is None else f"your own job {name} has the id {instead.id}"
+def not_own(caller: Caller, name: str, owner: str | None) -> PermissionDenied:
     if owner == caller.name:
         problem = f"job {name} was submitted with a role other than user, so it may run with more rights than a user"
         hint = "use a token with that role"
     else:
         problem = f"job {name} belongs to {owner or 'nobody'}, and the role user is limited to its own jobs"
+        hint = "see gpulayer job list --mine"
     return PermissionDenied(problem, hint=hint, parameters={"role": caller.role, "needed": "submit"})

@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.access import check_role, job_for_user
+from gpulayer.api.http.access import check_role, job_for_caller
 from gpulayer.api.http.auth import TokenValidator, caller_of, digest_in
 from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.compression import accepts_gzip, compressing
@@ -296,10 +296,12 @@ def _route(scope: Scope, operations: tuple[Operation, ...]) -> tuple[Operation, 
 
 
 async def _respond(operation: Operation, scope: Scope, receive: Receive, send: Send) -> None:
-    caller, parameters = scope[CALLER], scope["path_params"]
-    # A node that serves a request from its own knowledge may not know the owner, so those handlers check it.
-    if caller and caller.role == "user" and "job" in parameters and operation.served_by != "any_node":
-        text = job_for_user(scope[VIEWS].node.cluster.state, caller, operation, parameters["job"])
+    caller: Caller | None = scope[CALLER]
+    views: ViewFactory = scope[VIEWS]
+    parameters = scope["path_params"]
+    # A node that serves a request from its own knowledge may not know the owner, so those handlers resolve the name.
+    if caller and "job" in parameters and operation.served_by != "any_node":
+        text = job_for_caller(views.node.cluster.state, caller, operation, parameters["job"])
         scope = {**scope, "path_params": {**parameters, "job": text}}
     response = await operation.respond(Request(scope, receive, send))
     await response(scope, receive, send)

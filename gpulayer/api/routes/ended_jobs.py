@@ -13,11 +13,10 @@ from gpulayer.api.routes.explain import resolved
 from gpulayer.api.routes.jobs import commit_job, new_job_id
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
 from gpulayer.core.leader.core import FORGET_BATCH
-from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
 from gpulayer.model import ranges
-from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.errors import Refused
-from gpulayer.model.ids import NAME_PATTERN, JobId
+from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.owners import OWNER_PATTERN
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.responses.job_actions import PrunedJson, RerunJson
@@ -35,7 +34,10 @@ class PruneBody(Struct, frozen=True):
             Meta(min_length=0, max_length=FORGET_BATCH),
         ]
         | None,
-        doc("Ids or names. A name stands for every ended job of that name. Default: all ended jobs."),
+        doc(
+            "Ids or names. A name stands for every ended job of that name: the caller's own, if it has a job of that "
+            "name and `owner` is omitted. Default: all ended jobs."
+        ),
     ] = None
     state: Annotated[
         Literal["succeeded", "failed", "cancelled", "lost"] | None, doc("Only the jobs that ended this way.")
@@ -64,20 +66,11 @@ async def rerun(request: Request, body: RerunBody) -> RerunJson:
     indices = ranges.joined((tasks.failed, tasks.cancelled, tasks.pending)) if tasks and body.failed else ()
     if tasks and body.failed and not indices:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
-    spec = resolved(state, replace(job.spec, after=_dependencies(state, job)))
     owner = job.owner or caller_of_request(request).name
+    spec = resolved(state, replace(job.spec, after=dependencies_of_rerun(state, job, owner)), owner)
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
     document = await commit_job(node, command)
     return {**document, "rerun_of": job.id, "tasks": ranges.count(indices) or spec.completions}
-
-
-def _dependencies(state: ClusterState, job: Job) -> tuple[str, ...]:
-    """Return the names of the job's dependencies, so that a rerun waits for their reruns.
-
-    One that succeeded and has since been removed is left out.
-    """
-    kept = (state.jobs[JobId(id)].name for id in job.spec.after if id in state.jobs)
-    return tuple(sorted({*kept, *(name for _, name in job.awaited)}))
 
 
 @operation("POST", "/v1/prune", role="submit", users="all", errors=(404, 409, 507))
@@ -92,12 +85,15 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     if body.jobs is not None:
         wanted = set(body.jobs)
         for text in wanted - {key for job in ended for key in (job.id, job.name)}:
-            if not caller.may_enter(job := resolve_job(state, text)):
+            if not caller.may_enter(job := resolve_job(state, text, caller.name)):
                 raise not_own(caller, job.name, job.owner)
             if job.is_live:
                 raise Refused(f"job {job.name} has not ended", hint=f"cancel it first: gpulayer job cancel {job.name}")
             wanted.add(job.id)
-        ended = [job for job in ended if job.id in wanted or job.name in wanted]
+        owner = body.owner or caller.name
+        own_names = {job.name for job in state.jobs.values() if owner and job.owner == owner}
+        named = {job.id for job in ended if job.name in wanted and (job.owner == owner or job.name not in own_names)}
+        ended = [job for job in ended if job.id in wanted or job.id in named]
     chosen = [
         job
         for job in sorted(ended, key=lambda job: job.submitted_at_index)

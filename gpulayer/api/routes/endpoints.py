@@ -18,13 +18,14 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.ndjson import KEEPALIVE, Item, KeepaliveTimer, Stream
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, ViewFactory, views_of
+from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, ViewFactory, caller_of_request, views_of
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.endpoint_probe import Claim
-from gpulayer.core.views.gossiped_jobs import known_jobs, resolve_known_job
-from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.views.gossiped_jobs import KnownJob, known_jobs, resolve_known_job
+from gpulayer.core.views.resolve import newest_named, resolve_job
 from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.model.ids import JobId
 from gpulayer.model.node_view import NodeView
@@ -79,7 +80,7 @@ async def endpoints(request: Request, query: _Query) -> Endpoints | Response:
     views = views_of(request)
     may_ask = PEER_REQUEST not in request.scope
     await wait_for_first_records(views)
-    job = await _resolve(views.now(), request.path_params["job"], may_ask=may_ask)
+    job = await _resolve(views.now(), request.path_params["job"], caller_of_request(request), may_ask=may_ask)
     if query.watch:
         return Stream(request, _watch(views, job))
     if may_ask:
@@ -106,20 +107,29 @@ async def _watch(views: ViewFactory, job: JobId) -> AsyncIterator[Sequence[Item]
             yield KEEPALIVE
 
 
-async def _resolve(current: ClusterView, text: str, *, may_ask: bool) -> JobId:
+def known_job_for(current: ClusterView, text: str, caller: Caller) -> KnownJob | None:
+    """Find a job in the nodes' records, which name no owners. This node's log, if it has one, supplies those."""
+    own = newest_named(current.state, text, {caller.name}) if caller.name else None
+    return resolve_known_job(known_jobs(current.table), text if own is None else own.id)
+
+
+async def _resolve(current: ClusterView, text: str, caller: Caller, *, may_ask: bool) -> JobId:
     if current.node.cluster.leads:
-        return resolve_job(current.state, text).id
-    known = resolve_known_job(known_jobs(current.table), text)
-    if known is not None:
+        return resolve_job(current.state, text, caller.name).id
+    known = known_job_for(current, text, caller)
+    # Without a log, only the leader knows whether the caller has another job of this name.
+    if known is not None and (known.id == text or current.node.cluster.has_log or current.table.leader is None):
         return known.id
-    # The job may be queued, have ended, or be too new for gossip.
+    # The job may also be queued, have ended, or be too new for gossip.
     try:
         if not may_ask:
             raise Unreachable("a request is forwarded only once")
-        return JobId((await ask_leader_about(current, text))["id"])
+        return JobId((await ask_leader_about(current, text, caller=caller))["id"])
     except Unreachable as error:
         if current.node.cluster.leads:  # it won the election that the request waited for
-            return resolve_job(current.node.cluster.state, text).id
+            return resolve_job(current.node.cluster.state, text, caller.name).id
+        if known is not None:
+            return known.id
         raise Unreachable(
             f"no known node runs a job {text!r}, and the leader is unreachable: {error.message}",
             hint="use the job's full name, and check gpulayer node list; only the leader knows queued and ended jobs",
@@ -142,12 +152,17 @@ async def _has_ended(current: ClusterView, job: JobId) -> bool:
 
 
 async def ask_leader_about(
-    current: ClusterView, job: str, below: str = "", query: str = "", *, user: str | None = None
+    current: ClusterView, job: str, below: str = "", query: str = "", *, caller: Caller | None = None
 ) -> Any:
-    """Return the leader's JSON response for a job, or for a path below it, as this node or else as `user`."""
+    """Return the leader's JSON response for a job, or for a path below it, as this node or else for `caller`."""
     path = f"/v1/jobs/{quote(job, safe='')}{below}"
     head = RequestHead(
-        method="GET", path=path, query=query, headers=(), role="user" if user else "node", user=user or ""
+        method="GET",
+        path=path,
+        query=query,
+        headers=(),
+        role="user" if caller and caller.user else "node",
+        user=caller.name if caller else "",
     )
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):

@@ -60,7 +60,7 @@ def require_pinned_node(state: ClusterState, spec: JobSpec) -> None:
         raise NotFound(f"cannot pin the job to {spec.node}: no node has that name", hint=hint)
 
 
-def resolved(state: ClusterState, spec: JobSpec) -> JobSpec:
+def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
     """Return a new job's specification with ids in `after`. Raises an error if a node or a job is missing."""
     require_pinned_node(state, spec)
     if spec.nodes is not None and spec.nodes > len(state.nodes):
@@ -69,9 +69,7 @@ def resolved(state: ClusterState, spec: JobSpec) -> JobSpec:
     if not spec.after:
         return spec
     try:
-        spec = replace(
-            spec, after=tuple(sorted({resolve_job(state, name, spec.requirements.user).id for name in spec.after}))
-        )
+        spec = replace(spec, after=tuple(sorted({resolve_job(state, name, owner).id for name in spec.after})))
     except (NotFound, InvalidRequest) as error:
         raise type(error)(f"after: {error.message}", hint=error.hint, field="after") from None
     if (obstacle := obstacle_to_wait(state, spec)) is not None:

@@ -156,7 +156,7 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
     # A replay must not depend on nodes and jobs that may be gone by now.
     spec = for_user(asked.spec, caller.user)
     if query.dry_run or key not in node.cluster.state.answers:
-        spec = resolved(node.cluster.state, spec)
+        spec = resolved(node.cluster.state, spec, caller.name)
     if query.dry_run:
         in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec.name)
         if in_use is not None:

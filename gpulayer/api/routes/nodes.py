@@ -8,7 +8,7 @@ from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import ClusterView, node_of, view_of
+from gpulayer.api.http.request_context import ClusterView, caller_of_request, node_of, view_of
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
 from gpulayer.core.leader.node_loss import loss_commands, recorded_outcomes
 from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_replica
@@ -78,9 +78,10 @@ async def block(request: Request, body: BlockBody) -> NodeCareJson:
     gpu, seconds, reason = body.gpu, body.lasts_seconds, body.reason
     text = request.path_params["node"]
     current = view_of(request)
+    owner = caller_of_request(request).name
     # Node names contain no dot, so this is a replica: JOB.N.
     is_replica = "." in text and text.rpartition(".")[2].isdecimal()  # otherwise a dot belongs to a host name
-    named, told = _node_of_replica(current, text) if is_replica else (_named(current.node, request), "")
+    named, told = _node_of_replica(current, text, owner) if is_replica else (_named(current.node, request), "")
     gpu = resolve_gpu(current.state.nodes[named], gpu) if gpu else ""
     until_utc = current.node.cluster.time_utc() + seconds
     await current.node.cluster.propose(
@@ -89,9 +90,9 @@ async def block(request: Request, body: BlockBody) -> NodeCareJson:
     return _document(view_of(request), named, gpu)
 
 
-def _node_of_replica(current: ClusterView, text: str) -> tuple[NodeId, str]:
+def _node_of_replica(current: ClusterView, text: str, owner: str) -> tuple[NodeId, str]:
     """Return a replica's current or last node, and a description of its problem."""
-    job, index = resolve_replica(current.state, text)
+    job, index = resolve_replica(current.state, text, owner)
     # Search by index: scaling down can leave gaps.
     view = next(each for each in current.view(job, also=(index,)).replicas if each.index == index)
     if view.node_id is None or view.node_id not in current.state.nodes:

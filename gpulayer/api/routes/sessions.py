@@ -22,11 +22,10 @@ from gpulayer.api.http.access import not_own
 from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of, caller_of_request, node_of, views_of
-from gpulayer.api.routes.endpoints import ask_leader_about
+from gpulayer.api.routes.endpoints import ask_leader_about, known_job_for
 from gpulayer.api.routes.logs import ATTEMPTS_KEPT
 from gpulayer.api.sessions import work
 from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
-from gpulayer.core.views.gossiped_jobs import known_jobs, resolve_known_job
 from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.model.batch import COMPLETIONS_MAX
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
@@ -196,14 +195,14 @@ async def _locate(current: ClusterView, text: str, index: int | None, caller: Ca
     workdir, is_array = None, False
     try:
         if current.node.cluster.leads:
-            job = resolve_job(current.state, text, caller.user)
+            job = resolve_job(current.state, text, caller.name)
             also = () if index is None or job.tasks is None else (index,)
             for task in also:
                 check_replica(job, task)
             status = full_status(current.view(job, also=also), job.spec, sandboxes={}, last_lines={})
             workdir = job.spec.workdir if job.spec.image is None else None
         else:
-            status = await ask_leader_about(current, text, user=caller.user)
+            status = await ask_leader_about(current, text, caller=caller)
             if status.get("tasks") and index is not None:
                 status = await ask_leader_about(current, status["id"], query=f"task={index}")
             if needs_workdir:
@@ -216,7 +215,7 @@ async def _locate(current: ClusterView, text: str, index: int | None, caller: Ca
         is_array = bool(status.get("tasks"))
         found = {each["index"]: (each["attempt"], ids.get(each["node"] or "")) for each in status["replicas"]}
     except Unreachable:
-        if (known := resolve_known_job(known_jobs(current.table), text)) is None:
+        if (known := known_job_for(current, text, caller)) is None:
             raise
         if (stored := current.state.jobs.get(known.id)) is None and caller.user is not None:
             raise

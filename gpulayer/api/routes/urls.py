@@ -7,8 +7,9 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import ClusterView, views_of
+from gpulayer.api.http.request_context import ClusterView, caller_of_request, views_of
 from gpulayer.api.routes.endpoints import ask_leader_about
 from gpulayer.core.views.addresses import gateway_of, http_url, serving_nodes, tcp_address
 from gpulayer.core.views.resolve import resolve_job
@@ -48,7 +49,7 @@ async def job_url(request: Request, query: _Query) -> UrlJson:
     """Show the lasting addresses of an exposed service, or of one of its replicas."""
     current, text = views_of(request).now(), request.path_params["job"]
     try:
-        service = await _from_leader(current, text, query.replica)
+        service = await _from_leader(current, text, caller_of_request(request), query.replica)
     except Unreachable as error:
         service = _from_catalog(current.node, text, error)
     if query.replica is not None and not service.is_http:
@@ -71,12 +72,12 @@ async def job_url(request: Request, query: _Query) -> UrlJson:
     }
 
 
-async def _from_leader(current: ClusterView, text: str, replica: int | None) -> _Service:
+async def _from_leader(current: ClusterView, text: str, caller: Caller, replica: int | None) -> _Service:
     if current.node.cluster.leads:
-        job = resolve_job(current.state, text)
+        job = resolve_job(current.state, text, caller.name)
         status = full_status(current.view(job), job.spec, sandboxes={}, last_lines={})
     else:
-        status = await ask_leader_about(current, text)
+        status = await ask_leader_about(current, text, caller=caller)
     name, gateway = status["name"], status.get("gateway")
     if status["kind"] == "batch":
         raise Refused(f"{name} is a batch, which has no URL", hint="submit a service with --service --expose")

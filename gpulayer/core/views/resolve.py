@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from difflib import get_close_matches
 
 from gpulayer.model.cluster import ClusterState, Job, Replica
@@ -16,27 +16,21 @@ CANDIDATES_SHOWN = 5
 NEAR_NAMES_MAX = 500
 
 
-def resolve_job(state: ClusterState, text: str, user: str | None = None) -> Job:
-    """Return the job that `text` names.
+def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
+    """Return the job that `text` names when `owner` uses it.
 
-    Tries a live job's name, an id, the newest ended job with that name, then a prefix of an id or of a live job's name.
-    The ended jobs of `user` come first. Raises InvalidRequest for an ambiguous prefix, and NotFound with suggestions.
+    Tries an id, a name, then a prefix of an id or of a live job's name. At each step the owner's jobs come first, even
+    ended ones. Raises InvalidRequest for an ambiguous prefix, and NotFound with suggestions.
     """
     if not text:
         raise InvalidRequest("no job specified", hint="give a job name or id; see `gpulayer job list`")
-    live = state.live_job_named(text)
-    if live is not None:
-        return live
-    by_id = state.jobs.get(JobId(text))
-    if by_id is not None:
-        return by_id
-    ended = [job for job in state.jobs.values() if job.name == text]
-    if ended:
-        own = [job for job in ended if user is not None and job.spec.requirements.user == user]
-        return max(own or ended, key=lambda job: (job.submitted_at_index, job.id))
+    found = state.jobs.get(JobId(text)) or (newest_named(state, text, {owner}) if owner else None)
+    if (found := found or newest_named(state, text)) is not None:
+        return found
     begun = [
         job for job in state.jobs.values() if job.id.startswith(text) or (job.is_live and job.name.startswith(text))
     ]
+    begun = [job for job in begun if owner and job.owner == owner] or begun
     if len(begun) == 1 and not _is_numbered_otherwise(text, begun[0].name):
         return begun[0]
     if len(begun) > 1:
@@ -46,12 +40,38 @@ def resolve_job(state: ClusterState, text: str, user: str | None = None) -> Job:
     raise NotFound(f"job {text!r} not found", hint=_near(state, text))
 
 
-def resolve_replica(state: ClusterState, text: str, *, also_past: bool = False) -> tuple[Job, int]:
+def newest_named(state: ClusterState, name: str, owners: Container[str] | None = None) -> Job | None:
+    """Return the newest job with this name, among those of `owners` if they are given. A live job is the newest."""
+    live = state.live_job_named(name)
+    if live is not None and (owners is None or live.owner in owners):
+        return live
+    named = (job for job in state.jobs.values() if job.name == name and (owners is None or job.owner in owners))
+    return max(named, key=lambda job: (job.submitted_at_index, job.id), default=None)
+
+
+def dependencies_of_rerun(state: ClusterState, job: Job, owner: str) -> tuple[str, ...]:
+    """Return the ids that a rerun of `job` for `owner` waits for: the latest run of each of its dependencies.
+
+    A later job with a dependency's name is a run of it only if it has the same owner. A dependency that succeeded and
+    has since been removed is left out. Raises NotFound if another one was removed, and `owner` has no such job.
+    """
+    awaited, found = dict(job.awaited), set()
+    for id in map(JobId, job.spec.after):
+        if (first := state.jobs.get(id)) is not None:
+            found.add((newest_named(state, first.name, {first.owner, first.owner or owner}) or first).id)
+        elif id in awaited:
+            if (latest := newest_named(state, awaited[id], {job.owner, owner})) is None:
+                raise NotFound(f"after: job {awaited[id]} has been removed", hint="submit it again", field="after")
+            found.add(latest.id)
+    return tuple(sorted(found))
+
+
+def resolve_replica(state: ClusterState, text: str, owner: str = "", *, also_past: bool = False) -> tuple[Job, int]:
     """Return the job and replica index for `JOB.2`. `also_past` includes replicas removed by a scale-down."""
     job_text, dot, index_text = text.rpartition(".")
     if not dot or not index_text.isascii() or not index_text.isdecimal() or len(index_text) > 6:
         raise InvalidRequest(f"{text!r} is not a replica name", hint="use JOB.N, such as web.0")
-    job, index = resolve_job(state, job_text), int(index_text)
+    job, index = resolve_job(state, job_text, owner), int(index_text)
     check_replica(job, index, also_past=also_past)
     return job, index
 

@@ -69,8 +69,6 @@ def test_among_ended_jobs_a_name_means_the_users_own(daemon):
     ids = {}
     for role in ("alice", "bob"):
         ids[role] = submit(daemon, role, name="train").json["id"]
-        if role == "bob":
-            assert ids["alice"] in daemon.ask("GET", "/v1/jobs/train/spec", role="alice").json["hint"]
         daemon.ask("POST", "/v1/jobs/train/cancel", role=role)
     assert {role: daemon.ask("GET", "/v1/jobs/train", role=role).json["id"] for role in ids} == ids
     later = submit(daemon, "alice", after=["train"]).json["id"]
@@ -78,6 +76,40 @@ def test_among_ended_jobs_a_name_means_the_users_own(daemon):
     assert daemon.ask("POST", "/v1/jobs/train/download", b'{"path": "."}\n', role="alice").status == 409
     pruned = daemon.ask("POST", "/v1/prune", {}, role="bob").json["jobs"]
     assert [each["id"] for each in pruned] == [ids["bob"]]
+
+
+@pytest.mark.parametrize("role", ["alice", "submit", None])
+def test_a_name_means_the_callers_own_job_although_another_owner_runs_one(daemon, role):
+    name = f"prep-of-{str(role).lower()}"
+    own = submit(daemon, role, name=name).json["id"]
+    first = submit(daemon, role, after=[name]).json["id"]
+    daemon.ask("POST", f"/v1/jobs/{own}/cancel")
+    others = submit(daemon, "bob", name=name, kind="service", expose=True).json["id"]
+
+    def ask(method, below, body=None):
+        return daemon.ask(method, f"/v1/jobs/{name}{below}", body, role=role)
+
+    assert ask("GET", "").json["id"] == own
+    assert ask("GET", "/spec").json["kind"] == "batch"
+    assert "batch" in ask("GET", "/url").json["message"]
+    assert ask("POST", "/update", {"changes": {"env": {"A": "1"}}}).status == 409
+    ask("POST", "/cancel")
+    assert (daemon.status(others)["ended_at_utc"], daemon.status(others)["revision"]) == (None, 1)
+    later = submit(daemon, role, after=[name]).json["id"]
+    rerun = daemon.ask("POST", f"/v1/jobs/{first}/rerun").json["id"]
+    assert [daemon.ask("GET", f"/v1/jobs/{job}/spec").json["after"] for job in (later, rerun)] == [[own], [own]]
+    daemon.ask("POST", f"/v1/jobs/{others}/cancel")
+    assert [each["id"] for each in daemon.ask("POST", "/v1/prune", {"jobs": [name]}, role=role).json["jobs"]] == [own]
+    assert daemon.ask("POST", f"/v1/jobs/{first}/rerun").status == 404
+
+
+def test_a_rerun_waits_for_another_owners_job_if_the_first_run_did(daemon):
+    shared = submit(daemon, "bob", name="dataset").json["id"]
+    first = submit(daemon, "alice", after=["dataset"]).json["id"]
+    daemon.ask("POST", f"/v1/jobs/{shared}/cancel")
+    again = daemon.ask("POST", f"/v1/jobs/{shared}/rerun").json["id"]
+    rerun = daemon.ask("POST", f"/v1/jobs/{first}/rerun", role="alice").json["id"]
+    assert daemon.ask("GET", f"/v1/jobs/{rerun}/spec").json["after"] == [again]
 
 
 def test_each_user_has_their_own_idempotency_keys(daemon):
@@ -141,9 +173,8 @@ def test_an_invalid_token_is_refused(daemon, body, status):
     assert daemon.ask("POST", "/v1/tokens", body).status == status
 
 
-@pytest.mark.full
 def test_an_expired_token_is_refused_and_its_stream_ends(daemon):
-    made = daemon.ask("POST", "/v1/tokens", {"role": "user", "user": "alice", "lasts_seconds": 5}).json
+    made = daemon.ask("POST", "/v1/tokens", {"role": "user", "user": "alice", "lasts_seconds": 3}).json
     headers = {"Authorization": f"Bearer {made['token']}"}
     connection = daemon.connect("")
     connection.request("GET", "/v1/events?follow=1", headers=headers)

@@ -39,14 +39,14 @@ def cluster() -> Cluster:
         ("old", "j-aaa2"),
     ],
 )
-def test_a_name_beats_an_id_beats_a_prefix(text: str, job: str) -> None:
+def test_an_id_or_a_name_beats_a_prefix(text: str, job: str) -> None:
     assert resolve_job(cluster().state, text).id == job
 
 
-def test_the_name_of_a_live_job_beats_the_id_of_another() -> None:
+def test_no_name_can_hide_the_id_of_another_job() -> None:
     made = cluster()
     made.do(submit(service("j-bbb1"), "j-zzz1"))
-    assert resolve_job(made.state, "j-bbb1").id == "j-zzz1"
+    assert resolve_job(made.state, "j-bbb1").id == "j-bbb1"
 
 
 def test_a_live_job_beats_ended_ones_of_its_name() -> None:
