@@ -13,9 +13,8 @@ from msgspec import Struct
 from gpulayer.model.gateway import MODEL_BYTES_MAX, MODELS_MAX
 from gpulayer.model.options import InvalidOption, Option, Setting
 
-# The default ports of the daemon and its gateway, and the default range of $PORT.
+# The default ports of the daemon and its gateway. The range of $PORT is configured, so the leader checks that.
 DAEMON_PORTS = range(7450, 7453)
-SERVICE_PORTS = range(20000, 30000)
 GROUPS = ("gateway", "autoscaling")
 
 
@@ -59,10 +58,10 @@ def _validate_models(option: Option, names: tuple[str, ...]) -> None:
 
 
 def _validate_port(option: Option, port: int) -> None:
-    for ports, users in ((DAEMON_PORTS, "gpulayer itself"), (SERVICE_PORTS, "replicas")):
-        if port in ports:
-            problem = f": {port} is in the range {ports[0]}-{ports[-1]}, which is reserved for {users}"
-            raise InvalidOption(option, problem, hint="use another port, such as 9000")
+    if port in DAEMON_PORTS:
+        ports = f"{DAEMON_PORTS[0]}-{DAEMON_PORTS[-1]}"
+        problem = f": {port} is in the range {ports}, which is reserved for gpulayer itself"
+        raise InvalidOption(option, problem, hint="use another port, such as 9000")
 
 
 def _validate_dependencies(given: Mapping[str, Any], options: Mapping[str, Option]) -> None:

@@ -28,7 +28,7 @@ INVALID: list[tuple[str, dict[str, Any]]] = [
     ("keep_prefix", {"keep_prefix": True}),
     ("hold_timeout_seconds", {"hold_timeout_seconds": 5}),
     ("balance", {"balance": "gpu"}),
-    *(("expose_port", {"expose_port": port}) for port in (7452, 20000)),
+    *(("expose_port", {"expose_port": port}) for port in (7452, 7450)),
     ("max_replicas", {"max_replicas": 2}),
     ("min_replicas", {"expose": True, "min_replicas": 0}),
     ("min_replicas", {"expose": True, "min_replicas": 3, "max_replicas": 2}),

@@ -35,6 +35,7 @@ from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
+from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.job_status import JobView, ReplicaView
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
@@ -157,6 +158,7 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
     spec = for_user(asked.spec, caller.user)
     if query.dry_run or key not in node.cluster.state.answers:
         spec = resolved(node.cluster.state, spec, caller.name)
+        check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if query.dry_run:
         in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec.name)
         if in_use is not None:

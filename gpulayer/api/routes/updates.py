@@ -17,6 +17,7 @@ from gpulayer.api.routes.jobs import warning_of
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
+from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.submission import BATCH_UPDATES
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.cluster import Job, PastRevision
@@ -119,6 +120,8 @@ async def _updated(
     check_options(request, spec, job.spec)
     require_secrets(node, job.owner, spec)
     await check_bundle(request, spec)
+    if spec.expose_port != job.spec.expose_port:
+        check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if spec.node != job.spec.node:
         require_pinned_node(node.cluster.state, spec)
     if spec.bundle is not None and spec.bundle != job.spec.bundle:

@@ -4,9 +4,28 @@ from __future__ import annotations
 
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.gateway import EXPOSED_MAX
 from gpulayer.model.ids import JobId
 from gpulayer.model.job import JobSpec
+
+# Below this feature level, a node cannot decode a specification that relays a port in the default range of $PORT.
+CONFIGURED_PORTS_LEVEL = 2
+DEFAULT_SERVICE_PORTS = range(20000, 30000)
+
+
+def check_relayed_port(port: int | None, service_ports: range, feature_level: int) -> None:
+    """Raise InvalidRequest if a replica could be given `port`. Routes call it, because `apply` has no settings."""
+    if port is None:
+        return
+    if port in service_ports:
+        ports, why = service_ports, "for replicas (supervision.service_ports)"
+    elif port in DEFAULT_SERVICE_PORTS and feature_level < CONFIGURED_PORTS_LEVEL:
+        ports, why = DEFAULT_SERVICE_PORTS, "until every node runs 0.3.0 or later"
+    else:
+        return
+    message = f"expose_port: {port} is in the range {ports[0]}-{ports[-1]}, which is reserved {why}"
+    raise InvalidRequest(message, hint="use a port outside that range", field="expose_port")
 
 
 def exposure_conflict(state: ClusterState, job: JobId, spec: JobSpec) -> Rejected | None:
