@@ -153,14 +153,14 @@ class Daemon:
         self.process.wait(SECONDS_MAX)
 
 
-def start_daemon(data_dir: Path) -> Daemon:
+def start_daemon(data_dir: Path, *arguments: str) -> Daemon:
     config = data_dir.parent / f"{data_dir.name}.toml"
     config.write_text(undisturbed(CONFIG))
     log = (data_dir.parent / f"{data_dir.name}.log").open("ab")
     ready = data_dir / "api.json"
     ready.unlink(missing_ok=True)
     environment = clean_environment() | {"GPULAYER_GATEWAY_PORT": "0"}
-    command = [sys.executable, "-m", "gpulayer", "up", "--data-dir", str(data_dir)]
+    command = [sys.executable, "-m", "gpulayer", "up", "--data-dir", str(data_dir), *arguments]
     process = subprocess.Popen(
         [*command, "--api-port", "0", "--peer-port", "0", "--config", str(config)],
         stdout=log,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from ipaddress import ip_address
 from typing import TypeAlias
@@ -62,12 +63,15 @@ from gpulayer.api.routes import (
     urls,
     usage,
 )
+from gpulayer.core.shares import Shares
 from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, Unreachable
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Json, invalid, shown
 from gpulayer.wire.peer.messages import RequestHead
 
 # Allows a megabyte at 35 kB/s.
 BODY_SECONDS_MAX = 30.0
+# The TCP port and the peer port each accept 512 connections. The rest is left to short requests.
+STREAMS_MAX = 448
 OPERATIONS = operations_in(
     liveness,
     ca,
@@ -126,12 +130,15 @@ def make_app(node: NodeFacade, *, trusted: bool, over_tls: bool = False) -> ASGI
     `trusted` is for the unix socket, which needs no token. `over_tls` skips the Host header check, because a
     browser then verifies the name against the certificate.
     """
-    return _Application(node, _at_socket if trusted else _BearerAuthenticator(node, over_tls=over_tls))
+    tokens = TokenValidator(node)
+    if trusted:  # server.py limits the connections of each account
+        return _Application(node, tokens, _at_socket, streams=None)
+    return _Application(node, tokens, partial(_by_token, tokens, over_tls=over_tls), streams=Shares(STREAMS_MAX))
 
 
 def make_peer_app(node: NodeFacade) -> ASGIApp:
     """Return the application for requests that other nodes send or forward."""
-    return _Application(node, partial(_of_peer, node))
+    return _Application(node, TokenValidator(node), partial(_of_peer, node), streams=Shares(STREAMS_MAX))
 
 
 # --- authentication ---------------------------------------------------------------------------------------------------
@@ -141,21 +148,12 @@ async def _at_socket(scope: Scope, headers: Headers) -> Caller:
     return await local_caller(scope["state"]["uid"], scope["state"]["user_gid"])
 
 
-class _BearerAuthenticator:
-    """Authenticates requests on the TCP port by their bearer token."""
-
-    def __init__(self, node: NodeFacade, *, over_tls: bool) -> None:
-        self._tokens = TokenValidator(node)
-        self._over_tls = over_tls
-
-    async def __call__(self, scope: Scope, headers: Headers) -> Caller | None:
-        if not self._over_tls:
-            _check_host(headers.get("host", ""))
-        if scope["path"] in _PUBLIC_PATHS or is_page_request(scope, headers):
-            return None
-        caller = await self._tokens.validate(digest_in(headers))
-        scope[WAIT_FOR_REVOCATION] = partial(self._tokens.wait_for_revocation, caller)
-        return caller
+async def _by_token(tokens: TokenValidator, scope: Scope, headers: Headers, *, over_tls: bool) -> Caller | None:
+    if not over_tls:
+        _check_host(headers.get("host", ""))
+    if scope["path"] in _PUBLIC_PATHS or is_page_request(scope, headers):
+        return None
+    return await tokens.validate(digest_in(headers))
 
 
 async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
@@ -165,9 +163,7 @@ async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
         return Caller(role="admin", name=head.user, is_node=head.role == "node")
     if head.role == "user":
         return Caller(role="user", name=head.user)
-    caller = caller_of(head.token_digest, node)
-    scope[WAIT_FOR_REVOCATION] = partial(TokenValidator(node).wait_for_revocation, caller)
-    return caller
+    return caller_of(head.token_digest, node)
 
 
 # --- routing --------------------------------------------------------------------------------------------------------
@@ -176,8 +172,10 @@ async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
 class _Application:
     """The entry point of every request."""
 
-    def __init__(self, node: NodeFacade, authenticate: Authenticate) -> None:
-        self._node = node
+    def __init__(
+        self, node: NodeFacade, tokens: TokenValidator, authenticate: Authenticate, *, streams: Shares | None
+    ) -> None:
+        self._node, self._tokens, self._streams = node, tokens, streams
         self._authenticate = authenticate
         self._views = ViewFactory(node)
 
@@ -227,20 +225,47 @@ class _Application:
         ACTOR.set(caller.name if caller else "")
         if operation.compresses and accepts_gzip(headers):
             send = compressing(send)
-        if operation.served_by == "any_node":
-            await _respond(operation, scope, receive, send)
+        if caller is not None and caller.digest:
+            scope[WAIT_FOR_REVOCATION] = partial(self._tokens.wait_for_revocation, caller)
+        with self._stream_slot(operation, caller):
+            if operation.served_by == "any_node":
+                await self._confirm_token(operation, caller)
+                await _respond(operation, scope, receive, send)
+            else:
+                await self._serve_from_log(operation, scope, receive, send, has_started)
+
+    def _stream_slot(self, operation: Operation, caller: Caller | None) -> AbstractContextManager[None]:
+        if self._streams is None or caller is None or not operation.is_stream:
+            return nullcontext()
+        return self._streams.slot(caller.name, f"streams at {self._node.node_name}")
+
+    async def _confirm_token(self, operation: Operation, caller: Caller | None) -> None:
+        """Do not rely on a cached approval for a change that this node makes without the leader."""
+        if operation.method == "GET" or caller is None or not caller.digest:
             return
+        try:
+            await self._tokens.confirm(caller)
+        except Unreachable:
+            if not operation.is_for_outages:
+                raise
+
+    async def _serve_from_log(
+        self, operation: Operation, scope: Scope, receive: Receive, send: Send, has_started: Callable[[], bool]
+    ) -> None:
+        """Respond from this node's log if that is current enough, and otherwise forward the request."""
+        caller: Caller = scope[CALLER]
         if operation.allows_stale and _takes_stale(scope) and self._node.cluster.has_log:
             await _respond(operation, scope, receive, _with_age(self._node.cluster.age_seconds, send))
             return
-        assert caller is not None
         until = trio.current_time() + ELECTION_SECONDS
         while True:
             try:
                 if await self._may_answer(operation, scope):
+                    if caller.digest:  # its approval may be cached, or older than a slow body
+                        caller_of(caller.digest, self._node)
                     await _respond(operation, scope, receive, send)
                 else:
-                    require_leader_support(self._node, operation.id, body)
+                    require_leader_support(self._node, operation.id, scope[BODY])
                     await self._forward(caller, scope, receive, send)
                 return
             except Unreachable as error:

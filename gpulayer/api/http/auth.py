@@ -12,6 +12,8 @@ import json
 import math
 import time
 from collections import OrderedDict
+from contextlib import suppress
+from functools import partial
 from typing import cast
 
 import trio
@@ -20,6 +22,7 @@ from starlette.datastructures import Headers
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.cancellation import cancel_after
 from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.model.cluster import Role, Token
@@ -33,6 +36,8 @@ from gpulayer.wire.peer.messages import RequestHead
 APPROVED_MAX = 1024
 # Limits the load that invalid tokens can put on the leader and its links.
 LOOKUPS_AT_A_TIME_MAX = 8
+# How often a node without the log asks the leader about the token of an open stream or session.
+RECHECK_SECONDS = 1.0
 TOKEN_PATH = "/v1/local/token"
 
 
@@ -49,43 +54,59 @@ class TokenValidator:
         self._approved: OrderedDict[str, _Approved] = OrderedDict()
         self._lookups = trio.CapacityLimiter(LOOKUPS_AT_A_TIME_MAX)
 
-    async def validate(self, digest: str) -> Caller:
+    async def validate(self, digest: str, *, age_seconds_max: float | None = None) -> Caller:
         """Return a token's caller. Raises NotAuthenticated, or Unreachable if it is uncached and there is no leader."""
-        return _unless_expired(await self._find(digest))
-
-    async def _find(self, digest: str) -> Caller:
         if self._node.cluster.leads:
             return caller_of(digest, self._node)
-        known = self._known(digest, APPROVED_SECONDS)
-        if known is not None:
-            return known
-        async with self._lookups:
-            # A concurrent request may have validated it meanwhile.
-            known = self._known(digest, APPROVED_SECONDS)
-            return known if known is not None else await self._ask(digest)
+        seconds = APPROVED_SECONDS if age_seconds_max is None else age_seconds_max
+        if (caller := self._known(digest, seconds)) is None:
+            async with self._lookups:
+                # A concurrent request may have validated it meanwhile.
+                caller = self._known(digest, seconds) or await self._ask_or_recall(digest)
+        return _unless_expired(caller)
+
+    async def confirm(self, caller: Caller) -> None:
+        """Raise NotAuthenticated if the token was revoked before this call, and Unreachable if that is unknown."""
+        try:
+            if self._node.cluster.leads:
+                await self._node.cluster.read()  # it may have been replaced without knowing
+                caller_of(caller.digest, self._node)
+            else:
+                async with self._lookups:
+                    await self._ask(caller.digest)
+        except Unreachable as error:
+            raise _not_validated("a token for a request that changes something", error) from error
 
     async def wait_for_revocation(self, caller: Caller) -> None:
-        """Wait until the token is revoked, expires, or can no longer be validated. Streams end then."""
+        """Wait until the token is revoked, expires, or can no longer be validated. Streams and sessions end then."""
         with trio.move_on_after(max(0.0, (caller.expires_at_utc or math.inf) - time.time())):
-            await self._wait_while_valid(caller)
+            async with trio.open_nursery() as nursery:
+                cancel_after(nursery, partial(self._wait_until_unlisted, caller))
+                cancel_after(nursery, partial(self._poll_until_refused, caller))
 
-    async def _wait_while_valid(self, caller: Caller) -> None:
-        seen = self._node.changes.version
-        while True:
-            if self._node.cluster.leads:
-                if caller.token not in self._node.cluster.state.tokens:
-                    return
-                seen = await self._node.changes.wait(seen)
-                continue
-            await trio.sleep(APPROVED_SECONDS)
-            try:
-                await self.validate(caller.digest)
-            except (NotAuthenticated, Unreachable):
-                return
+    async def _wait_until_unlisted(self, caller: Caller) -> None:
+        """Wait until this node's own log has removed the token. The log may not have received the token yet."""
+        changes, cluster = self._node.changes, self._node.cluster
+        await changes.wait_until(lambda: caller.token in cluster.state.tokens)
+        await changes.wait_until(lambda: cluster.has_log and caller.token not in cluster.state.tokens)
+
+    async def _poll_until_refused(self, caller: Caller) -> None:
+        with suppress(NotAuthenticated, Unreachable):
+            while True:
+                await trio.sleep(RECHECK_SECONDS)
+                await self.validate(caller.digest, age_seconds_max=RECHECK_SECONDS / 2)
 
     def _known(self, digest: str, seconds: float) -> Caller | None:
         found = self._approved.get(digest)
         return found.caller if found is not None and trio.current_time() - found.at <= seconds else None
+
+    async def _ask_or_recall(self, digest: str) -> Caller:
+        try:
+            return await self._ask(digest)
+        except Unreachable as error:
+            if (known := self._known(digest, APPROVED_SECONDS_ALONE)) is None:
+                raise _not_validated("a token that was not recently used on this node", error) from error
+            return known
 
     async def _ask(self, digest: str) -> Caller:
         head = RequestHead(method="GET", path=TOKEN_PATH, query="", headers=(), role="node", token_digest=digest)
@@ -94,20 +115,10 @@ class TokenValidator:
         except NotAuthenticated:
             self._approved.pop(digest, None)
             raise
-        except Unreachable as error:
-            if self._node.cluster.leads:  # it won the election that the request waited for
-                return caller_of(digest, self._node)
-            known = self._known(digest, APPROVED_SECONDS_ALONE)
-            if known is None:
-                raise Unreachable(
-                    f"cannot validate a token that was not recently used on this node: {error.message}",
-                    hint=(
-                        "try again, choose another node with --url, or run the command on a cluster host, which "
-                        "needs no token"
-                    ),
-                    code=error.code,
-                ) from error
-            return known
+        except Unreachable:
+            if not self._node.cluster.leads:
+                raise
+            return caller_of(digest, self._node)  # it won the election that the request waited for
         caller = Caller(
             role=cast(Role, document["role"]),
             name=document.get("name") or token_owner(document["id"]),
@@ -120,6 +131,14 @@ class TokenValidator:
         if len(self._approved) > APPROVED_MAX:
             self._approved.popitem(last=False)
         return caller
+
+
+def _not_validated(what: str, cause: Unreachable) -> Unreachable:
+    return Unreachable(
+        f"cannot validate {what}: {cause.message}",
+        hint="try again, choose another node with --url, or run the command on a cluster host, which needs no token",
+        code=cause.code,
+    )
 
 
 def digest_in(headers: Headers) -> str:

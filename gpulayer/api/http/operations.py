@@ -80,6 +80,8 @@ class Operation:
     """Compress the response for a client that accepts gzip."""
     is_duplex: bool = False
     """The JSON body is one line, after which the handler reads the rest (model/session.py)."""
+    is_for_outages: bool = False
+    """Without a leader, accept a token that was valid recently, although the request is not a read."""
 
     @property
     def id(self) -> str:
@@ -88,6 +90,11 @@ class Operation:
     @property
     def allows_stale(self) -> bool:
         return self.served_by in ("log_replica", "leader_unless_stale")
+
+    @cached_property
+    def is_stream(self) -> bool:
+        """Whether a request may stay open for as long as its client likes."""
+        return self.is_duplex or any(content.stream is not None for content in self.responses.values())
 
     @cached_property
     def types(self) -> Mapping[str, Any]:

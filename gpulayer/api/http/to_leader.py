@@ -17,6 +17,7 @@ from gpulayer.api.components.peers import Peers
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.cancellation import cancel_with_request
 from gpulayer.api.http.problems import NotAuthenticated
+from gpulayer.core.shares import LIMIT_CODE
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import NodeView, Table
@@ -276,6 +277,8 @@ async def _give_up_when_replaced(
 
 
 def _forwarding_error(table: Table, leader: NodeId, error: Unreachable) -> Unreachable:
+    if error.code == LIMIT_CODE:
+        return Unreachable(error.message, hint=error.hint, code=LIMIT_CODE)
     seen = table.nodes.get(leader)
     name = seen.name if seen is not None else leader
     if error.code == "no_answer":

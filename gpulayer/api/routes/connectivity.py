@@ -46,7 +46,7 @@ class _ProbeBody(Struct, frozen=True):
     nonce: Annotated[str, Meta(max_length=64)]
 
 
-@operation("POST", "/v1/connectivity", role="admin", served_by="any_node")
+@operation("POST", "/v1/connectivity", role="admin", served_by="any_node", is_for_outages=True)
 async def connectivity(request: Request) -> ConnectivityJson:
     """Test whether the other nodes can reach this node's peer port and service ports."""
     node = node_of(request)

@@ -14,8 +14,9 @@ from starlette.requests import Request
 from gpulayer import __version__
 from gpulayer.api.components.cluster import LogStatus
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.auth import caller_of
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import node_of
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.api.routes import cluster
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
@@ -43,7 +44,7 @@ class _PeerLog(Struct, frozen=True, kw_only=True):
     why: str = ""
 
 
-@operation("POST", "/v1/cluster/recover", role="admin", served_by="any_node", errors=(409, 507))
+@operation("POST", "/v1/cluster/recover", role="admin", served_by="any_node", is_for_outages=True, errors=(409, 507))
 async def recover(request: Request, body: RecoverBody) -> RecoveredJson:
     """Continue with this node's log as the only voter, after quorum is permanently lost.
 
@@ -51,6 +52,8 @@ async def recover(request: Request, body: RecoverBody) -> RecoveredJson:
     """
     node = node_of(request)
     log = node.cluster.log_status()
+    if log is not None and (digest := caller_of_request(request).digest):
+        caller_of(digest, node)  # no leader can confirm the token, but this log may have its revocation
     others = await _others(node)
     # A real leader has every committed entry. One with a shorter log was rolled back, perhaps to a VM snapshot.
     own_last = (log.last_term, log.last_index) if log is not None else (0, 0)

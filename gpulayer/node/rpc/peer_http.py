@@ -6,9 +6,10 @@ and api/http/application.py define the requests and their permissions.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
+from functools import partial
 from urllib.parse import parse_qs, unquote
 
 import structlog
@@ -16,7 +17,9 @@ import trio
 from msgspec import Struct
 from starlette.types import ASGIApp, Message, Scope
 
+from gpulayer.api.http.caller import ACTOR
 from gpulayer.api.http.request_context import PEER_REQUEST
+from gpulayer.core.shares import LIMIT_CODE, Shares
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
@@ -52,6 +55,7 @@ class BulkRequests:
         self._kept: list[_Kept] = []
         """Idle links, the most recently used last."""
         self._under_way: Counter[NodeId] = Counter()
+        self._streams: defaultdict[NodeId, Shares] = defaultdict(partial(Shares, STREAMS_PER_NODE_MAX))
         self._has_kept = trio.Event()
 
     async def run(self) -> None:
@@ -71,13 +75,7 @@ class BulkRequests:
     @asynccontextmanager
     async def ask(self, node: NodeId, head: RequestHead) -> AsyncIterator[_Answer]:
         """Send a request to a node and yield its response."""
-        if self._under_way[node] >= (STREAMS_PER_NODE_MAX if _is_stream(head) else UNDER_WAY_PER_NODE_MAX):
-            raise Unreachable(
-                f"too many requests to {node} are in progress ({self._under_way[node]})",
-                hint="retry, or send the request to that node directly",
-            )
-        self._under_way[node] += 1
-        try:
+        with self._slot(node, head):
             answer = await self._ask(node, head)
             try:
                 yield answer
@@ -87,6 +85,21 @@ class BulkRequests:
                 else:
                     # Skip the goodbye, which would block. The peer cancels its handler.
                     answer.stream.close()
+
+    @contextmanager
+    def _slot(self, node: NodeId, head: RequestHead) -> Iterator[None]:
+        """Count a request, and a stream also against the share of its caller. Raises Unreachable at a limit."""
+        if self._under_way[node] >= UNDER_WAY_PER_NODE_MAX:
+            raise Unreachable(
+                f"too many requests from this node to {node}: the limit is {UNDER_WAY_PER_NODE_MAX} at a time",
+                hint="retry, or send the request to that node directly",
+                code=LIMIT_CODE,
+            )
+        self._under_way[node] += 1
+        try:
+            what = f"streams from this node to {node}"
+            with self._streams[node].slot(ACTOR.get(), what) if _is_stream(head) else nullcontext():
+                yield
         finally:
             self._under_way[node] -= 1
 
@@ -193,7 +206,11 @@ async def _asked(node: NodeId, stream: FrameStream, head: RequestHead) -> _Answe
 
 
 def _is_stream(head: RequestHead) -> bool:
-    return head.is_duplex or head.path.endswith("/watch") or "follow" in parse_qs(head.query)
+    """Return whether a client decides how long the request lasts. It can stall a long log by not reading it."""
+    if head.role == "node" and not head.is_duplex:
+        return False
+    is_followed = not parse_qs(head.query).keys().isdisjoint(("follow", "watch"))
+    return head.is_duplex or is_followed or unquote(head.path).endswith(("/watch", "/logs", "/events"))
 
 
 def _is_repeatable(head: RequestHead) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import pytest
 import trio
 
 from gpulayer.api.components.replicas import AuditReport, Difference
-from gpulayer.api.http import auth, to_leader
+from gpulayer.api.http import application, auth, to_leader
 from gpulayer.api.logs import reader_cache
 from gpulayer.api.routes import endpoints, internal
 from gpulayer.core.cluster.commands import RevokeToken, StopJob
@@ -238,6 +239,23 @@ async def test_without_a_voter_a_token_that_was_good_just_before_reads_what_this
         assert (await b.get("/v1/audit", secret)).status_code == 503
 
 
+async def test_without_a_leader_a_token_changes_nothing(tmp_path: Path) -> None:
+    async with running(tmp_path, "ab") as (a, b), b.http(await a.token("admin")) as client:
+        assert (await client.get("/v1/audit")).status_code == 200
+        b.states[a.node_id] = "silent"
+        refused = await client.post(f"/v1/chunks/{'0' * 64}")
+        assert (refused.status_code, refused.json()["code"]) == (503, "no_leader")
+
+
+async def test_a_node_without_a_log_ends_its_own_stream_when_the_token_is_revoked(tmp_path: Path) -> None:
+    async with running(tmp_path, "ab") as (a, b), b.http(await a.token("read")) as client:
+        job = await a.place("web", a)
+        async with client.stream("GET", f"/v1/jobs/{job}/endpoints?watch=1") as response:
+            await a.propose(RevokeToken(token=next(iter(a.state.tokens))))
+            with trio.fail_after(auth.APPROVED_SECONDS - 1), pytest.raises(httpx.RemoteProtocolError):
+                await response.aread()
+
+
 async def test_questions_about_tokens_are_not_asked_twice_at_once(tmp_path: Path) -> None:
     async with running(tmp_path, "ab") as (a, b):
         secret = await a.token("read")
@@ -395,6 +413,23 @@ async def test_streams_leave_room_for_what_is_answered_at_once(tmp_path: Path, m
                     ):
                         pass
             assert (await client.get("/v1/jobs")).is_success
+
+
+@pytest.mark.parametrize(("entry", "limit"), [("a", "tcp"), ("b", "links"), ("b", "peers")])
+async def test_one_callers_streams_leave_room_for_anothers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entry: str, limit: str
+) -> None:
+    """Regression: after 56 watches of one user through a follower, everyone else was told that there is no leader."""
+    monkeypatch.setattr(*((peer_http, "STREAMS_PER_NODE_MAX") if limit == "links" else (application, "STREAMS_MAX")), 3)
+    monkeypatch.setattr(to_leader, "ELECTION_SECONDS", 0.1)
+    async with running(tmp_path, "ab") as (a, b), AsyncExitStack() as stack:
+        watch, node = f"/v1/jobs/{await a.place('web', a)}/watch", a if entry == "a" else b
+        token = None if limit == "peers" else await a.token("read")
+        greedy, other = [await stack.enter_async_context(node.http(each)) for each in (token, await a.token("read"))]
+        responses = [await stack.enter_async_context(each.stream("GET", watch)) for each in (*[greedy] * 3, other)]
+        assert [each.status_code for each in responses] == [200, 200, 503, 200]
+        refusal = json.loads(await responses[2].aread())
+        assert (refusal["code"], "at most 3" in refusal["message"]) == ("too_many_requests", True)
 
 
 # --- node-local data ------------------------------------------------------------------------------------------------
