@@ -85,7 +85,7 @@ class Dialer:
 
 class ChooserLink(BatchingConnection):
     __slots__ = (
-        *("_context", "_has_timer", "_last_seen_at", "_on_closed", "_open_tickets", "_questions", "_reader"),
+        *("_context", "_has_timer", "_last_seen_at", "_on_closed", "_open_tickets", "_pending", "_reader"),
         *("_used_at", "is_responsive"),
     )
 
@@ -98,7 +98,7 @@ class ChooserLink(BatchingConnection):
         """False from a late answer until the next message."""
         self._context, self._on_closed = context, on_closed
         self._reader = wire.FrameReader(wire.FromChooser)
-        self._questions: dict[int, tuple[float, Answer]] = {}
+        self._pending: dict[int, tuple[float, Answer]] = {}
         self._open_tickets: set[int] = set()
         self._has_timer = False
         self._last_seen_at = self._used_at = loop.now
@@ -107,7 +107,7 @@ class ChooserLink(BatchingConnection):
     def choose(self, hints: RoutingHints, excluded: frozenset[str], answer: Answer) -> int:
         """Ask for a replica and return the ticket. `answer` is called later, unless the ticket is released first."""
         ticket = self._new_ticket()
-        self._questions[ticket] = self.loop.now + ANSWER_SECONDS, answer
+        self._pending[ticket] = self.loop.now + ANSWER_SECONDS, answer
         self.send(wire.Choose(ticket, hints, excluded))
         if not self._has_timer:
             self._has_timer = True
@@ -124,7 +124,7 @@ class ChooserLink(BatchingConnection):
 
     def released(self, ticket: int) -> None:
         self._open_tickets.discard(ticket)
-        self._questions.pop(ticket, None)
+        self._pending.pop(ticket, None)
         self.send(wire.Released(ticket))
 
     def _new_ticket(self) -> int:
@@ -134,12 +134,12 @@ class ChooserLink(BatchingConnection):
         return ticket
 
     def _give_up(self) -> None:
-        while self._questions:
-            ticket, (due_at, answer) = next(iter(self._questions.items()))
+        while self._pending:
+            ticket, (due_at, answer) = next(iter(self._pending.items()))
             if due_at > self.loop.now:
                 self.loop.later(due_at - self.loop.now, self._give_up)
                 return
-            del self._questions[ticket]
+            del self._pending[ticket]
             self.is_responsive = False
             answer(None, 0)
         self._has_timer = False
@@ -160,8 +160,8 @@ class ChooserLink(BatchingConnection):
         self._last_seen_at, self.is_responsive = self.loop.now, True
         try:
             for message in self._reader.feed(data):
-                if isinstance(message, wire.Chosen) and (question := self._questions.pop(message.ticket, None)):
-                    question[1](message.key, message.pending)
+                if isinstance(message, wire.Chosen) and (pending := self._pending.pop(message.ticket, None)):
+                    pending[1](message.key, message.pending)
         except msgspec.DecodeError:
             self.close()
 
@@ -175,5 +175,5 @@ class ChooserLink(BatchingConnection):
 
     def closed(self) -> None:
         self._on_closed()
-        while self._questions:
-            self._questions.pop(next(iter(self._questions)))[1](None, 0)
+        while self._pending:
+            self._pending.pop(next(iter(self._pending)))[1](None, 0)

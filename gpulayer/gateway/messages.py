@@ -139,11 +139,11 @@ class RequestHead(_Head):
     is_websocket: bool
 
     def _read_first_line(self, line: bytes) -> None:
-        words, fields = line.split(), self.fields
-        self.is_modern = self.is_reusable = words[-1:] == [b"HTTP/1.1"]
-        if len(words) != 3 or not (self.is_modern or words[2] == b"HTTP/1.0"):
+        parts, fields = line.split(), self.fields
+        self.is_modern = self.is_reusable = parts[-1:] == [b"HTTP/1.1"]
+        if len(parts) != 3 or not (self.is_modern or parts[2] == b"HTTP/1.0"):
             raise Malformed("the gateway speaks HTTP/1.1; use --expose-port for gRPC and other protocols", 505)
-        self.method, self.target, _ = words
+        self.method, self.target, _ = parts
         if self.target[:1] != b"/":
             raise Malformed("the request target must be a path; the gateway is not a forward proxy")
         if b"," in fields.get(b"host", b"," if self.is_modern else b""):

@@ -157,7 +157,7 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     shares_devices_with: DeviceOwner | None = None
     tethered: bool = False
     """Replicas end when this process ends, even if it is killed (private.py)."""
-    first_look_seconds: float = 1.5
+    first_poll_seconds: float = 1.5
     """How long start-up waits for the GPU driver. It normally answers in 0.1 s; a hung one must not block the API."""
     observed_seconds: float = 10.0
     """The minimum interval between commits of changed capabilities, each of which is a log entry."""

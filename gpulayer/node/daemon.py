@@ -313,12 +313,12 @@ class Daemon:
         store, recovered = open_order_store(self._data.path)
         for text in recovered.warnings:
             log.warning("orders.recovered", text=text)
-        heard = recovered.heard
+        received = recovered.heard
         if peers is not None:
             self._host.secret_keys.node_key = self._trust.secrets_key()
         self._context.leader_session = LeaderSession(
             store,
-            heard,
+            received,
             own=self._node,
             first=first,
             transport=SessionTransport(
@@ -335,11 +335,13 @@ class Daemon:
         )
         if peers is not None:
             assert member is not None, "the node has bootstrapped or joined a cluster"
-            if heard is not None and heard.registry:
-                self._leadership.registry_learned(RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp))
+            if received is not None and received.registry:
+                self._leadership.registry_learned(
+                    RegistryLearned(nodes=frozenset(received.registry), stamp=received.stamp)
+                )
             await self._start_mesh(nursery, peers, member, first)
         await nursery.start(self._context.session.run)
-        return heard is not None and not recovered.warnings
+        return received is not None and not recovered.warnings
 
     async def _start_mesh(
         self, nursery: trio.Nursery, peers: PeerSockets, member: Membership, first: NodeId | None
@@ -379,7 +381,7 @@ class Daemon:
             open_stream=partial(mesh.open_stream, use="raft"),
             note=self._membership.note_log,
             has_leader=lambda: self._context.session.is_current,
-            heard=mesh.heard,
+            on_seen=mesh.mark_seen,
             is_restored=member.is_restored,
             note_needless=self._membership.note_needless,
         )

@@ -119,7 +119,7 @@ class NodeContext:
         if self.mesh is None:
             return False
         places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
-        listed = [said.status.endpoint for said in self.mesh.peers.record(node).replicas.values()]
+        listed = [reported.status.endpoint for reported in self.mesh.peers.record(node).replicas.values()]
         places += [(endpoint.address, endpoint.port) for endpoint in listed if endpoint is not None][:ENDPOINTS_TRIED]
         return await any_responds(places, TRY_SECONDS)
 
@@ -134,7 +134,7 @@ class NodeContext:
         places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
         return await any_responds(places, TRY_SECONDS, refusals_count=False)
 
-    def sights(self) -> Mapping[NodeId, MemberView]:
+    def member_views(self) -> Mapping[NodeId, MemberView]:
         """Return the leader's view of each other member, from gossip."""
         members = self.mesh.gossip.members() if self.mesh is not None else {}
         return {id: member_view(member, self.record(id)) for id, member in members.items() if id != self.own}

@@ -45,7 +45,7 @@ from gpulayer.runtime.storage.data_dir import known_node_id, open_data_dir
 from gpulayer.runtime.storage.local_run_dirs import end_runs, open_private_dir, remove, remove_leftovers
 
 # Longer than the driver timeout (runtime/accelerators/nvml.py), so that a GPU job is refused with the real reason.
-FIRST_LOOK_SECONDS = 4.0
+FIRST_POLL_SECONDS = 4.0
 # Time for the parent command to print the last output after all jobs have stopped.
 LAST_OUTPUT_SECONDS_MAX = 2.0
 # Time for another process to create the data directory, which syncs a few files.
@@ -56,12 +56,12 @@ OBSERVED_SECONDS = 0.5
 _STOPPED = Reason(code="cancelled", text="the submitting command has exited")
 
 
-def main(words: Sequence[str]) -> int:
+def main(arguments: Sequence[str]) -> int:
     """Run a private node and return its exit code."""
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
     os.umask(0o077)
     try:
-        _serve(load_config(UpOptions(data_dir=words[0] if words else None), os.environ, uid=os.getuid()))
+        _serve(load_config(UpOptions(data_dir=arguments[0] if arguments else None), os.environ, uid=os.getuid()))
     except GpulayerError as error:
         _report(
             {"error": {"kind": error.default_code, "code": error.code, "message": error.message, "hint": error.hint}}
@@ -84,7 +84,7 @@ def _serve(config: Config) -> None:
                 peer_port=None,
                 shares_devices_with=_device_owner(config),
                 tethered=True,
-                first_look_seconds=FIRST_LOOK_SECONDS,
+                first_poll_seconds=FIRST_POLL_SECONDS,
                 observed_seconds=OBSERVED_SECONDS,
             )
             beside = partial(_until_the_end, data_dir=config.data_dir)

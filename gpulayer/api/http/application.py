@@ -334,7 +334,7 @@ async def _respond(operation: Operation, scope: Scope, receive: Receive, send: S
 
 def _takes_stale(scope: Scope) -> bool:
     """Return whether the request has `stale=ok`."""
-    given = [word for word in scope["query_string"].split(b"&") if word.partition(b"=")[0] == b"stale"]
+    given = [pair for pair in scope["query_string"].split(b"&") if pair.partition(b"=")[0] == b"stale"]
     if given not in ([], [b"stale=ok"]):
         raise invalid("stale", "the only accepted value is ok", "use stale=ok, or omit it for a linearizable read")
     return bool(given)

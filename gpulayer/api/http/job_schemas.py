@@ -59,7 +59,7 @@ def number(description: str | None = None, **bounds: object) -> Json:
 
 
 # No program can be given a NUL byte.
-_WORD = text(pattern=r"^[^\u0000]*$", maxLength=STRING_BYTES_MAX)
+_ARGUMENT = text(pattern=r"^[^\u0000]*$", maxLength=STRING_BYTES_MAX)
 _NAME = text(pattern=f"^{NAME_PATTERN.pattern}$")
 # Whitespace is what Python's str.isspace accepts.
 _VARIABLE = r"^(?!GPULAYER_|(?:NOTIFY_SOCKET|WATCHDOG_PID|WATCHDOG_USEC)$)[^=\s\u0000\u001c-\u001f\u0085]+$"
@@ -226,7 +226,7 @@ def _accepted(option: Option) -> Json:
         case "version" | "capability":
             return text(pattern=f"^{RANGE_PATTERN if option.kind == 'version' else CAPABILITY_PATTERN}$")
         case "command":
-            return array(_WORD, prefixItems=[_WORD | {"minLength": 1}])
+            return array(_ARGUMENT, prefixItems=[_ARGUMENT | {"minLength": 1}])
         case "bundle":
             return text(pattern="^[0-9a-f]{64}$")
         case "directory":
@@ -248,7 +248,7 @@ def _accepted(option: Option) -> Json:
         case "labels":
             return pairs(text())
         case "env":
-            return pairs(_WORD, propertyNames={"pattern": _VARIABLE, "maxLength": STRING_BYTES_MAX})
+            return pairs(_ARGUMENT, propertyNames={"pattern": _VARIABLE, "maxLength": STRING_BYTES_MAX})
         case "check":
             return ref("Check")
         case _:

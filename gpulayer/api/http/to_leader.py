@@ -103,7 +103,7 @@ def _no_leader(table: Table) -> NoLeader:
             hint="try again in a few seconds; gpulayer node list shows the nodes that it sees",
         )
     away = [node for node in voters if _is_away(node)]
-    told = "; ".join(
+    absences = "; ".join(
         f"{node.name} is {node.state}" + (f": {node.reason}" if node.reason else f" for {_ago(node.age_seconds)}")
         for node in away
     )
@@ -111,14 +111,14 @@ def _no_leader(table: Table) -> NoLeader:
         names = ", ".join(node.name for node in away)
         return NoLeader(
             f"the cluster has lost quorum: {len(away)} of {counted(len(voters), 'voter')} "
-            f"{'is' if len(away) == 1 else 'are'} down ({told})",
+            f"{'is' if len(away) == 1 else 'are'} down ({absences})",
             hint=(
                 f"start gpulayer up on {names}, or run gpulayer cluster recover if they are permanently gone. "
                 "Replicas keep running, and job endpoints, job logs and job list --stale still work"
             ),
         )
     return NoLeader(
-        "the cluster has no leader at the moment" + (f" ({told})" if told else ""),
+        "the cluster has no leader at the moment" + (f" ({absences})" if absences else ""),
         hint="try again in a few seconds; replicas keep running, and gpulayer job endpoints still works",
     )
 
@@ -287,9 +287,9 @@ def _forwarding_error(table: Table, leader: NodeId, error: Unreachable) -> Unrea
             hint="the request may still commit; check its result before retrying",
             code="no_answer",
         )
-    said = f" (last seen {_ago(seen.age_seconds)} ago)" if seen is not None and seen.age_seconds >= 1 else ""
+    last_seen = f" (last seen {_ago(seen.age_seconds)} ago)" if seen is not None and seen.age_seconds >= 1 else ""
     return NoLeader(
-        f"cannot reach the leader {name}{said}: {error.message}",
+        f"cannot reach the leader {name}{last_seen}: {error.message}",
         hint=f"check that gpulayer up runs on {name} and that this node can reach its peer port",
     )
 

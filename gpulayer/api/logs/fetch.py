@@ -38,7 +38,7 @@ class LogFetcher:
         """Cancel all backoffs before a final read, because a node may be back."""
         self._not_before.clear()
 
-    async def look(self, logs: Iterable[RemoteLog]) -> None:
+    async def fetch_next(self, logs: Iterable[RemoteLog]) -> None:
         """Poll the logs that had been read to their end."""
         await self._fetch([log for log in logs if log.should_poll])
 
@@ -79,7 +79,7 @@ class LogFetcher:
         except GpulayerError as error:
             self._not_before[node] = trio.current_time() + PAUSE_SECONDS
             for log in logs:
-                said = (
+                message = (
                     f"the output of {log.attempt.replica} is unavailable: {self._owners.describe_failure(node, error)}"
                 )
-                log.missing("unreachable", said, time.time())
+                log.missing("unreachable", message, time.time())

@@ -131,7 +131,7 @@ class FileLog:
     def has_grown(self) -> bool:
         return newest_end(self._directory) != self._seen
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Record the size before a read, so that lines written meanwhile count as new next time."""
         self._size = newest_end(self._directory)
 
@@ -274,7 +274,7 @@ class LogMerge:
             for each in at_end:
                 if each.wanted.has_ended:
                     self._drop(each.wanted.copy)
-            reading.log.look()
+            reading.log.poll()
             if reading.peek():
                 heappush(queue, (reading.at_utc, reading.wanted.copy))
         self._waiting.pop(replica, None)
@@ -338,7 +338,7 @@ class LogMerge:
         lines: list[LogLineJson] = []
         chars = 0
         for reading in self._readings:
-            reading.log.look()
+            reading.log.poll()
         queue = [(reading.at_utc, copy) for copy, reading in self._reading.items() if reading.peek()]
         heapify(queue)
         for replica in list(self._waiting):

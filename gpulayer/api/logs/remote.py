@@ -124,7 +124,7 @@ class RemoteLog:
     def has_grown(self) -> bool:
         return bool(self._lines) or self.is_behind
 
-    def look(self) -> None:
+    def poll(self) -> None:
         pass
 
     def was_read(self) -> None:

@@ -21,7 +21,7 @@ def _last_output(directory: Path, run: int) -> list[str]:
     for number in (run, run - 1) if run > 1 else (run,):
         # Allow for the shim's notes about the run's start, its end and the consequence.
         lines = last_lines(directory, LAST_LINES + 4, number or None)
-        said = [line.text[:LAST_LINE_CHARS_MAX] for line in lines if line.kind in ("output", "gap")]
-        if said:
-            return said[-LAST_LINES:]
+        texts = [line.text[:LAST_LINE_CHARS_MAX] for line in lines if line.kind in ("output", "gap")]
+        if texts:
+            return texts[-LAST_LINES:]
     return []

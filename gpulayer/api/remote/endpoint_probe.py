@@ -52,14 +52,14 @@ class EndpointProber:
         """Return the claims whose endpoint accepts a connection. Takes at most REACH_SECONDS_MAX."""
         reached = set()
 
-        async def look(claim: Claim) -> None:
+        async def probe_claim(claim: Claim) -> None:
             if await self._found(claim) == "reached":
                 reached.add(claim)
 
         with trio.move_on_after(REACH_SECONDS_MAX):
             async with trio.open_nursery() as nursery:
                 for claim in frozenset(claims):
-                    nursery.start_soon(look, claim)
+                    nursery.start_soon(probe_claim, claim)
         return frozenset(reached)
 
     def forget_but(self, away: frozenset[NodeId]) -> None:

@@ -39,9 +39,11 @@ async def cluster(request: Request) -> ClusterJson:
         head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
-                told = json.loads(await ask_leader(node, head))
+                from_leader = json.loads(await ask_leader(node, head))
             # A leader of release 0.1.0 reports neither key.
-            return cast(ClusterJson, {"feature_level": 0, "versions": versions_to_json(node.peers.table())} | told)
+            return cast(
+                ClusterJson, {"feature_level": 0, "versions": versions_to_json(node.peers.table())} | from_leader
+            )
         except trio.TooSlowError:
             unknown = why_no_answer(node.peers.table(), LEADER_SECONDS_MAX)
         except GpulayerError as error:

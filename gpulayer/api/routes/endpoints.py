@@ -199,10 +199,10 @@ async def _wait_for_gossip(views: ViewFactory, job: JobId) -> None:
 
 async def _documents(views: ViewFactory, current: ClusterView, job: JobId) -> Endpoints:
     listed = _listed(current, job)
-    doubtful = frozenset(seen.id for seen in current.table.nodes.values() if not seen.is_up_to_date)
-    views.prober.forget_but(doubtful)
-    reached = await views.prober.reached(each.claim for each in listed if each.node.id in doubtful)
-    return [_document(current, each) for each in listed if each.node.id not in doubtful or each.claim in reached]
+    unconfirmed = frozenset(seen.id for seen in current.table.nodes.values() if not seen.is_up_to_date)
+    views.prober.forget_but(unconfirmed)
+    reached = await views.prober.reached(each.claim for each in listed if each.node.id in unconfirmed)
+    return [_document(current, each) for each in listed if each.node.id not in unconfirmed or each.claim in reached]
 
 
 def _listed(current: ClusterView, job: JobId) -> list[ReadyReplica]:

@@ -116,17 +116,17 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     fits = starting == len(explained) or (job.tasks is not None and starting > 0)
     if fits:
         what = str(starting) if job.tasks is None else f"{starting} of {counted(job.size, 'task')}"
-        said = f"fits now: {what} on {', '.join(names[:5])}" + (" and others" if len(names) > 5 else "")
+        verdict_text = f"fits now: {what} on {', '.join(names[:5])}" + (" and others" if len(names) > 5 else "")
         if victims := sorted({name for each in preempting for name in each.stopping}):
-            said += f", after preempting {', '.join(victims[:5])}" + (" and others" if len(victims) > 5 else "")
+            verdict_text += f", after preempting {', '.join(victims[:5])}" + (" and others" if len(victims) > 5 else "")
     else:
         refused = [each for each in refused if not isinstance(each, Preempting)]
         why = summary(refused) if refused or not state.nodes else "earlier jobs are still being placed"
-        said = f"{job.size - starting} of {job.size} would wait: {why}"
+        verdict_text = f"{job.size - starting} of {job.size} would wait: {why}"
     if job.awaited:
         ended = [name for id, name in job.awaited if not state.jobs[id].is_live]
         first = f"fail, because {ended[0]} did not succeed" if ended else f"wait for {job.awaited[0][1]} to succeed"
-        fits, said = False, f"would {first}; otherwise, {said}"
+        fits, verdict_text = False, f"would {first}; otherwise, {verdict_text}"
     return {
         "fits": fits,
         "replicas": [
@@ -138,7 +138,7 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
             }
             for each in explained
         ],
-        "summary": said,
+        "summary": verdict_text,
         "warning": reason_to_json(node.planner.obstacle(node.cluster.observed_state, spec, owner)),
     }
 

@@ -410,9 +410,9 @@ async def scale(request: Request, body: ScaleBody) -> ScaledJson:
     current = view_of(request)
     node, job = current.node, resolve_job(current.state, request.path_params["job"])
     # Readiness is not in the log, so the command carries it.
-    doubted = [view for view in current.view(job).replicas if view.state != "ready" or not view.is_verified]
-    busy = [view.index for view in reversed(doubted) if view.reason is not None and view.reason.code == "too_busy"]
-    idle = [view.index for view in doubted if view.index not in busy]
+    unready = [view for view in current.view(job).replicas if view.state != "ready" or not view.is_verified]
+    busy = [view.index for view in reversed(unready) if view.reason is not None and view.reason.code == "too_busy"]
+    idle = [view.index for view in unready if view.index not in busy]
     # A replica that is too busy for its check may still be serving, so name only as many as have to go.
     not_ready = (*idle, *busy[: max(0, job.size - replicas - len(idle))])
     accepted = await node.cluster.propose(

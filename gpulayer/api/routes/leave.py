@@ -99,7 +99,7 @@ def _then_left(request: Request, steps: AsyncGenerator[Sequence[Item]]) -> Strea
     """Stream the steps, then end the daemon, even if the client has disconnected."""
     node, has_left = node_of(request), False
 
-    async def told() -> AsyncGenerator[Sequence[Item]]:
+    async def progress() -> AsyncGenerator[Sequence[Item]]:
         nonlocal has_left
         async with aclosing(steps):
             async for items in steps:
@@ -112,7 +112,7 @@ def _then_left(request: Request, steps: AsyncGenerator[Sequence[Item]]) -> Strea
             await node.lifecycle.leave()
 
     # Ending the daemon earlier would cut the stream before its last line.
-    return Stream(request, told(), afterwards=end)
+    return Stream(request, progress(), afterwards=end)
 
 
 async def _leave_alone(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
@@ -246,7 +246,7 @@ class _Progress:
 def _check_may_stop(live: list[Job], stop_all: bool, leaving: Node | None = None) -> None:
     """Raise Refused if jobs are live and `stop_all` is not set. `leaving` is None in a single-node cluster."""
     if live and not stop_all:
-        shown = ", ".join(_told(job, leaving) for job in live[:5]) + (" and more" if len(live) > 5 else "")
+        shown = ", ".join(_describe_job(job, leaving) for job in live[:5]) + (" and more" if len(live) > 5 else "")
         what = f"{len(live)} {'job has' if len(live) == 1 else 'jobs have'}"
         raise Refused(
             f"{what} not ended{'' if leaving is None else ' here'} ({shown})",
@@ -262,7 +262,7 @@ def _check_may_stop(live: list[Job], stop_all: bool, leaving: Node | None = None
         )
 
 
-def _told(job: Job, leaving: Node | None) -> str:
+def _describe_job(job: Job, leaving: Node | None) -> str:
     """Return `web`, or `web with 2 of its 3 replicas`."""
     if leaving is None:
         return job.name

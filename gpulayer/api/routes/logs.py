@@ -300,8 +300,8 @@ class _Reader:
     async def until_now(self) -> None:
         await _in_thread(self.merge.until_now)
 
-    async def look(self) -> None:
-        await self.fetcher.look(self.merge.remote)
+    async def poll(self) -> None:
+        await self.fetcher.fetch_next(self.merge.remote)
 
     async def lines(self) -> list[LogLineJson] | None:
         """Return the next batch after filtering, which may leave it empty, or None if no more lines are available."""
@@ -360,7 +360,7 @@ async def _lines(
             if is_last:
                 await reader.until_now()
             else:
-                await reader.look()
+                await reader.poll()
             while (items := await reader.items(is_last=is_last)) is not None:
                 yield items
                 interval = POLL_SECONDS_LEAST

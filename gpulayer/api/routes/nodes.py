@@ -81,11 +81,11 @@ async def block(request: Request, body: BlockBody) -> NodeCareJson:
     owner = caller_of_request(request).name
     # Node names contain no dot, so this is a replica: JOB.N.
     is_replica = "." in text and text.rpartition(".")[2].isdecimal()  # otherwise a dot belongs to a host name
-    named, told = _node_of_replica(current, text, owner) if is_replica else (_named(current.node, request), "")
+    named, problem = _node_of_replica(current, text, owner) if is_replica else (_named(current.node, request), "")
     gpu = resolve_gpu(current.state.nodes[named], gpu) if gpu else ""
     until_utc = current.node.cluster.time_utc() + seconds
     await current.node.cluster.propose(
-        BlockNode(node=named, gpu=gpu, until_utc=until_utc, reason=(reason or told)[:BLOCK_REASON_CHARS_MAX])
+        BlockNode(node=named, gpu=gpu, until_utc=until_utc, reason=(reason or problem)[:BLOCK_REASON_CHARS_MAX])
     )
     return _document(view_of(request), named, gpu)
 
@@ -182,7 +182,7 @@ def _may_run_on(table: Table, away: NodeView) -> str:
         return ""  # the host was reinstalled and joined as another node
     if away.facts is None:
         return "it may still run replicas"
-    running = sum(said.status.state != "ended" for said in away.replicas.values())
+    running = sum(record.status.state != "ended" for record in away.replicas.values())
     return f"{counted(running, 'replica')} may still be running" if running else ""
 
 

@@ -114,10 +114,12 @@ async def _others(node: NodeFacade) -> list[_PeerLog]:
         head = RequestHead(method="GET", path=cluster.PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(ASKED_SECONDS_MAX):
-                told = json.loads(await ask_node(node.peers, id, head))
-            log = told["log"] or {"last_term": 0, "last_index": 0}
+                document = json.loads(await ask_node(node.peers, id, head))
+            log = document["log"] or {"last_term": 0, "last_index": 0}
             last = int(log["last_term"]), int(log["last_index"])
-            found.append(_PeerLog(name=name, last=last, leads=told["leader"] is not None and told["leader"] == name))
+            found.append(
+                _PeerLog(name=name, last=last, leads=document["leader"] is not None and document["leader"] == name)
+            )
         except trio.TooSlowError:
             why = f"did not respond within {ASKED_SECONDS_MAX:g}s"
             if seen is not None and seen.reason:

@@ -99,8 +99,8 @@ async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> JobCounts:
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
                 # A leader of release 0.1.0 lists no services.
-                told = {"services": []} | json.loads(await ask_leader(current.node, head))
-            return cast(JobCounts, {key: told[key] for key in JobCounts.__annotations__})
+                from_leader = {"services": []} | json.loads(await ask_leader(current.node, head))
+            return cast(JobCounts, {key: from_leader[key] for key in JobCounts.__annotations__})
         except trio.TooSlowError:
             why = why_no_answer(current.node.peers.table(), LEADER_SECONDS_MAX)
         except GpulayerError as error:
@@ -123,9 +123,9 @@ def _jobs_of_records(current: ClusterView) -> dict[str, int]:
     """Count jobs by state from gossip, where a job is running if all of its known replicas are."""
     is_well: dict[str, list[bool]] = {}
     for seen in current.table.nodes.values():
-        for attempt, said in seen.replicas.items():
-            status = said.status
-            runs = status.state == "ready" or (said.kind == "batch" and status.pid is not None)
+        for attempt, reported in seen.replicas.items():
+            status = reported.status
+            runs = status.state == "ready" or (reported.kind == "batch" and status.pid is not None)
             is_well.setdefault(attempt.replica.job, []).append(runs and seen.is_verified)
     counts = Counter("running" if all(each) else "degraded" if any(each) else "starting" for each in is_well.values())
     return dict(sorted(counts.items()))

@@ -157,8 +157,10 @@ async def history(request: Request) -> _History:
     job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
     revisions = [*job.past, PastRevision(number=job.revision, spec=job.spec, since_utc=since_utc)]
-    told = [_revision(job, each, revisions[place - 1].spec if place else None) for place, each in enumerate(revisions)]
-    return told[::-1]
+    listed = [
+        _revision(job, each, revisions[place - 1].spec if place else None) for place, each in enumerate(revisions)
+    ]
+    return listed[::-1]
 
 
 def _revision(job: Job, each: PastRevision, before: JobSpec | None) -> ListedRevision:

@@ -159,7 +159,7 @@ class Gateway:
         """Bind one of the service ports, which firewalls between the nodes must allow anyway."""
         low, high = self._config.service_ports
         replicas = self._table().nodes[self._context.own].replicas.values()
-        given = [said.status.port for said in replicas if said.status.port is not None]
+        given = [reported.status.port for reported in replicas if reported.status.port is not None]
         for port in range(high, high - SPARE_PORT_FROM, -1) if high - low >= SPARE_PORT_FROM else ():
             if not any(first <= port < first + PORTS_MAX for first in given):
                 with suppress(OSError):

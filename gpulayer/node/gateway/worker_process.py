@@ -34,7 +34,7 @@ class WorkerProcess:
         self.process = process
         """None if an earlier daemon started it."""
         self.is_retired = False
-        self._is_heard = False
+        self._has_reported = False
 
     @classmethod
     def start(
@@ -113,7 +113,7 @@ class WorkerProcess:
         reader = wire.FrameReader(wire.WorkerStatus | wire.Notice)
         with suppress(trio.BrokenResourceError, msgspec.DecodeError):
             async for data in stream:
-                self._is_heard = True
+                self._has_reported = True
                 for message in reader.feed(bytes(data)):
                     if isinstance(message, wire.WorkerStatus):
                         self.status = message
@@ -124,7 +124,7 @@ class WorkerProcess:
         silent = 0
         while silent < HUNG_SECONDS:
             await trio.sleep(1)
-            silent, self._is_heard = 0 if self._is_heard else silent + 1, False
+            silent, self._has_reported = 0 if self._has_reported else silent + 1, False
         if self.process is not None:
             self.process.kill()
         elif self.status is not None:

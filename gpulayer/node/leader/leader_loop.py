@@ -114,7 +114,7 @@ class LeaderCallbacks(Struct, frozen=True, kw_only=True):
     """Returns whether the node is currently alive."""
     keys_held: Callable[[], Mapping[NodeId, tuple[int, ...]]]
     """Returns the gossip key ids of each live member."""
-    sights: Callable[[], Mapping[NodeId, MemberView]]
+    member_views: Callable[[], Mapping[NodeId, MemberView]]
     host_answers: Callable[[NodeId], Awaitable[bool]]
     """Probes whether anything on the node's host responds."""
     daemon_answers: Callable[[NodeId], Awaitable[bool]]
@@ -177,7 +177,7 @@ class LeaderLoop:
 
     def members_changed(self) -> None:
         """Take note that a member's gossip state has changed."""
-        self._losses_inbox.put_nowait(MembersObserved(members=self._callbacks.sights()))
+        self._losses_inbox.put_nowait(MembersObserved(members=self._callbacks.member_views()))
 
     def host_answers(self, node: NodeId) -> bool:
         """Return whether the host of a suspect or dead node has responded to a probe since."""

@@ -59,7 +59,7 @@ class Leadership:
         self._own_record, self._own_events, self._membership = own_record, own_events, membership_file
         self._planning, self._placeable, self._table, self._on_change = planning, placeable, table, on_change
         self._early: list[tuple[NodeId, PeerFrame]] = []
-        self._registry_heard: RegistryLearned | None = None
+        self._leaders_registry: RegistryLearned | None = None
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Run the leader loop whenever this node is the leader, until cancelled."""
@@ -77,7 +77,9 @@ class Leadership:
                     log.info("leader.ended", term=leader_loop.term, reason=status.why)
                 if status.is_settled and self._context.leader_loop is None:
                     await nursery.start(self._lead)
-                self._context.session.agreed(status.leader if status.role in ("leader", "follower") else None)
+                self._context.session.raft_leader_changed(
+                    status.leader if status.role in ("leader", "follower") else None
+                )
                 mesh = self._context.mesh
                 if status.role == "none" and mesh is not None and mesh.peers.leader == self._node:
                     mesh.follow(None)  # a former leader whose log was lost or discarded
@@ -99,7 +101,7 @@ class Leadership:
                 broadcast=context.broadcast,
                 answers=context.answers,
                 keys_held=context.keys_held,
-                sights=context.sights,
+                member_views=context.member_views,
                 host_answers=context.host_answers,
                 daemon_answers=context.daemon_answers,
                 report_throttle=self._own_events.report_throttle,
@@ -121,7 +123,7 @@ class Leadership:
                         self._own_events.report_election(leader_loop.term)
                     for node in context.mesh.gossip.members():
                         self.record_changed(node)
-                self._placeable.look()
+                self._placeable.notify_if_changed()
                 early, self._early = self._early, []
                 for node, frame in early:
                     leader_loop.from_peer(node, frame)
@@ -153,19 +155,19 @@ class Leadership:
         self._on_change()
 
     def registry_learned(self, learned: RegistryLearned) -> None:
-        self._registry_heard = learned
+        self._leaders_registry = learned
         self.sync_registry()
 
     def sync_registry(self) -> None:
         """Give the mesh the later of two registries: the leader's and the local log's."""
-        mesh, state, heard = self._context.mesh, self._context.state, self._registry_heard
+        mesh, state, received = self._context.mesh, self._context.state, self._leaders_registry
         if mesh is None:
             return
         registry = {id: node.name for id, node in state.nodes.items()}
         as_of = OrderStamp.of(state)
         local, leads = as_of if registry else None, self._context.raft.leads
-        if heard is not None and prefers_leaders_registry(heard.stamp, local, is_leader=leads):
-            registry, as_of = {id: registry.get(id) or mesh.peers.name_of(id) for id in heard.nodes}, heard.stamp
+        if received is not None and prefers_leaders_registry(received.stamp, local, is_leader=leads):
+            registry, as_of = {id: registry.get(id) or mesh.peers.name_of(id) for id in received.nodes}, received.stamp
         if registry:
             mesh.set_registry(registry, as_of)
 
@@ -212,9 +214,9 @@ class Leadership:
         if leader_loop is not None and mesh is not None and node != self._node:
             member, record = mesh.gossip.member(node), mesh.peers.record(node)
             is_heard = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
-            statuses = {attempt: said.status for attempt, said in record.replicas.items()}
+            statuses = {attempt: reported.status for attempt, reported in record.replicas.items()}
             leader_loop.node_reported(node, record.facts, statuses, is_heard=is_heard)
-            self._placeable.look()
+            self._placeable.notify_if_changed()
 
     def defer_or_refuse(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:
         status = self._context.raft.status.value

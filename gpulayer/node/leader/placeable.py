@@ -42,14 +42,14 @@ class Placeable:
 
     def keep_empty(self, node: NodeId, seconds: float) -> None:
         self._kept_empty[node] = trio.current_time() + seconds
-        self.look()
+        self.notify_if_changed()
 
     def leaving(self) -> Collection[NodeId]:
         """Return the nodes that are about to leave and should give up their votes."""
         now = trio.current_time()
         return {node for node, until in self._kept_empty.items() if until > now}
 
-    def look(self) -> None:
+    def notify_if_changed(self) -> None:
         """Notify the leader loop if anything has changed."""
         leader_loop = self._context.leader_loop
         if leader_loop is not None and (now := (leader_loop.term, self.now())) != self._reported:
@@ -62,4 +62,4 @@ class Placeable:
             await next_tick(POLL_SECONDS)
             now = trio.current_time()
             self._kept_empty = {node: until for node, until in self._kept_empty.items() if until > now}
-            self.look()
+            self.notify_if_changed()

@@ -25,7 +25,7 @@ class Planning:
     """Owns `planner`, which may be used at any time from the event loop's thread."""
 
     def __init__(self, raft: RaftServer, *, report: Callable[[str], None]) -> None:
-        """`tell` receives a description of each plan that differs."""
+        """`report` receives a description of each plan that differs."""
         self.planner = Planner()
         self._raft, self._report = raft, report
         self._newest: PlanMade | None = None

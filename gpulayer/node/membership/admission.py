@@ -41,7 +41,7 @@ log = structlog.get_logger()
 
 REACH_SECONDS = 2.0
 # Long enough for gossip to notice that a reinstalled host's former daemon is dead.
-DOUBT_SECONDS = 8.0
+UNCONFIRMED_SECONDS = 8.0
 AT_A_TIME_MAX = 16
 # Peers listed in the response. Gossip discovers the rest.
 PEERS_LISTED_MAX = 16
@@ -72,7 +72,7 @@ class Admission(Struct, frozen=True, kw_only=True):
         """Accept or reject a request that came from `observed`. A bad request never raises."""
         async with self.limiter:
             try:
-                answer = await self._judge(request, observed)
+                answer = await self._decide(request, observed)
             except (StorageFailed, Unreachable) as error:
                 answer = JoinRejected(code="no_leader", message=error.message, hint=error.hint)
             except GpulayerError as error:
@@ -87,7 +87,7 @@ class Admission(Struct, frozen=True, kw_only=True):
             log.info("join.accepted", node=request.node, name=answer.name, observed=str(observed))
         return answer
 
-    async def _judge(self, request: JoinRequest, observed: Address) -> JoinAccepted | JoinRejected:
+    async def _decide(self, request: JoinRequest, observed: Address) -> JoinAccepted | JoinRejected:
         if not protocols_overlap(PROTOCOL, request.protocol):
             return _another_protocol(request)
         check_identity(request.node, request.advertise, request.peer_address)
@@ -184,7 +184,7 @@ class Admission(Struct, frozen=True, kw_only=True):
 
     async def _stays(self, node: NodeId) -> bool:
         """Return whether the node stays alive for longer than gossip needs to detect a failure."""
-        with trio.move_on_after(DOUBT_SECONDS):
+        with trio.move_on_after(UNCONFIRMED_SECONDS):
             while await self.answers(node):  # noqa: ASYNC110 (nobody tells when it does not)
                 await trio.sleep(0.2)
             return False

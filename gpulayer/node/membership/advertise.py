@@ -30,7 +30,7 @@ log = structlog.get_logger()
 _FILE = "address"
 _GUESS = " guessed"
 # The most peers to look up routes for.
-WAYS_MAX = 64
+ROUTE_LOOKUPS_MAX = 64
 
 
 async def own_address(config: Config, data_dir: Path) -> str:
@@ -91,5 +91,5 @@ def _known(data_dir: Path) -> list[Address]:
 
 def _on_the_way_to(others: list[Address], bind: str) -> str:
     """Return the source address that most of these peers would see, or an empty string."""
-    shown = Counter(host for host in map(shown_to, others[:WAYS_MAX]) if host and shares_family(bind, host))
+    shown = Counter(host for host in map(shown_to, others[:ROUTE_LOOKUPS_MAX]) if host and shares_family(bind, host))
     return shown.most_common(1)[0][0] if shown else ""

@@ -102,7 +102,7 @@ class CloneCheck:
             answers[None] = ""
             await stream.aclose()
 
-    async def judge(self, hello: Hello, source: Address) -> Goodbye | None:
+    async def check_hello(self, hello: Hello, source: Address) -> Goodbye | None:
         """Return the refusal for a connecting peer that is or may be a clone. Gossip must be running to notice one."""
         known = self._gossip.member(hello.run.node)
         if known is None or not may_be_clone(known, hello.run, hello.addresses, source):

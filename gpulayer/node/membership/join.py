@@ -57,7 +57,7 @@ ASK_SECONDS = 20.0
 DELAY_MIN, DELAY_MAX = 1.0, 30.0
 # DNS lookups are cheap, so a host that boots before its DNS server retries sooner.
 DELAY_MAX_UNRESOLVED = 4.0
-SAID_SECONDS = 60.0
+REPORT_SECONDS = 60.0
 
 _HINT = (
     f"retrying until a node responds; check that its firewall allows this host on the peer port ({PEER_PORT}, "
@@ -196,7 +196,7 @@ async def join(
     """
     seeds = tuple(seeds)
     met_cluster = trio.Event() if met_cluster is None else met_cluster
-    tries, said_at = 0, -math.inf
+    tries, reported_at = 0, -math.inf
     while True:
         tried = _Round(applicant, token, ask, met_cluster)
         joined = await tried.run(seeds)
@@ -217,8 +217,8 @@ async def join(
                     f"waiting for {', '.join(absent)} to admit this node, or to confirm that there is no cluster yet; "
                     "check that they run with the same join secret, and that --join leads to them (TCP and UDP)"
                 )
-        if trio.current_time() - said_at >= SAID_SECONDS:
-            said_at = trio.current_time()
+        if trio.current_time() - reported_at >= REPORT_SECONDS:
+            reported_at = trio.current_time()
             tried_ = "; ".join(why if where in why else f"{where}: {why}" for where, why in tried.failures.items())
             log.warning("join.no_answer", tried=tried_, hint=hint)
         most = DELAY_MAX_UNRESOLVED if tried.is_unresolved or bootstrap else DELAY_MAX
@@ -227,7 +227,7 @@ async def join(
         tries += 1
 
 
-def _told(error: GpulayerError) -> str:
+def _describe(error: GpulayerError) -> str:
     if error.code == "bad_frame":  # the certificate is the cluster's, but this is not a peer port
         return f"this is not a peer port and may be the API port; nodes join on port {PEER_PORT} (--peer-port)"
     return error.message
@@ -240,7 +240,7 @@ class _Round:
         self.failures: dict[str, str] = {}
         """The reason for each failed address."""
         self.is_unresolved = False
-        self.is_heard = False
+        self.has_responded = False
         """Whether a member responded but cannot admit nodes now."""
         self.addresses: set[Address] = set()
         self._rejection_hint = ""
@@ -257,7 +257,7 @@ class _Round:
         """The remedy for a round that no node decided."""
         if self._rejection_hint:
             return f"{self._rejection_hint}; the join is retried automatically"
-        if self.is_heard:
+        if self.has_responded:
             return _HINT_LEADERLESS
         if self._is_clock_suspect:
             return (
@@ -312,7 +312,7 @@ class _Round:
             self.failures[str(address)] = f"no response within {ASK_SECONDS:g} s"
             return
         except GpulayerError as error:
-            self.failures[str(address)] = _told(error)
+            self.failures[str(address)] = _describe(error)
             self._is_clock_suspect |= error.code == "certificate_expired"  # also if it is not valid yet
             if error.code == "wrong_authority" and isinstance(self._token, JoinTokenText):
                 self._wrong.append(error)
@@ -321,7 +321,7 @@ class _Round:
             answer = JoinRejected(code=error.code, message=error.message, hint=error.hint)
         match answer:
             case JoinRejected(code="no_leader"):
-                self.is_heard = True
+                self.has_responded = True
                 self.failures[str(address)] = answer.message
                 return
             case JoinRejected() if isinstance(self._token, JoinSecret):

@@ -133,7 +133,7 @@ class Mesh:
             on_join=on_join,
             on_bulk=self._stream_opened,
             on_refused=self._warnings.refused,
-            doubts=lambda hello, source: self.clones.judge(hello, source),
+            doubts=lambda hello, source: self.clones.check_hello(hello, source),
             members_max=profile.members_max,
         )
         self.keys = KeySync(ring, self.links, self.peers, access, self._use_ring)
@@ -168,7 +168,7 @@ class Mesh:
             await self.clones.wait_until_unique(self._resolved_seeds)
             self._inbox.put_nowait(swim.SetSeeds(addresses=self._cached_addresses()))
             if self._seeds:
-                nursery.start_soon(self._look_up_seeds)
+                nursery.start_soon(self._resolve_seeds)
             self.follow(self.peers.leader)
 
     async def _resolved_seeds(self) -> list[Sequence[Address]]:
@@ -191,7 +191,7 @@ class Mesh:
             uptime=self._uptime,
         )
 
-    async def _look_up_seeds(self) -> None:
+    async def _resolve_seeds(self) -> None:
         while True:
             # After every address has changed, some nodes may have found each other but not the quorum.
             if self.gossip.is_isolated or not self._is_led():
@@ -277,7 +277,7 @@ class Mesh:
         self._warnings.connected(node)
         return stream
 
-    def heard(self, run: Run) -> None:
+    def mark_seen(self, run: Run) -> None:
         """Count traffic on any link as a sign of life."""
         self.gossip.saw_other_traffic(run, now())
 
@@ -417,5 +417,5 @@ class Mesh:
             case KeyRingGiven(ring=ring):
                 self.keys.offered(run.node, ring, has_leader=self._is_led())
             case _:
-                self.heard(run)
+                self.mark_seen(run)
                 self._on_frame(run, frame)

@@ -25,7 +25,7 @@ from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import counted
 from gpulayer.runtime.drive import now
-from gpulayer.runtime.storage.ack_watermark import SUFFIX as PROMISED
+from gpulayer.runtime.storage.ack_watermark import SUFFIX as ACK_WATERMARK_SUFFIX
 from gpulayer.runtime.storage.raft_store import Entry, HardState, Recovered
 from gpulayer.wire.codec import DecodeError, decode, encode
 
@@ -64,7 +64,7 @@ async def load_log(
     if recovered.snapshot is None:
         voters = initial_voters(own, first_admitted=_first_admitted(entries), may_bootstrap=may_bootstrap)
         base = Base(config=Config(voters=voters))
-    hard, promised = recovered.hard_state or HardState(cluster_id="", term=0), recovered.promised
+    hard, watermark = recovered.hard_state or HardState(cluster_id="", term=0), recovered.promised
     stored = StoredLog(
         base=base,
         entries=entries,
@@ -72,7 +72,7 @@ async def load_log(
         voted_for=hard.voted_for,
         generation=hard.generation if recovered.hard_state is not None else None,
         snapshot_generation=state.generation,
-        acknowledged=(promised.term, promised.index) if promised is not None else None,
+        acknowledged=(watermark.term, watermark.index) if watermark is not None else None,
     )
     random = Random(secrets.randbits(64))
     resumed = resume(own, stored, cluster_generation=generation, profile=profile, random=random, now=now())
@@ -88,10 +88,10 @@ async def load_log(
             hint="run the newer version of gpulayer that wrote it",
         )
     missing = ""
-    if promised is not None and resumed.lost_entries:
+    if watermark is not None and resumed.lost_entries:
         missing = (
             f"this node's disk has lost {counted(resumed.lost_entries, 'acknowledged change')} (the end of "
-            f"{path}, up to entry {promised.index})"
+            f"{path}, up to entry {watermark.index})"
         )
     cluster_id = hard.cluster_id or state.cluster_id
     return LoadedLog(replicated=replicated, generation=resumed.generation, cluster_id=cluster_id, missing=missing)
@@ -121,7 +121,7 @@ def set_log_aside(path: Path) -> None:
 
 def unlink_log(path: Path) -> None:
     """Delete all files of a closed log. Raise OSError."""
-    for suffix in ("", "-wal", "-shm", "-journal", PROMISED):
+    for suffix in ("", "-wal", "-shm", "-journal", ACK_WATERMARK_SUFFIX):
         Path(f"{path}{suffix}").unlink(missing_ok=True)
 
 

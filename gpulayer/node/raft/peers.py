@@ -34,7 +34,7 @@ log = structlog.get_logger()
 POLL_SECONDS = 5.0
 # A leader sends four heartbeats a second. A non-voter that has a leader but gets no heartbeat for this long was removed
 # from the configuration while it was offline.
-UNHEARD_SECONDS = 30.0
+SILENT_SECONDS = 30.0
 # A cluster counts as live for this long after its last leader, because an election may be in progress.
 LED_SECONDS = 30.0
 
@@ -62,27 +62,27 @@ class RaftPeers:
         open_stream: Callable[[NodeId], Awaitable[FrameStream]],
         note: Callable[[bool, int], None],
         has_leader: Callable[[], bool],
-        heard: Callable[[Run], None] = lambda run: None,
+        on_seen: Callable[[Run], None] = lambda run: None,
         is_restored: bool = False,
         note_needless: Callable[[], None] = lambda: None,
     ) -> None:
         """`path` stores the peers' high-water marks. `has_leader` returns whether this node's assignments are current,
-        and `heard` is called for each message. `is_restored` means that the log came from a backup and has no other
+        and `on_seen` is called for each message. `is_restored` means that the log came from a backup and has no other
         copy.
 
         `note` durably records whether this node has a log and how many others do. `note_needless` records that the
         backup's cluster is still running.
         """
         self._raft, self._path, self._note, self._has_leader = raft, path, note, has_leader
-        self._report_seen = heard
+        self._report_seen = on_seen
         self._marks = HighWaterMarks(_read(path))
         self._written = dict(self._marks.known)
         self._is_restored, self._note_needless = is_restored, note_needless
         self._is_needless = trio.Event()
         """Set when the backup's cluster turns out to be running."""
-        self._looks_unheard = 0
+        self._polls_silent = 0
         """Consecutive polls with a leader but no heartbeat. Counting polls ignores time that the process was paused."""
-        self._looks_unled = math.inf
+        self._polls_leaderless = math.inf
         """Polls since this node last had a leader."""
         self._was_member = False
         self._is_opening = False
@@ -100,10 +100,10 @@ class RaftPeers:
             RaftLinkCallbacks(
                 open_stream=open_stream,
                 disk=self._disk,
-                objection=self._objection,
-                heard=self._heard,
+                objection=self._rejection,
+                heard=self._received,
                 refused=partial(raft.unreachable, refused=True),
-                judged=raft.judged,
+                judged=raft.record_verdict,
                 snapshot=self._snapshot,
             )
         )
@@ -119,8 +119,8 @@ class RaftPeers:
             while True:
                 await next_tick(POLL_SECONDS)
                 await self._remember()
-                self._looks_unheard = self._looks_unheard + 1 if self._has_leader() else 0
-                self._looks_unled = 0 if self._has_leader() else self._looks_unled + 1
+                self._polls_silent = self._polls_silent + 1 if self._has_leader() else 0
+                self._polls_leaderless = 0 if self._has_leader() else self._polls_leaderless + 1
                 if self._is_surplus():
                     await self._raft.discard()
 
@@ -162,11 +162,11 @@ class RaftPeers:
         replicated = self._raft.replicated
         if replicated is None or self._raft.failed is not None:
             return False
-        is_unheard = self._looks_unheard * POLL_SECONDS > UNHEARD_SECONDS
-        return replicated.is_surplus(was_member=self._was_member, is_unheard=is_unheard)
+        is_silent = self._polls_silent * POLL_SECONDS > SILENT_SECONDS
+        return replicated.is_surplus(was_member=self._was_member, is_unheard=is_silent)
 
-    def _objection(self, run: Run, disk: DiskHeld) -> str:
-        text = self._judged(run, disk)
+    def _rejection(self, run: Run, disk: DiskHeld) -> str:
+        text = self._check_disk(run, disk)
         if text:
             self.distrusted[run.node] = text
             return text
@@ -178,10 +178,10 @@ class RaftPeers:
 
     def _disk(self) -> DiskHeld:
         has_log = self._raft.has_log
-        is_led = has_log and (self._has_leader() or self._looks_unled * POLL_SECONDS <= LED_SECONDS)
+        is_led = has_log and (self._has_leader() or self._polls_leaderless * POLL_SECONDS <= LED_SECONDS)
         return replace(self._raft.disk, is_restored=self._is_restored and has_log, is_led=is_led)
 
-    def _judged(self, run: Run, disk: DiskHeld) -> str:
+    def _check_disk(self, run: Run, disk: DiskHeld) -> str:
         own, replicated = self._disk(), self._raft.replicated
         if own.is_needless_beside(disk):
             self._is_needless.set()
@@ -195,15 +195,15 @@ class RaftPeers:
         electors = replicated.consensus.config.electors if replicated is not None else frozenset()
         return self._marks.objection(run.node, disk, own=own, is_elector=run.node in electors)
 
-    def _heard(self, run: Run, message: Message) -> None:
+    def _received(self, run: Run, message: Message) -> None:
         self._marks.heard(run.node, run.epoch, message)
         self._report_seen(run)
         if self._has_leader():
-            self._looks_unled = 0
+            self._polls_leaderless = 0
         if isinstance(message, Appended):
             self._is_restored = False  # another node has the log now
         if isinstance(message, Append):
-            self._looks_unheard = 0
+            self._polls_silent = 0
             if not self._raft.has_log and not self._is_opening:
                 assert self._nursery is not None, "the links are running"
                 self._is_opening = True
@@ -222,12 +222,12 @@ class RaftPeers:
         finally:
             self._is_opening = False
 
-    async def _snapshot(self, run: Run, told: SnapshotOffer, blob: bytes) -> bool:
-        return await self._raft.take_snapshot(run.node, told.term, told.session, blob)
+    async def _snapshot(self, run: Run, offer: SnapshotOffer, blob: bytes) -> bool:
+        return await self._raft.take_snapshot(run.node, offer.term, offer.session, blob)
 
     async def send_snapshot(self, wanted: SendSnapshot, blob: bytes) -> bool:
-        told = SnapshotOffer(term=wanted.term, session=wanted.session, size=len(blob))
-        return await self.links.send_snapshot(wanted.to, told, blob)
+        offer = SnapshotOffer(term=wanted.term, session=wanted.session, size=len(blob))
+        return await self.links.send_snapshot(wanted.to, offer, blob)
 
     async def _remember(self) -> None:
         known = dict(self._marks.known)

@@ -119,7 +119,7 @@ class RaftServer:
         self.replicated: ReplicatedState | None = None
         self.disk = DiskHeld(epoch=epoch, generation=0, term=0, last_index=0)
         """What the disk held at the start of this run."""
-        self.objections: dict[NodeId, str] = {}
+        self.rejections: dict[NodeId, str] = {}
         """Why each peer distrusts this node's disk."""
         self.missing = ""
         """A description of the acknowledged entries that were missing when the log was opened."""
@@ -372,9 +372,9 @@ class RaftServer:
             raise _again(self.failed)
         if self.store is None:
             raise NotLeader("this node has no Raft log", hint="send the request to the leader")
-        question = Proposal(ForgetJobs())  # a placeholder; only the result is used
-        self._inbox.put_nowait(event(self._pending.add(question)))
-        await question.wait()
+        placeholder = Proposal(ForgetJobs())  # a placeholder; only the result is used
+        self._inbox.put_nowait(event(self._pending.add(placeholder)))
+        await placeholder.wait()
 
     # --- peer events ------------------------------------------------------------------------------------------------
 
@@ -391,12 +391,12 @@ class RaftServer:
         if self.replicated is not None and self.failed is None:
             self._do(raft.Restarted(node=node))
 
-    def judged(self, node: NodeId, objection: str) -> None:
-        """Record a peer's verdict on this node's disk. An empty objection vouches for it."""
-        if objection:
-            self.objections[node] = objection
+    def record_verdict(self, node: NodeId, rejection: str) -> None:
+        """Record a peer's verdict on this node's disk. An empty rejection vouches for it."""
+        if rejection:
+            self.rejections[node] = rejection
         else:
-            self.objections.pop(node, None)
+            self.rejections.pop(node, None)
             if self.replicated is not None and not self.disk.is_lost:
                 self._inbox.put_nowait(raft.Vouched())
 

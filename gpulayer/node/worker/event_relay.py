@@ -51,12 +51,12 @@ class EventRelay:
                 if not self._is_linked:
                     await trio.sleep_forever()
                 try:
-                    told = EventsOffered() if self._kept is None else await self._next_batch(self._kept)
+                    batch = EventsOffered() if self._kept is None else await self._next_batch(self._kept)
                 except StorageFailed as error:
                     log.warning("events.not_relayed", reason=error.message)
                 else:
                     await trio.lowlevel.checkpoint_if_cancelled()
-                    self._send(told)
+                    self._send(batch)
                 await trio.sleep(ANSWER_SECONDS)
 
     async def _next_batch(self, kept: tuple[int, int]) -> EventBatch:
@@ -68,13 +68,13 @@ class EventRelay:
             await self._events.wait_for_more(written)
 
 
-def keep_events(events: EventStore, node: NodeId, told: EventsOffered | EventBatch) -> EventsAck:
+def keep_events(events: EventStore, node: NodeId, batch: EventsOffered | EventBatch) -> EventsAck:
     """Store a node's events on the leader and return the acknowledgement. Events of other sources are ignored."""
-    if isinstance(told, EventBatch):
-        events.add(_own(told.events, node))
+    if isinstance(batch, EventBatch):
+        events.add(_own(batch.events, node))
     epoch, seq = events.last(node)
     return EventsAck(epoch=epoch, seq=seq)
 
 
-def _own(told: tuple[Event, ...], node: NodeId) -> list[Event]:
-    return [event for event in told if event.source == node and is_event(event)]
+def _own(batch: tuple[Event, ...], node: NodeId) -> list[Event]:
+    return [event for event in batch if event.source == node and is_event(event)]

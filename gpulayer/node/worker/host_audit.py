@@ -220,15 +220,17 @@ async def audit_host(
 ) -> AuditReport:
     """Scan the host twice, in a thread, and report the differences that both scans find."""
 
-    async def look() -> tuple[dict[_Key, Difference], _Host]:
+    async def compare() -> tuple[dict[_Key, Difference], _Host]:
         ordered = {order.assignment.id: order for order in orders()}
-        return await trio.to_thread.run_sync(_look, Sandboxes(data_dir), ordered, dict(statuses()), gpu_processes())
+        return await trio.to_thread.run_sync(
+            _scan_host, Sandboxes(data_dir), ordered, dict(statuses()), gpu_processes()
+        )
 
-    first, host = await look()
+    first, host = await compare()
     second = first
     if first:
         await trio.sleep(RECHECK_SECONDS)
-        second, host = await look()
+        second, host = await compare()
     found = [difference for key, difference in second.items() if key in first]
     return AuditReport(
         checked_at_utc=now_utc(),
@@ -238,7 +240,7 @@ async def audit_host(
     )
 
 
-def _look(
+def _scan_host(
     sandboxes: Sandboxes,
     orders: Mapping[AttemptId, Order],
     claimed: Mapping[AttemptId, ReplicaStatus],

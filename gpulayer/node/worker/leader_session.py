@@ -70,7 +70,7 @@ class LeaderSession:
     def __init__(
         self,
         store: OrderStore,
-        heard: ReceivedOrders | None,
+        received: ReceivedOrders | None,
         *,
         own: NodeId,
         first: NodeId | None,
@@ -86,7 +86,7 @@ class LeaderSession:
         self._search = LeaderSearch(first, own=own)
         self._here = AssignmentSubscriber(
             store,
-            heard,
+            received,
             send=transport.send,
             on_orders=on_orders,
             on_registry=on_registry,
@@ -126,10 +126,10 @@ class LeaderSession:
     def report_nowait(self, report: LogReport) -> SentReport:
         return self._here.report_nowait(report)
 
-    def agreed(self, leader: NodeId | None) -> None:
+    def raft_leader_changed(self, leader: NodeId | None) -> None:
         """Take the leader according to the local Raft server, or None if it knows none."""
         self._search.agreed(leader)
-        self._look()
+        self._poll_search()
 
     def link(self, node: NodeId, is_up: bool) -> None:
         """Take note that a link opened or closed. A subscription to assignments lasts as long as its link."""
@@ -141,9 +141,9 @@ class LeaderSession:
             self._search.unreached(node)
             self._asked = None
             self._unreached()
-            self._look()
+            self._poll_search()
 
-    def _look(self) -> None:
+    def _poll_search(self) -> None:
         self._search.look(self._transport.voters(), now())
         asked = self._search.asked
         if asked != self._asked:
@@ -168,20 +168,20 @@ class LeaderSession:
             with trio.move_on_at(self._search.deadline):
                 await self._news.wait()
                 continue
-            self._look()
+            self._poll_search()
 
     def from_peer(self, node: NodeId, frame: PeerFrame) -> bool:
         """Handle a frame from an authenticated node, and return whether it was meant for this session."""
         match frame:
             case Orders() | OrdersDelta() | OrdersConfirmed() | ReturnWanted():
                 if self._search.confirmed(node):
-                    self._look()
+                    self._poll_search()
                 self._here.from_leader(node, frame)
             case OrdersDenied(leader=leader):
                 self._here.from_leader(node, frame)
                 if node == self._asked:
                     self._search.denied(node, leader)
-                    self._look()
+                    self._poll_search()
             case LeaseGiven(serial=serial):
                 self._here.lease_given(node, serial)
             case ReportAnswered():
@@ -200,7 +200,7 @@ class LeaderSession:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._here.run)
             task_status.started()
-            self._look()
+            self._poll_search()
             await self._search_on()
 
     async def admit(self, request: JoinRequest, observed: Address) -> JoinAccepted | JoinRejected:

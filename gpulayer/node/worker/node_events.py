@@ -27,16 +27,18 @@ class NodeEvents:
         self._events, self._node, self._name, self._epoch = events, node, name, epoch
         self._seq = 0
         self._accessed_at: dict[tuple[AttemptId, str], float] = {}
-        self._untold: dict[NodeId, MemberChanged] = {}
+        self._unreported: dict[NodeId, MemberChanged] = {}
         """Membership changes that no leader has reported: the leader's own, and those during an election."""
 
-    def announce(self, attempt: AttemptId, said: Announce, *, to_feed: bool) -> None:
+    def announce(self, attempt: AttemptId, announcement: Announce, *, to_feed: bool) -> None:
         """Log a lifecycle event, and add it to the feed unless the replicated log reports it (`to_feed`)."""
         replica = attempt.replica
-        log.info(said.kind, job=replica.job, replica=replica.index, attempt=attempt.attempt, text=said.text)
+        log.info(
+            announcement.kind, job=replica.job, replica=replica.index, attempt=attempt.attempt, text=announcement.text
+        )
         if to_feed:
-            data = (*said.data, ("attempt", str(attempt.attempt)))
-            self._add(said.kind, said.text, self._name, data, job=replica.job, replica=replica.index)
+            data = (*announcement.data, ("attempt", str(attempt.attempt)))
+            self._add(announcement.kind, announcement.text, self._name, data, job=replica.job, replica=replica.index)
 
     def report_access(self, attempt: AttemptId, kind: str, text: str, *, by: str, is_frequent: bool) -> None:
         """Record that a user has reached into a replica. A frequent access is recorded once a minute."""
@@ -50,19 +52,19 @@ class NodeEvents:
 
     def keep_member_change(self, change: MemberChanged) -> None:
         """Keep a membership change, in case this node becomes the next leader."""
-        known = self._untold.get(change.after.id)
-        self._untold[change.after.id] = change if known is None else replace(change, before=known.before)
+        known = self._unreported.get(change.after.id)
+        self._unreported[change.after.id] = change if known is None else replace(change, before=known.before)
 
     def leader_named(self, leader: NodeId) -> None:
         """Drop the kept changes, which another leader reports, unless that leader is known to be down."""
-        of_leader = self._untold.get(leader)
+        of_leader = self._unreported.get(leader)
         if of_leader is None or of_leader.after.state == "alive":
-            self._untold.clear()
+            self._unreported.clear()
 
     def report_kept(self, name_of: Callable[[NodeId], str]) -> None:
         """Report the kept changes, now that this node is the leader."""
-        untold, self._untold = self._untold, {}
-        for change in untold.values():
+        unreported, self._unreported = self._unreported, {}
+        for change in unreported.values():
             self.report_member(change, name_of)
 
     def report_member(
@@ -86,11 +88,11 @@ class NodeEvents:
             "leader.elected", f"node {self._name} is the leader for term {term}", self._name, (("term", str(term)),)
         )
 
-    def report_throttle(self, said: FailoverPauseChanged) -> None:
+    def report_throttle(self, announcement: FailoverPauseChanged) -> None:
         """Report that failover is throttled because many nodes are silent at once, or that it has resumed."""
-        kind = "losses.held" if said.is_on else "losses.resumed"
-        log.warning(kind, text=said.text)
-        self._add(kind, said.text, self._name, ())
+        kind = "losses.held" if announcement.is_on else "losses.resumed"
+        log.warning(kind, text=announcement.text)
+        self._add(kind, announcement.text, self._name, ())
 
     def report_plan_difference(self, text: str) -> None:
         """Report a leader's plan that differs from what this node computes from the same log."""

@@ -59,7 +59,7 @@ PIN_RETRY_SECONDS = 10.0
 
 
 class OwnRecord:
-    """This node's record. Call `say` after changing anything in it."""
+    """This node's record. Call `publish` after changing anything in it."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class OwnRecord:
         self._gpu_load = GpuLoadMeter()
         self._room = DiskBudget(host.disk_free_mib)
         self._declared_drivers = declared_drivers(config.accelerators)
-        self._looks = trio.CapacityLimiter(VOLUME_CHECKS_MAX)
+        self._volume_checks = trio.CapacityLimiter(VOLUME_CHECKS_MAX)
         self._volumes: tuple[tuple[str, str], ...] = ()
         """The configured volumes that currently exist."""
         self._published: Watch[int] = Watch(0)
@@ -258,12 +258,12 @@ class OwnRecord:
         """Check which volumes exist. A hung file system affects only its own volumes."""
         there = set()
 
-        async def look(name: str, path: str) -> None:
-            if await trio.to_thread.run_sync(os.path.isdir, path, abandon_on_cancel=True, limiter=self._looks):
+        async def check(name: str, path: str) -> None:
+            if await trio.to_thread.run_sync(os.path.isdir, path, abandon_on_cancel=True, limiter=self._volume_checks):
                 there.add(name)
 
         with trio.move_on_after(VOLUME_SECONDS_MAX):
             async with trio.open_nursery() as nursery:
                 for name, path in self._config.volumes:
-                    nursery.start_soon(look, name, path)
+                    nursery.start_soon(check, name, path)
         self._volumes = tuple((name, path) for name, path in self._config.volumes if name in there)

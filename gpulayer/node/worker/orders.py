@@ -99,7 +99,7 @@ class AssignmentSubscriber:
     def __init__(
         self,
         store: OrderStore,
-        heard: msg.ReceivedOrders | None,
+        received: msg.ReceivedOrders | None,
         *,
         send: Callable[[NodeId, msg.NodeToLeader | msg.LeaseWanted], None],
         on_orders: Callable[[msg.FollowOrders], None],
@@ -109,14 +109,14 @@ class AssignmentSubscriber:
         uptime: Callable[[], float] = uptime,
         secrets_key: bytes = b"",
     ) -> None:
-        """`heard` is what the store recovered. `uptime` returns the host's uptime in seconds, including sleep."""
+        """`received` is what the store recovered. `uptime` returns the host's uptime in seconds, including sleep."""
         self._store, self._secrets_key = store, secrets_key
         self._send, self._on_orders, self._on_registry = send, on_orders, on_registry
         self._found, self._on_lease, self._uptime = found, on_lease, uptime
         self._leases = Leases()
-        self._follower = OrderSubscriber(heard)
+        self._subscriber = OrderSubscriber(received)
         self._inbox: Inbox[msg.SubscriberEvent] = Inbox()
-        self._orders: Mapping[AttemptId, Order] = _by_attempt(heard.orders if heard is not None else ())
+        self._orders: Mapping[AttemptId, Order] = _by_attempt(received.orders if received is not None else ())
         self._to_write, self._write_wanted = trio.open_memory_channel[msg.ReceivedOrders](1)
         self._leader: NodeId | None = None
         self._serial = 0
@@ -133,15 +133,15 @@ class AssignmentSubscriber:
 
     @property
     def is_current(self) -> bool:
-        return self._follower.is_current
+        return self._subscriber.is_current
 
     @property
     def stamp(self) -> msg.OrderStamp:
-        return self._follower.stamp
+        return self._subscriber.stamp
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        return tuple(text for text in (self._follower.refused, self._trouble) if text)
+        return tuple(text for text in (self._subscriber.refused, self._trouble) if text)
 
     def is_withdrawn(self, attempt: AttemptId) -> bool:
         """Return whether the attempt should no longer run here."""
@@ -222,7 +222,7 @@ class AssignmentSubscriber:
             nursery.start_soon(self._write)
             nursery.start_soon(self._watch_clock)
             nursery.start_soon(self._keep_leases)
-            nursery.start_soon(drive, self._follower, self._inbox, self._perform)
+            nursery.start_soon(drive, self._subscriber, self._inbox, self._perform)
             task_status.started()
 
     def _perform(self, effect: msg.SubscriberEffect) -> None:
@@ -243,10 +243,10 @@ class AssignmentSubscriber:
                 assert_never(effect)
 
     async def _write(self) -> None:
-        async for heard in self._write_wanted:
+        async for received in self._write_wanted:
             while True:
                 try:
-                    await trio.to_thread.run_sync(self._store.persist, heard)
+                    await trio.to_thread.run_sync(self._store.persist, received)
                     break
                 except StorageFailed as error:
                     if error.message != self._trouble:
@@ -254,7 +254,7 @@ class AssignmentSubscriber:
                     self._trouble = error.message
                 await trio.sleep(PERSIST_AGAIN_SECONDS)
             self._trouble = ""
-            self._enqueue(msg.OrdersPersisted(stamp=heard.stamp))
+            self._enqueue(msg.OrdersPersisted(stamp=received.stamp))
 
     def _enqueue(self, event: msg.FromLeader | msg.OrdersPersisted) -> None:
         """Queue an event after checking for a pause, so that a message delayed by one does not count as fresh."""
@@ -308,7 +308,7 @@ class AssignmentPublisher:
         state: Callable[[], ClusterState],
     ) -> None:
         self._send, self._propose, self._state = send, propose, state
-        self._book = OrderPublisher()
+        self._publisher = OrderPublisher()
         self._inbox: Inbox[PublisherEvent] = Inbox()
         self._is_leading = False
         self._waiting: Counter[NodeId] = Counter()
@@ -324,7 +324,7 @@ class AssignmentPublisher:
     def leadership_lost(self, leader: NodeId | None = None) -> None:
         """Notify every node at once, so that `run` can be cancelled afterwards."""
         self._is_leading = False
-        for effect in self._book.step(LeadershipLost(leader=leader), clock()):
+        for effect in self._publisher.step(LeadershipLost(leader=leader), clock()):
             self._perform(effect)
 
     def advanced(self, state: ClusterState) -> None:
@@ -356,7 +356,7 @@ class AssignmentPublisher:
 
     async def run(self) -> None:
         async with trio.open_nursery() as self._nursery:
-            await drive(self._book, self._inbox, self._perform)
+            await drive(self._publisher, self._inbox, self._perform)
 
     def _perform(self, effect: ToNode) -> None:
         node, message = effect.node, effect.message

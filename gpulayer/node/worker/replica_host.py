@@ -158,7 +158,7 @@ class ReplicaHost:
     async def wait_for_devices(self) -> None:
         """Wait for the first poll of the devices. Call this after `adopt`, unless the cluster is new."""
         self._attempts_found.set()
-        with trio.move_on_after(self._config.first_look_seconds):
+        with trio.move_on_after(self._config.first_poll_seconds):
             await self.devices.wait_for_first_poll()
             await self.supervisor.images.was_polled.wait()
 

@@ -328,7 +328,7 @@ def _unpacked(packed: bytes) -> str:
 
 
 def _literal(allowed: tuple[str, ...]) -> tuple[_Coder, _Coder]:
-    places = {word: place for place, word in enumerate(allowed)}
+    places = {literal: place for place, literal in enumerate(allowed)}
     what = "one of " + ", ".join(allowed)
 
     def write(value: Any) -> int:

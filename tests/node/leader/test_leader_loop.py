@@ -51,7 +51,7 @@ async def leading(path: Path) -> AsyncIterator[House]:
         broadcast=sent.append,
         answers=_not_there,
         keys_held=dict,
-        sights=dict,
+        member_views=dict,
         host_answers=_not_there,
         daemon_answers=_not_there,
         report_throttle=print,

@@ -35,7 +35,7 @@ HERE = Address("127.0.0.1", 50000)
 
 @pytest.fixture(autouse=True)
 def _short_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission_module, "DOUBT_SECONDS", 0.5)
+    monkeypatch.setattr(admission_module, "UNCONFIRMED_SECONDS", 0.5)
 
 
 KEYS = x509.new_key_pair()

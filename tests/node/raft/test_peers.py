@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from gpulayer.model.ids import NodeId
-from gpulayer.node.raft.peers import POLL_SECONDS, UNHEARD_SECONDS, RaftPeers
+from gpulayer.node.raft.peers import POLL_SECONDS, SILENT_SECONDS, RaftPeers
 from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from tests.node.voters import nothing
 
@@ -47,9 +47,9 @@ async def test_only_time_in_which_it_has_listened_counts_against_its_log(
         mock_clock.jump(seconds)
         await trio.testing.wait_all_tasks_blocked()
 
-    await passes(10 * UNHEARD_SECONDS)
+    await passes(10 * SILENT_SECONDS)
     assert voter.has_log
-    for _ in range(round(UNHEARD_SECONDS / POLL_SECONDS)):
+    for _ in range(round(SILENT_SECONDS / POLL_SECONDS)):
         await passes(POLL_SECONDS)
     assert not voter.has_log
     await voter.discard()  # returns when that is done
