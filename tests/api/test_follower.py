@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.model.features import SUPPORTED_LEVEL
 from tests.api.conftest import SECONDS_MAX, start_daemon, stop_daemon
 from tests.integration.daemon import wait_for
 
@@ -118,4 +117,4 @@ def test_only_the_configured_ports_are_reserved_for_replicas(daemon, follower):
     job = daemon.ask("POST", "/v1/jobs", service).json["id"]
     assert follower.ask("POST", f"/v1/jobs/{job}/update", {"changes": {"expose_port": high}}).status == 400
     outside = service | {"expose_port": 29999 if high < 29999 else 20000}
-    assert follower.ask("POST", "/v1/jobs?dry_run=1", outside).status == (200 if SUPPORTED_LEVEL >= 2 else 400)
+    assert follower.ask("POST", "/v1/jobs?dry_run=1", outside).status == 200
