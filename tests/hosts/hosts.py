@@ -96,7 +96,8 @@ class Node(Daemon):
     def wait_until_ended(self) -> int:
         """Wait for the daemon to exit, and return its exit code."""
         assert self.process is not None
-        return self.process.wait(SECONDS_MAX)
+        wait_for(lambda: self.process.poll() is not None, what=self.log_tail)
+        return self.process.returncode
 
     @contextmanager
     def stopped(self) -> Iterator[None]:

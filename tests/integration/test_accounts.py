@@ -55,13 +55,16 @@ def uid_of(pid):
 
 def test_a_job_has_its_owners_ids_and_variables_and_no_privileges(site):
     alice = site.ids["alice"]
-    status = "grep -E '^(Uid|Gid|Groups|Cap(Inh|Prm|Eff|Amb)|NoNewPrivs)' /proc/self/status | xargs"
-    ids, variables, fds, named = site.alice.run(
-        f"{status}; echo $HOME $USER $LOGNAME $SHELL $TMPDIR $PRIVATE; echo $(ls /proc/self/fd); echo ok >/dev/stdout"
-    )
+    # Without a shell, which would itself reset an effective uid that is not the real one.
+    status = ["grep", "-E", "^(Uid|Gid|Groups|Cap(Inh|Prm|Eff|Amb)|NoNewPrivs)", "/proc/self/status"]
+    site.daemon.wait_ended(job := site.alice.submit(status, workdir="/"))
+    ids = " ".join(" ".join(site.daemon.output(job)).split())
     groups = " ".join(map(str, sorted({alice.gid, *site.groups.values()})))
     caps = "".join(f"Cap{name}: {'0' * 16} " for name in ("Inh", "Prm", "Eff", "Amb"))
     assert ids == f"Uid:{f' {alice.uid}' * 4} Gid:{f' {alice.gid}' * 4} Groups: {groups} {caps}NoNewPrivs: 1"
+    variables, fds, named = site.alice.run(
+        "echo $HOME $USER $LOGNAME $SHELL $TMPDIR $PRIVATE; echo $(ls /proc/self/fd); echo ok >/dev/stdout"
+    )
     assert variables == f"{alice.home} alice alice /bin/sh {site.daemon.data_dir}/tmp"
     assert (fds, named) == ("0 1 2 3", "ok")  # ls has opened 3
 

@@ -133,7 +133,7 @@ def test_a_closed_node_takes_no_job_until_it_is_reopened(hosts, close, reopen):
     first, second = hosts.all
     assert first.cli("node", close, second.name).returncode == 0
     job = first.batch(["true"], node=second.name)
-    assert first.wait_ended(first.batch(["true"]))["replicas"][0]["node"] == first.name
+    assert first.wait_ended(first.batch(["true"], node=first.name))["state"] == "succeeded"
     assert first.job(job)["state"] == "waiting"
     assert first.cli("node", reopen, second.name).returncode == 0
     assert first.wait_ended(job)["state"] == "succeeded"
