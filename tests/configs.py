@@ -20,11 +20,14 @@ def clean_environment() -> dict[str, str]:
     }
 
 
-def undisturbed(config: str) -> str:
+def undisturbed(config: str, ports: str = "") -> str:
     """A daemon's configuration with, unless it says otherwise, ports for its services that no daemon of another process
     takes after them, and room on the disk that is declared. Room that is measured changes with what anybody writes: an
     entry in the log at any moment, behind which the node's next change waits ten seconds."""
-    for table, key, value in (("supervision", "service_ports", service_ports()), ("resources", "disk", "10GiB")):
+    for table, key, value in (
+        ("supervision", "service_ports", ports or service_ports()),
+        ("resources", "disk", "10GiB"),
+    ):
         if not re.search(rf"^{key} *=", config, re.MULTILINE):
             head, line = f"[{table}]\n", f'{key} = "{value}"\n'
             config = config.replace(head, head + line) if head in config else f"{config}\n{head}{line}"

@@ -12,6 +12,7 @@ from functools import cache
 from itertools import cycle
 
 EACH = 500
+PARTS = 5
 OWN = range(10_000, 20_000, EACH)
 SERVICES_ABOVE = 10_000
 """Their services have the numbers so much higher: within those that a daemon takes by itself, 20000-29999."""
@@ -55,3 +56,10 @@ def service_ports() -> str:
     """The range for the services of this process's daemons, as a configuration says it."""
     first = _claimed()[0] + SERVICES_ABOVE
     return f"{first}-{first + EACH - 1}"
+
+
+def service_ports_of_node(number: int) -> str:
+    """Return a part of that range. Two daemons that share a range can choose the same free port at the same moment."""
+    size = EACH // PARTS
+    first = _claimed()[0] + SERVICES_ABOVE + number % PARTS * size
+    return f"{first}-{first + size - 1}"

@@ -90,6 +90,7 @@ class Daemon:
         env: Mapping[str, str] | None = None,
         command: Iterable[str] = GPULAYER,
         name: str = "n1",
+        service_ports: str = "",
     ) -> None:
         self.home = home
         self.place(home / "data")
@@ -102,7 +103,7 @@ class Daemon:
         self.env = clean_environment() | {"GPULAYER_GATEWAY_PORT": "0"} | dict(env or {})
         home.mkdir(parents=True, exist_ok=True)
         self.config_path = home / "gpulayer.toml"
-        self.config_path.write_text(undisturbed(config))
+        self.config_path.write_text(undisturbed(config, service_ports))
 
     def place(self, data_dir: Path) -> None:
         """Use a data directory other than `home/data`. Call before start()."""

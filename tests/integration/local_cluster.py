@@ -9,21 +9,23 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from tests.integration.daemon import SECONDS_MAX, Answered, Daemon, Json, UnixConnection, wait_for
-from tests.own_ports import free_port
+from tests.own_ports import free_port, service_ports_of_node
 
 T = TypeVar("T")
 
 SLEEP = ["sleep", "300"]
 
 
+def _node(directory: Path, number: int, config: str = "") -> Daemon:
+    name, ports = f"n{number}", service_ports_of_node(number)
+    return Daemon(directory / name, name=name, config=config, peer_port=free_port(), service_ports=ports)
+
+
 class Hosts:
     """A cluster of daemons named n1, n2, …."""
 
     def __init__(self, directory: Path, count: int, *, config: str = "") -> None:
-        self.all = [
-            Daemon(directory / f"n{number}", name=f"n{number}", config=config, peer_port=free_port())
-            for number in range(1, count + 1)
-        ]
+        self.all = [_node(directory, number, config) for number in range(1, count + 1)]
 
     def __getitem__(self, number: int) -> Daemon:
         return self.all[number - 1]
@@ -42,8 +44,7 @@ class Hosts:
 
     def join(self, by: Daemon) -> Daemon:
         """Add a node, and wait until it has replicated the log."""
-        name = f"n{len(self.all) + 1}"
-        self.all.append(new := Daemon(by.home.parent / name, name=name, peer_port=free_port()))
+        self.all.append(new := _node(by.home.parent, len(self.all) + 1))
         token = once_led(lambda: by.call("POST", "/v1/join-tokens", {"advertise": "127.0.0.1"}))["token"]
         new.start("--join", f"127.0.0.1:{by.peer_port}", env={"GPULAYER_JOIN_TOKEN": token})
         wait_until_caught_up(new)
