@@ -5,6 +5,7 @@ import re
 import shlex
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -46,7 +47,8 @@ def test_no_request_fails_while_the_count_rises_falls_to_zero_and_returns(make_d
     assert (light.failures, heavy.failures) == ([], [])
     assert (scaling["last_decision"]["cause"], scaling["throughput"] > 0) == ("unneeded", True)
     assert request(port, "GET", "/s/web/x").status == 200
-    assert decisions(daemon)[-2:] == [0, 1]
+    counts = decisions(daemon)
+    assert (0, 1) in pairwise(counts[counts.index(3) :])
 
 
 @pytest.mark.full

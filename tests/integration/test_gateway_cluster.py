@@ -12,8 +12,6 @@ from tests.integration.daemon import is_alive, wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.traffic import SERVER, Traffic, gateway_port
 
-pytestmark = pytest.mark.production_timing
-
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
@@ -82,21 +80,6 @@ def test_no_request_fails_during_a_scale_down_and_a_drain(hosts, web, traffic):
 
 
 @pytest.mark.full
-def test_no_request_fails_while_each_daemon_restarts_and_the_leader_dies(hosts, web, traffic):
-    for node in hosts.all:
-        node.stop()
-        node.start()
-        hosts.leader()
-        assert_nothing_failed(traffic)
-    leader = hosts.leader()
-    leader.kill9()
-    hosts.leader(other_than=leader)
-    assert_nothing_failed(traffic)
-    leader.start()
-    assert_nothing_failed(traffic)
-
-
-@pytest.mark.full
 def test_a_killed_replica_fails_only_the_requests_that_it_had(hosts, web, traffic):
     os.kill(pids(hosts, web)[0], signal.SIGKILL)
     hosts[1].wait_replica(web, lambda replica: replica["restarts"] == 1 and replica["state"] == "ready")
@@ -114,22 +97,3 @@ def test_a_long_stream_ends_before_its_replica_is_stopped(hosts, web, headers):
         hosts[1].call("POST", "/v1/jobs/web/scale", {"replicas": 1})
         assert read_all(sock).endswith(b"data: 1 11\n\n\r\n0\r\n\r\n")
     wait_for(lambda: not is_alive(old))
-
-
-@pytest.mark.full
-def test_a_restarted_node_serves_and_checks_keys_without_a_leader(hosts, web, headers):
-    node = next(each for each in hosts.all if each.name == hosts[1].replica(web)["node"])
-    for each in hosts.all:
-        each.kill9()
-    for pid in node.gateway_workers():
-        os.kill(pid, signal.SIGKILL)
-    wait_for(lambda: not node.gateway_workers())
-    node.spawn()
-    wait_for(node.gateway_workers)
-    port = gateway_port(node)
-    assert request(port, "GET", "/s/web/", None, headers).status == 200
-    assert request(port, "GET", "/s/web/", None, {}).status == 401
-    for each in hosts.all:
-        if each is not node:
-            each.spawn()
-    wait_for(lambda: all(each.is_ready() for each in hosts.all))

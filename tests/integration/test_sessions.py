@@ -202,8 +202,8 @@ def test_a_forwarded_port_reaches_the_replica(entry):
                 assert len(opener.open(f"http://{address}/bytes?n=5000000", timeout=SECONDS_MAX).read()) == 5_000_000
         finally:
             client.kill()
-    kinds = [each["kind"] for each in entry.client().job("web").events()]
-    assert kinds.count("replica.port_forwarded") == 1
+    job = entry.client().job("web")
+    assert wait_for(lambda: [each["kind"] for each in job.events()].count("replica.port_forwarded")) == 1
 
 
 @full
@@ -217,7 +217,7 @@ def test_sessions_need_the_submit_role_and_end_when_their_token_is_revoked(entry
         entry.request("DELETE", f"/v1/tokens/{submitter['id']}")
         assert client.wait(SECONDS_MAX) == 125
     wait_for(lambda: not session_pids(owner))
-    assert f"token:{submitter['id']} ran 'sh'" in entry.cli("job", "events", "web").stdout
+    wait_for(lambda: f"token:{submitter['id']} ran 'sh'" in entry.cli("job", "events", "web").stdout)
 
 
 @full
