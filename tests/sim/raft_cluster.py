@@ -63,7 +63,7 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.member import DISK_LOW
 from gpulayer.model.node import Capabilities
 from gpulayer.model.units import NEVER, Instant
-from gpulayer.node.raft.peers import POLL_SECONDS, UNHEARD_SECONDS
+from gpulayer.node.raft.peers import POLL_SECONDS, SILENT_SECONDS
 from gpulayer.node.raft.proposals import ENDING
 from gpulayer.node.raft.raft_server import DISK_POLL_SECONDS, HUNG_SECONDS
 from gpulayer.wire.codec import decode, encode
@@ -364,7 +364,7 @@ class LogOf:
         if self.machine is not None and not self.failed:
             self.together.promises.looked(self)
             led = self.together.leading()
-            is_unheard = led is not None and self.process.local_now - self._appended_at > UNHEARD_SECONDS
+            is_unheard = led is not None and self.process.local_now - self._appended_at > SILENT_SECONDS
             if self.machine.is_surplus(was_member=self._was_member, is_unheard=is_unheard):
                 self.together.say(f"{self.process}: has the log no more")
                 self._discard()
