@@ -9,7 +9,7 @@ import fcntl
 import os
 import stat
 import termios
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 
@@ -42,6 +42,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
     if _has_waiting_input():
         notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     notes += _ineffective_options(spec)
+    notes += comma_notes(spec.models, dict(spec.requirements.labels))
     notes += _slurm_directives(spec)
     notes += secret_notes(dict(spec.env))
     if suggestion := command_lint.missing_check(spec):
@@ -57,6 +58,16 @@ def secret_notes(env: Mapping[str, str | None]) -> Iterator[str]:
             f"--env stores {', '.join(names)} in clear, where gpulayer job history --json shows values; "
             f"instead, run gpulayer secret set {names[0]} and use --secret {names[0]}"
         )
+
+
+def comma_notes(models: Iterable[str], labels: Mapping[str, str | None]) -> Iterator[str]:
+    """Point out a list that was given as one value."""
+    for name in models:
+        if "," in name:
+            yield f"{name!r} is one model name; for several, repeat --model, or use an array in a job file"
+    for key, value in labels.items():
+        if value and "=" in value.partition(",")[2]:
+            yield f"the label {key} has the value {value!r}; for several labels, repeat --label"
 
 
 def _ineffective_options(spec: JobSpec) -> Iterator[str]:

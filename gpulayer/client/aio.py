@@ -285,16 +285,17 @@ class Job:
         return await self._watch_until(until, lambda status: status if until.is_over(status) else None, timeout)
 
     @overload
-    async def cancel(self, wait: Literal[False] = False) -> CancelledJson: ...
+    async def cancel(self, wait: Literal[False] = False, *, force: bool = False) -> CancelledJson: ...
     @overload
-    async def cancel(self, wait: float) -> JobStatusJson: ...
-    async def cancel(self, wait: float | bool = False) -> CancelledJson | JobStatusJson:
+    async def cancel(self, wait: float, *, force: bool = False) -> JobStatusJson: ...
+    async def cancel(self, wait: float | bool = False, *, force: bool = False) -> CancelledJson | JobStatusJson:
         """Stop every replica. Raises Refused if the job has already ended.
 
         With `wait` (seconds, or True for no limit), return the job's last status once none of its processes is left.
+        `force` kills the processes at once, also if the job is already stopping.
         """
         seconds = seconds_to_wait(wait)
-        response = await self._call(job_calls.cancel(self))
+        response = await self._call(job_calls.cancel(self, force))
         return response if seconds is None else await self.wait(seconds)
 
     async def rerun(self, failed: bool = False) -> Job:

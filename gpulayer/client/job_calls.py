@@ -176,9 +176,12 @@ def logs(
 # --- changes ----------------------------------------------------------------------------------------------------------
 
 
-def cancel(self: Handle) -> Call[CancelledJson]:
+def cancel(self: Handle, force: bool) -> Call[CancelledJson]:
     """Request that every replica is stopped."""
-    return post(f"{job_path(self.id)}/cancel")
+    if not isinstance(force, bool):
+        raise InvalidRequest(f"force: {force!r:.80} is not True or False", hint="use force=True", field="force")
+    # An older daemon does not know the key.
+    return post(f"{job_path(self.id)}/cancel", {"force": True} if force else None)
 
 
 def rerun_document(self: Handle, failed: bool = False) -> Call[RerunJson]:

@@ -12,7 +12,6 @@ import os
 import ssl
 import stat
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import ClassVar
 
 from gpulayer.client.address import Secure, Trust
@@ -102,6 +101,8 @@ def save(login: Login, environ: Mapping[str, str]) -> str:
     """Replace the cluster's login atomically and return its path. The file is never readable by others."""
     directory = logins_directory(environ)
     path = _path_of(login.cluster, environ)
+    from gpulayer.files.atomic import atomic_write  # only `login` needs it, and every command imports this module
+
     document = {
         "cluster": login.cluster,
         "endpoints": login.endpoints[:URLS_MAX],
@@ -111,19 +112,7 @@ def save(login: Login, environ: Mapping[str, str]) -> str:
     try:
         os.makedirs(os.path.dirname(directory), exist_ok=True)
         os.makedirs(directory, mode=0o700, exist_ok=True)
-        new = f"{path}.{os.getpid()}.new"
-        with suppress(FileNotFoundError):
-            os.unlink(new)
-        descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        try:
-            with open(descriptor, "w") as file:
-                json.dump(document, file, indent=1)
-                file.flush()
-                os.fsync(descriptor)
-            os.replace(new, path)
-        except BaseException:
-            os.unlink(new)
-            raise
+        atomic_write(path, json.dumps(document, indent=1).encode())
     except OSError as error:
         raise StorageFailed(
             f"cannot write {path}: {error.strerror}", hint="check the free disk space, $HOME and $XDG_CONFIG_HOME"

@@ -268,16 +268,17 @@ class Job:
         return self._watch_until(until, lambda status: status if until.is_over(status) else None, timeout)
 
     @overload
-    def cancel(self, wait: Literal[False] = False) -> CancelledJson: ...
+    def cancel(self, wait: Literal[False] = False, *, force: bool = False) -> CancelledJson: ...
     @overload
-    def cancel(self, wait: float) -> JobStatusJson: ...
-    def cancel(self, wait: float | bool = False) -> CancelledJson | JobStatusJson:
+    def cancel(self, wait: float, *, force: bool = False) -> JobStatusJson: ...
+    def cancel(self, wait: float | bool = False, *, force: bool = False) -> CancelledJson | JobStatusJson:
         """Stop every replica. Raises Refused if the job has already ended.
 
         With `wait` (seconds, or True for no limit), return the job's last status once none of its processes is left.
+        `force` kills the processes at once, also if the job is already stopping.
         """
         seconds = seconds_to_wait(wait)
-        response = self._call(job_calls.cancel(self))
+        response = self._call(job_calls.cancel(self, force))
         return response if seconds is None else self.wait(seconds)
 
     def rerun(self, failed: bool = False) -> Job:

@@ -71,6 +71,19 @@ export const cancel = (job) => ({
   result: () => `Cancelled ${job.name}`,
 });
 
+export const kill = (job) => ({
+  label: "Kill now",
+  role: "submit",
+  job,
+  title: `Kill ${job.name}?`,
+  text: "Its processes get SIGKILL at once, and cannot save their state.",
+  isDestructive: () => true,
+  command: () => ["job", "cancel", "--force", job.name],
+  path: jobPath(job.id, "/cancel"),
+  body: () => ({ force: true }),
+  result: () => `Killed ${job.name}`,
+});
+
 export const rerun = (job, failed = false) => ({
   label: failed ? "Rerun unfinished tasks" : "Rerun",
   role: "submit",

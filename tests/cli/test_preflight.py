@@ -17,7 +17,7 @@ from tests.integration.daemon import Daemon, get, wait_for
 from tests.own_ports import free_port
 from tests.wording import pin
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "services.md"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "jobs.md"
 TWO_GPUS = """
 [[accelerators]]
 kind = "cuda"
@@ -109,9 +109,16 @@ def test_a_bash_builtin_in_sh_is_explained(daemon: Daemon) -> None:
     pin(reason["hint"].replace(job, "JOB"))
 
 
-@row("`'python serve.py'`, `FOO=1 python serve.py`, `cd /srv`")
+@row("`FOO=1 python serve.py`")
+def test_a_command_that_starts_with_a_variable_is_refused(daemon: Daemon) -> None:
+    done = daemon.cli("submit", "--detach", "--", "HF_TOKEN=hf_abc123", "python3")
+    assert (done.returncode, "hf_abc123" in done.stderr) == (2, False)
+    pin(done.stderr)
+
+
+@row("`'python serve.py'`, `cd /srv`")
 def test_a_command_that_is_not_a_program_gets_a_note_and_a_reason(daemon: Daemon) -> None:
-    for command in (["python3 serve.py"], ["FOO=1", "python3"], ["export", "A=1"], ["cd", "/srv"]):
+    for command in (["python3 serve.py"], ["export", "A=1"], ["cd", "/srv"]):
         done = daemon.cli("submit", "--", *command)
         assert done.returncode == 125
         assert done.stderr.startswith("note: ")

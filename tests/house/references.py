@@ -169,8 +169,8 @@ def python_page() -> str:
     return _page(
         "# Python reference",
         _GENERATED,
-        "This page lists the public names of `import gpulayer as gl`. [python.md](python.md) has examples. `gl.aio`\n"
-        "has the same `connect`, `Client`, `Job` and `Balancer`, with awaited calls and async generators.",
+        "This page lists the public names of `gpulayer`, imported as `gl`. [python.md](python.md) has examples.\n"
+        "`gl.aio` has the same `connect`, `Client`, `Job` and `Balancer`, with awaited calls and async generators.",
         *python_reference.sections(),
     )
 

@@ -183,8 +183,9 @@ def test_every_document_that_is_named_is_there() -> None:
     missing = []
     for path in texts():
         text = path.read_text()
-        # The generator writes links that are relative to its pages.
-        folder = references.DOCS if path.name == "references.py" else path.parent if path.suffix == ".md" else ROOT
+        # The generators write links that are relative to their pages.
+        is_generator = path.name in ("references.py", "python_reference.py")
+        folder = references.DOCS if is_generator else path.parent if path.suffix == ".md" else ROOT
         for name, section in re.findall(r"(?<![\w*./-])([\w./-]+\.md)\b( §)?", text):
             is_there = (ROOT / name).is_file() or (folder / name).is_file()
             # A path that is built from parts (`ROOT / "docs" / "cli.md"`) fails when it is opened.

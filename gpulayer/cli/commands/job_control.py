@@ -209,7 +209,9 @@ def follow_change(
         raise left_running(job, before, revision) from None
 
 
-def job_cancel(*job: str, wait: str | None = None, json: Json = False, connection: Connection = LOCAL) -> None:
+def job_cancel(
+    *job: str, wait: str | None = None, force: bool = False, json: Json = False, connection: Connection = LOCAL
+) -> None:
     """Stop all replicas of one or more jobs permanently.
 
     --json prints one object, or an array for several jobs.
@@ -220,6 +222,8 @@ def job_cancel(*job: str, wait: str | None = None, json: Json = False, connectio
         One or more jobs.
     wait
         Wait up to this long, such as 30s, until no process is left. Exits with 124 on a timeout.
+    force
+        Kill the processes at once, without --pre-stop or --stop-grace, also if the job is already stopping.
     """
     # Validate everything first, so that one bad argument cancels nothing.
     wait_seconds = None if wait is None else parse_duration(wait, "wait")
@@ -238,7 +242,7 @@ def job_cancel(*job: str, wait: str | None = None, json: Json = False, connectio
     failed: list[GpulayerError] = []
     for handle in handles:
         try:
-            responses[handle.id] = handle.cancel()
+            responses[handle.id] = handle.cancel(force=force)
         except GpulayerError as error:
             failed.append(error)
     if wait_seconds is not None:
@@ -250,6 +254,7 @@ def job_cancel(*job: str, wait: str | None = None, json: Json = False, connectio
             except WaitTimeout:
                 message = f"job {handle.name} is still stopping after {format_duration(wait_seconds)}"
                 hint = f"the cancellation continues; see gpulayer job status {handle.name}"
+                hint += "" if force else ", or add --force to kill it"
                 failed.insert(0, WaitTimeout(message, hint=hint))
     if json and (responses or len(job) > 1):
         print_json(next(iter(responses.values())) if len(job) == 1 else list(responses.values()))

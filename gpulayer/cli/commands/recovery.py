@@ -126,7 +126,7 @@ def cluster_backup(
         sys.stdout.buffer.write(content)
         sys.stdout.buffer.flush()
         return
-    from gpulayer.runtime.storage.data_dir import atomic_write
+    from gpulayer.files.atomic import atomic_write
 
     file = os.path.expanduser(file)
     if os.path.lexists(file):

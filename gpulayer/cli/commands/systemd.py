@@ -7,7 +7,6 @@ import os
 import pwd
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -18,6 +17,7 @@ from cyclopts import Parameter
 
 from gpulayer.cli.render import note, print_line
 from gpulayer.cli.systemd_unit import own_command, unit_text
+from gpulayer.files.atomic import replacing
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
 from gpulayer.model.locations import CONFIG_PATH, config_home, user_config_path
 
@@ -222,22 +222,14 @@ def _read(path: Path) -> _Saved | None:
 
 def _write(path: Path, text: str, mode: int) -> None:
     """Replace a file atomically, because systemd or the daemon may read it at any time."""
-    temporary = ""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-        with open(descriptor, "w", encoding="utf-8", errors="surrogateescape") as file:
-            file.write(text)
-            file.flush()
-            os.fchmod(descriptor, mode)
+        with replacing(path, mode) as file:
+            file.write(text.encode("utf-8", "surrogateescape"))
             with suppress(FileNotFoundError, PermissionError):
                 before = path.stat()
-                os.fchown(descriptor, before.st_uid, before.st_gid)
-            os.fsync(descriptor)
-        os.replace(temporary, path)
+                os.fchown(file.fileno(), before.st_uid, before.st_gid)
     except OSError as error:
-        with suppress(OSError):
-            os.unlink(temporary)
         raise GpulayerError(
             f"cannot write {path}: {error.strerror}",
             hint="fix that, or save the output of gpulayer systemd --print in a systemd unit directory",

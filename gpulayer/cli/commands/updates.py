@@ -13,7 +13,7 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
-from gpulayer.cli.preflight import secret_notes
+from gpulayer.cli.preflight import comma_notes, secret_notes
 from gpulayer.cli.render import Row, ago, note, print_json, print_table, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
@@ -108,7 +108,8 @@ def job_update(
     if dropped or changes.get("secrets"):
         changes["secrets"] = _secrets_after(spec, dropped, changes.get("secrets", []))
     env = changes.get("env") or {} if request is None else dict(request.spec.env)
-    for text in secret_notes(env):
+    models = changes.get("model") or () if request is None else request.spec.models
+    for text in (*secret_notes(env), *comma_notes(models, changes.get("labels") or {})):
         note(f"note: {text}")
     try:
         response = handle.update(request, renew=renew, max_unavailable=max_unavailable, min_healthy=healthy, **changes)

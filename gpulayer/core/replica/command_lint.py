@@ -14,7 +14,7 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.core.replica.programs import recognise
-from gpulayer.core.replica.shell_line import SHELLS, Line, Step, base_name, is_assignment, read
+from gpulayer.core.replica.shell_line import SHELLS, Line, Step, base_name, read
 from gpulayer.model.image import has_program
 from gpulayer.model.job import JobSpec
 
@@ -104,11 +104,6 @@ def _no_program(case: _Case) -> Finding | None:
         return Finding(
             what=f"{word!r} is a single argument, and no program has that name",
             instead="remove the quotes around the command, or use sh -c '…'",
-        )
-    if is_assignment(word):
-        return Finding(
-            what=f"{word} is not a program: {_NO_SHELL} it cannot set variables",
-            instead=f"put --env {word} before the --",
         )
     if word in _BUILTINS:
         instead = "use --workdir DIR" if word == "cd" else "use sh -c '…'"

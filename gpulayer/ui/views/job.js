@@ -1,6 +1,6 @@
 // One job: its heading, actions and tabs.
 
-import { actionButton, cancel, rerun, restart, rollBack, scale } from "../actions.js";
+import { actionButton, cancel, kill, rerun, restart, rollBack, scale } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { h } from "../dom.js";
 import { hasNoLeader, live } from "../live.js";
@@ -64,7 +64,7 @@ export function jobView(name, tab, signal) {
 function actionsOf(job) {
   if (job.ended_at_utc !== null)
     return job.tasks && job.state !== "succeeded" ? [rerun(job), rerun(job, true)] : [rerun(job)];
-  if (job.state === "stopping") return [];
+  if (job.state === "stopping") return [kill(job)];
   if (job.kind === "batch") return [cancel(job)];
   const count = job.replicas.filter((replica) => !replica.surplus).length;
   return [scale(job, count), count > 0 && restart(job), job.revision > 1 && rollBack(job), cancel(job)].filter(Boolean);

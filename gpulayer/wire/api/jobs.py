@@ -100,6 +100,7 @@ class ReplicaJson(TypedDict):
     started_at_utc: Utc | None
     ready_since_utc: Utc | None
     next_start_at_utc: Utc | None
+    kill_at_utc: Annotated[Utc | None, doc("While it is stopping: the latest time at which it gets SIGKILL.")]
     devices: list[HeldDevice]
     last_exit: ExitJson | None
     warning: ReasonJson | None
@@ -450,6 +451,7 @@ def replica_status(
         "started_at_utc": view.started_at_utc,
         "ready_since_utc": view.ready_since_utc,
         "next_start_at_utc": view.next_start_at_utc,
+        "kill_at_utc": view.kill_at_utc,
         "devices": devices_to_json(view.devices),
         "last_exit": exit_to_json(view.last_exit),
         "warning": reason_to_json(view.warning),

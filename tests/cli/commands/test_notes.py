@@ -156,3 +156,9 @@ def test_the_reason_of_a_failing_check_ends_with_its_output(daemon: Daemon) -> N
     replica = daemon.wait_replica(job, lambda each: each["reason"] and each["reason"]["text"].endswith(": loading"))
     daemon.cancel(job)
     assert replica["reason"]["code"] == "check_pending"
+
+
+def test_a_list_that_is_given_as_one_value_gets_a_note(run: Run) -> None:
+    _, err = run("submit", "--dry-run", "--service", "--model", "a, b", "--label", "x=1,y=2", "--", "true", code=1)
+    assert "repeat --model" in err
+    assert "repeat --label" in err

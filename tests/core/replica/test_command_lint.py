@@ -125,7 +125,6 @@ AT_SUBMIT = [
     "nohup python serve.py '&'",
     "python serve.py --model=~/models/x",
     "'python serve.py --port 1'",
-    "FOO=1 python serve.py",
     "cd /srv",
     "source /srv/venv/bin/activate",
     "uvicorn app:app --port",
