@@ -23,6 +23,8 @@ CONNECTIONS_MAX = 10_000
 HEAD_SECONDS = 10.0
 # Above the 60 s for which nginx and common load balancers keep an idle connection to the gateway.
 IDLE_SECONDS = 75.0
+# The same for a retiring worker. Closing at once would fail the requests that are on their way.
+RETIRING_IDLE_SECONDS = 2.0
 # A body may pause for this long, and each byte earns a little time, so a trickle runs out.
 BODY_SECONDS = 30.0
 BODY_BYTES_PER_SECOND_MIN = 100
@@ -85,11 +87,11 @@ class Clients:
                 client.exchange.reauthorize()
 
     def retire(self) -> None:
-        """Close the idle connections, and each other one after its request."""
+        """Close each connection after its next response, which announces that, or when it has been idle briefly."""
         self.is_retiring = True
         for client in list(self.open):
             if isinstance(client, Client) and client.is_idle:
-                client.finish()
+                client.rearm()
 
 
 class Client(Connection):
@@ -167,13 +169,13 @@ class Client(Connection):
         if self.unsent:
             self.deadline = now + STALL_SECONDS
         elif exchange is None:
-            self.deadline = now + IDLE_SECONDS
+            self.deadline = now + (RETIRING_IDLE_SECONDS if self.clients.is_retiring else IDLE_SECONDS)
         else:
             self.deadline = now + BODY_SECONDS if exchange.awaits_body and not self._is_paused else math.inf
 
     def exchange_ended(self, *, is_reusable: bool) -> None:
         self.exchange, self._has_served = None, True
-        if not is_reusable or self.clients.is_retiring:
+        if not is_reusable:
             self.finish()
             return
         self.rearm()

@@ -386,7 +386,8 @@ class Exchange(Call):
             self._reply(refusal.reply(is_openai=self._request.target.startswith(b"/v1/")), is_error=True)
 
     def _reply(self, reply: Reply, *, is_error: bool = False) -> None:
-        request, is_reusable = self._request, self._is_reusable and not self.awaits_body
+        request = self._request
+        is_reusable = self._is_reusable and not self.awaits_body and not self._client.clients.is_retiring
         headers = rewrite.connection_header(request, is_reusable)
         if b"origin" in request.fields and (is_error or self._grant.is_explicit) and request.method != b"OPTIONS":
             headers += rewrite.ANY_ORIGIN

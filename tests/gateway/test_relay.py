@@ -243,3 +243,19 @@ def test_a_retired_worker_finishes_its_streams_and_exits(make_gateway, make_repl
         replica.gate.set()
         assert read_all(sock).endswith(b"data: a 1\n\n\r\n0\r\n\r\n")
     assert gateway.process.wait(60) == 0
+
+
+def test_a_retired_worker_serves_the_next_request_of_a_kept_alive_connection(make_gateway, make_replica):
+    """Closing the connection at once would fail a request that is already on its way."""
+    gateway, replica = make_gateway(), make_replica("a")
+    gateway.set_routes(route("web", replica.port))
+    with send(gateway, head("GET", "/s/web/gate")) as sock:
+        read_until(sock, b"data: a 0")
+        gateway.worker.retire()
+        wait_for(lambda: gateway.statuses[-1].is_retiring)
+        replica.gate.set()
+        read_until(sock, b"\r\n0\r\n\r\n")
+        sock.sendall(head("GET", "/s/web/"))
+        response = read_all(sock)
+    assert response.startswith(b"HTTP/1.1 200")
+    assert b"connection: close" in response.lower()
