@@ -31,6 +31,7 @@ from gpulayer.core.consensus.messages import Message, SendSnapshot
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.core.leader.node_loss import while_away
 from gpulayer.core.orders.messages import RegistryLearned
+from gpulayer.files.atomic import atomic_write
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.locations import SOCKET_NAME
@@ -67,7 +68,7 @@ from gpulayer.runtime.net.peer_sockets import PeerSockets
 from gpulayer.runtime.observe.lag import LagMonitor
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.storage.chunk_store import ChunkStore
-from gpulayer.runtime.storage.data_dir import DataDir, Membership, atomic_write, membership
+from gpulayer.runtime.storage.data_dir import DataDir, Membership, membership
 from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.runtime.storage.order_store import open_order_store
 from gpulayer.runtime.storage.peer_cache import PeerCache

@@ -21,6 +21,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.server import BoundSockets, bind_sockets, bind_user_socket
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import judge_log
+from gpulayer.files.atomic import atomic_write
 from gpulayer.files.text import read_text
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
@@ -48,7 +49,6 @@ from gpulayer.runtime.storage.data_dir import (
     ABANDONED,
     DataDir,
     Membership,
-    atomic_write,
     check_cluster,
     membership,
     open_data_dir,

@@ -87,9 +87,12 @@ def test_a_busy_cluster_is_upgraded_under_load(release, old_cluster, tmp_path):
             assert f"{last.name} (0.2.0)" in refused.value.message
         upgrade(last)
         wait_for(lambda: level_of(last) == SUPPORTED_LEVEL, what=hosts.status)
-        wait_for(lambda: traffic.failures or not any(map(is_alive, old_workers)))
-        traffic.wait_for_more()
-    assert traffic.failures == []
+        wait_for(lambda: not any(map(is_alive, old_workers)))
+        served = traffic.served.total()
+        wait_for(lambda: traffic.served.total() > served + 10)
+    # A worker of the release drops its kept-alive connections when it is replaced, which can cost one request.
+    assert len(traffic.failures) <= len(ports)
+    assert all(each.startswith(("RemoteDisconnected", "ConnectionReset", "BrokenPipe")) for each in traffic.failures)
 
     assert_contains(stored(last), before)
     wait_for(lambda: {job: pids(last, job) for job in running} == running)

@@ -245,8 +245,9 @@ class _Application:
             return
         try:
             await self._tokens.confirm(caller)
-        except Unreachable:
-            if not operation.is_for_outages:
+        except Unreachable as error:
+            # A caller can cause the second error, and must not gain from that.
+            if not operation.is_for_outages or error.code == "too_many_requests":
                 raise
 
     async def _serve_from_log(

@@ -1,41 +1,46 @@
-"""Refuse a job spec that needs a higher feature level in the two cases where no command reaches this node's log: a dry
+"""Refuse a request that needs a higher feature level in the two cases where no command reaches this node's log: a dry
 run, and a request that would be forwarded to a leader too old to parse it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec import Struct
+
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.core.cluster.commands import StopJob
 from gpulayer.core.cluster.feature_levels import rejection
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.features import SUPPORTED_LEVEL
+from gpulayer.model.ids import JobId
 from gpulayer.model.job import JobSpec
+from gpulayer.model.replica import Reason
 from gpulayer.wire.api.fields import merged
 from gpulayer.wire.api.job_spec import parse_submit, spec_from_json
 from gpulayer.wire.api.request_structs import parse_body
-from gpulayer.wire.api.updates import UpdateBody
+from gpulayer.wire.api.updates import CancelBody, UpdateBody
 
 
-def require_level(node: NodeFacade, spec: JobSpec, level: int) -> None:
-    """Raise Refused if `spec` needs more than `level`."""
-    rejected = rejection(spec, level, node.peers.table().nodes.values())
+def require_level(node: NodeFacade, wanted: Struct, level: int) -> None:
+    """Raise Refused if a specification or a command needs more than `level`."""
+    rejected = rejection(wanted, level, node.peers.table().nodes.values())
     if rejected is not None:
         raise Refused(rejected.message, hint=rejected.hint, code=rejected.code)
 
 
 def require_leader_support(node: NodeFacade, operation_id: str, body: bytes) -> None:
     """Raise Refused if the request needs more than the leader supports. The leader would report an unknown key."""
-    parse = _SPEC_PARSERS.get(operation_id)
+    parse = _PARSERS.get(operation_id)
     if parse is None or not body or node.cluster.leader is None:
         return
     leader = node.peers.table().nodes.get(node.cluster.leader)
     if leader is None or leader.facts is None or leader.is_stale or leader.facts.supported_level >= SUPPORTED_LEVEL:
         return
     try:
-        spec = parse(body)
+        wanted = parse(body)
     except InvalidRequest:
         return  # the leader reports what is wrong with it
-    require_level(node, spec, leader.facts.supported_level)
+    require_level(node, wanted, leader.facts.supported_level)
 
 
 def _updated_spec(body: bytes) -> JobSpec:
@@ -45,7 +50,8 @@ def _updated_spec(body: bytes) -> JobSpec:
     return spec_from_json(merged(minimal, request.spec or request.changes or {}))
 
 
-_SPEC_PARSERS: dict[str, Callable[[bytes], JobSpec]] = {
+_PARSERS: dict[str, Callable[[bytes], Struct]] = {
     "submit": lambda body: parse_submit(body).spec,
     "update": _updated_spec,
+    "cancel": lambda body: StopJob(job=JobId(""), reason=Reason(code=""), force=parse_body(CancelBody, body).force),
 }

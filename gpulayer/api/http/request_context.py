@@ -19,7 +19,7 @@ from gpulayer.api.http.problems import JSON
 from gpulayer.api.remote.endpoint_probe import EndpointProber
 from gpulayer.api.remote.replica_owner import ReplicaOwners
 from gpulayer.core.placement.capacity import NodeUsage, capacities_of
-from gpulayer.core.views.job_status import JobView, job_view
+from gpulayer.core.views.job_status import JobView, job_view, with_hints_for_user
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node_view import Table
@@ -86,6 +86,11 @@ class ClusterView:
             if reason is not None and reason.code == "quota":
                 return replace(view, reason=reason)
         return view
+
+    def view_for(self, caller: Caller, job: Job, *, suggest_explain: bool = True, also: Iterable[int] = ()) -> JobView:
+        """Return `view` with hints that the caller can follow."""
+        view = self.view(job, suggest_explain=suggest_explain, also=also)
+        return view if caller.user is None else with_hints_for_user(view, is_owner=caller.may_enter(job))
 
     def reason_to_move(self, job: Job, index: int) -> Reason | None:
         """Return why a replica on a draining node has not been moved yet."""

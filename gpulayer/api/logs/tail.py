@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from gpulayer.core.views.terminal_text import as_displayed
 from gpulayer.model.ids import AttemptId
-from gpulayer.runtime.process.replica_logs import last_lines
+from gpulayer.runtime.process.replica_logs import LogLine, last_lines
 
 LAST_LINES = 20
 LAST_LINE_CHARS_MAX = 2000
@@ -21,7 +22,21 @@ def _last_output(directory: Path, run: int) -> list[str]:
     for number in (run, run - 1) if run > 1 else (run,):
         # Allow for the shim's notes about the run's start, its end and the consequence.
         lines = last_lines(directory, LAST_LINES + 4, number or None)
-        texts = [line.text[:LAST_LINE_CHARS_MAX] for line in lines if line.kind in ("output", "gap")]
-        if texts:
-            return texts[-LAST_LINES:]
+        if texts := _whole_lines(line for line in lines if line.kind in ("output", "gap")):
+            return [as_displayed(text, LAST_LINE_CHARS_MAX) for text in texts[-LAST_LINES:]]
     return []
+
+
+def _whole_lines(lines: Iterable[LogLine]) -> list[str]:
+    """Join the parts of overlong lines, which a progress bar produces. A line stands where its last part does."""
+    texts: list[str] = []
+    unfinished: dict[str, int] = {}
+    for line in lines:
+        text = line.text
+        if (position := unfinished.pop(line.stream, None)) is not None:
+            text = texts.pop(position) + text
+            unfinished = {stream: each - (each > position) for stream, each in unfinished.items()}
+        if line.partial:
+            unfinished[line.stream] = len(texts)
+        texts.append(text)
+    return texts

@@ -148,7 +148,8 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     """Explain each replica's placement and state, with every node's verdict."""
     current = view_of(request)
     job, index = resolve_job_or_replica(current.state, request.path_params["job"])
-    view = current.view(job, suggest_explain=False, also=job.waiting_replicas()[:1] if index is None else (index,))
+    also = job.waiting_replicas()[:1] if index is None else (index,)
+    view = current.view_for(caller_of_request(request), job, suggest_explain=False, also=also)
     explained = {
         each.replica: each for each in current.node.planner.explain(current.state, job, current.node.placeable.now())
     }

@@ -72,6 +72,7 @@ from gpulayer.wire.api.responses.job_actions import (
     SubmittedJson,
 )
 from gpulayer.wire.api.schema import doc
+from gpulayer.wire.api.updates import CancelBody
 
 # A status shows the last output of at most this many replicas, because each needs a read of log files.
 REPLICAS_WITH_LINES_MAX = 16
@@ -237,7 +238,7 @@ async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     ]
     jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
     page = jobs[:limit]
-    summaries = [job_summary(current.view(job), job.spec) for job in page]
+    summaries = [job_summary(current.view_for(caller_of_request(request), job), job.spec) for job in page]
     return {"jobs": summaries, "next": str(page[-1].submitted_at_index) if len(jobs) > limit else None}
 
 
@@ -303,7 +304,7 @@ def _without_seconds(replica: ReplicaView) -> ReplicaView:
 async def _status(
     current: ClusterView, job: Job, caller: Caller, *, is_latest_wanted: bool = False, also: Sequence[int] = ()
 ) -> JobStatusJson:
-    view = current.view(job, also=also)
+    view = current.view_for(caller, job, also=also)
     placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt and replica.node_id}
     owners = {attempt: replica.node_id or current.node.node_id for attempt, replica in placed.items()}
     wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)]
@@ -356,12 +357,12 @@ async def spec(request: Request) -> SpecificationInForce:
 
 
 @operation("POST", "/v1/jobs/{job}/cancel", role="submit", users="own", status=202, errors=(404, 409, 507))
-async def cancel(request: Request) -> CancelledJson:
+async def cancel(request: Request, body: CancelBody) -> CancelledJson:
     """Stop all replicas of a job permanently."""
     node = node_of(request)
     job = resolve_job(node.cluster.state, request.path_params["job"])
     text = f"cancelled by {caller_of_request(request).name or 'a user'}"
-    await node.cluster.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text=text)))
+    await node.cluster.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text=text), force=body.force))
     now = node.cluster.state.jobs.get(job.id, job)
     state = view_of(request).view(now).state if now.outcome is None else now.outcome.result
     return {"id": job.id, "name": job.name, "state": state}

@@ -62,7 +62,13 @@ _Left: TypeAlias = Annotated[Json, Meta(title="Left", extra_json_schema={"anyOf"
 
 
 @operation(
-    "POST", "/v1/leave", role="admin", served_by="any_node", responses={200: Content(stream=_Left)}, errors=(409, 507)
+    "POST",
+    "/v1/leave",
+    role="admin",
+    served_by="any_node",
+    is_for_outages=True,
+    responses={200: Content(stream=_Left)},
+    errors=(409, 507),
 )
 async def leave(request: Request, body: LeaveBody) -> Response:
     """Take this node out of the cluster and end its daemon."""

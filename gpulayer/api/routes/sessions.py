@@ -29,7 +29,7 @@ from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
 from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.model.batch import COMPLETIONS_MAX
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
-from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, program_name
 from gpulayer.model.job import STRING_BYTES_MAX
 from gpulayer.model.session import MEDIA_TYPE
 from gpulayer.runtime.process.reused_directories import kept_in_place
@@ -53,6 +53,7 @@ _session = partial(
     users="own",
     served_by="any_node",
     is_duplex=True,
+    is_for_outages=True,
     responses={200: Content(text=MEDIA_TYPE, description="The frames of a session.")},
     errors=(404, 409),
 )
@@ -116,7 +117,7 @@ async def exec_in_replica(request: Request, body: ExecBody) -> Response:
     async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
         where = _surroundings(request, place)
         # Only the program: its arguments may be secret.
-        what = "opened a terminal" if terminal else f"ran {body.command[0][:80]!r}"
+        what = "opened a terminal" if terminal else f"ran {program_name(body.command[0])[:80]!r}"
         _announce(request, place, "replica.exec", what)
         return partial(work.execute, body.command, where, terminal)
 

@@ -3,6 +3,8 @@
 Pure. The inputs are the command, how its run ended, or its live processes. Findings appear as notes at submission
 (cli/preflight.py), as hints (reasons.py) and in port probe results (runtime/checks/listening_port.py).
 
+Only the submitter sees the notes, but every user sees a job's hints. Those name programs, and never quote arguments.
+
 Nothing is rejected. Rules fire only when there is little doubt, because false alarms teach users to ignore the hints.
 """
 
@@ -15,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.core.replica.programs import recognise
 from gpulayer.core.replica.shell_line import SHELLS, Line, Step, base_name, read
+from gpulayer.model.ids import program_name
 from gpulayer.model.image import has_program
 from gpulayer.model.job import JobSpec
 
@@ -43,6 +46,8 @@ class _Case(NamedTuple):
     line: Line
     code: int = 0
     """The exit code, if the run has ended."""
+    may_quote: bool = False
+    """Whether a finding may quote the command's arguments."""
 
     @property
     def argv(self) -> tuple[str, ...]:
@@ -62,7 +67,7 @@ _Rule = Callable[[_Case], Finding | None]
 
 def at_submit(spec: JobSpec) -> tuple[Finding, ...]:
     """Return the findings for a command that has not run yet."""
-    return tuple(_found(_AT_SUBMIT, spec, 0))
+    return tuple(_found(_AT_SUBMIT, spec, 0, may_quote=True))
 
 
 def after_exit(spec: JobSpec, exit: Exit) -> Finding | None:
@@ -76,10 +81,10 @@ def after_exit(spec: JobSpec, exit: Exit) -> Finding | None:
     return next(_found(_AFTER_SUCCESS, spec, 0), None) if is_odd else None
 
 
-def _found(rows: Iterable[_Rule], spec: JobSpec, code: int) -> Iterator[Finding]:
+def _found(rows: Iterable[_Rule], spec: JobSpec, code: int, *, may_quote: bool = False) -> Iterator[Finding]:
     if spec.image is not None and not has_program(spec.argv):
         return iter(())
-    case = _Case(spec=spec, line=read(spec.argv), code=code)
+    case = _Case(spec=spec, line=read(spec.argv), code=code, may_quote=may_quote)
     return (trap for row in rows if (trap := row(case)) is not None)
 
 
@@ -115,7 +120,7 @@ def _not_expanded(case: _Case) -> Finding | None:
     """Detect `$PORT`, `&&` and similar syntax that is passed literally to a program."""
     if case.line.shell or any(base_name(word) in SHELLS for word in case.argv):
         return None
-    program = base_name(case.argv[0])
+    program = base_name(program_name(case.argv[0]))
     for word in case.argv[1:]:
         is_plain = "$" in word and program not in _WITH_VARIABLES and re.fullmatch(_PLAIN_WORD, word)
         variable = re.search(_VARIABLE, word) if is_plain else None
@@ -126,14 +131,14 @@ def _not_expanded(case: _Case) -> Finding | None:
             instead = "remove it" if word == "&" else _in_a_shell(case)
             return Finding(what=f"{_NO_SHELL} {program} gets {word} as an argument", instead=instead)
         if word.startswith("~/") or "=~/" in word:
-            return Finding(
-                what=f"{_NO_SHELL} the ~ in {word} is not expanded for {program}", instead="use an absolute path"
-            )
+            where = word if case.may_quote else "an argument"
+            what = f"{_NO_SHELL} the ~ in {where} is not expanded for {program}"
+            return Finding(what=what, instead="use an absolute path")
     return None
 
 
 def _in_a_shell(case: _Case) -> str:
-    is_plain = all(word in _OPERATORS or re.fullmatch(_PLAIN_WORD, word) for word in case.argv)
+    is_plain = case.may_quote and all(word in _OPERATORS or re.fullmatch(_PLAIN_WORD, word) for word in case.argv)
     is_one = _OPERATORS.isdisjoint(case.argv)
     line = ("exec " if is_one else "") + " ".join(case.argv)
     return f"use sh -c '{line}'" if is_plain and len(line) <= 100 else "wrap it in sh -c '…', with single quotes"
@@ -152,8 +157,9 @@ def _emptied(case: _Case) -> Finding | None:
             if value or not name.endswith("port") or not re.fullmatch(_PORT_OPTION, name):
                 continue
             if separator or not following or following.startswith("-"):
+                option = word if case.may_quote else "the port option"
                 return Finding(
-                    what=f"{word} has no value: your shell expanded $PORT, which is empty there",
+                    what=f"{option} has no value: your shell expanded $PORT, which is empty there",
                     instead="use single quotes, as in sh -c 'exec … --port $PORT'",
                 )
     return None
@@ -169,7 +175,7 @@ def _conda_activate(case: _Case) -> Finding | None:
     step = _activation(case)
     if step is None:
         return None
-    name = step.words[2] if len(step.words) > 2 else "NAME"
+    name = step.words[2] if case.may_quote and len(step.words) > 2 else "NAME"
     return Finding(
         what=f"`{' '.join(step.words[:2])}` needs a shell set up by `conda init`, which a job does not have",
         instead=f"use a full path (…/envs/{name}/bin/python), or `conda run --no-capture-output -n {name} …`",
@@ -373,7 +379,9 @@ def _leaves_by_its_words(case: _Case, *, has_ended: bool = True) -> Finding | No
         stays = row.stays if has_ended else f"{row.stays}|{row.may_stay}"
         found = re.match(row.leaves, arguments)
         if found is not None and not re.search(rf"(?:^|\s)(?:{stays})", arguments):
-            shown = f"{step.program} {found[0]}".rstrip()
+            # Without options in between, the match has only the rule's own words.
+            is_plain = case.may_quote or re.fullmatch(r"[a-z]*( -d| --detach)?", found[0])
+            shown = f"{step.program} {found[0]}".rstrip() if is_plain else f"{step.program} …"
             return Finding(what=f"`{shown}` returns immediately, {_ENDS_WITH_IT}", instead=row.instead)
     return None
 
@@ -529,6 +537,8 @@ def fixed_port(command: Sequence[str], port: int) -> Finding | None:
         if mentions_port([word], port):
             quoted = f"{before} {word}" if word == str(port) and before.startswith("-") else word
             if re.fullmatch(_PLAIN_WORD, quoted.replace(" ", "")):
+                if not re.fullmatch(rf"(--?[a-z-]{{1,20}}[ =])?([\d.]*:)?{port}", quoted):
+                    quoted = str(port)  # the rest of the argument may be a secret
                 return Finding(
                     what=f"the command contains `{quoted}`",
                     instead=f"use `{quoted.replace(str(port), '$PORT')}` instead, inside sh -c '…', which expands it",

@@ -163,7 +163,7 @@ def _may_have_no_port(spec: JobSpec) -> bool:
 
 
 def for_user(reason: Reason, owner: str, *, is_owner: bool) -> Reason:
-    """Fit a hint to a caller with the role `user`. The hints of another owner's job may quote its command."""
+    """Fit a hint to a caller with the role `user`, who has no shell on the nodes and changes only their own jobs."""
     if not is_owner:
         return replace(reason, hint=f"only {f'its owner {owner} or ' if owner else ''}an administrator can act on it")
     return replace(reason, hint=f"ask an administrator: {reason.hint}") if reason.code in _FOR_ADMINS else reason

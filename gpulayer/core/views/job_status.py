@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica.reasons import restarts_used
 from gpulayer.core.views.batches import TasksView, next_while_waiting, reason_not_queued, shown_replicas, tasks_view
-from gpulayer.core.views.hints import hint_for, with_hint, with_job_hint
+from gpulayer.core.views.hints import for_user, hint_for, with_hint, with_job_hint
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import Job, Replica, Rollout
 from gpulayer.model.ids import AttemptId, JobId, NodeId
@@ -233,6 +233,19 @@ def job_view(
         rolled_back=_rolled_back(job),
         tasks=tasks_view(job),
     )
+
+
+def with_hints_for_user(view: JobView, *, is_owner: bool) -> JobView:
+    """Replace the hints that a caller with the role `user` cannot follow."""
+
+    def fitted(reason: Reason | None) -> Reason | None:
+        return None if reason is None else for_user(reason, view.owner, is_owner=is_owner)
+
+    replicas = (
+        replace(each, reason=fitted(each.reason), warning=fitted(each.warning), crash_loop=fitted(each.crash_loop))
+        for each in view.replicas
+    )
+    return replace(view, reason=fitted(view.reason), replicas=tuple(replicas))
 
 
 def _rolled_back(job: Job) -> RolledBack | None:

@@ -8,8 +8,8 @@ import structlog
 import trio
 
 from gpulayer.core.orders.messages import BEFORE_ALL
+from gpulayer.files.atomic import atomic_write
 from gpulayer.model.gateway import Catalog
-from gpulayer.runtime.storage.data_dir import atomic_write
 from gpulayer.runtime.watch import Watch
 from gpulayer.wire.codec import DecodeError, decode, encode
 from gpulayer.wire.peer.messages import CatalogGiven

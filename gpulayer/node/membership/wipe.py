@@ -8,13 +8,13 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+from gpulayer.files.atomic import sync_directory
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.locations import LEFT_NAME
 from gpulayer.node.gateway.catalog_store import FILE_NAME as CATALOG_NAME
 from gpulayer.node.gateway.worker_process import DIRECTORY_NAME as GATEWAY_NAME
 from gpulayer.node.raft.log_files import unlink_log
 from gpulayer.runtime.pki.keystore import TrustFiles
-from gpulayer.runtime.storage.data_dir import sync_directory
 from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS_NAME
 from gpulayer.runtime.storage.usage_db import FILE_NAME as USAGE_NAME
 from gpulayer.runtime.storage.usage_ledger import DAMAGED_NAME

@@ -19,13 +19,13 @@ from msgspec.structs import asdict, replace
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.messages import Append, Appended, Message, SendSnapshot
 from gpulayer.core.consensus.rollback_guard import DiskHeld, HighWaterMarks, Mark
+from gpulayer.files.atomic import atomic_write
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.net.frame_stream import FrameStream
 from gpulayer.runtime.net.raft_links import RaftLinkCallbacks, RaftLinks
-from gpulayer.runtime.storage.data_dir import atomic_write
 from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.peer.messages import SnapshotOffer
 

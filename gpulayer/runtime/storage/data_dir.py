@@ -30,9 +30,7 @@ from typing import Any, Literal, NoReturn, Self, TypeAlias
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from gpulayer.files.atomic import TEMPORARY_GLOB
-from gpulayer.files.atomic import atomic_write as atomic_write
-from gpulayer.files.atomic import sync_directory as sync_directory
+from gpulayer.files.atomic import TEMPORARY_GLOB, atomic_write, sync_directory
 from gpulayer.model.errors import Refused, StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.ids import NodeId, node_id

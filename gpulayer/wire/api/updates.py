@@ -1,4 +1,4 @@
-"""The request bodies for updating and rolling back a service. Pure."""
+"""The request bodies for updating, rolling back and cancelling a job. Pure."""
 
 from typing import Annotated, Any, ClassVar, TypeAlias
 
@@ -54,3 +54,7 @@ class RollbackBody(Pace, frozen=True, kw_only=True):
     to: Annotated[
         _Revision | None, doc("Default: the revision before the current update, or else the last complete one.")
     ] = None
+
+
+class CancelBody(Struct, frozen=True):
+    force: Annotated[bool, doc("Kill the processes at once, also if the job is already stopping.")] = False

@@ -186,3 +186,30 @@ def test_an_expired_token_is_refused_and_its_stream_ends(daemon):
     wait_for(lambda: time.time() >= made["expires_at_utc"], seconds=1, what="the stream ended before the expiry")
     refused = daemon.ask("GET", "/v1/jobs", role="", headers=headers)
     assert (refused.status, "expired" in refused.json["message"]) == (401, True)
+
+
+def test_no_argument_of_a_command_that_fails_reaches_another_user(daemon):
+    assert submit(daemon, "bob", command=["HF_TOKEN=hf_abc123", "python"]).status == 400
+    commands = (
+        ["python train.py --token hf_abc123"],
+        ["sh", "-ec", "false hf_abc123"],
+        ["false", "hf_abc123", "$PORT"],
+    )
+    for job in [daemon.submit(*command) for command in commands]:
+        assert daemon.wait_for_end(job)["state"] == "failed"
+        assert "administrator" in daemon.ask("GET", f"/v1/jobs/{job}", role="alice").json["reason"]["hint"]
+        for below in ("", "/explain", "/events"):
+            assert b"abc123" not in daemon.ask("GET", f"/v1/jobs/{job}{below}", role="alice").body, below
+    for path in ("/v1/jobs?state=all", "/v1/overview", "/v1/events", "/v1/status", "/v1/nodes", "/v1/usage"):
+        assert b"abc123" not in daemon.ask("GET", path, role="alice").body, path
+
+
+def test_oversized_labels_are_refused(daemon):
+    answer = submit(daemon, "bob", labels={"rack": "x" * 900_000})
+    assert (answer.status, answer.json["field"]) == (400, "labels")
+
+
+def test_a_user_cannot_kill_the_job_of_another(daemon):
+    job = submit(daemon, "bob").json["id"]
+    assert daemon.ask("POST", f"/v1/jobs/{job}/cancel", {"force": True}, role="alice").status == 403
+    assert daemon.ask("POST", f"/v1/jobs/{job}/cancel", {"force": True}, role="bob").json["state"] == "cancelled"

@@ -362,3 +362,18 @@ def test_a_command_that_nobody_typed_costs_nothing_to_judge() -> None:
         command_lint.at_submit(spec)
         command_lint.after_exit(spec, Exit(run=1, code=1))
         assert time.process_time() - began < 1.0, argv[0]
+
+
+@pytest.mark.parametrize(
+    ("argv", "code"),
+    [
+        (("serve", "--token", "hf_abc", "--port", "$PORT"), 1),
+        (("serve", "--key=~/hf_abc"), 1),
+        (("sh", "-c", "conda activate hf_abc && serve"), 1),
+        (("docker", "run", "-e", "TOKEN=hf_abc", "-d", "image"), 0),
+    ],
+)
+def test_a_hint_that_every_user_sees_quotes_no_argument(argv, code):
+    finding = command_lint.after_exit(JobSpec(kind="service", name="web", argv=argv), Exit(run=1, code=code))
+    assert finding is not None
+    assert "hf_abc" not in f"{finding} {command_lint.fixed_port(('serve', '--db=u:hf_abc@host:8000'), 8000)}"
