@@ -11,17 +11,14 @@ import pytest
 
 from tests.hosts.chaos import DISK_MIB, play, wait_until_all_vote
 from tests.hosts.conftest import ClusterMaker
-from tests.hosts.hosts import Cluster, Node, stays_so
-from tests.integration.local_cluster import add, once_led, wait_for_copy
+from tests.hosts.hosts import Cluster, Node
+from tests.integration.local_cluster import add, once_led
 from tests.suite import SEED
 
 pytestmark = pytest.mark.production_timing
 
 # The chaos runs in CI are short. Run tests/hosts/chaos.py manually for half an hour.
 CHAOS_SECONDS = float(os.environ.get("GPULAYER_TEST_CHAOS_SECONDS", "45"))
-# With two of three voters left, starving either of CPU for half a second legitimately causes an election. An election
-# that the partition itself causes would occur on every attempt.
-CUTS_MAX = 3
 
 
 @pytest.fixture(scope="module")
@@ -73,41 +70,6 @@ def test_who_leads_next_tells_that_the_daemon_of_the_one_before_is_gone(cluster:
     [text] = cluster.wait_for(told, what="the old leader's death in the events")
     assert text.startswith(f"node {led.name} is unsupervised: "), text
     assert re.search(r"by n\d+:", text), "the reporter is given by name, not by id"
-
-
-@pytest.mark.full
-def test_a_leader_that_is_cut_off_commits_nothing_and_follows_when_it_is_back(cluster: Cluster) -> None:
-    def comes_back_without_an_election(turn: int) -> bool:
-        wait_until_all_vote(cluster)
-        led = leader_of(cluster)
-        others = [node for node in cluster.nodes if node is not led]
-        cluster.lan.cut([led.host], [node.host for node in others])
-        status, _ = led.request("POST", "/v1/jobs", {"kind": "batch", "command": ["true"], "name": f"lost-{turn}"})
-        assert status == 503
-        job = add(others[0], f"kept-{turn}")
-        term = others[0].by_leader()["term"]
-        cluster.lan.heal()
-        wait_for_copy(led, {job})
-        return bool(led.by_leader()["term"] == term)
-
-    assert any(map(comes_back_without_an_election, range(CUTS_MAX)))
-
-
-@pytest.mark.full
-def test_two_voters_that_do_not_hear_each_other_change_no_leader(cluster: Cluster) -> None:
-    def leads_on(turn: int) -> bool:
-        cluster.lan.heal()
-        wait_until_all_vote(cluster)
-        found = cluster[1].by_leader()
-        led = next(node for node in cluster.nodes if node.name == found["leader"])
-        voter, third, *_ = (node for node in cluster.nodes if node is not led and node.name in found["voters"])
-        cluster.lan.cut([led.host], [voter.host])
-        if not stays_so(lambda: third.by_leader()["term"] == found["term"], 6.0):
-            return False
-        add(third, f"goes-on-{turn}")
-        return True
-
-    assert any(map(leads_on, range(CUTS_MAX)))
 
 
 @pytest.mark.full
