@@ -68,9 +68,9 @@ def test_a_terminal_passes_the_engines_detach_keys_on(node, image):
 
     with subprocess.Popen(command, env=env, stdin=theirs, stdout=theirs, stderr=theirs) as client:
         try:
-            wait_for(lambda: shows(b"up"), 20, what=lambda: seen)
+            wait_for(lambda: shows(b"up"), what=lambda: seen)
             os.write(ours, b"\x10\x11")
-            wait_for(lambda: shows(b"10 11"), 20, what=lambda: seen)
+            wait_for(lambda: shows(b"10 11"), what=lambda: seen)
         finally:
             client.kill()
             os.close(ours)

@@ -51,7 +51,7 @@ def test_a_restore_on_the_same_host_ends_the_old_shims(
         daemon.place(daemon.home / "other")
     restore(daemon, backup)
     daemon.start()
-    wait_for(lambda: not any(map(is_alive, old_pids)), 20.0)
+    wait_for(lambda: not any(map(is_alive, old_pids)))
     daemon.wait_ready(job)
     daemon.wait_in_order()
 

@@ -1,4 +1,4 @@
-"""A host joins with the join secret, and its departure retires the gossip key. tests/hosts adds network faults."""
+"""The join secret, the removal of nodes, and gossip keys, on loopback. tests/hosts adds network faults."""
 
 import os
 
@@ -35,3 +35,18 @@ def test_only_the_join_secret_admits_a_host_and_its_gossip_key_is_retired_when_i
     assert second.cli("leave").returncode == 0
     assert second.process.wait(SECONDS_MAX) == 0
     wait_for(lambda: known.isdisjoint(gossip_keys(first)), what=first.log_tail)
+
+
+def test_a_rotation_reaches_every_node_and_a_removed_node_cannot_return(cluster):
+    hosts = cluster(2)
+    first, second = hosts.all
+    old = gossip_keys(second)
+    assert first.cli("cluster", "rotate-keys").returncode == 0
+    wait_for(lambda: old < gossip_keys(second) == gossip_keys(first))
+
+    second.kill9()
+    wait_for(lambda: first.call("GET", "/v1/nodes/n2")["state"] not in ("alive", "suspect"))
+    assert (done := first.cli("node", "remove", "n2")).returncode == 0, done.stderr
+    second.spawn()
+    wait_for(lambda: "not_a_member" in second.log_tail(), what=second.log_tail)
+    assert [each["name"] for each in first.by_leader()["members"]] == ["n1"]

@@ -28,7 +28,6 @@ def vllm(tmp_path: Path) -> str:
     return str(path)
 
 
-@pytest.mark.full
 def test_programs_that_need_indices_get_them_while_they_are_provable(
     make_daemon: DaemonMaker, tmp_path: Path, vllm: str
 ) -> None:

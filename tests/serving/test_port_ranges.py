@@ -24,7 +24,6 @@ def free_range(length: int) -> range:
     return next(ports for ports in ranges if all(can_bind("127.0.0.1", port) for port in ports))
 
 
-@pytest.mark.full
 def test_reserved_ranges_never_overlap_and_survive_a_daemon_restart(make_daemon: DaemonMaker) -> None:
     span = free_range(8)
     daemon = make_daemon(config=f'[supervision]\nservice_ports = "{span[0]}-{span[-1]}"\n').start()
