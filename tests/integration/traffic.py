@@ -36,10 +36,11 @@ class Traffic:
             thread.start()
         return self
 
-    def __exit__(self, *exception):
+    def __exit__(self, error_type, *_):
         self._is_running = False
-        for thread in self._threads:
-            thread.join()
+        if error_type is None:  # a test that has failed need not wait for requests that hang
+            for thread in self._threads:
+                thread.join()
 
     def wait_for_more(self, count=20):
         goal = self.served.total() + count
