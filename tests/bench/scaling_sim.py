@@ -169,7 +169,7 @@ class Gpulayer:
         self._ready = ready
         placed = (replica.assignment for replica in self._state.jobs[JOB].wanted if replica.index in ready)
         statuses = {copy.id: ReplicaStatus(attempt=copy.id, state="ready") for copy in placed if copy is not None}
-        self._step(node_report(NODE, None, statuses, is_heard=True))
+        self._step(node_report(NODE, None, statuses, is_alive=True))
 
     def _step(self, event: AutoscalerEvent) -> None:
         for proposal in self._core.step(event, self._now):

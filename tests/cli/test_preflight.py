@@ -91,7 +91,7 @@ def test_conda_activate_is_explained_at_submit_and_at_the_end(daemon: Daemon) ->
     pinned_note(daemon, *SERVICE, "--name", "conda", "--", "sh", "-c", "conda activate x && python serve.py")
     reason = daemon.job("conda")["replicas"][0]["reason"]
     assert reason["code"] == "exit_nonzero"
-    assert "`conda run --no-capture-output -n x …`" in reason["hint"]
+    assert "`conda run --no-capture-output -n NAME …`" in reason["hint"]
     assert "`gpulayer job logs conda --previous`" in reason["hint"]
     pin(reason["hint"])
 
@@ -129,7 +129,7 @@ def test_a_command_that_is_not_a_program_gets_a_note_and_a_reason(daemon: Daemon
 def test_shell_syntax_without_a_shell_is_explained(daemon: Daemon) -> None:
     output = submit(daemon, *SERVICE, "--name", "literal", "--", "python3", "-m", "http.server", "$PORT")
     assert output.startswith("note: ")
-    assert output.count("sh -c 'exec python3 -m http.server $PORT'") == 2  # in the note, and in the exit's hint
+    assert output.count("sh -c 'exec python3 -m http.server $PORT'") == 1  # not in the hint, which others read
     assert "&&" in pinned_note(daemon, "--", "true", "a", "&&", "true", "b")
     assert "--model=~/x" in pinned_note(daemon, "--", "true", "--model=~/x")
 

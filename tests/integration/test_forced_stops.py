@@ -48,7 +48,7 @@ def test_the_last_output_of_a_progress_bar_is_what_a_terminal_shows(daemon):
 
 
 def test_the_deadline_of_a_drain_kills_also_after_a_daemon_restart(daemon):
-    running, stopping = stubborn(daemon, gpus=1), stubborn(daemon, gpus=1)
+    running, stopping = stubborn(daemon, gpus=1, pre_stop="sleep 1; echo saved"), stubborn(daemon, gpus=1)
     daemon.cancel(stopping)
     wait_for(lambda: "ignored" in daemon.output(stopping))
     daemon.restart9()
@@ -57,5 +57,14 @@ def test_the_deadline_of_a_drain_kills_also_after_a_daemon_restart(daemon):
     daemon.call("POST", "/v1/nodes/n1/drain", {"deadline_seconds": 0.1})
     assert daemon.wait_ended(stopping)["state"] == "cancelled"
     daemon.wait_nothing_left()
-    assert daemon.output(running) == ["ready", "ignored"]
+    assert daemon.output(running) == ["ready", "saved", "ignored"]
     assert daemon.job(running)["state"] == "waiting"
+
+
+@pytest.mark.shared_daemon
+def test_a_job_past_its_timeout_is_stopping_until_it_is_killed(daemon):
+    job = stubborn(daemon, timeout_seconds=1)
+    replica = daemon.wait_replica(job, lambda replica: replica["state"] == "stopping")
+    assert replica["reason"]["code"] == "timeout"
+    assert replica["kill_at_utc"] - time.time() == pytest.approx(DAY, abs=600)
+    assert daemon.client().job(job).cancel(wait=60, force=True)["replicas"][0]["last_exit"]["signal"] == 9

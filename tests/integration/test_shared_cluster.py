@@ -5,6 +5,8 @@ import os
 import socket
 import subprocess
 import time
+import urllib.error
+import urllib.request
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -15,7 +17,7 @@ from gpulayer.api.http.server import CONNECTIONS_PER_ADDRESS_MAX
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.leaks import FINGERPRINT, command_lines, files_below, fingerprint, holding
-from tests.integration.local_cluster import Hosts
+from tests.integration.local_cluster import Hosts, add, wait_for_copy
 
 GPUS = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "8GiB"\ncount = 1\n'
 
@@ -197,3 +199,23 @@ def test_without_a_leader_a_user_still_reaches_only_their_own_job(site):
     assert alice.cli("job", "exec", job, "--", "true").returncode == 0
     assert "belongs to alice" in bob.cli("job", "logs", job).stderr
     assert "belongs to alice" in bob.cli("job", "exec", job, "--", "true").stderr
+
+
+@pytest.mark.full
+def test_a_node_without_a_leader_refuses_a_token_whose_revocation_it_has_received(tmp_path):
+    hosts = Hosts(tmp_path, 3)
+    try:
+        leader = hosts.start().leader()
+        follower, other = (each for each in hosts.all if each is not leader)
+        made = leader.call("POST", "/v1/tokens", {"role": "read"})
+        wait_for_copy(follower, {add(leader, "before")})
+        client = gl.connect(follower.url, token=made["token"])
+        client.jobs()
+        leader.request("DELETE", f"/v1/tokens/{made['id']}")
+        wait_for_copy(follower, {add(leader, "after")})
+        leader.kill9(), other.kill9()
+        headers = {"Authorization": f"Bearer {made['token']}"}
+        with pytest.raises(urllib.error.HTTPError, match="503"):
+            urllib.request.urlopen(urllib.request.Request(f"{follower.url}/v1/jobs?stale=ok", headers=headers))
+    finally:
+        hosts.end()

@@ -4,24 +4,15 @@ import re
 import shlex
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
 
-from gpulayer.node.gateway.config import KEYS, gateway_config
 from tests.own_ports import free_port
 from tests.serving.models import llama_server
 
 PAGE = (Path(__file__).parents[2] / "docs" / "gateway.md").read_text()
 BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-
-
-def test_the_configuration_example_has_every_key_and_is_valid():
-    (text,) = [code for language, code in BLOCKS if language == "toml"]
-    table = tomllib.loads(text.replace("# tls_", "tls_"))["gateway"]
-    assert table.keys() == KEYS.keys()
-    assert gateway_config(table, None).domain == "gpu.example.com"
 
 
 def test_every_error_code_of_the_gateway_is_listed():

@@ -387,7 +387,7 @@ class LogOf:
             return
         self.process.gossip.saw_other_traffic(source.process.run, self.process.local_now)
         for message in heard(data).messages:
-            self.marks.heard(source.node, source.process.run.epoch, message)
+            self.marks.observe(source.node, source.process.run.epoch, message)
             if isinstance(message, Append):
                 self._appended_at = self.process.local_now
                 if self.machine is None:

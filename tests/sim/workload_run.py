@@ -275,7 +275,7 @@ class Obeying:
             self._end_leading(None)
         if (role, leader) != self._standing:
             self._standing = role, leader
-            self._search.agreed(leader if role in ("leader", "follower") else None)
+            self._search.leader_elected(leader if role in ("leader", "follower") else None)
             self._look()
 
     def _end_leading(self, leader: NodeId | None) -> None:
@@ -294,7 +294,7 @@ class Obeying:
 
     def _look(self) -> None:
         search = self._search
-        search.look(self._voters(), self.process.local_now)
+        search.poll(self._voters(), self.process.local_now)
         if search.asked != self._asked:
             if self._asked is not None:
                 self.follower.put(LeaderUnreached())
@@ -631,8 +631,8 @@ class Leading:
             return
         gossip, record = self.obeying.process.gossip, self.obeying.record(node)
         member = gossip.member(node)
-        is_heard = member is not None and member.state == "alive" and not gossip.is_stale(node)
-        self._receive(node, record.facts, {id: said.status for id, said in record.replicas.items()}, is_heard)
+        is_alive = member is not None and member.state == "alive" and not gossip.is_stale(node)
+        self._receive(node, record.facts, {id: said.status for id, said in record.replicas.items()}, is_alive)
         self._look_at_places()
 
     def hear_self(self) -> None:
@@ -640,9 +640,9 @@ class Leading:
         self._receive(node, self.working.facts(self.obeying.host), self.obeying.agent.core.statuses(), True)
 
     def _receive(
-        self, node: NodeId, facts: NodeFacts | None, said: Mapping[AttemptId, ReplicaStatus], is_heard: bool
+        self, node: NodeId, facts: NodeFacts | None, said: Mapping[AttemptId, ReplicaStatus], is_alive: bool
     ) -> None:
-        report = node_report(node, facts, said, is_heard=is_heard)
+        report = node_report(node, facts, said, is_alive=is_alive)
         self.leader.put(report)
         self.autoscaler.put(report)
 

@@ -44,6 +44,8 @@ TOKEN_PATH = "/v1/local/token"
 class _Approved(Struct, frozen=True):
     caller: Caller
     at: float
+    was_in_log: bool
+    """Whether this node's own log had the token. If it no longer does, the token was revoked."""
 
 
 class TokenValidator:
@@ -98,7 +100,11 @@ class TokenValidator:
 
     def _known(self, digest: str, seconds: float) -> Caller | None:
         found = self._approved.get(digest)
-        return found.caller if found is not None and trio.current_time() - found.at <= seconds else None
+        if found is None or trio.current_time() - found.at > seconds:
+            return None
+        cluster = self._node.cluster
+        is_revoked = found.was_in_log and cluster.has_log and found.caller.token not in cluster.state.tokens
+        return None if is_revoked else found.caller
 
     async def _ask_or_recall(self, digest: str) -> Caller:
         try:
@@ -126,7 +132,7 @@ class TokenValidator:
             digest=digest,
             expires_at_utc=document.get("expires_at_utc"),
         )
-        self._approved[digest] = _Approved(caller, trio.current_time())
+        self._approved[digest] = _Approved(caller, trio.current_time(), caller.token in self._node.cluster.state.tokens)
         self._approved.move_to_end(digest)
         if len(self._approved) > APPROVED_MAX:
             self._approved.popitem(last=False)

@@ -41,7 +41,7 @@ class Config(Struct, frozen=True, kw_only=True):
     def has_majority(self, nodes: Collection[NodeId]) -> bool:
         return all(2 * len(side.intersection(nodes)) > len(side) for side in self._sides)
 
-    def agreed(self, value_of: Callable[[NodeId], float]) -> float:
+    def quorum_value(self, value_of: Callable[[NodeId], float]) -> float:
         """Return the highest value that a quorum has reached, such as a durable index or a response time."""
         return min(_median(map(value_of, side), len(side)) for side in self._sides)
 

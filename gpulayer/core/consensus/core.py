@@ -439,9 +439,9 @@ class Consensus:
 
     def _on_leader(self, leader: NodeId, term: int, session: int, quorum_age: float) -> None:
         if term > self.term or self.role != "follower" or self._known_leader.leader != leader:
-            self._known_leader.heard(leader, quorum_age, self._now)
+            self._known_leader.observe(leader, quorum_age, self._now)
             self._follow(term, leader, f"{leader} is the leader")
-        self._known_leader.heard(leader, quorum_age, self._now)
+        self._known_leader.observe(leader, quorum_age, self._now)
         if session != self._session:
             # Committed entries match every leader's log. A new session knows nothing about the rest.
             self._session, self._round, self._match = session, 0, self.commit
@@ -514,7 +514,7 @@ class Consensus:
     def _lead_on(self) -> None:
         """Advance the commit index and any configuration change, and send what is due."""
         while (leading := self._leading) is not None:
-            agreed = leading.agreed(self._durable.upto)
+            agreed = leading.quorum_index(self._durable.upto)
             if agreed > self.commit and self.log.term_at(agreed) == self.term:
                 self._commit_to(agreed)
             if self.log.config_index > self.commit or not self.is_settled:
@@ -538,7 +538,7 @@ class Consensus:
             if source in self.config.members:
                 self._follow(answer.term, None, f"{source} has a higher term")
         elif self._leading is not None and answer.term == self.term:
-            self._leading.heard(source, answer, self._now)
+            self._leading.acknowledged(source, answer, self._now)
 
     def _propose(self, proposed: msg.Proposed) -> None:
         leading = self._leading

@@ -27,7 +27,7 @@ class KnownLeader:
         """When a quorum last responded to the leader, as the leader reports it."""
         self._is_refused = False
 
-    def heard(self, leader: NodeId, quorum_age: float, now: Instant) -> None:
+    def observe(self, leader: NodeId, quorum_age: float, now: Instant) -> None:
         self.leader, self._last_seen_at, self._is_refused = leader, now, False
         self._quorum_at = Instant(now - quorum_age)
 

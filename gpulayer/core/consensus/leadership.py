@@ -81,9 +81,11 @@ class LeaderState:
 
     # --- quorums ------------------------------------------------------------------------------------------------------
 
-    def agreed(self, own_durable: int) -> int:
+    def quorum_index(self, own_durable: int) -> int:
         """Return the last index that is durable on a quorum."""
-        return int(self.config.agreed(lambda node: own_durable if node == self._own else self.progress[node].durable))
+        return int(
+            self.config.quorum_value(lambda node: own_durable if node == self._own else self.progress[node].durable)
+        )
 
     def quorum_age(self, now: Instant) -> float:
         """Return the seconds since a quorum last responded."""
@@ -92,7 +94,7 @@ class LeaderState:
             at = now if node == self._own else self.progress[node].acked_at
             return self._since if at is None else max(at, self._since)
 
-        return now - self.config.agreed(acked_at)
+        return now - self.config.quorum_value(acked_at)
 
     def forgive(self, now: Instant) -> None:
         """Restart the silence count after a process pause, during which responses went unread."""
@@ -110,12 +112,12 @@ class LeaderState:
             if not is_quiet:
                 self._broadcast(now)
 
-    def heard(self, source: NodeId, answer: Appended, now: Instant) -> None:
+    def acknowledged(self, source: NodeId, answer: Appended, now: Instant) -> None:
         progress = self.progress.get(source)
         if progress is None or answer.session != progress.session:
             return
         if answer.rejected is None:
-            progress.heard(answer, now)
+            progress.acknowledged(answer, now)
         else:
             progress.refused(answer, self._agreeing(answer), now)
         progress.notes_lag(self._commit, now)

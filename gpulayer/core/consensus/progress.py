@@ -94,7 +94,7 @@ class Progress:
             self._become("probe")
             self.next = max(self.match, index if ok else 0) + 1
 
-    def heard(self, answer: Appended, now: Instant) -> None:
+    def acknowledged(self, answer: Appended, now: Instant) -> None:
         """Handle an acknowledgement from this session."""
         self._alive(answer, now)
         while self._inflight and self._inflight[0][0] <= answer.match:

@@ -53,7 +53,7 @@ class Reads:
 
     def confirmed(self, config: Config, acked: Callable[[NodeId], float]) -> list[tuple[Read, int]]:
         """Return the reads whose round a quorum has acknowledged, each with its read index."""
-        upto = config.agreed(acked)
+        upto = config.quorum_value(acked)
         ready = []
         while self._rounds and self._rounds[0][0] <= upto:
             _, commit, reads = self._rounds.popleft()

@@ -57,7 +57,7 @@ class HighWaterMarks:
     def known(self) -> Mapping[NodeId, Mark]:
         return self._marks
 
-    def heard(self, node: NodeId, epoch: int, message: Message) -> None:
+    def observe(self, node: NodeId, epoch: int, message: Message) -> None:
         """Raise a trusted peer's mark. These messages are sent only after their content is durable."""
         match message:
             case Appended(term=term, durable=index):

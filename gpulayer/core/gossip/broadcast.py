@@ -103,9 +103,9 @@ class RumourQueue:
         return None
 
     def pack(
-        self, room: int, members: int, now: Instant, without: tuple[Message, ...] = (), *, is_heard: bool = True
+        self, room: int, members: int, now: Instant, without: tuple[Message, ...] = (), *, is_reachable: bool = True
     ) -> list[Rumour]:
-        """Return the least-sent rumours that fit in `room` bytes. They count as sent if `is_heard`.
+        """Return the least-sent rumours that fit in `room` bytes. They count as sent if `is_reachable`.
 
         `members` is the number of live members, and `without` is what the packet already contains.
         """
@@ -126,7 +126,7 @@ class RumourQueue:
                 elif not sent or item.message not in sent:
                     room -= item.size
                     picked.append((key, item))
-        if is_heard:
+        if is_reachable:
             for key, item in picked:
                 self._sent(key, item, members)
         return [item.message for _, item in picked]

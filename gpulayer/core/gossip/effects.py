@@ -83,8 +83,9 @@ class Outbox:
         room = self._room - sum(map(self._size_of, packed))
         assert room >= 0, (room, packed)
         # A suspect may be down, so a send to it does not count as a transmission unless there is no other member.
-        is_heard = self._members.get(to) is None or self._members.all[to].state == "alive" or self._members.well == 1
-        packed += self._spread.pack(room, self._members.count, now, tuple(packed), is_heard=is_heard)
+        members = self._members
+        is_reachable = members.get(to) is None or members.all[to].state == "alive" or members.well == 1
+        packed += self._spread.pack(room, self._members.count, now, tuple(packed), is_reachable=is_reachable)
         if packed:
             self.counters["datagrams_sent"] += 1
             self.do(SendDatagram(to=to, address=address, messages=tuple(packed)))

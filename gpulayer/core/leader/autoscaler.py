@@ -150,7 +150,7 @@ class Autoscaler:
                 self._follow(state, now)
                 commands = [self._wake(service, now) for service in self._services.values()]
             case NodeReported():
-                self._statuses[event.node] = event.statuses if event.is_heard else {}
+                self._statuses[event.node] = event.statuses if event.is_alive else {}
                 self._measure_starts(event, now)
             case LoadObserved():
                 self._reported_at[event.node] = now

@@ -81,7 +81,7 @@ class PlaceableChanged(Struct, frozen=True, kw_only=True):
 class NodeReported(Struct, frozen=True, kw_only=True):
     """A node's record: its facts and the status of its attempts.
 
-    `is_heard` means that gossip considers the node alive. Otherwise, no new reports are expected from it.
+    `is_alive` means that gossip considers the node alive. Otherwise, no new reports are expected from it.
     """
 
     node: NodeId
@@ -96,11 +96,11 @@ class NodeReported(Struct, frozen=True, kw_only=True):
     failed: Mapping[AttemptId, Reason] = {}
     """Attempts with a run that ended by its own fault, with the latest reason."""
     statuses: Mapping[AttemptId, ReplicaStatus] = {}
-    is_heard: bool = True
+    is_alive: bool = True
 
 
 def node_report(
-    node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_heard: bool
+    node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_alive: bool
 ) -> NodeReported:
     """Build a NodeReported event from a node's record."""
     return NodeReported(
@@ -117,7 +117,7 @@ def node_report(
         start_failed={attempt: code for attempt, status in replicas.items() if (code := status.start_failed)},
         failed={attempt: why for attempt, status in replicas.items() if (why := why_restarted(status)) is not None},
         statuses=replicas,
-        is_heard=is_heard,
+        is_alive=is_alive,
     )
 
 
@@ -220,19 +220,19 @@ class Leader:
                     self._notice_scaling(before)
             case PlaceableChanged(placeable=placeable):
                 self._placeable_reported = dict(placeable)
-            case NodeReported(node=node, facts=facts, attempts=attempts, ready=ready, is_heard=is_heard):
+            case NodeReported(node=node, facts=facts, attempts=attempts, ready=ready, is_alive=is_alive):
                 self._failed_starts.observe(
-                    node, ready if is_heard else frozenset(), event.start_failed if is_heard else {}, now
+                    node, ready if is_alive else frozenset(), event.start_failed if is_alive else {}, now
                 )
-                self._acceptance.observe(node, attempts if is_heard else None, now)
-                self._node_changes.observe(node, facts if is_heard else None, self._state, now)
-                self._failing.observe(node, event.statuses if is_heard else {}, now)
+                self._acceptance.observe(node, attempts if is_alive else None, now)
+                self._node_changes.observe(node, facts if is_alive else None, self._state, now)
+                self._failing.observe(node, event.statuses if is_alive else {}, now)
                 checks = {id: status.check for id, status in event.statuses.items() if status.check is not None}
                 # An instance whose last check failed is still listed, but must not replace another one.
                 passing = ready - {id for id, check in checks.items() if check.failures}
-                self._copies.observe(node, passing if is_heard else None, now)
+                self._copies.observe(node, passing if is_alive else None, now)
                 self._level_raiser.observe(node, facts)
-                if is_heard:
+                if is_alive:
                     self._rollouts.observe(
                         node,
                         now,

@@ -32,7 +32,7 @@ class LeaderSearch:
         self._missed: NodeId | None = None
         """The node that was most recently unreachable."""
 
-    def agreed(self, leader: NodeId | None) -> None:
+    def leader_elected(self, leader: NodeId | None) -> None:
         """Set the leader according to the local Raft server, or None if there is no server or it knows of no leader."""
         if self._agreed is not None and leader is None and self.leader == self._agreed:
             self.asked = self.leader = None
@@ -61,7 +61,7 @@ class LeaderSearch:
         if node == self.leader:
             self.leader = None
 
-    def look(self, voters: Collection[NodeId], now: Instant) -> None:
+    def poll(self, voters: Collection[NodeId], now: Instant) -> None:
         """Choose the node to ask next, among the `voters` that may be alive."""
         if self._agreed is not None:
             self._ask_known_leader(self._agreed, now)

@@ -115,7 +115,7 @@ class OrderPublisher:
     def deadline(self) -> Instant:
         return self._due[0].confirm_at if self._due else NEVER
 
-    def heard(self, node: NodeId) -> OrderStamp | None:
+    def acknowledged(self, node: NodeId) -> OrderStamp | None:
         """Return the stamp that a node has acknowledged as durable, or None if it has not subscribed."""
         line = self._lines.get(node)
         return line.heard if line is not None else None

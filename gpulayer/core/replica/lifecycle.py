@@ -11,7 +11,7 @@ runtime/process/supervisor.py performs the effects and reports the results.
 
 With a health check (health.py), Ready also needs the check's verdict, and the check may stop an Unready run.
 A withdrawn run may finish its requests in Stopping before StopRun is sent (drain.py).
-An assignment may limit the grace period. A second StopRun then shortens the stop, and ends a pre-stop command.
+An assignment may limit the duration of a stop. A second StopRun then kills the run, and its pre-stop command.
 A setup command is a run of its own, which stays in Starting. Its success starts the next run without a backoff.
 A hold is a restart request that stays in BackingOff until the release. Its sessions count as the run's processes.
 
@@ -160,8 +160,8 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     restarts: int = 0
     failures: int = 0
     timeout_at: Instant = NEVER
-    """When --timeout expires, counted from the first exec. The shim enforces it for a live run, even without a daemon;
-    this deadline only ends the wait for a restart."""
+    """When --timeout expires, counted from the first exec. The shim stops a live run, even without a daemon; this
+    deadline only unlists that run, or ends the wait for a restart."""
     has_been_ready: bool = False
     """A run has been ready, or may have been under a previous daemon."""
     start_failed: str = ""
@@ -196,6 +196,8 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     """The assignment's limit on the duration of a stop."""
     kill_at: Instant = NEVER
     """The latest time at which the run gets SIGKILL, once it is being stopped."""
+    cut_at: Instant = NEVER
+    """When the assignment's limit expires, if the shim would wait longer."""
     streaks: Streaks = Streaks()
     history: tuple[tuple[Instant, str], ...] = ()
 
@@ -369,12 +371,16 @@ def deadline(life: Lifecycle) -> Instant:
     """Return when the next Tick is due."""
     match life.phase:
         case Starting(ready_at=ready_at, start_deadline=start_deadline):
-            return min(ready_at, start_deadline)
+            return min(ready_at, start_deadline, life.timeout_at)
+        case Ready() | Unready():
+            return life.timeout_at
         case BackingOff(until=until, gone=gone):
             return min(until if gone else NEVER, life.timeout_at)
         case Stopping(stop_at=stop_at):
-            return stop_at
-        case Launching() | Ready() | Unready() | Ended():
+            return min(stop_at, life.cut_at)
+        case Ended(gone=False):
+            return life.cut_at
+        case Launching() | Ended():
             return NEVER
         case _:
             assert_never(life.phase)
@@ -383,6 +389,10 @@ def deadline(life: Lifecycle) -> Instant:
 def _proceed(life: Lifecycle, now: Instant) -> Step:
     """Apply the transitions that depend only on time."""
     match life.phase:
+        case Starting(process=process) | Ready(process=process) | Unready(process=process) if life.timeout_at <= now:
+            phase = Stopping(process=process, reason=reasons.timed_out(life.spec), cancelled=False)
+            seconds = life.spec.stop_grace_seconds + _pre_stop_seconds(life)
+            return replace(life, phase=phase, kill_at=Instant(life.timeout_at + seconds)), []
         case Starting(process=process, ready_at=ready_at) if ready_at <= now:
             return _ready(life, process, process.started_at_utc + READY_WITHOUT_PORT_AFTER, now)
         case Starting(process=process, reason=seen, start_deadline=start_deadline) if start_deadline <= now:
@@ -415,6 +425,7 @@ def _launch(life: Lifecycle, cause: str, *, counts: bool = False) -> Step:
         unkillable=(),
         not_clear="",
         kill_at=NEVER,
+        cut_at=NEVER,
         is_listening=False,
         first_ready=None,
         health=CheckStatus(),
@@ -663,23 +674,29 @@ def _sweep(run: int) -> msg.StopRun:
     return msg.StopRun(run=run, signal="KILL", grace_seconds=0.0, why="supervisor_killed")
 
 
+def _pre_stop_seconds(life: Lifecycle) -> float:
+    return 0.0 if life.spec.pre_stop is None or life.is_setup else life.spec.pre_stop_timeout_seconds
+
+
 def _with_kill_time(life: Lifecycle, effects: list[msg.ReplicaEffect], now: Instant) -> Step:
     """Record when a stop ends with SIGKILL, and bring that forward to the assignment's limit."""
-    phase, spec, limit = life.phase, life.spec, life.grace_seconds_max
+    phase, limit = life.phase, life.grace_seconds_max
     if limit is not None and isinstance(phase, Stopping) and phase.stop_at != NEVER:
         life, effects = _after(effects, _stop(life, phase.process, phase.reason, cancelled=True))
     if stop := next((effect for effect in effects if isinstance(effect, msg.StopRun)), None):
-        seconds = 0.0 if stop.signal == "KILL" else stop.grace_seconds
-        seconds += 0.0 if spec.pre_stop is None or life.is_setup else spec.pre_stop_timeout_seconds
+        seconds = (0.0 if stop.signal == "KILL" else stop.grace_seconds) + _pre_stop_seconds(life)
         life = replace(life, kill_at=min(life.kill_at, Instant(now + seconds)))
-    has_processes = isinstance(phase, Stopping) or (isinstance(phase, Ended) and not phase.gone)
-    if limit is None or not has_processes or life.kill_at <= now + limit:
+    if limit is None or not (isinstance(phase, Stopping) or (isinstance(phase, Ended) and not phase.gone)):
+        return life, effects
+    if life.kill_at > now + limit:
+        life = replace(life, kill_at=Instant(now + limit), cut_at=Instant(now + limit))
+        text = f"the grace period is cut to {format_duration(limit)}" if limit else "killed by a forced stop"
+        effects = [*effects, msg.Note(text=text)]
+    if life.cut_at > now:
         return life, effects
     # The run keeps the reason of its first stop. For this one, the shims of every release end a pre-stop command.
-    signal, grace = spec.stop_signal if limit else "KILL", min(limit, spec.stop_grace_seconds)
-    urgent = msg.StopRun(run=life.run, signal=signal, grace_seconds=grace, why="unknown_run")
-    note = msg.Note(text=f"the grace period is cut to {format_duration(limit)}" if limit else "killed by a forced stop")
-    return replace(life, kill_at=Instant(now + limit)), [*effects, urgent, note]
+    kill = msg.StopRun(run=life.run, signal="KILL", grace_seconds=0.0, why="unknown_run")
+    return replace(life, cut_at=NEVER), [*effects, kill]
 
 
 def _withdrawn(life: Lifecycle, reason: Reason, now: Instant) -> Step:
@@ -1227,6 +1244,8 @@ def _reason_to_stop(life: Lifecycle, why: str) -> Reason:
     match why:
         case "never_ready":
             return reasons.never_ready(life.spec, None)
+        case "timeout":
+            return reasons.timed_out(life.spec)
         case "unhealthy":
             return Reason(code="unhealthy", text="the health check kept failing")
         case "restart_requested" | "held":

@@ -168,10 +168,10 @@ class LeaderLoop:
     # --- inputs ---------------------------------------------------------------------------------------------------
 
     def node_reported(
-        self, node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_heard: bool
+        self, node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_alive: bool
     ) -> None:
         """Take a node's current record and liveness. This node's own record comes this way too."""
-        report = node_report(node, facts, replicas, is_heard=is_heard)
+        report = node_report(node, facts, replicas, is_alive=is_alive)
         self._inbox.put_nowait(report)
         self._autoscaler_inbox.put_nowait(report)
 

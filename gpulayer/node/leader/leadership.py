@@ -213,9 +213,9 @@ class Leadership:
         leader_loop, mesh = self._context.leader_loop, self._context.mesh
         if leader_loop is not None and mesh is not None and node != self._node:
             member, record = mesh.gossip.member(node), mesh.peers.record(node)
-            is_heard = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
+            is_alive = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
             statuses = {attempt: reported.status for attempt, reported in record.replicas.items()}
-            leader_loop.node_reported(node, record.facts, statuses, is_heard=is_heard)
+            leader_loop.node_reported(node, record.facts, statuses, is_alive=is_alive)
             self._placeable.notify_if_changed()
 
     def defer_or_refuse(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:

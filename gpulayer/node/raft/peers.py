@@ -196,7 +196,7 @@ class RaftPeers:
         return self._marks.objection(run.node, disk, own=own, is_elector=run.node in electors)
 
     def _received(self, run: Run, message: Message) -> None:
-        self._marks.heard(run.node, run.epoch, message)
+        self._marks.observe(run.node, run.epoch, message)
         self._report_seen(run)
         if self._has_leader():
             self._polls_leaderless = 0

@@ -128,7 +128,7 @@ class LeaderSession:
 
     def raft_leader_changed(self, leader: NodeId | None) -> None:
         """Take the leader according to the local Raft server, or None if it knows none."""
-        self._search.agreed(leader)
+        self._search.leader_elected(leader)
         self._poll_search()
 
     def link(self, node: NodeId, is_up: bool) -> None:
@@ -144,7 +144,7 @@ class LeaderSession:
             self._poll_search()
 
     def _poll_search(self) -> None:
-        self._search.look(self._transport.voters(), now())
+        self._search.poll(self._transport.voters(), now())
         asked = self._search.asked
         if asked != self._asked:
             if self._asked is not None:

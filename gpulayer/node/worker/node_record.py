@@ -217,7 +217,7 @@ class OwnRecord:
     def notify_leader(self) -> None:
         """Pass the record to this node's own leader loop, which does not get it by gossip."""
         if self._context.leader_loop is not None:
-            self._context.leader_loop.node_reported(self._node, self.facts(), self._statuses(), is_heard=True)
+            self._context.leader_loop.node_reported(self._node, self.facts(), self._statuses(), is_alive=True)
 
     def _publish(self) -> None:
         mesh = self._context.mesh
@@ -234,10 +234,10 @@ class OwnRecord:
         meter = LoadMeter(self._data_dir)
         while True:
             await next_tick(LOAD_SECONDS)
-            self._load = meter.look()
+            self._load = meter.measure()
             free_mib = disk_free_mib(self._data_dir)
             if free_mib is not None:
-                self._room.look(free_mib, sum(order.assignment.disk_mib for order in self._context.orders.values()))
+                self._room.update(free_mib, sum(order.assignment.disk_mib for order in self._context.orders.values()))
             await self.check_volumes()
             # Publish even without a known change. That costs no traffic, and bounds the delay of a missed one.
             self.publish()

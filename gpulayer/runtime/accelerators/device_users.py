@@ -59,7 +59,7 @@ class DeviceUsers:
         """Return whether all pids are cached. Otherwise `look` resolves user names, which can be slow (LDAP)."""
         return all(pid in self._known for pid in pids)
 
-    def look(self, pids: Iterable[int]) -> dict[int, SeenProcess]:
+    def identify(self, pids: Iterable[int]) -> dict[int, SeenProcess]:
         """Classify the pids. May run in a thread, one call at a time."""
         known, now = self._known, {}
         found = {}

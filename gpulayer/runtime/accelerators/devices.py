@@ -262,8 +262,8 @@ class Devices:
         reading = without_unusable_pids(reading)
         pids = pids_of(reading)
         if len(pids) > PROCESSES_AT_ONCE_MAX or not users.knows(pids):
-            return reading, await trio.to_thread.run_sync(users.look, pids)
-        return reading, users.look(pids)
+            return reading, await trio.to_thread.run_sync(users.identify, pids)
+        return reading, users.identify(pids)
 
     # --- locks ---
 
@@ -429,7 +429,7 @@ class Devices:
         """Describe any process of an earlier replica that is still on a device that has just been locked in full."""
         for share in shares:
             pids = sorted(self.inventory.pids_on(share.uuid)) if share.milli == MILLI else []
-            found = DeviceUsers().look(pids)
+            found = DeviceUsers().identify(pids)
             left = [f"pid {pid} ({who.name})" for pid, who in found.items() if who.kind == "managed"]
             if left:
                 text = f"still used by {', '.join(left[:PROCESSES_NAMED])}"

@@ -185,7 +185,7 @@ def survey(
 
 def _with_users(reading: Reading) -> tuple[Reading, Mapping[int, SeenProcess]]:
     reading = without_unusable_pids(reading)
-    return reading, DeviceUsers().look(pids_of(reading))
+    return reading, DeviceUsers().identify(pids_of(reading))
 
 
 def cards_not_listed(reading: Reading, cards: Iterable[PciGpu]) -> list[str]:

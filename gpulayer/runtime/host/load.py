@@ -20,7 +20,7 @@ class LoadMeter:
         self._before = _cpu_ticks()
         self._reported: Load | None = None
 
-    def look(self) -> Load:
+    def measure(self) -> Load:
         busy, total = _cpu_ticks()
         was_busy, was_total = self._before
         self._before = busy, total
@@ -60,7 +60,7 @@ class DiskBudget:
     def __init__(self, free_mib: int) -> None:
         self.mib = _rounded(free_mib)
 
-    def look(self, free_mib: int, held_mib: int) -> int:
+    def update(self, free_mib: int, held_mib: int) -> int:
         if held_mib:
             # After a daemon restart, data that they have already written counts twice until they exit.
             self.mib = max(self.mib, held_mib)

@@ -31,12 +31,12 @@ async def any_responds(places: Iterable[tuple[str, int]], seconds: float, *, ref
     with trio.move_on_after(seconds):
         async with trio.open_nursery() as nursery:
 
-            async def look(address: str, port: int) -> None:
+            async def probe_one(address: str, port: int) -> None:
                 nonlocal has_answered
                 if await probe_tcp(address, port) in answers:
                     has_answered = True
                     nursery.cancel_scope.cancel()
 
             for address, port in places:
-                nursery.start_soon(look, address, port)
+                nursery.start_soon(probe_one, address, port)
     return has_answered

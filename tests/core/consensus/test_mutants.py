@@ -23,13 +23,13 @@ def test_what_is_promised_before_it_is_on_the_disk_is_found_out(monkeypatch: pyt
 
 
 def test_without_sessions_an_answer_of_an_earlier_one_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = LeaderState.heard
+    right = LeaderState.acknowledged
 
     def wrong(self: LeaderState, source: NodeId, answer: Appended, now: Instant) -> None:
         progress = self.progress.get(source)
         right(self, source, replace(answer, session=progress.session) if progress else answer, now)
 
-    monkeypatch.setattr(LeaderState, "heard", wrong)
+    monkeypatch.setattr(LeaderState, "acknowledged", wrong)
     with pytest.raises(AssertionError):
         stories.test_answers_of_an_earlier_session_move_nothing()
 

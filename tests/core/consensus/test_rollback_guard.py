@@ -25,7 +25,7 @@ def marked() -> HighWaterMarks:
     """Return the marks for a voter that has acknowledged entry 10 of term 3."""
     marks = HighWaterMarks()
     assert not marks.objection(B, disk(epoch=1, term=1, last_index=0), own=OWN, is_elector=True)
-    marks.heard(B, 1, acked(10))
+    marks.observe(B, 1, acked(10))
     return marks
 
 
@@ -42,7 +42,7 @@ def test_one_whose_disk_was_set_back_is_not() -> None:
 
 def test_a_vote_is_a_promise_too() -> None:
     marks = marked()
-    marks.heard(B, 1, VoteAnswered(term=7, granted=True))
+    marks.observe(B, 1, VoteAnswered(term=7, granted=True))
     pin(marks.objection(B, disk(term=3), own=OWN, is_elector=True))
 
 

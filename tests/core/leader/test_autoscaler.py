@@ -90,7 +90,7 @@ class World:
                 )
                 for id, at in self._placed_at.items()
             }
-            self.step(node_report(NODE, None, statuses, is_heard=True))
+            self.step(node_report(NODE, None, statuses, is_alive=True))
             if in_flight is not None:
                 done = arrived if completed is None else completed
                 self.step(report(in_flight=in_flight, request_seconds=in_flight, arrived=arrived, completed=done))

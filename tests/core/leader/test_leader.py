@@ -350,8 +350,8 @@ def facts(name: str, *gpus: Accelerator, advertise: str = "127.0.0.1") -> NodeFa
     return NodeFacts(name=name, advertise=advertise, capabilities=capabilities(*gpus))
 
 
-def says(led: Led, *attempts: AttemptId, about: NodeFacts | None = None, is_heard: bool = True) -> None:
-    led.step(NodeReported(node=N1, facts=about, attempts=frozenset(attempts), is_heard=is_heard))
+def says(led: Led, *attempts: AttemptId, about: NodeFacts | None = None, is_alive: bool = True) -> None:
+    led.step(NodeReported(node=N1, facts=about, attempts=frozenset(attempts), is_alive=is_alive))
 
 
 def wait(led: Led, seconds: float) -> list[Command]:
@@ -407,7 +407,7 @@ def test_orders_of_a_node_that_is_not_heard_stay_and_get_their_time_when_it_is_b
     assert wait(led, 60.0) == [], "nothing was heard of it yet"
     says(led)
     wait(led, 3.0)
-    says(led, is_heard=False)
+    says(led, is_alive=False)
     assert wait(led, 60.0) == []
     says(led)
     assert wait(led, ACCEPT_SECONDS - 0.1) == []
@@ -494,7 +494,7 @@ def test_what_a_refusal_has_put_into_the_log_does_not_stay_when_it_is_over() -> 
 
 def test_a_node_that_is_not_heard_or_not_admitted_is_not_committed() -> None:
     led = Led(admit("n1", gpu("g0")))
-    says(led, about=facts("n1"), is_heard=False)
+    says(led, about=facts("n1"), is_alive=False)
     led.step(NodeReported(node=NodeId("n-new"), facts=facts("new"), attempts=frozenset()))
     assert wait(led, 60.0) == []
     led.do(admit("n-new"))

@@ -140,7 +140,7 @@ class Fleet:
         if not self.ready or self.ready[-1][1] != told:
             self.ready.append((self.now, told))
         for node, replicas in statuses.items():
-            self.step(node_report(node, None, replicas, is_heard=True))
+            self.step(node_report(node, None, replicas, is_alive=True))
 
     def update(self, argv: str, **more: object) -> None:
         self.ready = self.ready[-1:]

@@ -16,26 +16,26 @@ def later(seconds: float) -> Instant:
 
 def test_whoever_has_the_log_knows_it_from_there() -> None:
     search = LeaderSearch(None)
-    search.agreed(B)
-    search.look((A, B, C), START)
+    search.leader_elected(B)
+    search.poll((A, B, C), START)
     assert (search.asked, search.leader, search.deadline) == (B, B, NEVER)
 
 
 def test_a_leader_by_the_log_that_cannot_be_reached_is_tried_again_after_a_pause() -> None:
     """A standby holds no election, so without a pause it would dial its dead leader in a tight loop."""
     search = LeaderSearch(None)
-    search.agreed(B)
-    search.look((B,), START)
+    search.leader_elected(B)
+    search.poll((B,), START)
     search.unreached(B)
-    search.look((B,), later(0.001))
+    search.poll((B,), later(0.001))
     assert (search.asked, search.leader, search.deadline) == (None, B, later(PAUSE_SECONDS))
-    search.look((B,), search.deadline)
+    search.poll((B,), search.deadline)
     assert (search.asked, search.deadline) == (B, NEVER)
 
 
 def test_it_begins_with_whom_it_followed_last() -> None:
     search = LeaderSearch(C)
-    search.look((), START)
+    search.poll((), START)
     assert (search.asked, search.leader) == (C, None)
     search.confirmed(C)
     assert (search.leader, search.deadline) == (C, NEVER)
@@ -43,23 +43,23 @@ def test_it_begins_with_whom_it_followed_last() -> None:
 
 def test_a_voter_that_does_not_lead_names_who_does() -> None:
     search = LeaderSearch(None)
-    search.look((A, B, C), START)
+    search.poll((A, B, C), START)
     assert search.asked == A
     search.denied(A, C)
-    search.look((A, B, C), later(0.01))
+    search.poll((A, B, C), later(0.01))
     assert search.asked == C
     assert search.confirmed(C), "that it leads was known by the word of another one"
     assert not search.confirmed(C)
-    search.look((A, B, C), later(60))
+    search.poll((A, B, C), later(60))
     assert search.asked == C
 
 
 def test_a_node_whose_log_is_lost_does_not_take_itself_for_the_leader_by_anothers_word() -> None:
     """A standby names the last leader. Believing it would make `cluster recover` refuse to run on that node."""
     search = LeaderSearch(None, own=A)
-    search.look((B,), START)
+    search.poll((B,), START)
     search.denied(B, A)
-    search.look((B,), later(1))
+    search.poll((B,), later(1))
     assert (search.asked, search.leader) == (B, None)
 
 
@@ -67,29 +67,29 @@ def test_who_does_not_answer_is_left_for_the_next_and_nobody_is_asked_without_pa
     search = LeaderSearch(None)
     asked, now = [], START
     while now < later(10):
-        search.look((A, B, C), now)
+        search.poll((A, B, C), now)
         if search.asked is not None and search.deadline == now + ANSWER_SECONDS:
             asked.append(search.asked)
         now = search.deadline
     assert asked[:6] == [A, B, C, A, B, C]
     search.denied(asked[-1], None)
-    search.look((search.asked or A,), now)
+    search.poll((search.asked or A,), now)
     assert search.deadline >= now + PAUSE_SECONDS
 
 
 def test_without_a_way_to_the_leader_another_one_is_asked() -> None:
     search = LeaderSearch(None)
-    search.look((A, B), START)
+    search.poll((A, B), START)
     search.confirmed(A)
     search.unreached(A)
     assert search.leader is None
-    search.look((A, B), later(0.05))
+    search.poll((A, B), later(0.05))
     assert search.asked == B
 
 
 def test_when_the_own_log_knows_no_leader_any_more_nobody_is_followed() -> None:
     search = LeaderSearch(None)
-    search.agreed(B)
-    search.look((A, B), START)
-    search.agreed(None)
+    search.leader_elected(B)
+    search.poll((A, B), START)
+    search.leader_elected(None)
     assert search.leader is None

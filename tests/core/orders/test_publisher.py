@@ -231,11 +231,11 @@ def test_before_it_has_a_state_nobody_is_told_anything() -> None:
 
 def test_what_a_node_has_made_durable_is_known() -> None:
     led = Led_()
-    assert led.book.heard(N1) is None
+    assert led.book.acknowledged(N1) is None
     led.ask(N1)
     led.step(OrdersAcknowledged(node=N1, message=OrdersHeard(stamp=led.stamp)))
     led.step(OrdersAcknowledged(node=N1, message=OrdersHeard(stamp=OrderStamp(1, TERM, 1))))
-    assert led.book.heard(N1) == led.stamp
+    assert led.book.acknowledged(N1) == led.stamp
 
 
 def big(name: str) -> Any:

@@ -119,7 +119,7 @@ async def test_what_is_placed_on_a_node_becomes_its_order_and_its_end_reaches_th
         [(attempt, order)] = both.here.orders.items()
         assert both.here.devices() == {attempt: order.assignment.devices}
         assert not both.here.is_withdrawn(attempt)
-        await wait_for(lambda: both.given._publisher.heard(HERE) == both.here.stamp)
+        await wait_for(lambda: both.given._publisher.acknowledged(HERE) == both.here.stamp)
         ended = ReplicaEnded(job=attempt.replica.job, replica=0, attempt=1, outcome=succeeded(), released=True)
         await both.here.report_nowait(ended).wait()
         await wait_for(lambda: not both.here.orders)

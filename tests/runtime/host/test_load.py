@@ -29,20 +29,20 @@ def test_where_nobody_knows_no_load_is_told() -> None:
 def test_what_replicas_write_is_not_taken_twice_from_the_disk() -> None:
     room = DiskBudget(1000)
     assert room.mib == 960, "rounded down, so that it is not told with every file"
-    assert room.look(free_mib=970, held_mib=0) == 960
-    assert room.look(free_mib=200, held_mib=800) == 960, "they hold it, written or not"
-    assert room.look(free_mib=700, held_mib=0) == 704 - 64
-    assert room.look(free_mib=2000, held_mib=0) == 1920
+    assert room.update(free_mib=970, held_mib=0) == 960
+    assert room.update(free_mib=200, held_mib=800) == 960, "they hold it, written or not"
+    assert room.update(free_mib=700, held_mib=0) == 704 - 64
+    assert room.update(free_mib=2000, held_mib=0) == 1920
 
 
 def test_a_daemon_that_finds_its_replicas_at_work_offers_no_more_than_there_is() -> None:
     """A replica holds 600 of 1000 MiB, and wrote 500 of them before the daemon restarted."""
-    assert DiskBudget(500).look(free_mib=500, held_mib=600) == 600
+    assert DiskBudget(500).update(free_mib=500, held_mib=600) == 600
 
 
 def test_this_host_has_a_load(tmp_path: Path) -> None:
     meter = LoadMeter(tmp_path)
-    load = meter.look()
+    load = meter.measure()
     for percent in (load.cpu_percent, load.memory_percent, load.disk_percent):
         assert percent in range(0, 101, 10)
-    assert meter.look().disk_percent == load.disk_percent
+    assert meter.measure().disk_percent == load.disk_percent

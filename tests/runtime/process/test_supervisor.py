@@ -295,7 +295,7 @@ async def test_a_child_that_listens_elsewhere_is_told_so(daemon: Daemon) -> None
     port = (await daemon.event(order, RunStarted)).port
     actual = await child_pid(daemon, order)
     await until(lambda: "listens_elsewhere" in daemon.reasons(order))
-    assert daemon.reasons(order)["listens_elsewhere"] == f"listens on 127.0.0.1:{actual} instead of $PORT {port}"
+    assert daemon.reasons(order)["listens_elsewhere"] == f"listens on 127.0.0.1:{actual}, but not on $PORT {port}"
 
 
 async def test_each_run_has_a_new_port_and_the_old_one_is_free(daemon: Daemon) -> None:
