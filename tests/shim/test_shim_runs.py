@@ -205,7 +205,7 @@ def test_a_command_that_cannot_be_executed_says_why(attempt: Any) -> None:
         assert answer["ok"] is False
         assert answer["error"]["code"] == "bad_command", answer
         pin(answer["error"]["message"])
-        assert command.split()[0] in answer["error"]["message"]
+        assert command.split()[0].partition("=")[0] in answer["error"]["message"]
         assert answer["error"]["errno"] > 0
     hello = attempt.client.ask("hello")
     assert hello["last_exit"]["ended_by"] == "spawn_failed"

@@ -32,7 +32,7 @@ def test_a_limit_shortens_a_stop_in_progress_once():
     story = running()
     story.observe(Withdrawn(reason=CANCELLED))
     story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=10.0))
-    assert (stops(story), story.status.kill_at_utc) == ([("TERM", 10.0)], story.utc + 10)
+    assert (stops(story), story.status.kill_at_utc) == ([], story.utc + 10)
     story.wait(1)
     assert story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=10.0)) == []
     story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=0.0))
@@ -45,13 +45,13 @@ def test_a_stop_within_the_limit_is_left_alone():
     assert stops(story) == [("TERM", 10.0)]
 
 
-def test_a_limit_ends_a_pre_stop_command_and_keeps_the_reason():
+def test_a_pre_stop_command_runs_until_the_limit():
     story = running(stop_grace_seconds=1.0, pre_stop="sleep 1d", pre_stop_timeout_seconds=DAY)
     story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=10.0))
-    first, second = story.asked(StopRun)
-    assert first.why == "cancelled"
-    assert second.why in URGENT_REASONS
-    assert second.grace_seconds == 1.0
+    assert [each.why for each in story.asked(StopRun)] == ["cancelled"]
+    story.wait(10)
+    (kill,) = story.asked(StopRun)
+    assert (kill.signal, kill.why in URGENT_REASONS) == ("KILL", True)
 
 
 @pytest.mark.parametrize("drain_seconds", [0.0, 300.0])
