@@ -22,6 +22,8 @@ SUBMIT_FLAGS = frozenset(
         "--public",
         "--keep-prefix",
         "--preemptible",
+        "--keep-warm",
+        "--no-move",
         "--detach",
         "--dry-run",
         "--json",

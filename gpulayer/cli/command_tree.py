@@ -90,6 +90,13 @@ GROUPS = {
             "remove": ("quotas:quota_remove", "Remove an owner's quota."),
         },
     ),
+    "policy": (
+        "Set the rules for all jobs.",
+        {
+            "show": ("policy:policy_show", "Show the cluster's policy."),
+            "set": ("policy:policy_set", "Change the fair share's half-life, or the default idle timeout."),
+        },
+    ),
     "secret": (
         "Store tokens and passwords for jobs.",
         {

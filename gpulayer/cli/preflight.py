@@ -76,7 +76,10 @@ def _ineffective_options(spec: JobSpec) -> Iterator[str]:
     except InvalidRequest as error:
         yield f"Prometheus will not discover this job: {error.message}; {error.hint}"
     if spec.preemptible and spec.priority == OPTIONS["priority"].default:
-        yield f"only jobs with --priority above {spec.priority} preempt this job; --priority 0 yields to all others"
+        yield (
+            f"only jobs with --priority above {spec.priority}, and services with waiting requests, preempt this job; "
+            "--priority 0 yields to all others"
+        )
     for flag, count in (("--parallelism", spec.parallelism), ("--max-failures", spec.max_failures)):
         if count and spec.completions and count > spec.completions:
             yield f"{flag} {count} is never reached, because it exceeds --completions {spec.completions}"

@@ -148,6 +148,8 @@ class Client:
     create_token = _method(cluster_calls.create_token)
     create_join_token = _method(cluster_calls.create_join_token)
     revoke_token = _method(cluster_calls.revoke_token)
+    policy = _method(cluster_calls.policy)
+    set_policy = _method(cluster_calls.set_policy)
     quotas = _method(cluster_calls.quotas)
     set_quota = _method(cluster_calls.set_quota)
     remove_quota = _method(cluster_calls.remove_quota)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
         ListedToken,
         NewJoinTokenJson,
         NewTokenJson,
+        PolicyJson,
         QuotaJson,
         SecretJson,
     )
@@ -327,8 +328,20 @@ def revoke_token(self: object, token_id: str) -> Call[None]:
     return Call(method="DELETE", path=f"/v1/tokens/{segment(token_id, 'token')}", read=lambda response: None)
 
 
+def policy(self: object) -> Call[PolicyJson]:
+    """Return the cluster's policy: `half_life_seconds` and `idle_timeout_seconds`."""
+    return Call(path="/v1/policy", read=document)
+
+
+def set_policy(
+    self: object, *, half_life_seconds: float | None = None, idle_timeout_seconds: float | None = None
+) -> Call[PolicyJson]:
+    """Change the settings that are given, and return the policy. 0 turns a setting off."""
+    return post("/v1/policy", {"half_life_seconds": half_life_seconds, "idle_timeout_seconds": idle_timeout_seconds})
+
+
 def quotas(self: object) -> Call[list[QuotaJson]]:
-    """Return the `owner`, `max_gpus` and `held_gpus` of each owner who has a quota or holds GPUs."""
+    """Return the `owner`, `max_gpus`, `held_gpus` and `past_gpus` of each owner who has a quota or uses GPUs."""
     return Call(path="/v1/quotas", read=lambda response: array(response["quotas"]))
 
 

@@ -7,6 +7,7 @@ Invariants:
 - `end` runs once, whichever side fails, and closes the replica's connection unless its response was complete;
 - a request that was written to a replica goes to no other: it may have crashed the first. It is sent to the same one
   again, once, if a reused connection closes unanswered, as when a server closes an idle one.
+  Only a GET or HEAD whose replica is lost before it has responded goes to another.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from contextlib import suppress
 
 from gpulayer.core.gateway.request_body import model_of_json, model_of_multipart, routing_hints
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
+from gpulayer.core.gateway.websocket import CLOSE_FOR_RESTART, Frames
 from gpulayer.gateway import rewrite
 from gpulayer.gateway.client import Client
 from gpulayer.gateway.messages import CHUNKED, UNTIL_CLOSE, ChunkedBody, Malformed, RequestHead, ResponseHead, chunk
@@ -39,17 +41,8 @@ SILENCE_SECONDS = 3600.0
 class Exchange(Call):
     __slots__ = (
         *("_body", "_buffered", "_chunks", "_client", "_destination", "_grant"),
-        *("_failure", "_first_byte_at", "_status"),
-        *(
-            "_is_rechunked",
-            "_is_responding",
-            "_is_reusable",
-            "_is_reused",
-            "_was_sent",
-            "_is_tunnel",
-            "_left",
-            "_check_at",
-        ),
+        *("_failure", "_first_byte_at", "_status", "_frames", "_left", "_check_at"),
+        *("_is_rechunked", "_is_responding", "_is_reusable", "_is_reused", "_was_sent"),
         *("_request", "_response", "_response_chunks", "_response_left", "_stripped", "_upstream", "awaits_body"),
     )
 
@@ -60,7 +53,9 @@ class Exchange(Call):
         self._destination: Destination | None = None
         self._stripped = b""
         self._is_reusable = request.is_reusable
-        self._is_reused = self._is_tunnel = self._was_sent = False
+        self._is_reused = self._was_sent = False
+        self._frames: tuple[Frames, Frames] | None = None
+        """Of a WebSocket: from the client, and from the replica."""
         # The request's body.
         self.awaits_body = request.length != 0
         self._left = request.length
@@ -79,7 +74,7 @@ class Exchange(Call):
 
     @property
     def wants_input(self) -> bool:
-        return self.awaits_body or self._is_tunnel
+        return self.awaits_body or self.is_socket
 
     # --- the request ---
 
@@ -104,7 +99,8 @@ class Exchange(Call):
 
     def from_client(self, data: bytes) -> None:
         client, upstream = self._client, self._upstream
-        if self._is_tunnel:
+        if self.is_socket:
+            self._follow_frames(0, data)
             return self._forward(data)
         if self._chunks is None:
             if len(data) > self._left:
@@ -149,6 +145,7 @@ class Exchange(Call):
             return None
         service = destination.service
         self.replica, self.model = destination.replica, destination.model
+        self.is_counted = not destination.is_check(request)
         self._stripped = b"" if service.spec.keeps_prefix else destination.prefix
         body = b"" if self.awaits_body else self._joined()
         policy = service.spec.policy
@@ -190,7 +187,7 @@ class Exchange(Call):
     def _forward(self, data: bytes) -> None:
         assert self._upstream is not None
         self._upstream.write(data)
-        if not self._is_tunnel:
+        if not self.is_socket:
             self._upstream.deadline = self._upstream.loop.now + SILENCE_SECONDS
         if self._upstream.unsent and self.wants_input:
             self._pause_client()
@@ -301,11 +298,36 @@ class Exchange(Call):
         if data and not self._first_byte_at and self.service is not None:
             self._first_byte_at = client.loop.now
             self.service.responding(self)
-        if not self._is_tunnel:
-            upstream.deadline = client.loop.now + SILENCE_SECONDS
+        if self.is_socket:
+            self._follow_frames(1, data)
+        else:
+            self.active_at = client.loop.now
+            upstream.deadline = self.active_at + SILENCE_SECONDS
         if client.unsent:
             upstream.pause()
             client.rearm()
+
+    def _follow_frames(self, direction: int, data: bytes) -> None:
+        assert self._frames is not None
+        if self._frames[direction].feed(data) and self.service is not None:
+            self.service.socket_used(self)
+
+    def close_socket(self) -> None:
+        assert self._frames is not None
+        if self._frames[1].is_between_frames:
+            self._client.write(CLOSE_FOR_RESTART)
+        self.end()
+        self._client.exchange_ended(is_reusable=False)
+
+    def replica_lost(self, refusal: Refusal) -> None:
+        assert self.service is not None
+        is_safe = self._request.method in (b"GET", b"HEAD") and not self._request.length
+        if self._is_responding or not (is_safe or not self._was_sent):
+            return self.refuse(refusal)
+        if self._upstream is not None:
+            self._upstream.abandon()
+        self._upstream, self._response, self._was_sent = None, None, False
+        return self.service.repeat(self)
 
     def client_drained(self) -> None:
         if self._upstream is not None:
@@ -340,10 +362,11 @@ class Exchange(Call):
             service.succeeded(upstream.pool)
         self._response_left, more = response.length, upstream.pool.header
         if response.status == 101:
-            self._is_tunnel, self._is_reusable, self._response_left = True, False, UNTIL_CLOSE
+            self.is_socket, self._is_reusable, self._response_left = True, False, UNTIL_CLOSE
             upstream.deadline = math.inf
             more += rewrite.WEBSOCKET_HEADERS
-            self._forward(self._client.take_backlog())
+            self._frames = Frames(), Frames()
+            self.from_client(self._client.take_backlog())
         else:
             if response.length < 0:
                 self._response_chunks = ChunkedBody() if response.length == CHUNKED else None
@@ -374,7 +397,7 @@ class Exchange(Call):
 
     def refuse(self, refusal: Refusal) -> None:
         if self._is_responding:
-            if refusal.status >= 500 and not self._is_tunnel:
+            if refusal.status >= 500 and not self.is_socket:
                 self._failure = self._failure or "cut"
             # Closing without the rest of the body tells the client that the response is incomplete.
             self.end()
@@ -410,7 +433,7 @@ class Exchange(Call):
         meter.by_status[self._status // 100] += 1
         if self._failure is not None:
             meter.failures[self._failure] += 1
-        if not self._is_tunnel:
+        if not self.is_socket:
             seconds = self._client.loop.now - self.arrived_at
             meter.duration.observe(seconds)
             if self._first_byte_at:

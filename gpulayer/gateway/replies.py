@@ -47,15 +47,16 @@ class Reply(Struct, frozen=True):
 class Refusal(Exception):
     """The reason why a request is not relayed."""
 
-    def __init__(self, status: int, code: str, message: str, hint: str = "") -> None:
+    def __init__(self, status: int, code: str, message: str, hint: str = "", retry_seconds: int = 0) -> None:
         super().__init__(message)
         self.status, self.code, self.message, self.hint = status, code, message, hint
+        self.retry_seconds = retry_seconds or RETRY_AFTER_SECONDS
 
     def reply(self, *, is_openai: bool = False) -> Reply:
         """Return the error in OpenAI's shape for a /v1/ path, and otherwise in that of gpulayer's API."""
         headers = b"WWW-Authenticate: Bearer\r\n" if self.status == 401 else b""
         if self.status in (429, 503):
-            headers = b"Retry-After: %d\r\n" % RETRY_AFTER_SECONDS
+            headers = b"Retry-After: %d\r\n" % self.retry_seconds
         if not is_openai:
             return json_reply({"code": self.code, "message": self.message, "hint": self.hint}, self.status, headers)
         error = {

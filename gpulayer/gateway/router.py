@@ -12,6 +12,7 @@ from gpulayer.gateway.keys import ALL_SERVICES, Grant, Keys, cookie_header, is_s
 from gpulayer.gateway.messages import RequestHead
 from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply, json_reply, shown, sign_in_page
 from gpulayer.gateway.service import Context, Service
+from gpulayer.model.gateway import ExposedService
 from gpulayer.model.ids import JobId
 from gpulayer.wire.gateway import Routes
 
@@ -28,6 +29,11 @@ class Destination(Struct, frozen=True):
     """/s/NAME or /s/NAME.2, if the path named the service."""
     replica: int | None = None
     model: str | None = None
+
+    def is_check(self, head: RequestHead) -> bool:
+        """Return whether the request is for the path of the service's health check, as from an uptime monitor."""
+        path = self.service.spec.check_path
+        return bool(path) and head.method in (b"GET", b"HEAD") and self.target.partition(b"?")[0] == path.encode()
 
 
 class Router:
@@ -143,7 +149,7 @@ class Router:
         if prefix and head.target[len(prefix) : len(prefix) + 1] != b"/":
             return Reply(308, b"Location: %b/%b\r\n" % (prefix, head.target[len(prefix) :]))
         if grant.allows(spec):
-            return destination
+            return _idle_check(spec) if spec.is_idle and destination.is_check(head) else destination
         if (reply := _preflight(head)) is not None:
             return reply
         if head.method == b"GET" and b"text/html" in head.header(b"accept"):
@@ -175,6 +181,14 @@ class Router:
 def model_in_query(target: bytes) -> str | None:
     """Return the `model` parameter, with which a WebSocket or a GET names its model."""
     return next(iter(parse_qs(target.partition(b"?")[2].decode("latin-1")).get("model", ())), None)
+
+
+def _idle_check(spec: ExposedService) -> Reply:
+    """Answer a health check for a service that has scaled to zero, without waking it. Raises Refusal."""
+    if spec.failed_start:
+        text = f"{spec.name} is idle, and its last start failed: {spec.failed_start}"
+        raise Refusal(503, "start_failed", text, f"see gpulayer job status {spec.name}")
+    return json_reply({"state": "idle"})
 
 
 def _preflight(head: RequestHead) -> Reply | None:

@@ -1,16 +1,19 @@
 """Take each request for one service to a replica: choose, hold while none is ready, retry, and count.
 
 Invariant: between `begin` and `end`, a call is in exactly one place: held, waiting for the chooser, or with a lease.
+
+Held calls leave in the order of their arrival, each to a replica with a free slot. Once no further replica is expected,
+slots only pace the backlog: each new call pushes out the oldest, and all leave if no slot has been freed for a while.
 """
 
 from __future__ import annotations
 
 import errno
 import math
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 
 from msgspec.structs import replace
 
@@ -23,7 +26,8 @@ from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.replies import Refusal
 from gpulayer.gateway.upstream import Pool, probe
 from gpulayer.model.address import Address
-from gpulayer.model.gateway import Route
+from gpulayer.model.autoscaling import TARGET_CONCURRENCY
+from gpulayer.model.gateway import Route, ServiceLoad, Target
 from gpulayer.model.units import format_duration
 
 HELD_MAX = 1000
@@ -31,6 +35,10 @@ HELD_MAX = 1000
 WAKE_BATCH = 4
 WAKE_PAUSE_SECONDS = 0.01
 VERIFY_SECONDS = 2.0
+# Slots that stay taken for this long, as by WebSockets, no longer hold calls back, unless another replica is starting.
+STALLED_SECONDS = 10.0
+# A call that has carried nothing for this long is ended if its replica is lost, or if a socket delays another replica.
+SILENT_SECONDS = 5.0
 # An election or a daemon restart takes far less. After this long, requests that need a leader are not held.
 LEADERLESS_SECONDS = 30.0
 # Without a leader, a request waits this long for an ejected replica, which is two probes.
@@ -60,7 +68,10 @@ class Context:
 class Call:
     """One HTTP request or TCP connection on its way to a replica."""
 
-    __slots__ = ("arrived_at", "hints", "lease", "model", "replica", "sent_at", "service", "ticket")
+    __slots__ = (
+        *("active_at", "arrived_at", "hints", "is_counted", "is_socket", "lease", "model", "replica", "sent_at"),
+        *("service", "target", "ticket"),
+    )
 
     def __init__(self) -> None:
         self.service: Service | None = None
@@ -73,6 +84,12 @@ class Call:
         self.ticket = 0
         """Its name at the chooser; 0 if the chooser does not know it."""
         self.arrived_at = self.sent_at = 0.0
+        self.active_at = 0.0
+        """When its replica last sent something, or when a WebSocket last carried a message."""
+        self.target: Target | None = None
+        self.is_counted = True
+        """False while it is no use of the service: a request for the check's path, or an idle WebSocket."""
+        self.is_socket = False
 
     def send_to(self, pool: Pool) -> None:
         """Connect to the chosen replica. Raises OSError."""
@@ -80,6 +97,13 @@ class Call:
 
     def refuse(self, refusal: Refusal) -> None:
         """Tell the client that the call has failed, and call `Service.end`."""
+        raise NotImplementedError
+
+    def replica_lost(self, refusal: Refusal) -> None:
+        self.refuse(refusal)
+
+    def close_socket(self) -> None:
+        """Ask the client of a WebSocket to connect again, and call `Service.end`."""
         raise NotImplementedError
 
 
@@ -99,15 +123,26 @@ class Service:
         self._link: ChooserLink | None = None
         self._is_removed = self._is_waking = False
         self._verified_at = -math.inf
+        self._progress_at = -math.inf
+        """When a held call last got a slot, or could not have had one."""
         self.update(route)
 
     @property
     def has_replica(self) -> bool:
         return len(self._ejection.excluded) < len(self.pools)
 
+    def report(self) -> ServiceLoad:
+        """Return the load since the previous report."""
+        now = self._loop.now
+        held = [call.arrived_at for call in self.held if call.is_counted]
+        busy = {call.target.replica for call in self._leased if call.is_counted and call.target is not None}
+        return self.meter.report(now, len(held), now - min(held, default=now), tuple(sorted(busy)))
+
     # --- routes ---
 
     def update(self, route: Route) -> None:
+        if self.route.expects_more or not self.pools:
+            self._progress_at = self._loop.now
         self.route, self.spec = route, route.service
         if self.spec.policy != self.balancer.policy:
             self._change_policy()
@@ -147,10 +182,30 @@ class Service:
             self._verified_at = now
             for key, pool in self.pools.items():
                 probe(self._loop, pool.target.endpoint, partial(self._verified, key))
+        if self.route.lost or self.spec.awaited or self.spec.socket_idle_seconds:
+            for call in list(self._leased):
+                self._check_silence(call, now - max(call.active_at, call.sent_at))
         for call in list(self.held):
-            is_next = self._is_waking and len(self._excluded(call)) < len(self.pools)
-            if not is_next and (refusal := self._why_not_hold(call)) is not None:
-                call.refuse(refusal)
+            if len(self._excluded(call)) < len(self.pools):
+                self._wake()
+            elif (refusal := self._why_not_hold(call)) is not None:
+                self._refuse(call, refusal)
+
+    def _check_silence(self, call: Call, silent_seconds: float) -> None:
+        target, limit = call.target, self.spec.socket_idle_seconds
+        assert target is not None
+        if call.is_socket and call.is_counted and limit and silent_seconds >= limit:
+            call.is_counted = False
+            self.meter.ended(self._loop.now, None)
+        if target.key in self.pools:
+            return
+        is_awaited = (target.replica, target.attempt) in self.spec.awaited
+        if call.is_socket and (not call.is_counted or (is_awaited and silent_seconds >= SILENT_SECONDS)):
+            call.close_socket()
+        elif target.key in self.route.lost and silent_seconds >= SILENT_SECONDS:
+            name = f"{self.spec.name}.{target.replica}"
+            hint = "send the request again"
+            call.replica_lost(Refusal(502, "replica_failed", f"{name} was lost with its node", hint))
 
     def _probed(self, key: str, error: OSError | None) -> None:
         if self._ejection.probed(key, self._loop.now, is_reachable=error is None):
@@ -167,8 +222,24 @@ class Service:
 
     def begin(self, call: Call) -> None:
         call.service, call.arrived_at = self, self._loop.now
-        self.meter.arrived(call.arrived_at)
-        self._dispatch(call)
+        if call.is_counted:
+            self.meter.arrived(call.arrived_at)
+        if not self.held or not call.is_counted or len(self._excluded(call)) == len(self.pools):
+            self._dispatch(call)
+            return
+        # The calls that wait for a slot go first.
+        self.held[call] = None
+        if not self.route.expects_more or len(self.held) > HELD_MAX:
+            oldest = next(each for each in self.held if len(self._excluded(each)) < len(self.pools))
+            del self.held[oldest]
+            self._dispatch(oldest)
+        self._wake()
+
+    def socket_used(self, call: Call) -> None:
+        call.active_at = self._loop.now
+        if not call.is_counted:
+            call.is_counted = True
+            self.meter.arrived(call.active_at)
 
     def responding(self, call: Call) -> None:
         """Note the first byte of a response's body."""
@@ -185,21 +256,28 @@ class Service:
             reason = "connections fail" if is_unreachable else "requests keep failing"
             self._context.notify("replica_ejected", service=self.spec.name, endpoint=pool.key, reason=reason)
 
+    def repeat(self, call: Call) -> None:
+        """Send a call again that has no effect if it is repeated."""
+        self._release(call)
+        self._dispatch(call)
+
     def retry(self, call: Call, pool: Pool, error: OSError | None = None) -> None:
         """Send a call elsewhere because its connection failed. Nothing of it has reached the replica."""
         if error is not None and error.errno in _LOCAL_ERRORS:
             call.refuse(Refusal(503, "gateway_overloaded", f"the gateway cannot connect: {error.strerror}"))
             return
         self.failed(pool, is_unreachable=True)
-        self._release(call)
-        self._dispatch(call)
+        self.repeat(call)
 
     def end(self, call: Call, *, is_complete: bool = False) -> None:
         call.service = None
         if call.lease is None:
             self.held.pop(call, None)
         self._release(call)
-        self.meter.ended(self._loop.now, self._loop.now - call.sent_at if is_complete else None)
+        if call.is_counted:
+            self.meter.ended(self._loop.now, self._loop.now - call.sent_at if is_complete else None)
+        if self.held and self.pools and not self._is_waking:
+            self._loop.deferred.append(self._wake)
 
     def _release(self, call: Call) -> None:
         if call.lease is not None:
@@ -212,8 +290,8 @@ class Service:
 
     # --- choosing ---
 
-    def _dispatch(self, call: Call, *, may_ask: bool = True) -> None:
-        excluded = self._excluded(call)
+    def _dispatch(self, call: Call, *, may_ask: bool = True, full: frozenset[str] = frozenset()) -> None:
+        excluded = self._excluded(call) | full if full else self._excluded(call)
         if len(excluded) == len(self.pools):
             self._hold(call)
             return
@@ -252,6 +330,7 @@ class Service:
         call.lease, call.sent_at = lease, self._loop.now
         self._leased.add(call)
         pool = self.pools[lease.key]
+        call.target = pool.target
         try:
             call.send_to(pool)
         except OSError as error:
@@ -276,14 +355,24 @@ class Service:
         refusal = self._why_not_hold(call)
         if refusal is None and len(self.held) >= HELD_MAX:
             text = f"{HELD_MAX} requests are already waiting for a replica of {self.spec.name}"
-            refusal = Refusal(429, "queue_full", text, "try again later")
+            refusal = Refusal(429, "queue_full", text, "try again later", self._expected_wait())
         if refusal is not None:
-            call.refuse(refusal)
+            self._refuse(call, refusal)
         else:
             self.held[call] = None
         # Also after a refusal: with a hold timeout of 0, the request must still start a replica.
-        if len(self.held) <= 1 and self.spec.is_autoscaled:
+        if len(self.held) <= 1:
             self._context.on_held()
+
+    def _refuse(self, call: Call, refusal: Refusal) -> None:
+        if call.is_counted and refusal.code == "no_ready_replica":
+            self.meter.refused()
+        call.refuse(refusal)
+
+    def _expected_wait(self) -> int:
+        """Return the seconds until a replica should be ready; 0 if that is unknown."""
+        left = math.ceil(self.spec.ready_at_utc - time.time())
+        return left if left > 0 else 0 if self.route.is_starting else self.spec.start_seconds
 
     def _why_not_hold(self, call: Call) -> Refusal | None:
         name = self.spec.name
@@ -299,9 +388,10 @@ class Service:
             cause = "has no leader" if self._context.has_daemon else "has no running daemon"
             text = f"{name} has no ready replica, and this node {cause}"
             return Refusal(503, "no_leader", text, "see gpulayer status, or use another node")
-        if waited >= self.spec.hold_seconds:
-            text = f"no replica of {name} became ready within {format_duration(self.spec.hold_seconds)}"
-            return Refusal(503, "no_ready_replica", text, status)
+        if waited >= self.spec.hold_seconds or (self.spec.is_idle and not call.is_counted):
+            text = f"no replica of {name} became ready within {format_duration(min(waited, self.spec.hold_seconds))}"
+            text += f"; its last start failed: {self.spec.failed_start}" if self.spec.failed_start else ""
+            return Refusal(503, "no_ready_replica", text, status, self._expected_wait())
         return None
 
     def _wake(self) -> None:
@@ -311,11 +401,29 @@ class Service:
             self._wake_some()
 
     def _wake_some(self) -> None:
-        servable = (call for call in self.held if len(self._excluded(call)) < len(self.pools))
-        calls = list(islice(servable, WAKE_BATCH))
-        self._is_waking = bool(calls)
-        if calls:
+        sent = 0
+        while sent < WAKE_BATCH and (found := self._next_held()) is not None:
+            del self.held[found[0]]
+            self._dispatch(found[0], full=found[1], may_ask=not found[1])
+            sent += 1
+        self._is_waking = sent > 0
+        if sent:
             self._loop.later(WAKE_PAUSE_SECONDS, self._wake_some)
-        for call in calls:
-            del self.held[call]
-            self._dispatch(call)
+
+    def _next_held(self) -> tuple[Call, frozenset[str]] | None:
+        """Return the oldest held call that may leave, and the replicas that have no slot for it."""
+        now, expects_more = self._loop.now, self.route.expects_more
+        slots = self.spec.slots or (TARGET_CONCURRENCY if expects_more else 0)
+        full = frozenset(key for key in self.pools if 0 < slots <= self.balancer.load(key))
+        is_stalled = not expects_more and now - self._progress_at >= STALLED_SECONDS
+        for call in self.held if self.pools else ():
+            excluded = self._excluded(call)
+            if len(excluded | full) < len(self.pools):
+                self._progress_at = now
+                return call, full
+            if len(excluded) < len(self.pools):
+                if is_stalled or now - call.arrived_at >= self.spec.hold_seconds:
+                    return call, frozenset()
+                if not excluded:
+                    break  # every slot is taken
+        return None

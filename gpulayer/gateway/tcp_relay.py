@@ -54,6 +54,7 @@ class Relay(Call):
             self._client.pause()
 
     def from_replica(self, data: bytes) -> None:
+        self.active_at = self._client.loop.now
         self._client.write(data)
         if self._client.unsent and self._upstream is not None:
             self._upstream.pause()

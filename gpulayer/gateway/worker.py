@@ -36,7 +36,8 @@ from gpulayer.wire import gateway as wire
 
 TICK_SECONDS = 0.25
 REPORT_SECONDS = 1.0
-EARLY_REPORT_SECONDS = 0.1
+# More than the gap after which a replica is idle (core/leader/yields.py).
+EARLY_REPORT_SECONDS = 0.12
 RETIRE_SECONDS_MAX = 3600.0
 NOTICES_PER_REPORT = 20
 # For listeners, chooser links and idle connections to replicas.
@@ -127,9 +128,9 @@ class Worker:
         self._report()
 
     def _report(self) -> None:
-        now, chooser = self.loop.now, self._context.own_chooser
+        chooser = self._context.own_chooser
         services = self.router.services.values()
-        loads = [(service.spec, service.meter.report(now, len(service.held))) for service in services]
+        loads = [(service.spec, service.report()) for service in services]
         traffic = {service.spec.job: taken for service in services if (taken := service.traffic.take()) is not None}
         rejected = dict(self.clients.rejected)
         self.clients.rejected.clear()
@@ -143,17 +144,21 @@ class Worker:
                 is_retiring=self._exit_at is not None,
                 chooser_port=None if chooser is None else chooser.port,
                 problems=tuple(filter(None, (self._certificates.problem, *self._relay_problems))),
-                loads=tuple(load for spec, load in loads if spec.is_autoscaled),
+                loads=tuple(load for spec, load in loads if spec.is_autoscaled or load.held or load.refused),
                 traffic=traffic,
                 rejected=rejected,
             )
             self._daemon.send(status)
 
     def _report_early(self) -> None:
-        """Report a held request at once, because it may have to start a replica."""
+        """Report a held request at once, because it may have to start a replica.
+
+        A second report covers the requests that were held meanwhile, and shows which replicas have stayed idle.
+        """
         if self.loop.now - self._early_report_at >= EARLY_REPORT_SECONDS:
             self._early_report_at = self.loop.now
             self.loop.deferred.append(self._report)
+            self.loop.later(EARLY_REPORT_SECONDS, self._report)
 
     def _notify(self, event: str, **details: str) -> None:
         if self._daemon is not None and self._notices_left > 0:

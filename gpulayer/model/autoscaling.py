@@ -7,8 +7,9 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from gpulayer.model.job import JobSpec
+from gpulayer.model.replica import Reason
 
-Cause: TypeAlias = Literal["request", "load", "unneeded", "range"]
+Cause: TypeAlias = Literal["request", "load", "unneeded", "range", "yielded"]
 
 TARGET_CONCURRENCY = 8
 # Assumed until a start of the service has been measured.
@@ -39,6 +40,8 @@ class Decision(Struct, frozen=True, kw_only=True):
     in_flight: int = 0
     arrival_rate: float = 0.0
     """Requests per second."""
+    detail: str = ""
+    """For a yield: to which job, and why."""
 
 
 class Surplus(Struct, frozen=True, kw_only=True):
@@ -46,6 +49,27 @@ class Surplus(Struct, frozen=True, kw_only=True):
 
     since_utc: float
     needed: int
+
+
+class Use(Struct, frozen=True, kw_only=True):
+    """How often a service has been used lately (model/pool.py)."""
+
+    sessions: float = 0.0
+    """A count in which older sessions have faded, as of `at_utc`."""
+    at_utc: float = 0.0
+    """The time of the last request that was known when this was stored."""
+
+
+class StartFailure(Struct, frozen=True, kw_only=True):
+    """The latest start of a service that has had no ready replica since."""
+
+    reason: Reason
+    revision: int
+    attempts: int
+    """`Job.attempts` at the time, which tells a new placement from another run of the same one."""
+    at_utc: float
+    count: int = 1
+    """How many placements in a row have failed."""
 
 
 class Autoscaling(Struct, frozen=True, kw_only=True):
@@ -56,6 +80,10 @@ class Autoscaling(Struct, frozen=True, kw_only=True):
     decision: Decision | None = None
     """The latest one."""
     decided_at_utc: float = 0.0
+    use: Use = Use()
+    spare: int = 0
+    """How many replicas run only because of `keep_warm`."""
+    failed_start: StartFailure | None = None
 
 
 class CurrentLoad(Struct, frozen=True, kw_only=True):
@@ -102,4 +130,5 @@ def describe_decision(decision: Decision) -> str:
         "load": f"the load rose ({load})",
         "unneeded": f"the load fell ({load})" if decision.replicas else "the service is idle",
         "range": "the count was outside the range",
+        "yielded": decision.detail,
     }[decision.cause]

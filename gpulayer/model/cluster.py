@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from operator import attrgetter
 from typing import ClassVar, Literal
@@ -13,15 +13,16 @@ from msgspec import Struct
 from msgspec.structs import force_setattr
 
 from gpulayer.model import ranges
-from gpulayer.model.autoscaling import Autoscaling
+from gpulayer.model.autoscaling import Autoscaling, StartFailure
 from gpulayer.model.batch import PARALLELISM_MAX
-from gpulayer.model.ids import JobId, NodeId, TokenId
+from gpulayer.model.ids import JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.job import TOGETHER_MAX, JobSpec
 from gpulayer.model.job_table import JobTable
 from gpulayer.model.node import Node
 from gpulayer.model.owners import token_owner
-from gpulayer.model.replica import Assignment, Outcome, Reason
+from gpulayer.model.policy import ClusterPolicy, PastUse
+from gpulayer.model.replica import Assignment, DeviceShare, Outcome, Reason
 from gpulayer.model.secret import Secret
 from gpulayer.model.trust import Authority, JoinToken, KeyRing
 
@@ -191,6 +192,23 @@ class Rollout(Struct, frozen=True, kw_only=True):
     """The nodes that could not pull the new image ahead, although another node has it."""
 
 
+class Claim(Struct, frozen=True, kw_only=True):
+    """Room that is being freed for one replica of a job. No other job gets it (core/placement/claims.py)."""
+
+    node: NodeId
+    devices: tuple[DeviceShare, ...] = ()
+    since_utc: float = 0.0
+
+
+def without_claims(claims: Iterable[Claim], nodes: Iterable[NodeId]) -> tuple[Claim, ...]:
+    """Return the claims that remain after one replica was placed on each of these nodes."""
+    left = list(claims)
+    for node in nodes if left else ():
+        if (used := next((each for each in left if each.node == node), None)) is not None:
+            left.remove(used)
+    return tuple(left)
+
+
 class Job(Struct, frozen=True, kw_only=True):
     id: JobId
     name: str
@@ -226,6 +244,12 @@ class Job(Struct, frozen=True, kw_only=True):
     """The latest replicas that were preempted for this job, as NAME.N."""
     owner: str = ""
     """Who submitted it. Empty for a job from before feature level 1."""
+    claims: tuple[Claim, ...] = ()
+    """Oldest first, and at most one for each replica that needs a placement."""
+    displaced: tuple[str, ...] = ()
+    """The latest replicas that yielded or moved for this job, as NAME.N."""
+    moved_at_utc: float = 0.0
+    """When one of its replicas last began to move for another job."""
 
     def position(self, index: int) -> int:
         """Return where the replica with this index is, or belongs, in `replicas`."""
@@ -264,6 +288,49 @@ class Job(Struct, frozen=True, kw_only=True):
         """Whether it holds resources, or is exposed or being updated. Any other live job only waits."""
         holds = any(replica.assignment is not None or replica.others for replica in self.replicas)
         return holds or self.spec.is_exposed or self.rollout is not None
+
+    def assignment_on(self, node: NodeId, devices: tuple[DeviceShare, ...]) -> Assignment:
+        """Return a stand-in for an instance that is not placed yet, for calculations of capacity."""
+        needs = self.spec.requirements
+        return Assignment(
+            replica=ReplicaId(self.id, -1),
+            attempt=0,
+            node=node,
+            revision=self.revision,
+            devices=devices,
+            cpus_milli=needs.cpus_milli,
+            memory_mib=needs.memory_mib,
+            disk_mib=needs.disk_mib,
+        )
+
+    @property
+    def is_waking(self) -> bool:
+        """Whether a request has scaled it up from zero, and its replica is not placed."""
+        decision = None if self.autoscaling is None else self.autoscaling.decision
+        is_woken = decision is not None and decision.cause == "request" and self.spec.min_replicas == 0
+        return is_woken and self.size == 1 and all(replica.assignment is None for replica in self.replicas)
+
+    @property
+    def spare(self) -> int:
+        """How many unneeded replicas it keeps warm. Any other job may take their room."""
+        if not self.spec.keep_warm or self.autoscaling is None or self.rollout is not None or self.stopping is not None:
+            return 0
+        least = 1 if self.spec.min_replicas is None else self.spec.min_replicas
+        return max(0, min(self.autoscaling.spare, self.size - least))
+
+    @property
+    def failed_start(self) -> StartFailure | None:
+        """The failed start of the current revision, until a replica has been ready."""
+        failed = self.autoscaling.failed_start if self.autoscaling is not None and self.spec.is_autoscaled else None
+        return failed if failed is not None and failed.revision == self.revision else None
+
+    @property
+    def unplaced(self) -> int:
+        """How many replicas need a placement, including those that are blocked for now."""
+        if self.stopping is not None:
+            return 0
+        count = sum(each.outcome is None and (each.assignment is None or each.is_to_move) for each in self.replicas)
+        return count + (0 if self.tasks is None else ranges.count(self.tasks.pending))
 
     def spec_of(self, revision: int) -> JobSpec:
         """Return the specification of a revision, or the current one if that revision is not retained."""
@@ -423,6 +490,9 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By owner: the most GPUs, in thousandths, that the owner's jobs may hold together."""
     secrets: Mapping[str, Mapping[str, Secret]] = {}
     """By owner, then by name."""
+    policy: ClusterPolicy = msgspec.field(default_factory=ClusterPolicy)
+    past_use: Mapping[str, PastUse] = {}
+    """By owner: the GPU time of the instances that have ended."""
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

@@ -70,13 +70,14 @@ def _validate_dependencies(given: Mapping[str, Any], options: Mapping[str, Optio
     for dependents, needed, what, example in (
         (("public", "keep_prefix"), ("expose", "models"), "a service that is exposed over HTTP", expose),
         (
-            ("hold_timeout_seconds", "min_replicas", "max_replicas"),
+            ("hold_timeout_seconds", "max_wait_seconds", "min_replicas", "max_replicas"),
             ("expose", "models", "expose_port"),
             "an exposed service",
             expose,
         ),
         (("min_replicas",), ("max_replicas",), "an upper limit", maximum),
         (("target_concurrency", "scale_down_after_seconds"), ("max_replicas",), "autoscaling", maximum),
+        (("keep_warm", "socket_idle_seconds"), ("max_replicas",), "autoscaling", maximum),
     ):
         for name in dependents:
             if name in given and given.keys().isdisjoint(needed):

@@ -144,6 +144,34 @@ FEATURES: tuple[Feature, ...] = (
         name="forced stops",
         formats=("StopJob.force", "StopDrained.grace_seconds_max", "Assignment.grace_seconds_max"),
     ),
+    Feature(
+        level=2,
+        name="claims on freed room",
+        formats=("Job.claims", "Claim", "Claimed", "CommitPlan.claims"),
+    ),
+    Feature(
+        level=2,
+        name="backfill",
+        formats=("Assignment.placed_at_utc", "Assignment.borrowed_from", "Placement.borrowed_from"),
+    ),
+    Feature(
+        level=2,
+        name="yielding to other services",
+        formats=(
+            *("MakeRoom", "JobSpec.max_wait_seconds", "Job.displaced"),
+            *("Decision.cause=yielded", "Decision.detail", "Autoscaling.use", "Autoscale.use"),
+            *("Autoscaling.failed_start", "Autoscale.failed_start"),
+        ),
+    ),
+    Feature(level=2, name="warm replicas", formats=("JobSpec.keep_warm", "Autoscaling.spare", "Autoscale.spare")),
+    Feature(level=2, name="idle WebSockets", formats=("JobSpec.socket_idle_seconds",)),
+    Feature(
+        level=2,
+        name="defragmentation",
+        formats=("Defragment", "EndMoves", "JobSpec.move", "Job.moved_at_utc", "Assignment.makes_room_for"),
+    ),
+    Feature(level=2, name="idle timeouts", formats=("JobSpec.idle_timeout_seconds", "ReportIdleGpus")),
+    Feature(level=2, name="cluster policy", formats=("SetPolicy", "ClusterState.policy", "ClusterState.past_use")),
     # Add new features above this line.
 )
 

@@ -22,6 +22,9 @@ EXPOSED_MAX = 256
 MODELS_MAX = 8
 MODEL_BYTES_MAX = 128
 KEYS_MAX = 1000
+# So do these, for each service.
+AWAITED_MAX = 16
+TEXT_BYTES_MAX = 200
 
 
 class ExposedService(Struct, frozen=True, kw_only=True):
@@ -44,6 +47,20 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     replica_end: int = 1
     """One more than its highest replica index."""
     created_at_utc: int = 0
+    slots: int = 0
+    """The requests that one replica should serve at a time, if the job states that."""
+    socket_idle_seconds: float | None = None
+    check_path: str = ""
+    """Requests for this path do not count as use."""
+    is_idle: bool = False
+    awaited: tuple[tuple[int, int], ...] = ()
+    """The index and attempt of each stopping instance whose room another replica is waiting for."""
+    start_seconds: int = 0
+    """The measured start time of a service that scales to zero; 0 if it is unknown."""
+    ready_at_utc: int = 0
+    """When its first replica should be ready, or was; 0 if that is unknown."""
+    failed_start: str = ""
+    """Why its last start failed."""
 
 
 class GatewayKey(Struct, frozen=True, kw_only=True):
@@ -71,6 +88,7 @@ class Target(Struct, frozen=True, kw_only=True):
     """The utilization of its GPUs, if the service balances on it and the driver reports it."""
     is_suspect: bool = False
     """Its host does not respond, so it gets no request before a probe has reached it."""
+    attempt: int = 0
 
     @property
     def key(self) -> str:
@@ -87,6 +105,10 @@ class Route(Struct, frozen=True, kw_only=True):
     """A replica may become ready without any action by the leader."""
     chooser: Address | None = None
     """The gateway that chooses a replica for each request."""
+    expects_more: bool = False
+    """A replica is in its first start, and so will probably be listed."""
+    lost: tuple[str, ...] = ()
+    """The keys of the replicas on nodes that were declared lost."""
 
 
 class ServiceLoad(Struct, frozen=True, kw_only=True):
@@ -109,6 +131,12 @@ class ServiceLoad(Struct, frozen=True, kw_only=True):
     """The total time that the completed requests spent at replicas."""
     idle_seconds: float | None = None
     """The time since the last request ended: 0 while there is one, None if this gateway has seen none."""
+    held_seconds: float = 0.0
+    """How long the oldest held request has waited."""
+    refused: int = 0
+    """Requests that were refused because no replica became ready within the hold timeout."""
+    busy: tuple[int, ...] = ()
+    """The indexes of the replicas that have a request. A worker of release 0.2.0 reports none."""
 
 
 class GatewayFacts(Struct, frozen=True, kw_only=True):

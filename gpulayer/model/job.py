@@ -535,6 +535,16 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             **_ADDED_IN_PLACE,
         ),
     ] = HOLD_SECONDS
+    max_wait_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "How long a held request waits for room before a busy replica of another service yields its GPUs.",
+            group="gateway",
+            default_text="3 start times",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = None
     drain_timeout_seconds: Annotated[
         float | None,
         option(
@@ -585,6 +595,26 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             "How long a replica must be unneeded before it is stopped.",
             group="autoscaling",
             default_text="derived from the start time",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = None
+    keep_warm: Annotated[
+        bool,
+        option(
+            "flag",
+            "Keep an unneeded replica loaded until another job needs its room.",
+            group="autoscaling",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = False
+    socket_idle_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "A WebSocket that has been silent for this long no longer counts as a request.",
+            group="autoscaling",
+            least=1,
+            default_text="it counts while it is open",
             **_ADDED_IN_PLACE,
         ),
     ] = None
@@ -701,6 +731,29 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             added=True,
         ),
     ] = False
+    move: Annotated[
+        bool,
+        option(
+            "flag",
+            "Whether a service, or preemptible work, may be moved to another node so that a waiting job fits.",
+            group="policy",
+            cli="no-move",
+            cli_help="Never move it to another node so that a waiting job fits. Use this for a notebook.",
+            in_place=True,
+            added=True,
+        ),
+    ] = True
+    idle_timeout_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "End the job, after a warning, when its GPUs have been unused for this long. 0 means never.",
+            group="policy",
+            in_place=True,
+            added=True,
+            default_text="the cluster's policy, normally never",
+        ),
+    ] = None
     shm_size_mib: Annotated[
         int | None,
         option(
@@ -762,6 +815,9 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         if self.pre_stop is None and self.pre_stop_timeout_seconds != PRE_STOP_SECONDS:
             problem, hint = " has no effect without {other}", "add {other}, or remove {field}; in an update, unset both"
             raise InvalidOption(OPTIONS["pre_stop_timeout_seconds"], problem, hint=hint, other=OPTIONS["pre_stop"])
+        if self.idle_timeout_seconds and not self.requirements.gpus_milli:
+            problem, hint = " watches GPUs, and this job has none", "add {gpus}, or remove {field}"
+            raise InvalidOption(OPTIONS["idle_timeout_seconds"], problem, hint=hint, gpus=OPTIONS["gpus_milli"])
         if self.workdir is not None:
             workdir = OPTIONS["workdir"]
             if not self.workdir.startswith("/"):
@@ -871,6 +927,11 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     @property
     def policy(self) -> Policy:
         return self.balance or ("prefix" if self.models else "least")
+
+    @property
+    def stop_seconds(self) -> float:
+        """The longest time from a stop request to SIGKILL."""
+        return self.stop_grace_seconds + (0.0 if self.pre_stop is None else self.pre_stop_timeout_seconds)
 
     @property
     def is_autoscaled(self) -> bool:

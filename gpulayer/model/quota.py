@@ -28,6 +28,12 @@ def held_by_owner(state: ClusterState) -> Counter[str]:
     return held
 
 
+def stopping_by_owner(state: ClusterState, owner: str) -> int:
+    """Return the GPUs, in thousandths, that the owner's instances are about to release."""
+    replicas = (each for job in state.job_table.active.values() if job.owner == owner for each in job.replicas)
+    return sum(milli_of(copy) for each in replicas for copy in each.copies if copy.withdrawn or each.outcome)
+
+
 def is_exempt(state: ClusterState, job: Job, replica: Replica) -> bool:
     """Return whether a waiting replica may be placed above the quota, because the cluster is moving it.
 
@@ -37,5 +43,6 @@ def is_exempt(state: ClusterState, job: Job, replica: Replica) -> bool:
     own = replica.assignment
     if own is None or any(other.withdrawn for other in replica.others):
         return False
-    is_forced = own.device_fault is not None or own.start_failed or "draining" in state.nodes[own.node].marks
+    is_forced = own.device_fault is not None or own.start_failed or own.makes_room_for is not None
+    is_forced |= "draining" in state.nodes[own.node].marks
     return is_forced and job.spec.requirements.gpus_milli <= milli_of(own)

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from gpulayer.model.check import CheckStatus
-from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 
 REASON_CODES: tuple[str, ...] = (
     "queued",
@@ -84,9 +84,12 @@ REASON_CODES: tuple[str, ...] = (
     "dependency_failed",
     "preempted",
     "preempting",
+    "yielded",
+    "start_failed",
+    "idle_timeout",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
-DRAIN_REASONS = ("replaced", "scaled_down", "moved")
+DRAIN_REASONS = ("replaced", "scaled_down", "moved", "yielded")
 
 
 # The reasons for a failed start in which the host is at fault and the job never ran.
@@ -203,10 +206,20 @@ class Assignment(Struct, frozen=True, kw_only=True):
     gang: Gang | None = None
     grace_seconds_max: float | None = None
     """Set by a forced cancel or a drain's deadline: the stop takes at most this long, whatever the job asks for."""
+    placed_at_utc: float = 0.0
+    """0 for an instance that was placed before feature level 2."""
+    borrowed_from: JobId | None = None
+    """It is preemptible, and uses room that is reserved for this job, which may preempt it at any priority."""
+    makes_room_for: JobId | None = None
+    """It moves to another node, so that this job fits (core/cluster/moves.py)."""
 
     @property
     def id(self) -> AttemptId:
         return AttemptId(self.replica, self.attempt)
+
+    @property
+    def has_yielded(self) -> bool:
+        return self.withdrawn is not None and self.withdrawn.code == "yielded"
 
     @property
     def may_drain(self) -> bool:

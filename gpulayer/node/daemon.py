@@ -159,6 +159,7 @@ class Daemon:
             placeable=self._placeable,
             membership_file=self._membership,
             table=self._peers.table,
+            activity=self._monitor.reporter.activity,
             on_change=self._changes.notify,
         )
 

@@ -37,6 +37,7 @@ from gpulayer.core.leader.node_loss import (
     ProbeHost,
     member_view,
 )
+from gpulayer.core.leader.pool import Pool
 from gpulayer.core.leader.voter_selection import ChangeVoters
 from gpulayer.core.orders.leader_discovery import LeaderSearch
 from gpulayer.core.orders.lease import Leases
@@ -569,6 +570,12 @@ class Leading:
             lambda effect: self.propose(effect.command),
             checks=False,
         )
+        self.pool = Driven(
+            process,
+            Pool(self.leader.core.planner, self.leader.core.placeable, process.local_now, self.working.now_utc),
+            lambda effect: self.propose(effect.command),
+            checks=False,
+        )
         # Across.follows compares the assignments with the committed state, which is cheaper.
         self.book = Driven(process, OrderPublisher(), self._tell, checks=False)
         self.is_over = False
@@ -595,7 +602,8 @@ class Leading:
     def end(self, leader: NodeId | None) -> None:
         for told in self.book.core.step(LeadershipLost(leader=leader), self.obeying.process.local_now):
             self._tell(told)
-        self.is_over = self.leader.is_over = self.losses.is_over = self.book.is_over = self.autoscaler.is_over = True
+        self.is_over = self.leader.is_over = self.losses.is_over = self.book.is_over = True
+        self.autoscaler.is_over = self.pool.is_over = True
 
     def _each(self, seconds: float, call: Callable[[], None]) -> None:
         def again() -> None:
@@ -614,7 +622,7 @@ class Leading:
     def _follow(self) -> None:
         self._is_following = False
         if not self.is_over:
-            for core in (self.leader, self.losses, self.book, self.autoscaler):
+            for core in (self.leader, self.losses, self.book, self.autoscaler, self.pool):
                 core.put(StateAdvanced(state=self.state))
 
     # --- inputs ---------------------------------------------------------------------------------------------------
@@ -645,6 +653,7 @@ class Leading:
         report = node_report(node, facts, said, is_alive=is_alive)
         self.leader.put(report)
         self.autoscaler.put(report)
+        self.pool.put(report)
 
     def _look_at_places(self) -> None:
         """Update the placeable nodes, like node/leader/placeable.py."""
@@ -726,7 +735,8 @@ class Leading:
             case LeaseWanted(serial=serial):
                 self._if_it_leads(partial(self.losses.put, LeaseAsked(node=node, serial=serial)))
             case LoadReported(worker=worker, loads=loads):
-                self.autoscaler.put(LoadObserved(node=node, worker=worker, loads=loads))
+                for core in (self.autoscaler, self.pool):
+                    core.put(LoadObserved(node=node, worker=worker, loads=loads))
             case OrdersHeard():
                 self.book.put(OrdersAcknowledged(node=node, message=frame))
             case Reported(report=report):

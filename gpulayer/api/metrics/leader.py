@@ -10,6 +10,7 @@ from gpulayer.api.metrics.exposition import Exposition, Labels
 from gpulayer.api.metrics.job_census import JobCensus
 from gpulayer.core.metrics.leader_counts import COMMIT_BOUNDS_SECONDS, QUEUE_BOUNDS_SECONDS
 from gpulayer.core.metrics.service_counts import OTHER
+from gpulayer.model.pool import expected_wait_seconds
 
 SERVICES_MAX = 1000
 # Several heartbeats, so that one stall does not count.
@@ -22,7 +23,7 @@ def write_leader(out: Exposition, current: ClusterView, census: JobCensus) -> No
     if current.node.cluster.leads:
         _write_members(out, current)
         _write_queue(out, current.node)
-        _write_services(out, census)
+        _write_services(out, census, current.now_utc)
 
 
 def _write_counts(out: Exposition, node: NodeFacade) -> None:
@@ -34,7 +35,10 @@ def _write_counts(out: Exposition, node: NodeFacade) -> None:
     ended = {(result,): count for result, count in counts.jobs_ended.items()}
     out.counters("jobs_ended_total", "Jobs that have ended, by result.", ("result",), ended)
     causes = {(cause,): count for cause, count in counts.disruptions.items()}
-    out.counters("disruptions_total", "Replicas that were lost, preempted, relocated or retried.", ("cause",), causes)
+    text = "Replicas that were lost, preempted, relocated, retried or moved, or that yielded."
+    out.counters("disruptions_total", text, ("cause",), causes)
+    text = "Replicas of a service that yielded their GPUs to another job."
+    out.counters("yields_total", text, ("job_name", "to", "cause"), dict(counts.yields))
 
 
 def _write_members(out: Exposition, current: ClusterView) -> None:
@@ -60,7 +64,8 @@ def _write_queue(out: Exposition, node: NodeFacade) -> None:
     out.gauge("queue_oldest_wait_seconds", "The longest time that one of the queued jobs has waited.", oldest)
 
 
-def _write_services(out: Exposition, census: JobCensus) -> None:
+def _write_services(out: Exposition, census: JobCensus, now_utc: float) -> None:
+    waits: dict[Labels, float] = {}
     wanted: Counter[Labels] = Counter()
     ready: Counter[Labels] = Counter()
     looping: Counter[Labels] = Counter()
@@ -70,6 +75,10 @@ def _write_services(out: Exposition, census: JobCensus) -> None:
         wanted[name] += job.size
         ready[name] += sum(each.state == "ready" for each in replicas)
         looping[name] += sum(each.crash_loop is not None for each in replicas)
+        if place < SERVICES_MAX and (wait := 0.0 if ready[name] else expected_wait_seconds(job, now_utc)) is not None:
+            waits |= {name: wait} if job.spec.is_autoscaled else {}
+    text = "How long a request to an autoscaled service would wait for a ready replica."
+    out.gauges("service_expected_wait_seconds", text, ("job_name",), waits)
     out.gauges("service_replicas_wanted", "Replicas that the service should have.", ("job_name",), wanted)
     out.gauges("service_replicas_ready", "Ready replicas of the service.", ("job_name",), ready)
     out.gauges("service_replicas_crash_looping", "Replicas whose runs keep ending early.", ("job_name",), looping)

@@ -304,7 +304,9 @@ def _without_seconds(replica: ReplicaView) -> ReplicaView:
 async def _status(
     current: ClusterView, job: Job, caller: Caller, *, is_latest_wanted: bool = False, also: Sequence[int] = ()
 ) -> JobStatusJson:
-    view = current.view_for(caller, job, also=also)
+    view, node = current.view_for(caller, job, also=also), current.node
+    is_queued = node.cluster.leads and bool(job.waiting_replicas())
+    expected_start_utc = node.planner.expected_start(current.state, job, node.placeable.now()) if is_queued else None
     placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt and replica.node_id}
     owners = {attempt: replica.node_id or current.node.node_id for attempt, replica in placed.items()}
     wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)]
@@ -325,7 +327,8 @@ async def _status(
             view, replicas=tuple(replace(each, check=latest.get(each.index, each.check)) for each in view.replicas)
         ),
         job.spec,
-        autoscaling=autoscaling_to_json(job, current.node.metrics.load_of(job.id)),
+        autoscaling=autoscaling_to_json(job, node.metrics.load_of(job.id), ready=view.ready, now_utc=current.now_utc),
+        expected_start_utc=expected_start_utc,
         sandboxes={attempt.replica.index: path for attempt, path in sandboxes.items() if path is not None},
         sandbox_states={attempt.replica.index: each.sandbox_state for attempt, each in details.items()},
         last_lines={each.replica.index: list(details[each].lines) or _missing(details[each]) for each in wanted},

@@ -7,12 +7,14 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.core.cluster.commands import SetQuota
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import NotFound
 from gpulayer.model.owners import OWNER_PATTERN, QUOTA_GPUS_MAX
+from gpulayer.model.policy import UNITS_PER_MILLI
 from gpulayer.model.quota import held_by_owner
 from gpulayer.model.units import MILLI
 from gpulayer.wire.api.fields import shown
@@ -33,10 +35,13 @@ def quota_of(state: ClusterState, owner: str) -> float | None:
 
 @operation("GET", "/v1/quotas", role="read", users="all")
 async def quotas(request: Request) -> QuotasJson:
-    """List the owners who have a quota or hold GPUs."""
-    state = node_of(request).cluster.state
-    held = held_by_owner(state)
-    return {"quotas": [_document(state, owner, held) for owner in sorted({*state.quotas, *+held} - {""})]}
+    """List the owners who have a quota, hold GPUs, or have held some lately."""
+    node = node_of(request)
+    state, held = node.cluster.state, held_by_owner(node.cluster.state)
+    found = (_document(node, owner, held) for owner in sorted({*state.quotas, *+held, *state.past_use} - {""}))
+    return {
+        "quotas": [each for each in found if each["max_gpus"] is not None or each["held_gpus"] or each["past_gpus"]]
+    }
 
 
 @operation("POST", "/v1/quotas/{owner}", role="admin", errors=(404, 409, 507))
@@ -44,7 +49,7 @@ async def set_quota(request: Request, body: QuotaRequestBody) -> QuotaJson:
     """Limit the GPUs that an owner's jobs hold together. Further work waits, and nothing that runs is stopped."""
     node, owner = node_of(request), _owner(request)
     await node.cluster.propose(SetQuota(owner=owner, gpus_milli=round(body.max_gpus * MILLI)))
-    return _document(node.cluster.state, owner, held_by_owner(node.cluster.state))
+    return _document(node, owner, held_by_owner(node.cluster.state))
 
 
 @operation("DELETE", "/v1/quotas/{owner}", role="admin", responses={204: Content()}, errors=(404, 409, 507))
@@ -61,5 +66,8 @@ def _owner(request: Request) -> str:
     return owner
 
 
-def _document(state: ClusterState, owner: str, held: Counter[str]) -> QuotaJson:
-    return {"owner": owner, "max_gpus": quota_of(state, owner), "held_gpus": share(held[owner])}
+def _document(node: NodeFacade, owner: str, held: Counter[str]) -> QuotaJson:
+    state = node.cluster.state
+    node.planner.index.follow(state)
+    past = round(node.planner.index.past_use(owner, node.cluster.time_utc()) / UNITS_PER_MILLI / MILLI, 3)
+    return {"owner": owner, "max_gpus": quota_of(state, owner), "held_gpus": share(held[owner]), "past_gpus": past}

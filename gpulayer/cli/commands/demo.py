@@ -13,6 +13,7 @@ from pathlib import Path
 from gpulayer.cli.demo import background
 from gpulayer.cli.demo.cluster import Cluster, removed_afterwards, sigterm_as_interrupt
 from gpulayer.cli.demo.failures import show_failures
+from gpulayer.cli.demo.yielding import ONE_GPU
 from gpulayer.cli.render import print_now
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import format_duration
@@ -21,7 +22,8 @@ from gpulayer.model.units import format_duration
 def demo(*, keep: bool = False, stop: bool = False) -> int:
     """Run a three-node demo cluster on this host, and watch it recover from failures.
 
-    It kills a replica, a daemon and the leader while a service handles requests, and then cleans up.
+    It kills a replica, a daemon and the leader while a service handles requests, lets two models share one pretend
+    GPU, and then cleans up.
 
     Parameters
     ----------
@@ -39,7 +41,7 @@ def demo(*, keep: bool = False, stop: bool = False) -> int:
     with (
         sigterm_as_interrupt(),
         removed_afterwards(Path(tempfile.mkdtemp(prefix="gpulayer-demo-")).resolve()) as directory,
-        Cluster(directory, begun) as cluster,
+        Cluster(directory, begun, ONE_GPU) as cluster,
     ):
         show_failures(cluster)
         cluster.leave()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 import sys
 import time
@@ -184,6 +185,9 @@ def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()
         print_line(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
     if scaling := found.get("autoscaling"):  # absent from a 0.1.0 daemon's response
         _print_autoscaling(scaling)
+    if (at_utc := found.get("expected_start_utc")) and at_utc > time.time():
+        left = format_duration(math.ceil(at_utc - time.time()))
+        print_line(f"expected start: by {utc(at_utc)} (in {left}), judging by the time limits of other jobs")
     if (tasks := found.get("tasks")) and (indices := found["task_indices"]):
         _print_array(found, tasks, indices)
         return
@@ -231,6 +235,12 @@ def _print_autoscaling(scaling: AutoscalingJson) -> None:
     start_text = "unknown" if start is None else format_duration(round(start, 1))
     throughput_text = "unknown" if throughput is None else f"{throughput:.3g} requests/s per replica"
     print_line(f"  measured: start time {start_text}, throughput {throughput_text}")
+    if scaling.get("spare_replicas"):  # absent from the responses of earlier releases
+        print_line(
+            f"  warm: {counted(scaling['spare_replicas'], 'unneeded replica')}, until another job needs the room"
+        )
+    if wait := scaling.get("expected_wait_seconds"):
+        print_line(f"  expected wait for a request: {format_duration(math.ceil(wait))}")
     if last := scaling["last_decision"]:
         print_line(f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {last['text']}")
 

@@ -11,16 +11,16 @@ from gpulayer.model.owners import token_owner
 
 
 def quota_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
-    """List the owners who have a quota or hold GPUs."""
+    """List the owners who have a quota or use GPUs. PAST GPUS is their recent mean, which counts in the queue."""
     found = connection.client().quotas()
     if json:
         print_json(found)
         return
-    rows = [
-        Row((each["owner"], f"{each['held_gpus']:g}", "-" if each["max_gpus"] is None else f"{each['max_gpus']:g}"))
-        for each in found
-    ]
-    print_table(("OWNER", "HELD GPUS", "MAX GPUS"), rows, is_whole_elsewhere=True)
+    rows = []
+    for each in found:
+        most = "-" if each["max_gpus"] is None else f"{each['max_gpus']:g}"
+        rows.append(Row((each["owner"], f"{each['held_gpus']:g}", most, f"{each.get('past_gpus', 0):.3g}")))
+    print_table(("OWNER", "HELD GPUS", "MAX GPUS", "PAST GPUS"), rows, is_whole_elsewhere=True)
 
 
 def quota_set(owner: str, /, *, max_gpus: float, json: Json = False, connection: Connection = LOCAL) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.demo.cluster import LEAVE_SECONDS_MAX, NODES, READY_SECONDS_MAX, Cluster, Node, wait_for
 from gpulayer.cli.demo.service import SERVER, Traffic
+from gpulayer.cli.demo.yielding import show_yielding
 from gpulayer.cli.render import print_now
 from gpulayer.client.requests import batch, service
 from gpulayer.client.sync import Job
@@ -66,6 +67,7 @@ def show_failures(cluster: Cluster) -> None:
         raise GpulayerError("no request succeeded", hint="report this as a bug")
     job.cancel(wait=CANCEL_SECONDS_MAX)
     report("gpulayer job cancel demo: all of its processes have ended")
+    show_yielding(cluster, script)
     for node in cluster.nodes:
         _audit(node)
     report("gpulayer audit: 0 differences")

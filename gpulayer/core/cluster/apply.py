@@ -23,11 +23,15 @@ from gpulayer.core.cluster import (
     eviction,
     feature_levels,
     holds,
+    idle_gpus,
     images,
     lost_nodes,
     maintenance,
+    moves,
     node_blocks,
     plans,
+    policy,
+    preemption,
     quota_changes,
     registry,
     relocation,
@@ -39,6 +43,7 @@ from gpulayer.core.cluster import (
 )
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.claims import inheriting
 from gpulayer.core.cluster.instances import (
     describe_outcome,
     killed,
@@ -82,7 +87,7 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     if entry.by:
         # The reason of a cancellation names the caller, and its events quote the reason.
         events = tuple(event.made_by(entry.by, is_named=isinstance(entry.command, cmd.StopJob)) for event in events)
-    return replace(applied, events=events)
+    return replace(applied, state=policy.charged(stamped, applied.state), events=events)
 
 
 def _applied(state: ClusterState, command: cmd.Command) -> Applied:
@@ -187,6 +192,16 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return secrets.remove_secret(state, command)
         case cmd.SetQuota():
             return quota_changes.set_quota(state, command)
+        case cmd.SetPolicy():
+            return policy.set_policy(state, command)
+        case cmd.MakeRoom():
+            return preemption.make_room(state, command)
+        case cmd.Defragment():
+            return moves.defragment(state, command)
+        case cmd.EndMoves():
+            return moves.end_moves(state, command)
+        case cmd.ReportIdleGpus():
+            return idle_gpus.report(state, command)
         case _:
             assert_never(command)
 
@@ -432,6 +447,8 @@ def _replica_refused(state: ClusterState, command: cmd.ReplicaRefused) -> Applie
         if job.stopping is not None:
             freed = replace(freed, outcome=Outcome(result="cancelled", reason=assignment.withdrawn or command.reason))
     job, more = images.after_refusal(state, with_replica(job, freed), assignment, command.reason)
+    if command.reason.code == "device_unavailable":  # such as memory that the previous instance has not yet freed
+        job = inheriting(state, job)
     applied = finish(state, job, events + more)
     return replace(applied, events=applied.events + observed_events)
 

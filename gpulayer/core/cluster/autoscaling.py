@@ -21,6 +21,7 @@ def autoscale(state: ClusterState, command: Autoscale) -> Applied:
         return rejected(state, "refused", f"{job.name} is {'parked' if job.is_parked else 'not autoscaled'}")
     measured, decision = command.measured, command.decision
     record = replace(job.autoscaling or Autoscaling(), measured=measured, surplus=command.surplus)
+    record = replace(record, use=command.use, spare=command.spare, failed_start=command.failed_start)
     if decision is None:
         return finish(state, replace(job, autoscaling=record), ())
     if decision.was != job.size or decision.replicas == job.size:

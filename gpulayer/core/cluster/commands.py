@@ -6,12 +6,12 @@ and apply() validates it again, because the state may have changed in between.
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
-from gpulayer.model.autoscaling import Decision, Measurements, Surplus
-from gpulayer.model.cluster import Role
+from gpulayer.model.autoscaling import Decision, Measurements, StartFailure, Surplus, Use
+from gpulayer.model.cluster import Claim, Role
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
 from gpulayer.model.image import ImagePin
 from gpulayer.model.job import JobSpec
@@ -191,6 +191,9 @@ class Autoscale(Struct, frozen=True, kw_only=True):
     decision: Decision | None = None
     not_ready: tuple[int, ...] = ()
     """As in ScaleJob."""
+    use: Use = Use()
+    spare: int = 0
+    failed_start: StartFailure | None = None
 
 
 class StopReplica(Struct, frozen=True, kw_only=True):
@@ -251,6 +254,7 @@ class Placement(Struct, frozen=True, kw_only=True):
     devices: tuple[DeviceShare, ...] = ()
     weighed: str = ""
     """The score and runner-up nodes, encoded by placement/score.py."""
+    borrowed_from: JobId | None = None
 
 
 class Closed(Struct, frozen=True, kw_only=True):
@@ -265,6 +269,13 @@ class Preemption(Struct, frozen=True, kw_only=True):
 
     victim: AttemptId
     job: JobId
+
+
+class Claimed(Struct, frozen=True, kw_only=True):
+    """The room that a plan's preemptions free for one replica of `job`."""
+
+    job: JobId
+    claim: Claim
 
 
 class CommitPlan(Struct, frozen=True, kw_only=True):
@@ -283,6 +294,52 @@ class CommitPlan(Struct, frozen=True, kw_only=True):
     rules: int = 0
     """The planner version. Plans of other versions may differ."""
     preemptions: tuple[Preemption, ...] = ()
+    claims: tuple[Claimed, ...] = ()
+
+
+class MakeRoom(Struct, frozen=True, kw_only=True):
+    """Stop all of these instances or none, and claim their room for a service that has no replica.
+
+    A replica above its service's minimum yields, and any other victim is preempted. `known` are the job's claims that
+    the proposer saw, so that a repeated decision stops nothing more.
+    """
+
+    job: JobId
+    claim: Claim
+    victims: tuple[AttemptId, ...]
+    cause: Literal["requests", "max_wait", "first_start"]
+    waited_seconds: float = 0.0
+    known: tuple[Claim, ...] = ()
+
+
+class Move(Struct, frozen=True, kw_only=True):
+    """An instance that must leave its node, and the room that its replica gets instead."""
+
+    attempt: AttemptId
+    to: Claim
+
+
+class Defragment(Struct, frozen=True, kw_only=True):
+    """Move all of these instances or none, and claim their room for `job`."""
+
+    job: JobId
+    claim: Claim
+    moves: tuple[Move, ...]
+
+
+class EndMoves(Struct, frozen=True, kw_only=True):
+    """Let the instances stay that have not yet moved for `job`, and drop its claims."""
+
+    job: JobId
+
+
+class ReportIdleGpus(Struct, frozen=True, kw_only=True):
+    """Warn that a job's GPUs are unused or, if `stops_in_seconds` is 0, end it. For an array this concerns one task."""
+
+    attempt: AttemptId
+    """One of the idle instances, which must still be running."""
+    idle_seconds: float
+    stops_in_seconds: float
 
 
 class ReplicaEnded(Struct, frozen=True, kw_only=True):
@@ -502,6 +559,13 @@ class SetQuota(Struct, frozen=True, kw_only=True):
     gpus_milli: int | None
 
 
+class SetPolicy(Struct, frozen=True, kw_only=True):
+    """Change the cluster's policy. None keeps a setting."""
+
+    half_life_seconds: float | None = None
+    idle_timeout_seconds: float | None = None
+
+
 class RevokeToken(Struct, frozen=True, kw_only=True):
     """Revoke an API token or a join token."""
 
@@ -574,6 +638,11 @@ Command: TypeAlias = (
     | SetQuota
     | SetSecret
     | RemoveSecret
+    | MakeRoom
+    | Defragment
+    | EndMoves
+    | ReportIdleGpus
+    | SetPolicy
 )
 
 

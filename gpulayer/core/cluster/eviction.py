@@ -28,10 +28,10 @@ from gpulayer.model.replica import Assignment, Outcome, Reason
 
 
 def is_leaving(job: Job, copy: Assignment, node: Node) -> bool:
-    """Return whether an instance must move: a drain, a failed GPU, an old revision, or a block it caused."""
+    """Return whether an instance must move: a drain, a failed GPU, an old revision, a block, or for another job."""
     if job.spec.kind != "service":
         return False
-    if job.is_outdated(copy):
+    if job.is_outdated(copy) or copy.makes_room_for is not None:
         return True
     block = block_over(node, copy) if copy.start_failed else None
     return "draining" in node.marks or copy.device_fault is not None or (block is not None and block.times > 0)

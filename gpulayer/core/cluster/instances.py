@@ -11,7 +11,7 @@ from gpulayer.core.cluster.applied import event_of
 from gpulayer.model import ranges
 from gpulayer.model.cluster import ClusterState, FailedPlacement, Job, Replica
 from gpulayer.model.event import Event
-from gpulayer.model.ids import NodeId
+from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.units import counted
 
@@ -157,6 +157,15 @@ def failed_on(replica: Replica, node: NodeId, time_utc: float) -> Replica:
     """Make the planner prefer other nodes for the replica."""
     failed = (*replica.failed_placements, FailedPlacement(node=node, at_utc=time_utc))
     return replace(replica, failed_placements=failed[-MOVES_MAX:])
+
+
+def running(state: ClusterState, attempt: AttemptId) -> tuple[Job, Replica, Assignment] | None:
+    """Return an instance with its job and replica, unless it is stopping or gone."""
+    job = state.jobs.get(attempt.replica.job)
+    if job is None or job.stopping is not None or (replica := job.find_replica(attempt.replica.index)) is None:
+        return None
+    copy = replica.copy(attempt.attempt)
+    return None if copy is None or copy.withdrawn is not None or replica.outcome is not None else (job, replica, copy)
 
 
 def node_name(state: ClusterState, node: NodeId) -> str:

@@ -11,14 +11,15 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.claims import trimmed
 from gpulayer.core.cluster.gangs import with_rendezvous
 from gpulayer.core.cluster.instances import (
     with_job,
     with_primary,
     with_replica,
 )
-from gpulayer.core.cluster.preemption import preempt
-from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.core.cluster.preemption import has_quota_after, preempt
+from gpulayer.model.cluster import ClusterState, Job, Replica, without_claims
 from gpulayer.model.event import Event
 from gpulayer.model.features import level_of
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
@@ -82,7 +83,7 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         if not _is_within_quota(state, job, replica, held):
             dropped.append(placement)
             continue
-        assignment = _assignment(placement, job, replica)
+        assignment = _assignment(placement, job, replica, state)
         held.add(assignment)
         held.by_owner[job.owner] += job.spec.requirements.gpus_milli
         replica = replace(replica, attempts=placement.attempt, weighed=placement.weighed, carried_restarts=0)
@@ -104,9 +105,12 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         return replace(made, result=Accepted(dropped=made.result.dropped + gone))
     for id, replicas in changed.items():
         job = _with_replicas(state.jobs[id], replicas)
+        if job.claims:
+            nodes = (each.node for each in command.placements if each.job == id and each not in dropped)
+            job = trimmed(replace(job, claims=without_claims(job.claims, nodes)))
         state = with_job(state, job if job.spec.nodes is None else with_rendezvous(state, job))
-    stuck = {id for id in {each.job for each in command.preemptions} if _waits_for_quota(state, id, held)}
-    state, preempted = preempt(state, (each for each in command.preemptions if each.job not in stuck))
+    stuck = {id for id in {each.job for each in command.preemptions} if _waits_for_quota(state, id, held, command)}
+    state, preempted = preempt(state, [each for each in command.preemptions if each.job not in stuck], command.claims)
     return Applied(
         state=replace(state, planned_at=command.based_on),
         result=Accepted(dropped=tuple(dropped)),
@@ -119,11 +123,14 @@ def _is_within_quota(state: ClusterState, job: Job, replica: Replica, held: _Hel
     return quota is None or not milli or held.by_owner[job.owner] + milli <= quota or is_exempt(state, job, replica)
 
 
-def _waits_for_quota(state: ClusterState, id: JobId, held: _Held) -> bool:
+def _waits_for_quota(state: ClusterState, id: JobId, held: _Held, plan: cmd.CommitPlan) -> bool:
     """Return whether room would be of no use to a job, because its quota has shrunk since the plan was made."""
     job = state.jobs.get(id)
     if job is None or job.owner not in state.quotas:
         return False
+    if any(each.job == id for each in plan.claims):
+        victims = (each.victim for each in plan.preemptions if each.job == id)
+        return not has_quota_after(state, job, victims)
     waiting = job.waiting_replicas()
     count = len(waiting) if job.starts_together else 1
     return not any(_is_within_quota(state, job, job.replica(index), held, count) for index in waiting)
@@ -185,7 +192,7 @@ def _devices_hold(placement: cmd.Placement, needs: Requirements, node: Node, hel
     return True
 
 
-def _assignment(placement: cmd.Placement, job: Job, replica: Replica) -> Assignment:
+def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: ClusterState) -> Assignment:
     return Assignment(
         replica=ReplicaId(job.id, placement.replica),
         attempt=placement.attempt,
@@ -197,6 +204,8 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica) -> Assignm
         disk_mib=job.spec.requirements.disk_mib,
         restart_serial=replica.restart_serial,
         carried_restarts=replica.carried_restarts,
+        placed_at_utc=state.time_utc if state.feature_level >= level_of("Assignment.placed_at_utc") else 0.0,
+        borrowed_from=placement.borrowed_from,
     )
 
 

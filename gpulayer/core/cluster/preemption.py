@@ -1,48 +1,138 @@
-"""Apply the preemptions of a plan. core/placement/preemption.py chooses the victims.
+"""Stop instances so that a waiting job fits. core/placement/preemption.py chooses the victims.
 
-A victim is stopped like any other instance. Its replica returns to the queue, and uses up no retry.
+A preempted replica returns to the queue, and uses up no retry. A replica that yields is removed, as by a scale-down,
+and finishes its requests first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import event_of
-from gpulayer.core.cluster.commands import Preemption
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.claims import with_claims
+from gpulayer.core.cluster.commands import Claimed, MakeRoom, Preemption
 from gpulayer.core.cluster.gangs import regrouped
-from gpulayer.core.cluster.instances import node_name, stopped_there, with_job, with_replica
-from gpulayer.model.cluster import ClusterState
+from gpulayer.core.cluster.instances import node_name, running, stopped_there, with_job, with_replica
+from gpulayer.core.cluster.scaling import without_replicas
+from gpulayer.model.autoscaling import Autoscaling, Decision
+from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
-from gpulayer.model.replica import Reason
+from gpulayer.model.ids import AttemptId, JobId
+from gpulayer.model.pool import is_settled, may_preempt, surplus
+from gpulayer.model.quota import held_by_owner, is_exempt, milli_of, stopping_by_owner
+from gpulayer.model.replica import Assignment, Reason
+from gpulayer.model.units import format_duration
 
 # How many of its latest victims a job remembers, for `job explain`.
 VICTIMS_KEPT = 8
 
 
-def preempt(state: ClusterState, preemptions: Iterable[Preemption]) -> tuple[ClusterState, list[Event]]:
-    """Stop the victims that still consent, for the jobs that still wait."""
-    events, victims = [], set()
+def preempt(
+    state: ClusterState, preemptions: Iterable[Preemption], claims: Sequence[Claimed]
+) -> tuple[ClusterState, list[Event]]:
+    """Stop a plan's victims that still consent, for the jobs that still wait."""
+    events, victims, served = list[Event](), set[JobId](), set[JobId]()
     for each in preemptions:
-        index = each.victim.replica.index
-        job, other = state.jobs.get(each.victim.replica.job), state.jobs.get(each.job)
-        replica = job.find_replica(index) if job is not None else None
-        copy = replica.copy(each.victim.attempt) if replica is not None else None
-        if job is None or other is None or replica is None or copy is None or copy.withdrawn or replica.outcome:
+        found, other = running(state, each.victim), state.jobs.get(each.job)
+        if found is None or other is None or not other.waiting_replicas():
             continue
-        if not job.spec.preemptible or job.spec.priority >= other.spec.priority or not other.waiting_replicas():
+        job, replica, copy = found
+        if job.spare and is_settled(replica) and job.id != other.id:
+            state, more = _yielded(state, copy, other.id, "warm", "because it was only kept warm")
+        elif may_preempt(other, job, copy):
+            state, more = preempted(state, copy, other.id, _why_preempted(other, job))
+        else:
             continue
-        text = f"preempted by {other.name} (priority {other.spec.priority}; this job has {job.spec.priority})"
-        replica = stopped_there(replica, copy, Reason(code="preempted", text=text))
-        replica = replace(replica, preemptions=replica.preemptions + 1, preempted_by=other.name)
-        name, node = f"{job.name}.{index}", node_name(state, copy.node)
-        state = with_job(state, with_replica(job, replica))
-        state = with_job(state, replace(other, preempted=(*other.preempted, name)[-VICTIMS_KEPT:]))
+        events += more
         victims.add(job.id)
-        data = (("attempt", str(copy.attempt)), ("by", other.id))
-        events += [
-            event_of(state, "replica.preempted", f"{name} {text}", job=job.id, replica=index, node=node, data=data),
-            event_of(state, "job.preempting", f"{other.name} preempts {name} on {node}", job=other.id, node=node),
-        ]
-    return replace(state, jobs=state.job_table.with_jobs(regrouped(state.jobs[id]) for id in sorted(victims))), events
+        served.add(other.id)
+    for id in sorted(served) if claims else ():
+        state = with_job(state, with_claims(state, state.jobs[id], (each.claim for each in claims if each.job == id)))
+    return with_gangs_stopped(state, victims), events
+
+
+def make_room(state: ClusterState, command: MakeRoom) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None or not job.waiting_replicas() or job.claims != command.known:
+        return rejected(state, "refused", f"job {command.job} no longer needs room")
+    node = state.nodes.get(command.claim.node)
+    if node is None or node.closed or not has_quota_after(state, job, command.victims):
+        return rejected(state, "refused", f"{job.name} could not use the room")
+    why = {
+        "requests": "which has requests waiting",
+        "max_wait": f"whose requests have waited {format_duration(max(0.0, round(command.waited_seconds, 1)))}",
+        "first_start": "for its first start",
+    }[command.cause]
+    after, events = state, list[Event]()
+    for attempt in command.victims:
+        if (found := running(after, attempt)) is None or found[0].id == job.id:
+            return rejected(state, "refused", f"instance {attempt} is not running")
+        victim, replica, copy = found
+        if surplus(victim) and is_settled(replica) and (victim.spare or victim.spec.priority <= job.spec.priority):
+            after, more = _yielded(after, copy, job.id, command.cause, why)
+        elif may_preempt(job, victim, copy, has_requests=True):
+            after, more = preempted(after, copy, job.id, f"preempted by {job.name}, {why}")
+        else:
+            return rejected(state, "refused", f"{victim.name} no longer gives way to {job.name}")
+        events += more
+    after = with_gangs_stopped(after, {attempt.replica.job for attempt in command.victims})
+    after = with_job(after, with_claims(after, after.jobs[job.id], (command.claim,)))
+    return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=tuple(events))
+
+
+def has_quota_after(state: ClusterState, job: Job, victims: Iterable[AttemptId]) -> bool:
+    """Return whether the job is within its quota once the victims, and the instances that are stopping, are gone."""
+    quota, milli, waiting = state.quotas.get(job.owner), job.spec.requirements.gpus_milli, job.waiting_replicas()
+    if quota is None or not milli or any(is_exempt(state, job, job.replica(index)) for index in waiting):
+        return True
+    found = filter(None, (running(state, each) for each in victims))
+    freed = stopping_by_owner(state, job.owner) + sum(milli_of(copy) for of, _, copy in found if of.owner == job.owner)
+    return held_by_owner(state)[job.owner] - freed + milli * (len(waiting) if job.starts_together else 1) <= quota
+
+
+def preempted(state: ClusterState, copy: Assignment, by: JobId, text: str) -> tuple[ClusterState, list[Event]]:
+    """Requeue an instance's replica. The caller then applies `with_gangs_stopped`."""
+    job, other, index = state.jobs[copy.replica.job], state.jobs[by], copy.replica.index
+    replica = stopped_there(job.replica(index), copy, Reason(code="preempted", text=text))
+    replica = replace(replica, preemptions=replica.preemptions + 1, preempted_by=other.name)
+    name, node = f"{job.name}.{index}", node_name(state, copy.node)
+    state = with_job(state, with_replica(job, replica))
+    state = with_job(state, replace(other, preempted=(*other.preempted, name)[-VICTIMS_KEPT:]))
+    data = (("attempt", str(copy.attempt)), ("by", other.id))
+    return state, [
+        event_of(state, "replica.preempted", f"{name} {text}", job=job.id, replica=index, node=node, data=data),
+        event_of(state, "job.preempting", f"{other.name} preempts {name} on {node}", job=other.id, node=node),
+    ]
+
+
+def with_gangs_stopped(state: ClusterState, victims: Iterable[JobId]) -> ClusterState:
+    return replace(state, jobs=state.job_table.with_jobs(regrouped(state.jobs[id]) for id in sorted(victims)))
+
+
+def displacing(job: Job, name: str) -> Job:
+    return replace(job, displaced=(*job.displaced, name)[-VICTIMS_KEPT:])
+
+
+def _why_preempted(by: Job, victim: Job) -> str:
+    if victim.spec.priority >= by.spec.priority:
+        return f"preempted by {by.name}, whose reserved room it had borrowed"
+    return f"preempted by {by.name} (priority {by.spec.priority}; this job has {victim.spec.priority})"
+
+
+def _yielded(
+    state: ClusterState, copy: Assignment, to: JobId, cause: str, why: str
+) -> tuple[ClusterState, list[Event]]:
+    job, other, index = state.jobs[copy.replica.job], state.jobs[to], copy.replica.index
+    name, node, text = f"{job.name}.{index}", node_name(state, copy.node), f"yielded to {other.name}, {why}"
+    decision = Decision(was=job.size, replicas=job.size - 1, cause="yielded", detail=text)
+    record = replace(job.autoscaling or Autoscaling(), decision=decision, decided_at_utc=state.time_utc)
+    state = with_job(state, displacing(other, name))
+    state = without_replicas(state, replace(job, autoscaling=record), [index], Reason(code="yielded", text=text)).state
+    data = (("attempt", str(copy.attempt)), ("to", other.id), ("cause", cause))
+    taking = f"{other.name} takes the room of {name} on {node}"
+    return state, [
+        event_of(state, "replica.yielded", f"{name} {text}", job=job.id, replica=index, node=node, data=data),
+        event_of(state, "job.making_room", taking, job=other.id, node=node),
+    ]

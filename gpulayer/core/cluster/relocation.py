@@ -15,6 +15,7 @@ from gpulayer.core.cluster.instances import (
     failed_on,
     node_name,
     released_event,
+    running,
     stopped_there,
     with_copy,
     with_replica,
@@ -24,7 +25,6 @@ from gpulayer.core.cluster.termination import finish
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
 from gpulayer.model.features import level_of
-from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Assignment, Reason
 
 # A start that fails with one of these codes has executed nothing.
@@ -40,7 +40,7 @@ _NEVER_EXECUTED = (
 
 
 def permit_restart(state: ClusterState, command: PermitRestart) -> Applied:
-    found = _find(state, command.attempt)
+    found = running(state, command.attempt)
     if found is None:
         return rejected(state, "refused", f"instance {command.attempt} is not running")
     job = found[0]
@@ -70,7 +70,7 @@ def may_move(state: ClusterState, job: Job, copy: Assignment, restarts: int) -> 
 
 
 def move_replica(state: ClusterState, command: MoveReplica) -> Applied:
-    found = _find(state, command.attempt)
+    found = running(state, command.attempt)
     if found is None or not may_move(state, found[0], found[2], command.restarts - 1):
         return rejected(state, "refused", f"instance {command.attempt} cannot be moved")
     job, replica, copy = found
@@ -106,14 +106,6 @@ def retry_elsewhere(state: ClusterState, job: Job, replica: Replica, command: Re
 def _has_moves_left(state: ClusterState, replica: Replica) -> bool:
     is_supported = state.feature_level >= level_of("MoveReplica")
     return is_supported and len(replica.failed_nodes(state.time_utc)) < MOVES_MAX
-
-
-def _find(state: ClusterState, attempt: AttemptId) -> tuple[Job, Replica, Assignment] | None:
-    job = state.jobs.get(attempt.replica.job)
-    if job is None or job.stopping is not None or (replica := job.find_replica(attempt.replica.index)) is None:
-        return None
-    copy = replica.copy(attempt.attempt)
-    return None if copy is None or copy.withdrawn is not None or replica.outcome is not None else (job, replica, copy)
 
 
 def _moved(state: ClusterState, job: Job, copy: Assignment, reason: Reason) -> Event:

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.claims import inheriting
 from gpulayer.core.cluster.commands import ParkJob, ScaleJob, StopReplica
 from gpulayer.core.cluster.instances import (
     describe_outcome,
@@ -74,7 +75,7 @@ def resized(
     if surplus > 0:
         highest_first = [replica.index for replica in reversed(job.wanted)]
         going = highest_first if keeps_ranks else _first_to_go(job, frozenset(not_ready))
-        return _without(state, job, going[:surplus])
+        return without_replicas(state, job, going[:surplus])
     if surplus < 0:
         return _with_more(state, job, -surplus)
     return Applied(state=state, result=Accepted(job=job.id, name=job.name))
@@ -95,7 +96,7 @@ def _outside_range(job: Job, replicas: int) -> Rejected | None:
 
 def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
     if (array := state.jobs.get(command.job)) is not None and array.tasks is not None:
-        return _cancel_task(state, array, command.replica)
+        return cancel_task(state, array, command.replica, Reason(code="cancelled", text="cancelled by a user"))
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
@@ -112,7 +113,7 @@ def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
     if command.shrinks and (outside := _outside_range(job, job.size - 1)) is not None:
         return Applied(state=state, result=outside)
     if command.shrinks:
-        return _without(state, job, [replica.index])
+        return without_replicas(state, job, [replica.index])
     if replica.outcome is not None or replica.assignment is None:
         is_how = (
             f"has ended ({describe_outcome(replica.outcome)})"
@@ -128,14 +129,13 @@ def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
     return _placed_again(state, job, replica)
 
 
-def _cancel_task(state: ClusterState, job: Job, index: int) -> Applied:
+def cancel_task(state: ClusterState, job: Job, index: int, why: Reason) -> Applied:
     replica = job.find_replica(index)
     if replica is None:
         return rejected(state, "not_found", f"job {job.name} has no task {index}")
     if replica.outcome is not None or job.stopping is not None:
         how = f"has ended ({describe_outcome(replica.outcome)})" if replica.outcome else "is stopped with its job"
         return rejected(state, "refused", f"{job.name}.{index} {how}", "no action needed")
-    why = Reason(code="cancelled", text="cancelled by a user")
     # The outcome is set now, so that neither a retry nor a node's refusal can start the task again.
     own = None if replica.assignment is None else stopped(replica.assignment, why)
     ended = replace(with_others_stopped(replica, why), assignment=own, outcome=Outcome(result="cancelled", reason=why))
@@ -178,9 +178,9 @@ def _first_to_go(job: Job, not_ready: Collection[int]) -> list[int]:
     return [replica.index for replica in sorted(job.wanted, key=merit)]
 
 
-def _without(state: ClusterState, job: Job, indexes: Collection[int]) -> Applied:
+def without_replicas(state: ClusterState, job: Job, indexes: Collection[int], why: Reason | None = None) -> Applied:
     most = job.size - len(indexes)
-    why = Reason(code="scaled_down", text=f"{job.name} was scaled down to {counted(most, 'replica')}")
+    why = why or Reason(code="scaled_down", text=f"{job.name} was scaled down to {counted(most, 'replica')}")
     replicas = [_retired(each, why) if each.index in indexes else each for each in job.replicas]
     if not most:
         return _scaled(state, job, replace(job, replicas=tuple(replicas), is_idle=True, rollout=None), indexes)
@@ -215,7 +215,8 @@ def _with_more(state: ClusterState, job: Job, number: int) -> Applied:
 
 def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]) -> Applied:
     if job.autoscaling is not None:  # the scale-down delay was for the previous count
-        job = replace(job, autoscaling=replace(job.autoscaling, surplus=None))
+        spare = max(0, job.autoscaling.spare - before.size + job.size) if job.size < before.size else 0
+        job = replace(job, autoscaling=replace(job.autoscaling, surplus=None, spare=spare))
     indexes = tuple(sorted(changed))
     listed = ", ".join(f"{job.name}.{index}" for index in indexes[:5])
     listed += f" and {len(indexes) - 5} more" if len(indexes) > 5 else ""
@@ -250,5 +251,5 @@ def _placed_again(state: ClusterState, job: Job, replica: Replica) -> Applied:
         node=node,
         data=(("attempt", str(replica.assignment.attempt)),),
     )
-    finished = finish(state, with_replica(job, anew), (event,))
+    finished = finish(state, inheriting(state, with_replica(job, anew)), (event,))
     return replace(finished, result=Accepted(job=job.id, name=job.name, replicas=(replica.index,)))

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import arrays
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of
+from gpulayer.core.cluster.claims import trimmed
 from gpulayer.core.cluster.gangs import regrouped
 from gpulayer.core.cluster.instances import describe_outcome, with_job, withdraw_all
 from gpulayer.core.cluster.retries import retried
@@ -84,6 +85,7 @@ def finish(state: ClusterState, job: Job, events: tuple[Event, ...]) -> Applied:
     result, collected, changed = Accepted(job=job.id, name=job.name), list(events), [job]
     while changed:  # not recursive, because a chain of dependencies may be thousands of jobs long
         job, more = arrays.settled(state, regrouped(changed.pop()))
+        job = trimmed(job)
         collected += more
         if job.stopping is None or any(replica.copies for replica in job.replicas):
             state = with_job(state, job)

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.claims import inheriting
 from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas, ReplicaEnded, UpdateJob
 from gpulayer.core.cluster.eviction import judged
 from gpulayer.core.cluster.exposure import exposure_conflict
@@ -138,7 +139,7 @@ def replace_replicas(state: ClusterState, command: ReplaceReplicas) -> Applied:
                 data=(("attempt", str(own.attempt)),),
             ),
         )
-    return finish(state, job, events)
+    return finish(state, inheriting(state, job), events)
 
 
 def end_rollout(state: ClusterState, command: EndRollout) -> Applied:
@@ -187,7 +188,7 @@ def ended_while_updated(
         code=command.outcome.reason.code,
         text=f"replica {replica.index} ended on {node_name(state, copy.node)}: {describe_outcome(command.outcome)}",
     )
-    return finish(state, *rolled_back(state, with_replica(job, freed), why))
+    return finish(state, *rolled_back(state, inheriting(state, with_replica(job, freed)), why))
 
 
 def runs_alike(one: JobSpec, other: JobSpec) -> bool:
@@ -231,7 +232,12 @@ def _revised(
     replicas = tuple(_with_revision(replica, revised, alike, proven_up_to) for replica in job.replicas)
     revised = replace(revised, replicas=replicas, rollout=rollout)
     is_unproven = proven_up_to < job.revision and any(not copy.was_adopted for each in replicas for copy in each.copies)
-    is_done = all(replica.retired or _has_revision(replica, revised.revision) for replica in replicas)
+    # A replica that waits for room would have started in the same way without this update.
+    may_wait = job.rollout is None and job.revision in alike and state.feature_level >= level_of("Job.claims")
+    is_done = all(
+        replica.retired or _has_revision(replica, revised.revision) or (may_wait and replica.assignment is None)
+        for replica in replicas
+    )
     if not job.size or (is_done and not (is_unproven or revised.has_changed_check)):
         revised = replace(revised, rollout=None)  # nothing has to be replaced
     return replace(judged(revised, state.nodes), past=_remembered(revised))

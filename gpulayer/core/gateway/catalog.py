@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from hashlib import blake2b
 
 from gpulayer.core.views.gossiped_jobs import KnownJob, known_jobs
 from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState, Job
-from gpulayer.model.gateway import Catalog, ExposedService, GatewayKey, Route, Target
+from gpulayer.model.gateway import AWAITED_MAX, TEXT_BYTES_MAX, Catalog, ExposedService, GatewayKey, Route, Target
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.node_view import Table
+from gpulayer.model.pool import measured_start, ready_at_utc
+from gpulayer.model.replica import Endpoint
 
 
 def catalog_of(state: ClusterState) -> Catalog:
@@ -22,7 +25,7 @@ def catalog_of(state: ClusterState) -> Catalog:
 
 
 def _exposed(job: Job) -> ExposedService:
-    spec = job.spec
+    spec, failed = job.spec, job.failed_start
     running = {copy.revision for replica in job.replicas for copy in replica.copies if copy.withdrawn is None}
     # Only the newest of them, which bounds the catalog's size.
     past = [(each, models) for each in sorted(running) if (models := job.spec_of(each).models) != spec.models][-1:]
@@ -41,7 +44,32 @@ def _exposed(job: Job) -> ExposedService:
         is_parked=job.is_parked,
         replica_end=max((replica.index + 1 for replica in job.wanted), default=0),
         created_at_utc=int(job.submitted_at_utc),
+        slots=spec.target_concurrency or 0,
+        socket_idle_seconds=spec.socket_idle_seconds,
+        check_path=_check_path(job),
+        is_idle=job.is_idle,
+        awaited=_awaited(job),
+        start_seconds=math.ceil(measured_start(job) or 0) if spec.min_replicas == 0 else 0,
+        ready_at_utc=math.ceil(ready_at_utc(job) or 0) if spec.min_replicas == 0 else 0,
+        failed_start="" if failed is None else failed.reason.text.encode()[:TEXT_BYTES_MAX].decode(errors="ignore"),
     )
+
+
+def _check_path(job: Job) -> str:
+    """Return the path of an autoscaled service's check, unless its users probably request that path too."""
+    check = job.spec.check
+    if not job.spec.is_autoscaled or check is None or check.path is None or check.method not in ("GET", "HEAD"):
+        return ""
+    path = check.path.partition("?")[0]
+    is_for_users = path in ("/", f"/s/{job.name}/") or path.startswith("/v1/")
+    return "" if is_for_users or len(path.encode()) > TEXT_BYTES_MAX else path
+
+
+def _awaited(job: Job) -> tuple[tuple[int, int], ...]:
+    stopping = [copy for replica in job.replicas for copy in replica.others if copy.withdrawn is not None]
+    if stopping and not job.claims and not any(job.replicas[index].is_to_move for index in job.waiting_replicas()):
+        stopping = [copy for copy in stopping if copy.makes_room_for or copy.has_yielded]
+    return tuple((copy.replica.index, copy.attempt) for copy in stopping[:AWAITED_MAX])
 
 
 def routes_of(catalog: Catalog, table: Table) -> tuple[Route, ...]:
@@ -52,16 +80,23 @@ def routes_of(catalog: Catalog, table: Table) -> tuple[Route, ...]:
         for node in table.nodes.values()
         if node.is_verified and node.facts and node.facts.gateway and node.facts.gateway.chooser
     }
+    lost: dict[JobId, list[str]] = {}
+    for node in (node for node in table.nodes.values() if node.state == "lost"):
+        for attempt, reported in node.replicas.items():
+            if node.facts is not None and reported.status.port is not None:
+                key = str(Endpoint(address=node.facts.advertise, port=reported.status.port))
+                lost.setdefault(attempt.replica.job, []).append(key)
     return tuple(
-        _route(service, jobs.get(service.job), _chooser(service.job, choosers)) for service in catalog.services
+        _route(each, jobs.get(each.job), _chooser(each.job, choosers), tuple(lost.get(each.job, ())))
+        for each in catalog.services
     )
 
 
-def _route(service: ExposedService, job: KnownJob | None, chooser: Address | None) -> Route:
+def _route(service: ExposedService, job: KnownJob | None, chooser: Address | None, lost: tuple[str, ...]) -> Route:
     replicas = [
         (index, replica)
         for index, replica in sorted(job.replicas.items() if job is not None else ())
-        if replica.node.state not in ("lost", "left")
+        if replica.node.state not in ("lost", "left") and (index, replica.attempt) not in service.awaited
     ]
     targets = {
         endpoint: Target(
@@ -70,6 +105,7 @@ def _route(service: ExposedService, job: KnownJob | None, chooser: Address | Non
             revision=replica.reported.revision,
             gpu_percent=replica.reported.gpu_percent,
             is_suspect=replica.node.state in ("suspect", "silent"),
+            attempt=replica.attempt,
         )
         for index, replica in replicas
         if replica.reported.status.state == "ready" and (endpoint := replica.reported.status.endpoint) is not None
@@ -78,7 +114,15 @@ def _route(service: ExposedService, job: KnownJob | None, chooser: Address | Non
         replica.node.is_verified and replica.reported.status.state in ("starting", "unready", "backing_off")
         for _, replica in replicas
     )
-    return Route(service=service, targets=tuple(targets.values()), is_starting=is_starting, chooser=chooser)
+    statuses = (replica.reported.status for _, replica in replicas if replica.node.is_verified)
+    return Route(
+        service=service,
+        targets=tuple(targets.values()),
+        is_starting=is_starting,
+        chooser=chooser,
+        expects_more=any(status.state == "starting" and not status.restarts for status in statuses),
+        lost=lost,
+    )
 
 
 def _chooser(job: JobId, choosers: dict[NodeId, Address]) -> Address | None:

@@ -30,7 +30,10 @@ class LoadMeter:
             self._completed += 1
             self._service_seconds += service_seconds
 
-    def report(self, now: float, held: int) -> ServiceLoad:
+    def refused(self) -> None:
+        self._refused += 1
+
+    def report(self, now: float, held: int, held_seconds: float = 0.0, busy: tuple[int, ...] = ()) -> ServiceLoad:
         """Return the load since the previous report."""
         self._advance(now)
         load = ServiceLoad(
@@ -43,6 +46,9 @@ class LoadMeter:
             completed=self._completed,
             service_seconds=self._service_seconds,
             idle_seconds=0.0 if self.in_flight else None if self._ended_at is None else now - self._ended_at,
+            held_seconds=held_seconds,
+            refused=self._refused,
+            busy=busy,
         )
         self._reset(now)
         return load
@@ -53,6 +59,6 @@ class LoadMeter:
 
     def _reset(self, now: float) -> None:
         self._since = now
-        self._arrived = self._completed = 0
+        self._arrived = self._completed = self._refused = 0
         self._request_seconds: float = 0.0
         self._service_seconds: float = 0.0

@@ -1,14 +1,15 @@
 """Decide the replica counts of autoscaled services. Pure; runs on the leader, and is created anew for each term.
 
-Once a second, demand.py turns the gateways' reports into a needed count. The count rises to the need at once, and falls
-to the highest need during the scale-down delay. A request for an idle service is acted on as soon as it is reported.
+Once a second, load_estimate.py turns the gateways' reports into a needed count. The count rises to the need at once,
+and falls to the highest need during the scale-down delay. With `keep_warm`, ready replicas stay and are only declared
+spare. A request for an idle service is acted on as soon as it is reported, and yields.py finds room for it.
 
 A new leader has no history, so it assumes that every replica was needed until its election. If it then finds a surplus,
 it commits since when (`Surplus`), and its successors continue that delay instead of starting their own.
 
 Invariants:
 
-- Nothing is proposed while the count, the measurements and the leader stay the same.
+- Nothing is proposed while the count, the measurements, the session and the leader stay the same.
 - No count falls before the gateways have had SETTLE_SECONDS to report to this leader.
 - No count falls for lack of load while a replica is held.
 - No count rises while one of the service's replicas is unplaced, or while its replicas fail and none is ready.
@@ -21,7 +22,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias, assert_never
+from typing import Any, TypeAlias, assert_never
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -30,6 +31,7 @@ from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import Autoscale
 from gpulayer.core.leader.core import NodeReported, Propose, StateAdvanced
 from gpulayer.core.leader.load_estimate import LoadEstimate, Sample
+from gpulayer.core.views.job_status import why_restarted
 from gpulayer.model.autoscaling import (
     START_SECONDS,
     Autoscaling,
@@ -37,15 +39,19 @@ from gpulayer.model.autoscaling import (
     CurrentLoad,
     Decision,
     Measurements,
+    StartFailure,
     Surplus,
+    Use,
     keep_seconds,
     target_concurrency,
     within_range,
 )
 from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.features import level_of
 from gpulayer.model.gateway import ServiceLoad
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.replica import ReplicaStatus
+from gpulayer.model.pool import REFUSED_SECONDS, sessions_at, with_request
+from gpulayer.model.replica import Reason, ReplicaStatus
 from gpulayer.model.units import NEVER, Instant
 
 TICK_SECONDS = 1.0
@@ -62,6 +68,8 @@ SILENT_SECONDS_MAX = 600.0
 STARTING_SECONDS_MAX = 3600.0
 # A start time is committed by itself only if it differs from the stored one by this factor.
 START_CHANGE = 1.25
+# A service that was woken, and has no room yet, returns to zero this long after its last client has left.
+ABANDONED_SECONDS = 5.0
 
 
 class LoadObserved(Struct, frozen=True, kw_only=True):
@@ -85,6 +93,7 @@ class _Replicas:
     failing: int = 0
     ended: int = 0
     not_ready: list[int] = field(default_factory=list)
+    failure: Reason | None = None
 
 
 class _Needs:
@@ -116,10 +125,27 @@ class _Service:
     """The instances that were placed in this term and have not been ready yet."""
     load: CurrentLoad = field(default_factory=CurrentLoad)
     retry_at: float = -math.inf
+    use: Use = field(default_factory=Use)
+    spare: int = 0
+    failed_start: StartFailure | None = None
+    wanted_until: float = -math.inf
+    """Until then, a client is assumed to be waiting for a replica."""
+    was_refused: bool = False
 
     @property
     def record(self) -> Autoscaling:
         return self.job.autoscaling or Autoscaling()
+
+    def command(self, **changes: Any) -> Autoscale:
+        """Return the command that stores what has been learned about the service."""
+        return Autoscale(
+            job=self.job.id,
+            measured=self.measured,
+            use=self.use,
+            spare=self.spare,
+            failed_start=self.failed_start,
+            **changes,
+        )
 
     @property
     def measured(self) -> Measurements:
@@ -157,6 +183,8 @@ class Autoscaler:
                 for load in event.loads:
                     if (service := self._services.get(load.job)) is not None:
                         _add_report(service, (event.node, event.worker), load, now)
+                        if (load.in_flight or load.arrived) and self._has_pool:
+                            service.use = with_request(service.use, now + self._utc_offset)
                         commands.append(self._wake(service, now))
             case Tick():
                 if now >= self.deadline:
@@ -195,13 +223,34 @@ class Autoscaler:
             start_seconds=record.measured.start_seconds,
             sampled_at=now,
             may_commit_surplus=is_inherited,
+            use=record.use,
+            failed_start=job.failed_start,
+            wanted_until=now + ABANDONED_SECONDS,
         )
-        if record.surplus is None:
-            service.needs.add(now, job.size)
+        if record.surplus is None or job.spare:
+            service.needs.add(now, job.size - job.spare)
         else:
             service.needs.add(min(now, record.surplus.since_utc - self._utc_offset), job.size)
             service.needs.add(now, record.surplus.needed)
         return service
+
+    @property
+    def _has_pool(self) -> bool:
+        return self._state is not None and self._state.feature_level >= level_of("Autoscale.use")
+
+    def _note_failure(self, service: _Service, replicas: _Replicas, now: Instant) -> None:
+        """Remember a failed start until a replica is ready, also after the service has returned to zero."""
+        job, known = service.job, service.failed_start
+        if replicas.ready or (known is not None and known.revision != job.revision):
+            service.failed_start = known = None
+        if self._has_pool and replicas.failure and not replicas.ready and (not known or known.attempts != job.attempts):
+            service.failed_start = StartFailure(
+                reason=replace(replicas.failure, hint=""),
+                revision=job.revision,
+                attempts=job.attempts,
+                at_utc=now + self._utc_offset,
+                count=1 if known is None else known.count + 1,
+            )
 
     def _measure_starts(self, report: NodeReported, now: Instant) -> None:
         for attempt in report.ready:
@@ -231,12 +280,13 @@ class Autoscaler:
             elif copy.held:
                 found.not_ready.append(replica.index)
                 service.placed_at.pop(copy.id, None)  # the hold is not part of its start time
-            elif status is not None and _is_serving(status):
+            elif status is not None and is_serving(status):
                 found.ready += 1
             else:
                 found.not_ready.append(replica.index)
                 if status is not None and (status.state == "backing_off" or status.start_failed):
                     found.failing += 1
+                    found.failure = found.failure or why_restarted(status)
                 elif status is None or status.state in ("waiting", "assigned"):
                     found.starting += now - service.placed_at.get(copy.id, -math.inf) < STARTING_SECONDS_MAX
                 elif status.state == "starting" and not status.streaks.short_runs:
@@ -250,21 +300,30 @@ class Autoscaler:
         """Start the first replica of an idle service that has a request."""
         if service.job.size or now < service.retry_at:
             return None
-        in_flight = sum(load.in_flight for at, load in service.reports.values() if now - at < SETTLE_SECONDS)
-        if not in_flight and not service.sample.arrived:  # with a hold timeout of 0, a request is refused at once
+        loads = [load for at, load in service.reports.values() if now - at < SETTLE_SECONDS]
+        in_flight, decision = sum(load.in_flight for load in loads), service.record.decision
+        if decision is not None and decision.cause == "yielded":  # its last replica may still be finishing requests
+            is_wanted = service.was_refused or any(load.held for load in loads)
+        else:  # with a hold timeout of 0, a request is refused at once
+            is_wanted = bool(in_flight or service.sample.arrived)
+        if not is_wanted:
             return None
+        service.wanted_until = max(service.wanted_until, now + ABANDONED_SECONDS)
         service.load = replace(service.load, in_flight=in_flight)
         return _scale(service, within_range(service.job.spec, 1), "request", now)
 
     def _decide(self, service: _Service, grace_seconds: float, now: Instant) -> Autoscale | None:
         job, replicas = service.job, self._replicas_of(service, now)
         _update_load(service, replicas, now)
+        self._note_failure(service, replicas, now)
         if now < service.retry_at:
             return None
         if job.size != within_range(job.spec, job.size):
             return _scale(service, within_range(job.spec, job.size), "range", now, replicas.not_ready)
         if not job.size:
-            return self._wake(service, now)
+            return self._wake(service, now) or _news(service, None, now)
+        if self._has_pool and job.is_waking and not job.claims and now >= service.wanted_until:
+            return _scale(service, 0, "unneeded", now)
         need = service.load.needed
         has_run = replicas.ready or service.start_seconds is not None or service.record.decision is not None
         if replicas.starting or job.rollout is not None or not has_run:
@@ -276,13 +335,12 @@ class Autoscaler:
         if need > job.size and service.load.limit in ("", "max_replicas"):
             return _scale(service, need, "load", now)
         is_settled = now - self._began >= SETTLE_SECONDS
-        if is_settled and (kept := _kept(service, grace_seconds, now)) < job.size:
-            return _scale(service, kept, "unneeded", now, replicas.not_ready)
-        surplus = self._surplus(service, need, is_settled=is_settled)
-        if surplus == service.record.surplus and not _is_news(service.measured, service.record.measured):
-            return None
-        service.retry_at = now + RETRY_SECONDS
-        return Autoscale(job=job.id, measured=service.measured, surplus=surplus)
+        kept = min(job.size, _kept(service, grace_seconds, now)) if is_settled else job.size - job.spare
+        warm = max(kept, replicas.ready) if job.spec.keep_warm else kept
+        service.spare = warm - kept
+        if warm < job.size and is_settled:
+            return _scale(service, warm, "unneeded", now, replicas.not_ready)
+        return _news(service, self._surplus(service, need, is_settled=is_settled), now)
 
     def _surplus(self, service: _Service, need: int, *, is_settled: bool) -> Surplus | None:
         """Return the surplus that the replicated state should hold. A leader starts at most one per service."""
@@ -296,12 +354,14 @@ class Autoscaler:
         return replace(surplus, needed=max(recent, surplus.needed))
 
 
-def _is_serving(status: ReplicaStatus) -> bool:
+def is_serving(status: ReplicaStatus) -> bool:
     return status.state == "ready" or (status.reason is not None and status.reason.code == "too_busy")
 
 
 def _follow_job(service: _Service, old: Job | None, job: Job, now: Instant) -> None:
     service.job, service.retry_at = job, -math.inf
+    if old is not None and job.size != old.size:
+        service.was_refused, service.spare = False, job.spare
     if old is None or job.size > old.size:
         service.needs.add(now, job.size)
     earlier = {copy.id for replica in old.replicas for copy in replica.copies} if old is not None else set()
@@ -317,6 +377,9 @@ def _add_report(service: _Service, worker: tuple[NodeId, int], load: ServiceLoad
     for key, (at, _) in list(service.reports.items()):
         if key[0] == worker[0] and now - at >= SETTLE_SECONDS:
             del service.reports[key]  # its daemon forwards reports, so that worker has ended
+    if load.in_flight or load.refused:
+        service.was_refused |= load.refused > 0
+        service.wanted_until = max(service.wanted_until, now + (REFUSED_SECONDS if load.refused else ABANDONED_SECONDS))
     if load.in_flight > 0:
         service.reports[worker] = now, load
     else:
@@ -364,6 +427,18 @@ def _kept(service: _Service, grace_seconds: float, now: Instant) -> int:
     return within_range(spec, max(kept, min(last, 1)))
 
 
+def _news(service: _Service, surplus: Surplus | None, now: Instant) -> Autoscale | None:
+    """Return a command without a decision, if the replicated record lacks something that matters."""
+    record = service.record
+    # Between two sessions the count only fades, which needs no entry.
+    is_new_session = service.use.sessions > sessions_at(record.use, service.use.at_utc) + 0.5
+    is_same = (surplus, service.spare, service.failed_start) == (record.surplus, record.spare, record.failed_start)
+    if is_same and not is_new_session and not _is_news(service.measured, record.measured):
+        return None
+    service.retry_at = now + RETRY_SECONDS
+    return service.command(surplus=surplus)
+
+
 def _is_news(measured: Measurements, stored: Measurements) -> bool:
     """Return whether measurements deserve an entry of their own. Otherwise the next decision stores them."""
     if measured.throughput is not None and stored.throughput is None:
@@ -378,4 +453,4 @@ def _scale(service: _Service, replicas: int, cause: Cause, now: Instant, not_rea
     decision = Decision(
         was=job.size, replicas=replicas, cause=cause, in_flight=load.in_flight, arrival_rate=load.arrival_rate
     )
-    return Autoscale(job=job.id, measured=service.measured, decision=decision, not_ready=tuple(not_ready))
+    return service.command(decision=decision, not_ready=tuple(not_ready))

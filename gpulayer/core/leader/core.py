@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.commands import Closed, Command, CommitPlan, ForgetJobs, Placement, Preemption
+from gpulayer.core.cluster.commands import Claimed, Closed, Command, CommitPlan, ForgetJobs, Placement, Preemption
 from gpulayer.core.cluster.feature_levels import LevelRaiser
 from gpulayer.core.leader.backoffs import Backoffs
 from gpulayer.core.leader.device_faults import DeviceFaults
@@ -173,7 +173,7 @@ class Leader:
         self._backoffs = Backoffs()
         self._state = ClusterState()
         self._placeable_reported: Mapping[NodeId, str] = {}
-        self._planner = planner or Planner()
+        self.planner = planner or Planner()
         self._planned: _Inputs | None = None
         self._tried: deque[tuple[_Inputs, Instant]] = deque(maxlen=TRIED_MAX)
         """The inputs and times of recent plans, until the nodes change. A recurrence means a failed plan."""
@@ -279,13 +279,13 @@ class Leader:
             assert self._planned is not None, "a plan is in flight without inputs"
 
     def _fits_instead(self, job: Job, replicas: Sequence[int]) -> bool:
-        return self._planner.fits_instead(self._state, job, replicas, self._placeable())
+        return self.planner.fits_instead(self._state, job, replicas, self.placeable())
 
     def _fits_elsewhere(self, job: Job, copy: Assignment) -> bool:
-        return self._planner.fits_elsewhere(self._state, job, copy, self._placeable())
+        return self.planner.fits_elsewhere(self._state, job, copy, self.placeable())
 
     def _fits_beside(self, job: Job, replica: int) -> bool:
-        return self._planner.fits_beside(self._state, job, replica)
+        return self.planner.fits_beside(self._state, job, replica)
 
     # --- plans ----------------------------------------------------------------------------------------------------
 
@@ -305,8 +305,8 @@ class Leader:
         self._planned = inputs
         if inputs.queue is None:
             return []
-        digest = self._planner.index.digest()
-        made = self._planner.plan(self._state, inputs.placeable, why_of=())
+        digest = self.planner.index.digest()
+        made = self.planner.plan(self._state, inputs.placeable, why_of=())
         if not made.placements and not made.preemptions:
             return []
         self._tried.append((inputs, now))
@@ -328,13 +328,13 @@ class Leader:
         return max((at for tried, at in self._tried if tried == inputs), default=-math.inf)
 
     def _inputs(self) -> _Inputs:
-        index = self._planner.index
+        index = self.planner.index
         index.follow(self._state)
         if not index.queue.jobs:  # the common case
             return _Inputs(queue=None, free={}, nodes={})
-        return _Inputs(index.queue.digest(), dict(index.free), self._state.nodes, self._placeable(), self._state.quotas)
+        return _Inputs(index.queue.digest(), dict(index.free), self._state.nodes, self.placeable(), self._state.quotas)
 
-    def _placeable(self) -> Mapping[NodeId, str]:
+    def placeable(self) -> Mapping[NodeId, str]:
         """Return why nodes are unschedulable. One that gossip has not seen may have died while joining."""
         reported = self._placeable_reported
         found = {node: reported.get(node, _NOT_SEEN) for node in self._state.nodes} if reported else {}
@@ -416,11 +416,13 @@ def as_command(made: Plan) -> CommitPlan:
                 node=placed.node,
                 devices=placed.devices,
                 weighed=written(placed.score, placed.next_best),
+                borrowed_from=placed.borrowed_from,
             )
             for placed in made.placements
         ),
         together=made.together,
         preemptions=tuple(Preemption(victim=victim, job=job) for victim, job in made.preemptions.items()),
+        claims=tuple(Claimed(job=job, claim=claim) for job, claim in made.claims),
     )
 
 

@@ -182,7 +182,10 @@ class Rollouts:
             begin = begin if self._fits_instead(job, begin) else []
         if begin:
             return self._replaced(job, begin, stops_first=False)
-        if not turn and not under_way:
+        # Neither does it hold up the end, once the new revision has proved itself and unless the update stopped it.
+        is_proven = not turn and under_way == len(waiting) < sum(each.outcome is None for each in job.wanted)
+        is_stuck = is_proven and not job.claims and set(waiting).isdisjoint(rollout.moving)
+        if not turn and (not under_way or (is_stuck and not self._fits_instead(job, waiting[:1]))):
             return EndRollout(job=job.id, revision=job.revision)
         return None
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+from gpulayer.core.metrics.service_counts import OTHER
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
@@ -17,11 +18,14 @@ from gpulayer.model.shared_map import differences
 
 COMMIT_BOUNDS_SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 QUEUE_BOUNDS_SECONDS = (0.1, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 1800.0, 3600.0, 3 * 3600.0, 8 * 3600.0, 86400.0)
+YIELD_SERIES_MAX = 2000
 _CAUSE_OF_EVENT = {
     "replica.lost": "lost",
     "replica.preempted": "preempted",
     "replica.relocated": "relocated",
     "replica.retrying": "retried",
+    "replica.yielded": "yielded",
+    "replica.moving": "moved",
 }
 
 
@@ -29,6 +33,8 @@ class LeaderCounts:
     def __init__(self) -> None:
         self.jobs_ended = Counter(dict.fromkeys(("succeeded", "failed", "cancelled", "lost"), 0))
         self.disruptions = Counter(dict.fromkeys(_CAUSE_OF_EVENT.values(), 0))
+        self.yields = Counter[tuple[str, ...]]()
+        """By the names of the two jobs, and the cause."""
         self.commit_duration = Recorder(COMMIT_BOUNDS_SECONDS)
         self.queue_wait = Recorder(QUEUE_BOUNDS_SECONDS)
         self.queued_since_utc: dict[JobId, float] = {}
@@ -47,7 +53,16 @@ class LeaderCounts:
         else:
             for old, new in differences(before.jobs, state.jobs):
                 self._job_changed(old, new, state.time_utc)
-            self.disruptions.update(_CAUSE_OF_EVENT[each.kind] for each in events if each.kind in _CAUSE_OF_EVENT)
+            for event in (each for each in events if each.kind in _CAUSE_OF_EVENT):
+                self.disruptions[_CAUSE_OF_EVENT[event.kind]] += 1
+                if event.kind == "replica.yielded":
+                    self._count_yield(state, event)
+
+    def _count_yield(self, state: ClusterState, event: Event) -> None:
+        data = dict(event.data)
+        jobs = (state.jobs.get(JobId(id)) for id in (event.job, data["to"]))
+        key = (*(OTHER if job is None else job.name for job in jobs), data["cause"])
+        self.yields[key if key in self.yields or len(self.yields) < YIELD_SERIES_MAX else (OTHER, OTHER, key[2])] += 1
 
     def _job_changed(self, old: Job | None, new: Job | None, time_utc: float) -> None:
         if new is None:

@@ -12,9 +12,10 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.placement.claims import Claims
 from gpulayer.core.placement.fit import Choice, Free, fit
 from gpulayer.core.placement.index import Index
-from gpulayer.core.placement.preemption import Preemptor
+from gpulayer.core.placement.preemption import Preemptor, Room
 from gpulayer.core.placement.preferred import PreferredNodes
 from gpulayer.core.placement.queue import class_of
 from gpulayer.core.placement.refusal import (
@@ -31,7 +32,8 @@ from gpulayer.core.placement.reservations import Reservations
 from gpulayer.core.placement.score import Score
 from gpulayer.core.placement.shares import Shares
 from gpulayer.model.accounts import reuse_key
-from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.cluster import Claim, ClusterState, Job, Replica, without_claims
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import TOGETHER_MAX, Requirements
 from gpulayer.model.node import Node
@@ -41,6 +43,9 @@ from gpulayer.model.replica import Assignment, DeviceShare
 PLACEMENTS_MAX = TOGETHER_MAX
 # How many runner-up nodes are recorded with each placement.
 NEXT_BEST = 5
+# Keeps a plan below the size limit of a log entry. Further room is kept only by the order of the queue.
+CLAIMS_MAX = 256
+_POOL_LEVEL = level_of("Job.claims")
 
 ReplicaKey: TypeAlias = tuple[JobId, int]
 
@@ -57,6 +62,7 @@ class Placed(Struct, frozen=True, kw_only=True):
     score: Score
     next_best: tuple[tuple[NodeId, int], ...]
     """The runner-up nodes, best first, each with its `loss_milli`."""
+    borrowed_from: JobId | None = None
 
 
 class Draft:
@@ -78,11 +84,14 @@ class Draft:
         """The refusals of the last job of each class that was considered."""
         self.together: list[JobId] = []
         self.preemptor = Preemptor(index)
+        self.new_claims: list[tuple[JobId, Claim]] = []
+        self.has_pool = index.state.feature_level >= _POOL_LEVEL
+        """Whether the cluster's feature level allows claims and backfill."""
         self.was_futile = False
         """The last job changed nothing, so neither would the later jobs of its class."""
         self.was_paused = False
         """The last job's turn ended while it had more replicas to try."""
-        self.shares = Shares(index.state, index.held_by)
+        self.shares = Shares(index)
         self._paused: dict[JobId, tuple[list[int], list[NodeId]]] = {}
         """The replicas that each paused job has left, and the nodes that its others got, unless it is an array."""
         self._finished: set[JobId] = set()
@@ -94,7 +103,7 @@ class Draft:
         self._index = index
         self._why_of = why_of
         self._placements_max = placements_max
-        self._closed = {
+        self.closed = {
             **dict.fromkeys(index.lost, "declared lost"),
             **{node: why for node, why in placeable.items() if why},
             **{
@@ -102,8 +111,9 @@ class Draft:
                 for node in index.marked
             },
         }
-        self._reservations = Reservations(index, self._closed)
-        self._held = self._reservations.held
+        self._reservations = Reservations(index, self.closed)
+        self.held = self._reservations.held
+        self.claims = Claims(index, self.closed, self.shares, self._put)
         self._free_before: dict[NodeId, Free] = {}
         # A plan only consumes capacity, so requirements that were refused to an unplaced job stay refused. The cached
         # refusals are valid until the next placement or reservation.
@@ -115,15 +125,71 @@ class Draft:
         return sorted(self._index.state.nodes.values(), key=lambda node: (node.name, node.id))
 
     def __enter__(self) -> Draft:
-        for node in self._closed:
+        for node in self.closed:
             self._index.hide(node)
+        self.claims.hold_all()
         return self
 
     def __exit__(self, *_: object) -> None:
-        for node in (*self._closed, *self._held):
+        for node in (*self.closed, *self.held):
             self._index.show(node)
         for node, free in self._free_before.items():
             self._index.put(node, free)
+
+    def place_claimed(self) -> None:
+        """Place the replicas whose claimed room has become free. This precedes every job's turn."""
+        for job in self.claims.claimants():
+            rooms = self.claims.of(job)
+            if job.id not in self._index.queue.jobs or all(room.awaited for room in rooms):
+                continue
+            # Other claims must not take the quota that this job's own instance has freed.
+            claims, others = self.claims.release(job), self.shares.claimed.pop(job.owner)
+            waiting = self.shares.admitted(job, job.waiting_replicas(), _starting_together(job))
+            self.shares.claimed[job.owner] = others
+            if not job.starts_together:
+                self._place_on_claims(job, waiting, claims)
+                continue
+            self.claims.hold(job, claims)
+            is_free = not any(room.awaited for room in rooms) and len(waiting) <= len(rooms)
+            if is_free and len(self.placements) + len(waiting) <= self._placements_max:
+                self.add(job, is_last=False)
+
+    def _place_on_claims(self, job: Job, admitted: list[int], claims: list[Claim]) -> None:
+        own, placed = own_replicas(job, self._index.state), dict[int, NodeId]()
+        for claim in claims:
+            left = [index for index in admitted if index not in placed]
+            verdict = self._verdict(job, self._index.state.nodes[claim.node], own)
+            if left and isinstance(verdict, Score) and len(self.placements) < self._placements_max:
+                replica = left[0] if job.tasks else min(left, key=partial(_distance_to, job, claim.node))
+                self._take(job, replica, verdict, claim.node, ())
+                placed[replica] = claim.node
+                own.update([claim.node] if job.tasks is None else [])
+        self.claims.hold(job, without_claims(claims, placed.values()))
+        waiting = [index for index in job.waiting_replicas() if index not in placed]
+        self._paused[job.id] = waiting, list(placed.values()) if job.tasks is None else []
+
+    def borrow(self, job: Job, node: NodeId) -> None:
+        """Place as many of the job's remaining replicas as fit on a node that is reserved for another job."""
+        if job.claims or job.id == self.held[node].id or job.id in self.preemptor.evicted.values():
+            return
+        placed = {each.replica: each.node for each in self.placements if each.job == job.id}
+        own = own_replicas(job, self._index.state)
+        own.update(placed.values() if job.tasks is None else job.refusing_nodes)
+        for replica in self.shares.admitted(job, [each for each in job.waiting_replicas() if each not in placed], ()):
+            verdict = self._verdict(job, self._index.state.nodes[node], own)
+            if not isinstance(verdict, HeldForEarlier) or len(self.placements) >= self._placements_max:
+                return
+            score = self._index.answer(job.spec.requirements, node)
+            assert isinstance(score, Score)
+            self._take(job, replica, score, node, ())
+            self.refusals.pop((job.id, replica), None)
+            own.update([node] if job.tasks is None else [])
+
+    def open_nodes(self, job: Job, own: Collection[NodeId], among: Iterable[NodeId] | None = None) -> list[NodeId]:
+        """Return the nodes that could take another replica of the job if they had room."""
+        nodes = self._pinned(job) if job.spec.node is not None else self._index.state.nodes if among is None else among
+        may_share = job.spec.shares_nodes and job.tasks is None
+        return [node for node in nodes if node not in self.closed and (may_share or node not in own)]
 
     def add(self, job: Job, *, is_last: bool, most: int | None = None) -> None:
         """Place as many of the job's replicas as fit, and preempt or reserve nodes for the rest.
@@ -143,6 +209,7 @@ class Draft:
             own.update(earlier)
         if starting:
             waiting.sort(key=starting.__contains__)
+        claims, first = self.claims.release(job), len(self.placements)
         admitted = self.shares.admitted(job, waiting, starting)
         left = sorted({*waiting}.difference(admitted)) if admitted is not waiting else []
         starting = frozenset() if left else starting
@@ -151,33 +218,37 @@ class Draft:
         hidden = [node for node in own if self._index.hide(node)] if turn else []
         placed = self._place(job, turn, own, hidden)
         self.was_paused = placed == len(turn) < len(tried)
+        given_back = 0 if self.was_paused or placed == len(tried) else len(starting.intersection(tried[:placed]))
+        if given_back:
+            self._give_back(job, given_back)
+            placed -= given_back
+            own = own_replicas(job, self._index.state)
+            own.update(moving.node for moving in self.placements[first:])
+        # A job's replicas are identical, so the remaining ones get the same refusals.
+        rest = admitted[placed:] + left
+        is_refused, is_over_quota = not self.was_paused and placed < len(tried), bool(left and tried == admitted)
+        if not self.was_paused and self._is_explained(job) and (is_refused or is_over_quota):
+            self._refuse(job, rest, self._refusals(job, own, given_back) if is_refused else self._quota_refusals(job))
+        if claims:
+            unused = without_claims(claims, (each.node for each in self.placements[first:]))
+            self.claims.hold(job, unused[max(0, len(unused) - job.unplaced + self._placed_of(job)) :])
         if self.was_paused:
-            taken = [each.node for each in self.placements[-placed:]] if job.tasks is None else []
-            self._paused[job.id] = admitted[placed:] + left, earlier + taken
-        elif placed < len(tried):
-            given_back = len(starting.intersection(tried[:placed]))
-            if given_back:
-                self._give_back(job, given_back)
-                placed -= given_back
-                own = own_replicas(job, self._index.state)
-                own.update(moving.node for moving in self.placements[len(self.placements) - placed :])
-            # A job's replicas are identical, so the remaining ones get the same refusals.
-            rest = admitted[placed:] + left
-            if self._is_explained(job):
-                self._refuse(job, rest, self._refusals(job, own, given_back))
-            claims = self._preempt(job, len(tried) - placed, own, is_all_or_nothing=bool(starting))
-            if self._is_explained(job):
-                self.refusals |= {(job.id, index): (each,) for index, each in zip(rest, claims, strict=False)}
+            taken = [each.node for each in self.placements[first:]] if job.tasks is None else []
+            self._paused[job.id] = rest, earlier + taken
+        elif is_refused:
+            count = len(tried) - placed - len(self.claims.of(job))
+            rooms = self._preempt(job, count, own, is_all_or_nothing=bool(starting))
+            self._explain_rooms(job, rest, rooms)
             if job.spec.nodes is not None:
                 self._show(hidden)  # a gang also reserves the nodes that it was tried on
-            has_reserved = not is_last and placed + len(claims) < len(tried) and self._reserve(job, len(starting) or 1)
-            if claims or has_reserved:
+            has_reserved = not is_last and len(rooms) < count and self._reserve(job, len(starting) or 1)
+            if rooms or has_reserved:
                 self._refusal_cache = {}
-            self.was_futile = not (placed or earlier or claims or has_reserved)
-        elif left and len(tried) == len(admitted):
-            if self._is_explained(job):
-                self._refuse(job, left, self._quota_refusals(job))
-            self.was_futile = not (placed or earlier)
+            self.was_futile = not (placed or earlier or rooms or has_reserved)
+        elif is_over_quota:
+            rooms = self._preempt_for_quota(job, len(_starting_together(job)) or 1, len(left), own)
+            self._explain_rooms(job, rest, rooms)
+            self.was_futile = not (placed or earlier or rooms)
         elif starting:
             self.together.append(job.id)
         if not self.was_paused:
@@ -186,7 +257,7 @@ class Draft:
 
     def _place(self, job: Job, replicas: list[int], own: Counter[NodeId], hidden: list[NodeId]) -> int:
         """Place replicas until one does not fit, and return how many were placed. Updates `own` and `hidden`."""
-        is_new, key = not own, (self._index.general(job.spec.requirements), job.owner)
+        is_new, key = not own and not job.claims, (self._index.general(job.spec.requirements), job.owner)
         if not replicas or (is_new and key in self._refused):
             return 0
         placed = 0
@@ -224,31 +295,59 @@ class Draft:
     def _show(self, hidden: list[NodeId]) -> None:
         """Show the nodes that were hidden for one job again, unless they were reserved in the meantime."""
         while hidden:
-            if (node := hidden.pop()) not in self._held:
+            if (node := hidden.pop()) not in self.held:
                 self._index.show(node)
 
-    def _preempt(self, job: Job, count: int, own: Mapping[NodeId, int], *, is_all_or_nothing: bool) -> list[Preempting]:
-        """Make room for up to `count` replicas, and return what each of them waits for."""
-        if not self.preemptor.could_help(job):
+    def _placed_of(self, job: Job) -> int:
+        return sum(each.job == job.id for each in self.placements)
+
+    def _preempt(self, job: Job, count: int, own: Mapping[NodeId, int], *, is_all_or_nothing: bool) -> list[Room]:
+        """Make room for up to `count` replicas. For a service that was woken, yielding.py does that."""
+        if count <= 0 or (self.has_pool and job.is_waking) or not (among := self.preemptor.nodes_that_could_help(job)):
             return []
-        state, held = self._index.state, self._held
-        nodes = (
-            node
-            for node in (state.nodes if job.spec.node is None else self._pinned(job))
-            if node not in self._closed and ((job.spec.shares_nodes and job.tasks is None) or node not in own)
-            if node not in held or held[node].is_claim or not held[node].keeps_from(job)
-        )
-        claims = self.preemptor.make_room(job, count, nodes, is_all_or_nothing=is_all_or_nothing)
-        for claim in claims:
-            self._reservations.claim(claim.node, job)
+        nodes, evicted = self._nodes_to_clear(job, own, among), len(self.preemptor.evicted)
+        rooms = self.preemptor.make_room(job, count, nodes, is_all_or_nothing=is_all_or_nothing)
+        return self._claim(job, rooms, has_victims=len(self.preemptor.evicted) > evicted)
+
+    def _preempt_for_quota(self, job: Job, count: int, waiting: int, own: Mapping[NodeId, int]) -> list[Room]:
+        """Make room in the quota for `count` replicas, at the expense of the owner's less important work."""
+        if not self.has_pool or job.is_waking or len(self.claims.of(job)) + count > waiting:
+            return []
+        if not self.preemptor.has_victims(job) or len(self.new_claims) + count > CLAIMS_MAX:
+            return []
+        excess, evicted = self.shares.excess(job, count), len(self.preemptor.evicted)
+        nodes = self._nodes_to_clear(job, own, None)
+        rooms = self.preemptor.make_room_in_quota(job, count, nodes, excess) if excess > 0 else []
+        return self._claim(job, rooms, has_victims=len(self.preemptor.evicted) > evicted)
+
+    def _nodes_to_clear(self, job: Job, own: Mapping[NodeId, int], among: Iterable[NodeId] | None) -> list[NodeId]:
+        held, claimed = self.held, () if job.spec.shares_nodes else [room.node for room in self.claims.of(job)]
+        nodes = (node for node in self.open_nodes(job, own, among) if node not in claimed)
+        return [node for node in nodes if node not in held or held[node].is_claim or not held[node].keeps_from(job)]
+
+    def _claim(self, job: Job, rooms: list[Room], *, has_victims: bool) -> list[Room]:
+        for room in rooms:
+            self._reservations.claim(room.node, job)
             self.shares.taken[job.owner] += job.spec.requirements.gpus_milli
-        return [
-            Preempting(
-                node=state.nodes[node].name,
-                stopping=tuple(f"{state.jobs[each.replica.job].name}.{each.replica.index}" for each in awaited),
-            )
-            for node, awaited in claims
-        ]
+        if self.has_pool and has_victims and len(self.new_claims) + len(rooms) <= CLAIMS_MAX:
+            self.new_claims += ((job.id, Claim(node=room.node, devices=room.devices)) for room in rooms)
+        return rooms
+
+    def _explain_rooms(self, job: Job, replicas: list[int], made: list[Room]) -> None:
+        """Say what the replicas wait for. One that only waits for its own predecessor keeps its refusals."""
+        if not self._is_explained(job):
+            return
+        jobs, nodes = self._index.state.jobs, self._index.state.nodes
+        held = self.claims.of(job)
+        is_for_others = any(copy.replica.job != job.id for room in held for copy in room.awaited)
+        for index, room in zip(replicas, [*(held if is_for_others else ()), *made], strict=False):
+            names = tuple(f"{jobs[each.replica.job].name}.{each.replica.index}" for each in room.awaited)
+            refusal = Preempting(node=nodes[room.node].name, stopping=names)
+            if any(each.makes_room_for == job.id for each in room.awaited):
+                refusal = replace(refusal, how="move")
+            elif any(each.has_yielded for each in room.awaited):
+                refusal = replace(refusal, how="yield")
+            self.refusals[job.id, index] = (refusal,)
 
     def place_up_to(self, placements_max: int) -> None:
         self._placements_max = placements_max
@@ -288,7 +387,7 @@ class Draft:
         found = self._index.best(needs, 1 + NEXT_BEST)
         kept = [
             (score, node)
-            for node, hold in self._held.items()
+            for node, hold in self.held.items()
             if node not in own and not hold.keeps_from(job) and (score := self._index.offer(needs, node)) is not None
         ]
         if not kept:
@@ -342,7 +441,7 @@ class Draft:
                 heappush(places, (answer._replace(own_replicas=there), *self._named(node), there))
 
         for node, there in own.items():
-            if node not in self._closed and job.spec.node in (None, self._index.state.nodes[node].name):
+            if node not in self.closed and job.spec.node in (None, self._index.state.nodes[node].name):
                 offer(node, there)
         for number, replica in enumerate(waiting):
             if not places:
@@ -359,6 +458,8 @@ class Draft:
         free = self._index.free[node]
         found = fit(needs, self._index.state.nodes[node], free)
         assert isinstance(found, Choice), f"the index says that {job.id} fits {node}, but it does not"
+        hold = self.held.get(node) if job.spec.preemptible and self.has_pool else None
+        is_borrowed = hold is not None and not hold.is_claim and hold.id != job.id and hold.is_wanted_by(job)
         placed = Placed(
             job=job.id,
             revision=job.revision,
@@ -368,27 +469,19 @@ class Draft:
             devices=found.devices,
             score=score,
             next_best=tuple((other, found.loss_milli) for found, other in others),
+            borrowed_from=hold.id if hold is not None and is_borrowed else None,
         )
         self.placements.append(placed)
         self.shares.taken[job.owner] += needs.gpus_milli
-        self._free_before.setdefault(node, free)
         self._taken.append((node, free))
-        self._changed.append(node)
-        self._index.put(
-            node,
-            free.without(
-                Assignment(
-                    replica=ReplicaId(job.id, replica),
-                    attempt=placed.attempt,
-                    node=node,
-                    revision=job.revision,
-                    devices=found.devices,
-                    cpus_milli=needs.cpus_milli,
-                    memory_mib=needs.memory_mib,
-                    disk_mib=needs.disk_mib,
-                )
-            ),
+        self._put(
+            node, free.without(replace(job.assignment_on(node, found.devices), replica=ReplicaId(job.id, replica)))
         )
+
+    def _put(self, node: NodeId, free: Free) -> None:
+        self._free_before.setdefault(node, self._index.free[node])
+        self._changed.append(node)
+        self._index.put(node, free)
         self._refusal_cache = {}
 
     def _give_back(self, job: Job, number: int) -> None:
@@ -403,7 +496,7 @@ class Draft:
         """Return each node's refusal. `given_back` counts placements that were undone because the rest did not fit."""
         has_reserved = job.owner in self.shares.reserved  # only then does the owner matter
         key = self._index.general(job.spec.requirements), job.owner if has_reserved else None
-        is_shared = not own and not given_back and job.spec.node is None
+        is_shared = not own and not given_back and not job.claims and job.spec.node is None
         known = self._refusal_cache.get(key) if is_shared else None
         if known is None:
             verdicts = [(node, self._verdict(job, node, own)) for node in self._by_name]
@@ -432,12 +525,12 @@ class Draft:
     def _verdict(self, job: Job, node: Node, own: Mapping[NodeId, int]) -> Score | Refusal:
         if job.spec.node is not None and job.spec.node != node.name:
             return PinnedElsewhere(node=node.name, pinned=job.spec.node)
-        if node.id in self._closed:
+        if node.id in self.closed:
             # Report a permanent refusal first, as `obstacle` does.
             never = self._index.answer(job.spec.requirements, node.id)
             if not isinstance(never, Score) and is_permanent(never):
                 return replace(never, node=node.name)
-            return NotPlaceable(node=node.name, reason=self._closed[node.id])
+            return NotPlaceable(node=node.name, reason=self.closed[node.id])
         if node.id in own and job.tasks is not None:  # one of `Job.refusing_nodes`
             return NotPlaceable(node=node.name, reason="it could not provide the image for another task")
         if node.id in own and job.spec.spread == "node":
@@ -446,7 +539,7 @@ class Draft:
             return SameJobAlreadyThere(node=node.name, replica=there[0], is_ending=is_ending)
         found = self._index.answer(job.spec.requirements, node.id)
         if isinstance(found, Score):
-            hold = self._held.get(node.id)
+            hold = self.held.get(node.id)
             if hold is not None and hold.keeps_from(job):
                 return HeldForEarlier(node=node.name, job=hold.job)
             return found._replace(own_replicas=own.get(node.id, 0))
@@ -460,6 +553,14 @@ def _turn_length(most: int, instances: int) -> int:
     """Round a turn up by at most a sixteenth of the job's instances, because every turn hides all their nodes."""
     step = 1 << max(0, (instances + most).bit_length() - 5) if instances else 1
     return most + -(instances + most) % step
+
+
+def _distance_to(job: Job, node: NodeId, index: int) -> int:
+    """Rank the replica first that was stopped on the node, and then one that moves for another job."""
+    replica = job.replicas[index]
+    if replica.assignment is None:
+        return 0 if replica.last_node == node else 2
+    return 1 if replica.assignment.makes_room_for else 3
 
 
 def _starting_together(job: Job) -> frozenset[int]:

@@ -33,9 +33,10 @@ from gpulayer.core.placement.refusal import Refusal
 from gpulayer.core.placement.score import CapacityValue, Score, together_milli
 from gpulayer.model.accounts import reuse_key
 from gpulayer.model.cluster import ClusterState, Job
-from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Node
+from gpulayer.model.policy import UNITS_PER_MILLI, faded
 from gpulayer.model.quota import milli_of
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.shared_map import differences
@@ -117,6 +118,10 @@ class Index:
         """The nodes that have each image, by its key."""
         self.held_by = Counter[str]()
         """The GPUs, in thousandths, that each owner holds."""
+        self.borrowers: dict[JobId, dict[AttemptId, Assignment]] = {}
+        """The instances that have borrowed each job's reserved room."""
+        self._dated_by, self._placed_by = Counter[str](), Counter[str]()
+        """By owner: the part of those GPUs whose placement has a date, and the sum of these dates, weighted by them."""
         self._nodes: dict[NodeId, _IndexedNode] = {}
         self._held: dict[NodeId, dict[AttemptId, Assignment]] = {}
         self._numbers: dict[object, int] = {}
@@ -180,8 +185,30 @@ class Index:
                     del held[copy.id]
                 else:
                     held[copy.id] = copy
-                self.held_by[job.owner] += -milli_of(copy) if job is old else milli_of(copy)
+                if copy.borrowed_from is not None:
+                    self._follow_borrower(copy.borrowed_from, copy, is_gone=job is old)
+                milli = -milli_of(copy) if job is old else milli_of(copy)
+                self.held_by[job.owner] += milli
+                if copy.placed_at_utc:
+                    self._dated_by[job.owner] += milli
+                    self._placed_by[job.owner] += milli * int(copy.placed_at_utc)
         return touched
+
+    def _follow_borrower(self, lender: JobId, copy: Assignment, *, is_gone: bool) -> None:
+        borrowers = self.borrowers.setdefault(lender, {})
+        if is_gone:
+            del borrowers[copy.id]
+        else:
+            borrowers[copy.id] = copy
+        if not borrowers:
+            del self.borrowers[lender]
+
+    def past_use(self, owner: str, now_utc: float) -> int:
+        """Return an owner's mean of recently held GPUs (model/policy.py). Running instances count by their mean age."""
+        state, ended, milli = self.state, self.state.past_use.get(owner), self._dated_by.get(owner)
+        age_seconds = int(now_utc) - self._placed_by[owner] / milli if milli else 0.0
+        running = faded((milli or 0) * UNITS_PER_MILLI, age_seconds, state.policy)
+        return running + (0 if ended is None else ended.at(now_utc, state.policy))
 
     @property
     def gpus_milli(self) -> int:

@@ -5,22 +5,28 @@ plan, so proposing it twice after an election is harmless. Planning runs on chan
 (core/leader/core.py).
 
 queue.py and turns.py order the jobs, and draft.py places each in turn, within its owner's quota (shares.py). A job that
-does not fit may preempt others (preemption.py) or reserve nodes (reservations.py).
+does not fit may preempt others (preemption.py) or reserve nodes (reservations.py). Claimed room is given out before
+the turns (claims.py), and reserved room is lent after them (backfill.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import islice
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.placement.backfill import backfill
+from gpulayer.core.placement.defragmentation import Defragmentation, Moves
 from gpulayer.core.placement.draft import PLACEMENTS_MAX, Draft, Placed, ReplicaKey, own_replicas
 from gpulayer.core.placement.fit import Choice, count_fitting, fit, left_of
+from gpulayer.core.placement.forecast import expected_start
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.queue import class_of
 from gpulayer.core.placement.refusal import (
+    HeldForEarlier,
     NotPlaceable,
     OverQuota,
     PinnedElsewhere,
@@ -29,9 +35,11 @@ from gpulayer.core.placement.refusal import (
     quota_reason,
     waiting_reason,
 )
+from gpulayer.core.placement.reservations import Reservation
 from gpulayer.core.placement.score import Score
 from gpulayer.core.placement.turns import Turn, turns
-from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.core.placement.yielding import Found, Offer, Want, Yielding
+from gpulayer.model.cluster import Claim, ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.node import Node
@@ -42,7 +50,9 @@ from gpulayer.model.units import format_gpus
 # How many placements of earlier jobs an explanation works through.
 EXPLAINED_AHEAD_MAX = 4 * PLACEMENTS_MAX
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
-RULES = 10
+RULES = 11
+# How many jobs at the head of the queue may have replicas moved for them.
+DEFRAGMENTED_MAX = 16
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -58,6 +68,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     """False if PLACEMENTS_MAX was reached, so that the rest of the queue was not considered."""
     preemptions: Mapping[AttemptId, JobId] = {}
     """Each instance to stop, with the job that it makes room for."""
+    claims: tuple[tuple[JobId, Claim], ...] = ()
 
 
 def plan(state: ClusterState, placeable: Mapping[NodeId, str]) -> Plan:
@@ -92,6 +103,7 @@ class Planner:
             together=tuple(draft.together),
             is_complete=not is_full and len(draft.placements) < placements_max,
             preemptions=draft.preemptor.evicted,
+            claims=tuple(draft.new_claims),
         )
 
     def _draft(
@@ -106,12 +118,67 @@ class Planner:
         """Return the finished draft, and whether it had no room for the next job's placements."""
         self.index.follow(state)
         with Draft(self.index, placeable, why_of, placements_max) as draft:
+            draft.place_claimed()
             for job, most, is_last, _ in turns(self.index, draft, skips=skips, wanted=why_of or ()):
                 at_once = len(job.waiting_replicas()) if job.starts_together else 1
                 if len(draft.placements) + at_once > placements_max:
                     return draft, True
                 draft.add(job, is_last=is_last, most=most)
+            if draft.has_pool:
+                backfill(self.index, draft)
         return draft, False
+
+    def rooms(
+        self,
+        state: ClusterState,
+        placeable: Mapping[NodeId, str],
+        wants: Sequence[Want],
+        offers: Mapping[AttemptId, Offer],
+        now_utc: float,
+    ) -> list[Found]:
+        """Return room for each of these services that a plan gives none, in their order."""
+        self.index.follow(state)
+        holds: dict[JobId, Mapping[NodeId, Reservation]] = {}
+        wanted = {want.job for want in wants}
+        with Draft(self.index, placeable, why_of=()) as draft:
+            draft.place_claimed()
+            for job, most, is_last, _ in turns(self.index, draft, wanted=wanted):
+                if job.id in wanted and job.id not in holds:
+                    holds[job.id] = {node: hold for node, hold in draft.held.items() if hold.id not in wanted}
+                draft.add(job, is_last=is_last, most=most)
+            served = {each.job for each in draft.placements} | {*draft.preemptor.evicted.values()}
+            left = [each for each in wants if each.job not in served and not draft.claims.of(state.jobs[each.job])]
+            yielding = Yielding(self.index, draft, offers, now_utc)
+            return [found for want in left if want.job in holds and (found := yielding.find(want, holds[want.job]))]
+
+    def moves(
+        self,
+        state: ClusterState,
+        placeable: Mapping[NodeId, str],
+        is_due: Callable[[Job], bool],
+        is_movable: Callable[[Job, Assignment], bool],
+    ) -> Moves | None:
+        """Return the moves that make the first waiting job fit which needs them, and takes no earlier job's room."""
+        self.index.follow(state)
+        with Draft(self.index, placeable, why_of=()) as draft:
+            draft.place_claimed()
+            for job, most, _, _ in islice(turns(self.index, draft), DEFRAGMENTED_MAX):
+                if draft.preemptor.evicted:
+                    break
+                is_first = is_due(job) and all(each.job != job.id for each in draft.placements)
+                if is_first and (found := Defragmentation(self.index, draft, is_movable).moves_for(job)):
+                    return found
+                draft.add(job, is_last=False, most=most)
+        return None
+
+    def expected_start(self, state: ClusterState, job: Job, placeable: Mapping[NodeId, str]) -> float | None:
+        """Return when a waiting job should start at the latest, if time limits allow an estimate."""
+        self.index.follow(state)
+        if job.id not in self.index.queue.jobs:
+            return None
+        with Draft(self.index, placeable, why_of=()) as draft:
+            draft.claims.release(job)
+            return expected_start(self.index, job, draft.closed) if draft.shares.room(job, 1) else None
 
     def waiting_reasons(self, state: ClusterState, placeable: Mapping[NodeId, str]) -> Mapping[ReplicaKey, Reason]:
         """Return the user-facing reason of each waiting replica."""
@@ -237,6 +304,7 @@ class Planner:
         most = REPLICAS_MAX if job.spec.shares_nodes else 1
         found: dict[str, int | Refusal] = {}
         with Draft(self.index, placeable, why_of=(), placements_max=EXPLAINED_AHEAD_MAX) as draft:
+            draft.place_claimed()
             for turn in turns(self.index, draft):
                 if _is_behind(turn, job, draft) or len(draft.placements) >= EXPLAINED_AHEAD_MAX:
                     break
@@ -260,12 +328,25 @@ class Planner:
         """Replay the plan for `state` up to placement `placed_before`, and return each verdict on `job`."""
         self.index.follow(state)
         with Draft(self.index, placeable, why_of=()) as draft:
+            draft.place_up_to(placed_before)
+            draft.place_claimed()
+            if job in state.jobs and any(not room.awaited for room in draft.claims.of(state.jobs[job])):
+                return self._verdicts_of_placed(draft, state.jobs[job])
             for queued, most, is_last, _ in turns(self.index, draft, wanted=(job,)):
                 draft.place_up_to(placed_before if queued.id == job else PLACEMENTS_MAX)
                 draft.add(queued, is_last=is_last, most=most)
                 if queued.id == job and not draft.was_paused:
-                    return _verdicts(state, draft.verdicts(queued))
+                    return self._verdicts_of_placed(draft, queued)
         return ()
+
+    def _verdicts_of_placed(self, draft: Draft, job: Job) -> tuple[Verdict, ...]:
+        """If every node with room was reserved, the job has borrowed one, so those count as fitting."""
+        draft.claims.release(job)
+        found = draft.verdicts(job)
+        if not any(isinstance(each, Score) for each in found.values()):
+            held = [node for node, each in found.items() if isinstance(each, HeldForEarlier)]
+            found |= {node: self.index.answer(job.spec.requirements, node) for node in held}
+        return _verdicts(self.index.state, found)
 
 
 def _is_behind(turn: Turn, new: Job, draft: Draft) -> bool:

@@ -7,13 +7,15 @@ long queue of jobs that do not fit costs no more than a short one. Every update 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from hashlib import blake2b
 from typing import TypeAlias
 
 from gpulayer.core.placement.fit import generalized, is_confined
 from gpulayer.model.cluster import Job
-from gpulayer.model.ids import JobId
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.quota import milli_of
 
 # How many replicas of later jobs with the same priority may overtake a waiting job. Enough to backfill short work, and
 # few enough that a whole-node job does not starve.
@@ -25,7 +27,8 @@ Position: TypeAlias = tuple[int, int, JobId]
 def class_of(job: Job) -> Hashable:
     """Return a key that is equal for waiting jobs of which either none fits, or the first does."""
     spec = job.spec
-    if job.rollout or job.refusing_nodes or (job.tasks is None and any(replica.copies for replica in job.replicas)):
+    has_instances = job.tasks is None and any(replica.copies for replica in job.replicas)
+    if job.rollout or job.refusing_nodes or has_instances or job.claims or job.is_waking:
         return job.id  # its own replicas exclude nodes, or have a turn ahead of the others
     needs = generalized(spec.requirements, keeps_user=True) if is_confined(spec.requirements) else spec.requirements
     return spec.priority, job.owner, needs, spec.node, spec.nodes, job.starts_together and job.size
@@ -34,6 +37,14 @@ def class_of(job: Job) -> Hashable:
 def gpus_at_once(job: Job) -> int:
     """Return the GPUs, in thousandths, that the job needs in order to start."""
     return job.spec.requirements.gpus_milli * (job.size if job.starts_together else 1)
+
+
+def backfill_seconds(job: Job) -> float | None:
+    """Return for how long a replica could keep reserved room from its owner; None if that has no limit."""
+    spec = job.spec
+    if job.starts_together or not (spec.preemptible or spec.timeout_seconds):
+        return None
+    return 0.0 if spec.preemptible else (spec.timeout_seconds or 0.0) + spec.stop_seconds
 
 
 def _position(job: Job) -> Position:
@@ -46,6 +57,14 @@ class Queue:
         """The live jobs that have a waiting replica."""
         self.preemptible: dict[JobId, Job] = {}
         """The preemptible jobs that hold resources."""
+        self.warm: dict[JobId, Job] = {}
+        """The services that keep spare replicas."""
+        self.warm_milli = Counter[NodeId]()
+        """The GPUs of those services, in thousandths, on each node where they run."""
+        self.claimants: dict[JobId, Job] = {}
+        self.waking: set[JobId] = set()
+        self.backfillers: dict[Hashable, list[tuple[float, Position]]] = {}
+        """By class: the jobs that could use reserved room, sorted by `backfill_seconds`."""
         self._classes: dict[Hashable, list[Position]] = {}
         self._started: dict[int, list[tuple[int, JobId, int]]] = {}
         """By priority: the submit index, id and attempts of each job that has been placed, sorted."""
@@ -70,10 +89,28 @@ class Queue:
         if job.spec.preemptible and any(replica.copies for replica in job.replicas):
             self.preemptible[job.id] = job
             self._changed.add(job.id)
+        if job.spare:
+            self.warm[job.id] = job
+            self._changed.add(job.id)
+            self._count_warm(job, 1)
+        if job.claims and job.stopping is None:
+            self.claimants[job.id] = job
+            self._changed.add(job.id)
         if job.is_live and job.waiting_replicas():
             self.jobs[job.id] = job
             self._changed.add(job.id)
-            insort(self._classes.setdefault(class_of(job), []), _position(job))
+            insort(self._classes.setdefault(key := class_of(job), []), _position(job))
+            if (seconds := backfill_seconds(job)) is not None:
+                insort(self.backfillers.setdefault(key, []), (seconds, _position(job)))
+            if job.is_waking:
+                self.waking.add(job.id)
+
+    def _count_warm(self, job: Job, sign: int) -> None:
+        for copy in (each.assignment for each in job.replicas if each.assignment is not None):
+            # The extra thousandth keeps a node listed whose replicas have no GPU.
+            self.warm_milli[copy.node] += sign * (milli_of(copy) + 1)
+            if not self.warm_milli[copy.node]:
+                del self.warm_milli[copy.node]
 
     def _remove(self, job: Job) -> None:
         if job.attempts:
@@ -85,6 +122,10 @@ class Queue:
                 if not ended:
                     del self._ended[job.owner][milli]
         self.preemptible.pop(job.id, None)
+        self.claimants.pop(job.id, None)
+        self.waking.discard(job.id)
+        if self.warm.pop(job.id, None) is not None:
+            self._count_warm(job, -1)
         self._changed.discard(job.id)
         self._digest ^= self._digests.pop(job.id, 0)
         if self.jobs.pop(job.id, None) is not None:
@@ -92,6 +133,11 @@ class Queue:
             del positions[bisect_left(positions, _position(job))]
             if not positions:
                 del self._classes[key]
+            if (seconds := backfill_seconds(job)) is not None:
+                limited = self.backfillers[key]
+                del limited[bisect_left(limited, (seconds, _position(job)))]
+                if not limited:
+                    del self.backfillers[key]
 
     def classes(self) -> Iterable[Sequence[Position]]:
         """Return the sorted positions of each class. A class has one priority and one owner."""
@@ -120,9 +166,9 @@ class Queue:
         return passed >= PASSED_OVER_MAX
 
     def digest(self) -> int:
-        """Return a digest of what plans read from the waiting and the preemptible jobs."""
+        """Return a digest of what plans read from the waiting jobs, the claims and the possible victims."""
         for id in self._changed:
-            job = self.jobs.get(id) or self.preemptible[id]
+            job = self.jobs.get(id) or self.preemptible.get(id) or self.warm.get(id) or self.claimants[id]
             history = [
                 (each.index, each.retries, each.preemptions, [(f.node, f.at_utc) for f in each.failed_placements])
                 for each in job.replicas
@@ -133,7 +179,7 @@ class Queue:
                 for each in (job.replicas if id in self.preemptible else ())
                 for copy in each.copies
             ]
-            waiting = job.waiting_replicas(), job.refusing_nodes
+            waiting = job.waiting_replicas(), job.refusing_nodes, job.spare, [(c.node, c.devices) for c in job.claims]
             self._digests[id] = digest_of(id, job.revision, job.spec.priority, waiting, history, victims)
             self._digest ^= self._digests[id]
         self._changed = set()

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from operator import attrgetter
-from typing import TypeAlias, assert_never
+from typing import Literal, TypeAlias, assert_never
 
 from msgspec import Struct
 
@@ -63,6 +63,7 @@ class Preempting(Struct, frozen=True, kw_only=True):
 
     node: str
     stopping: tuple[str, ...]
+    how: Literal["stop", "yield", "move"] = "stop"
 
 
 class OverQuota(Struct, frozen=True, kw_only=True):
@@ -346,6 +347,10 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"all {needed} replicas must start together, but only {found} {fit} now (room on {where})"
         case Preempting(stopping=()):
             return f"{where} has room, and is reserved until the preempted replicas have stopped"
+        case Preempting(stopping=stopping, how="yield"):
+            return f"waiting for {_listed(stopping)} to finish and yield on {where}"
+        case Preempting(stopping=stopping, how="move"):
+            return f"waiting for {_listed(stopping)} to move away from {where}"
         case Preempting(stopping=stopping):
             return f"waiting for {_listed(stopping)} to stop on {where}"
         case OverQuota(owner=owner, quota_milli=quota, needed_milli=needed) if needed > quota:
@@ -506,6 +511,9 @@ def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
     refusals = tuple(refusals)
     if over := _over_quota(refusals):
         return quota_reason(over)
+    if any(isinstance(refusal, Preempting) and refusal.how != "stop" for refusal in refusals):
+        hint = "no action needed: no other job gets that room"
+        return Reason(code="preempting", text=f"making room: {summary(refusals)}", hint=hint)
     if any(isinstance(refusal, Preempting) for refusal in refusals):
         return Reason(code="preempting", text=f"making room by preemption: {summary(refusals)}")
     may_pass = [refusal for refusal in refusals if not is_permanent(refusal)]

@@ -3,7 +3,7 @@
 Later jobs may backfill around a job that does not fit, except on its reserved node: the one closest to having room for
 it. There, the resource that it lacks (GPUs, CPUs, memory or disk) is withheld at once from lower priorities and from
 the owners behind it in the fair order (turns.py), and from its own owner after it was overtaken too often (queue.py).
-A gang reserves one node for each replica.
+A gang reserves one node for each replica. backfill.py lends reserved room to jobs that cannot delay its owner.
 
 Instances that the job could preempt do not count towards that distance. Otherwise, an eviction for a later job would
 attract the reservation, and the later job would lose the room that was made for it.
@@ -32,7 +32,7 @@ from gpulayer.core.placement.refusal import (
 )
 from gpulayer.core.placement.score import Score
 from gpulayer.model.cluster import Job
-from gpulayer.model.ids import NodeId
+from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.job import Requirements
 from gpulayer.model.replica import Assignment
 from gpulayer.model.units import MILLI
@@ -44,6 +44,7 @@ _RESOURCES = ("gpus", "cpus", "memory", "disk")
 
 class Reservation(Struct, frozen=True, kw_only=True):
     job: str
+    id: JobId
     owner: str
     priority: int
     is_firm: bool
@@ -54,7 +55,10 @@ class Reservation(Struct, frozen=True, kw_only=True):
 
     def keeps_from(self, job: Job) -> bool:
         applies = self.is_firm or job.spec.priority < self.priority or job.owner != self.owner
-        return applies and any(_asks_for(job.spec.requirements, each) for each in self.resources)
+        return applies and self.is_wanted_by(job)
+
+    def is_wanted_by(self, job: Job) -> bool:
+        return any(_asks_for(job.spec.requirements, each) for each in self.resources)
 
 
 class Reservations:
@@ -98,7 +102,7 @@ class Reservations:
 
     def _hold(self, node: NodeId, job: Job, **details: Any) -> None:
         self._index.hide(node)
-        self.held[node] = Reservation(job=job.name, owner=job.owner, priority=job.spec.priority, **details)
+        self.held[node] = Reservation(job=job.name, id=job.id, owner=job.owner, priority=job.spec.priority, **details)
 
     def _for_replica(self, job: Job, displaceable: list[NodeId]) -> Iterator[tuple[NodeId, tuple[str, ...]]]:
         index, needs, is_full = self._index, job.spec.requirements, len(self.held) >= HOLDS_MAX
@@ -141,14 +145,20 @@ class Reservations:
         return 0 if isinstance(found, Choice) else _missing(found)
 
     def _yielding_to(self, job: Job) -> Mapping[NodeId, list[Assignment]]:
-        """Return the preemptible instances of lower priority, by node."""
+        """Return the instances that the job could preempt, by node."""
         priority = job.spec.priority
         if priority not in self._yielding:
             found = self._yielding[priority] = {}
             lower = (other for other in self._index.queue.preemptible.values() if other.spec.priority < priority)
             for copy in (copy for other in lower for replica in other.replicas for copy in replica.copies):
                 found.setdefault(copy.node, []).append(copy)
-        return self._yielding[priority]
+        if not (borrowers := self._index.borrowers.get(job.id)):
+            return self._yielding[priority]
+        found = dict(self._yielding[priority])
+        for copy in borrowers.values():
+            if self._index.state.jobs[copy.replica.job].spec.priority >= priority:
+                found[copy.node] = [*found.get(copy.node, ()), copy]
+        return found
 
     def _fits_empty(self, needs: Requirements, id: NodeId) -> bool:
         node = self._index.state.nodes[id]

@@ -3,30 +3,47 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
+from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.refusal import OverQuota
-from gpulayer.model.cluster import ClusterState, Job
-from gpulayer.model.quota import is_exempt
+from gpulayer.model.cluster import Job
+from gpulayer.model.policy import UNITS_PER_MILLI
+from gpulayer.model.quota import is_exempt, stopping_by_owner
 
 
 class Shares:
     """All amounts are in thousandths of a GPU, by owner."""
 
-    def __init__(self, state: ClusterState, held: Mapping[str, int]) -> None:
-        self._state, self._held = state, held
+    def __init__(self, index: Index) -> None:
+        self._state, self._index, self._held = index.state, index, index.held_by
+        self._past: dict[str, int] = {}
         self.taken = Counter[str]()
         """What the plan has placed, or has made room for by preemption."""
+        self.claimed = Counter[str]()
+        """The room that earlier plans have claimed."""
         self.reserved = Counter[str]()
         """What the jobs that have reserved nodes are waiting for."""
 
     def used(self, owner: str) -> int:
         """Return what counts against the owner's quota."""
-        return self._held.get(owner, 0) + self.taken.get(owner, 0)
+        return self._held.get(owner, 0) + self.taken.get(owner, 0) + self.claimed.get(owner, 0)
 
     def of(self, owner: str) -> int:
-        """Return what counts in the fair order. Reservations do, or a long backlog would reserve every node."""
-        return self.used(owner) + self.reserved.get(owner, 0)
+        """Return the owner's rank in the fair order, in UNITS_PER_MILLI: the GPUs of now, and the mean of the past.
+
+        Reservations count, or a long backlog would reserve every node.
+        """
+        if owner not in self._past:
+            self._past[owner] = self._index.past_use(owner, self._state.time_utc)
+        return (self.used(owner) + self.reserved.get(owner, 0)) * UNITS_PER_MILLI + self._past[owner]
+
+    def excess(self, job: Job, replicas: int) -> int:
+        """Return by how much these replicas would exceed the quota, once the stopping instances are gone."""
+        quota, milli = self._state.quotas.get(job.owner), job.spec.requirements.gpus_milli * replicas
+        if quota is None or not milli or (over := self.used(job.owner) + milli - quota) <= 0:
+            return 0
+        return over - stopping_by_owner(self._state, job.owner)
 
     def room(self, job: Job, most: int) -> int:
         """Return how many more replicas of the job, up to `most`, are within the quota."""
@@ -45,7 +62,7 @@ class Shares:
     def may_reserve(self, job: Job, milli: int) -> bool:
         """Return whether the quota has room for the job beside the owner's jobs that have reserved nodes."""
         quota, earlier = self._state.quotas.get(job.owner), self.reserved.get(job.owner)
-        return quota is None or not (milli and earlier) or self.of(job.owner) + milli <= quota
+        return quota is None or not milli or not earlier or self.used(job.owner) + earlier + milli <= quota
 
     def refusal(self, job: Job, replicas: int, node: str = "") -> OverQuota:
         """Return the refusal for this many replicas that start together."""

@@ -8,6 +8,8 @@ If several owners wait at one priority, two kinds of jobs have a turn ahead of t
 - A service that is replacing instances. Otherwise an update or a drain would hand its GPUs to another owner.
 - One starving job of each owner who holds less than an equal share. Its reservation drains the other owners, who would
   then hold less, go first, and refill the reserved node.
+
+Services that a request has woken follow these two, longest wait first, however many owners wait.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.queue import Position, gpus_at_once
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import JobId
+from gpulayer.model.policy import UNITS_PER_MILLI
 from gpulayer.model.units import MILLI
 
 # A job starves once it has waited this long, and no job of its owner that is as large has ended in that time.
@@ -53,11 +56,14 @@ def turns(index: Index, draft: Draft, *, skips: bool = True, wanted: Collection[
             first = positions[0]
             levels.setdefault(first[0], {}).setdefault(queue.jobs[first[2]].owner, []).append((first, rank, positions))
     last = max((positions[-1] for positions in queue.classes()), default=None)
-    for _, lanes in sorted(levels.items()):
+    waking = sorted((_woken_at_utc(queue.jobs[id]), id) for id in queue.waking)
+    for level, lanes in sorted(levels.items()):
         for lane in lanes.values():
             lane.sort()
-        if len(lanes) > 1:
+        woken = [queue.jobs[id] for _, id in waking if queue.jobs[id].spec.priority == -level]
+        if len(lanes) > 1 or woken:
             yield from _ahead(index, draft, lanes)
+        yield from (Turn(job, is_ahead=True) for job in woken)
         yield from _fair(queue.jobs, draft, lanes, lambda: skips and draft.was_futile, None if len(lanes) > 1 else last)
 
 
@@ -75,7 +81,7 @@ def _fair(
         job, lane, most = jobs[position[2]], lanes[owner], None
         if owners and (milli := job.spec.requirements.gpus_milli):
             next_share, next_position, _ = owners[0]
-            most = -((share - next_share - (position < next_position)) // milli)
+            most = -((share - next_share - (position < next_position)) // (milli * UNITS_PER_MILLI))
         yield Turn(job, most, position == last)
         while not draft.was_paused and lane and lane[0][0] == position:  # a wanted job is there twice
             positions = lane[0][2]
@@ -99,10 +105,15 @@ def _ahead(index: Index, draft: Draft, lanes: Mapping[str, _Lane]) -> Iterator[T
     contested = index.gpus_milli - sum(milli for owner, milli in index.held_by.items() if owner not in rivals)
     served = set[str]()
     for job in firsts:
-        if job.owner not in served and draft.shares.used(job.owner) * len(rivals) < contested and _starves(index, job):
+        is_due = job.owner not in served and draft.shares.used(job.owner) * len(rivals) < contested
+        if is_due and not job.is_waking and _starves(index, job):
             yield Turn(job, 1, is_ahead=True)
             if not draft.was_futile:
                 served.add(job.owner)
+
+
+def _woken_at_utc(job: Job) -> float:
+    return 0.0 if job.autoscaling is None else job.autoscaling.decided_at_utc
 
 
 def _replacements(job: Job) -> int:

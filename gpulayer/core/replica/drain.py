@@ -19,6 +19,8 @@ from gpulayer.model.units import Instant, counted
 UNLISTED_SECONDS = 2.0
 # One more second lets gossip carry the unlisting to every gateway.
 SETTLE_SECONDS = UNLISTED_SECONDS + 1.0
+# Requests are waiting for a replica that yields, so the leader unlists it in the catalog, which needs no gossip.
+YIELD_SETTLE_SECONDS = 0.25
 
 
 class Drain(Struct, frozen=True, kw_only=True):
@@ -41,10 +43,11 @@ class Drain(Struct, frozen=True, kw_only=True):
         return Reason(code="draining", text=f"{waits_for} ({withdrawn.text or withdrawn.code})")
 
 
-def begin(timeout_seconds: float, now: Instant, *, elapsed_seconds: float = 0.0) -> Drain:
+def begin(timeout_seconds: float, now: Instant, *, elapsed_seconds: float = 0.0, is_yield: bool = False) -> Drain:
     """Begin a drain, or resume one that a previous daemon began `elapsed_seconds` ago and may not have gossiped."""
     since = Instant(now - elapsed_seconds)
-    return Drain(since=since, settled_at=Instant(now + SETTLE_SECONDS), timeout_seconds=timeout_seconds)
+    settled_at = Instant(now + (YIELD_SETTLE_SECONDS if is_yield else SETTLE_SECONDS))
+    return Drain(since=since, settled_at=settled_at, timeout_seconds=timeout_seconds)
 
 
 def timeout_of(order: Order) -> float:

@@ -733,7 +733,8 @@ def _drained(life: Lifecycle, reason: Reason, seconds: float, now: Instant) -> S
     """Withdraw a run that may finish its requests. A run that was never listed has none."""
     match life.phase:
         case Ready(process=process) | Unready(process=process) | Starting(process=process, is_adopted=True):
-            return _begin_drain(life, process, reason, drain.begin(seconds, now), now)
+            draining = drain.begin(seconds, now, is_yield=reason.code == "yielded")
+            return _begin_drain(life, process, reason, draining, now)
         case Stopping(drain=Drain() as draining) as phase:
             return _with_drain(life, phase, replace(draining, timeout_seconds=seconds), now)
         case _:

@@ -98,3 +98,7 @@ def history_of(job: Job, replica: Replica) -> Iterable[str]:
         yield f"preempted {times} by {replica.preempted_by}, which used no retry"
     if job.preempted:
         yield f"this job preempted {', '.join(job.preempted)}"
+    if job.displaced:
+        yield f"{', '.join(job.displaced)} yielded or moved for this job"
+    if job.autoscaling is not None and (last := job.autoscaling.decision) is not None and last.cause == "yielded":
+        yield f"a replica {last.detail}"

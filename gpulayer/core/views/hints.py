@@ -110,6 +110,9 @@ HINTS: dict[str, str] = {
     "preempted": "no action needed: the replica starts over when resources are free, and uses no retry",
     "preempting": "wait for those replicas to stop, which takes at most their --stop-grace; their owner or an "
     "administrator can kill them with `gpulayer job cancel --force`",
+    "yielded": "no action needed: a request starts it again; --min-replicas 1 keeps a replica out of such swaps",
+    "start_failed": "see `gpulayer job logs JOB`",
+    "idle_timeout": "submit it again; a longer --idle-timeout allows longer pauses, and 0 any",
     "parked": "resume it with `gpulayer job scale JOB 1`",
     "idle": "no action needed: the next request through the gateway starts a replica",
     "scaled_down": "no action needed: the other replicas keep running; `gpulayer job scale JOB N` scales up again",

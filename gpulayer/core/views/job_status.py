@@ -160,6 +160,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     rolled_back: RolledBack | None = None
     tasks: TasksView | None = None
     owner: str = ""
+    failed_start: Reason | None = None
+    """Set for an autoscaled service that has no instance left to show its failure."""
 
     @property
     def ready(self) -> int:
@@ -173,9 +175,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     @property
     def warning(self) -> Reason | None:
         """The first warning of any replica, with crash loops first."""
-        return self.crash_loop or next(
-            (replica.warning for replica in self.replicas if replica.warning is not None), None
-        )
+        warnings = (replica.warning for replica in self.replicas if replica.warning is not None)
+        return self.crash_loop or next(warnings, self.failed_start)
 
 
 def job_view(
@@ -232,6 +233,7 @@ def job_view(
         rollout=job.rollout if job.stopping is None else None,
         rolled_back=_rolled_back(job),
         tasks=tasks_view(job),
+        failed_start=_failed_start(job) if state in ("idle", "waiting") else None,
     )
 
 
@@ -689,7 +691,7 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     if state == "parked":
         return Reason(code="parked", text="scaled to zero by a user")
     if state == "idle":
-        return Reason(code="idle", text="scaled to zero until the next request")
+        return _reason_of_idle(job)
     if state == "updating":
         return _reason_of_update(job, replicas)
     worst = min((view for view in replicas if _holds_job_back(job, view)), key=_urgency, default=None)
@@ -699,6 +701,23 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
         return worst.reason
     summary = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"
     return replace(worst.reason, text=summary)
+
+
+def _reason_of_idle(job: Job) -> Reason:
+    decision = None if job.autoscaling is None else job.autoscaling.decision
+    if (failed := _failed_start(job)) is not None:
+        return replace(failed, code="idle", text=f"scaled to zero; {failed.text}")
+    if decision is not None and decision.cause == "yielded":
+        return Reason(code="idle", text=f"{decision.detail}; at zero until the next request")
+    return Reason(code="idle", text="scaled to zero until the next request")
+
+
+def _failed_start(job: Job) -> Reason | None:
+    if (failed := job.failed_start) is None or job.stopping is not None:
+        return None
+    what = "its last start" if failed.count == 1 else f"its last {failed.count} starts"
+    hint = f"see `gpulayer job logs {job.name}`, and fix it with `gpulayer job update {job.name}`"
+    return Reason(code="start_failed", text=f"{what} failed: {failed.reason.text or failed.reason.code}", hint=hint)
 
 
 def _reason_of_update(job: Job, replicas: tuple[ReplicaView, ...]) -> Reason:

@@ -7,6 +7,7 @@ successors are listening on the same port, and then finish their requests.
 from __future__ import annotations
 
 import errno
+import math
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -45,6 +46,8 @@ PAUSE_FACTOR = 9.0
 SETTLE_SECONDS_MAX = 2.0
 START_SECONDS_MAX = 10.0
 RETRY_SECONDS = 2.0
+# How long `status` mentions a worker that hung.
+WARNING_SECONDS = 600.0
 # A smaller range of service ports has none to spare for the chooser.
 SPARE_PORT_FROM = 100
 
@@ -72,6 +75,7 @@ class Gateway:
         self._workers_changed: Watch[int] = Watch(0)
         self._port = config.gateway.port
         self._problem = ""
+        self._hung_at = -math.inf
         self._facts = GatewayFacts()
 
     async def run(self) -> None:
@@ -180,6 +184,8 @@ class Gateway:
                 self._set_problem(f"a worker did not start: {ending}")
             elif worker.status is not None and not worker.status.is_retiring:
                 log.warning("gateway.worker_ended", pid=worker.status.pid, reason=ending)
+                if worker.was_hung:
+                    self._hung_at = trio.current_time()
             self._publish()
 
         self._workers.append(worker)
@@ -205,11 +211,13 @@ class Gateway:
         self._workers_changed.set(self._workers_changed.value + 1)
         statuses = [worker.status for _, worker in sorted(self._current().items()) if worker.status is not None]
         host, scheme = self._config.advertise, "http" if self._settings.certificate is None else "https"
+        is_recent = trio.current_time() - self._hung_at < WARNING_SECONDS
+        own = self._problem, "a worker stopped responding, and was replaced; its open requests failed" * is_recent
         facts = GatewayFacts(
             url=f"{scheme}://{Address(host, statuses[0].port)}" if statuses else "",
             domain=self._settings.domain,
             chooser=next((Address(host, each.chooser_port) for each in statuses if each.chooser_port), None),
-            problems=tuple(dict.fromkeys(filter(None, (self._problem, *(p for s in statuses for p in s.problems))))),
+            problems=tuple(dict.fromkeys(filter(None, (*own, *(p for s in statuses for p in s.problems))))),
         )
         if facts != self._facts and (facts.url or facts.problems or self._facts.url):
             if facts.url and facts.url != self._facts.url:

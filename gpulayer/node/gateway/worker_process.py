@@ -23,8 +23,9 @@ from gpulayer.runtime.watch import Watch
 from gpulayer.wire import gateway as wire
 
 DIRECTORY_NAME = "gateway"
-# A worker reports every second.
-HUNG_SECONDS = 30
+# A worker reports every second, once it has started.
+HUNG_SECONDS = 7
+START_SECONDS_MAX = 30
 
 
 class WorkerProcess:
@@ -33,7 +34,7 @@ class WorkerProcess:
         self.status: wire.WorkerStatus | None = None
         self.process = process
         """None if an earlier daemon started it."""
-        self.is_retired = False
+        self.is_retired = self.was_hung = False
         self._has_reported = False
 
     @classmethod
@@ -122,9 +123,10 @@ class WorkerProcess:
     async def _kill_if_hung(self) -> None:
         """Count seconds instead of reading the clock, so that a stall of the whole host kills no worker."""
         silent = 0
-        while silent < HUNG_SECONDS:
+        while silent < (START_SECONDS_MAX if self.status is None else HUNG_SECONDS):
             await trio.sleep(1)
             silent, self._has_reported = 0 if self._has_reported else silent + 1, False
+        self.was_hung = True
         if self.process is not None:
             self.process.kill()
         elif self.status is not None:

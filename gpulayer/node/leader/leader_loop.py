@@ -29,6 +29,7 @@ from gpulayer.core.leader.core import (
     StateAdvanced,
     node_report,
 )
+from gpulayer.core.leader.idle_gpus import IdleGpus
 from gpulayer.core.leader.node_loss import (
     FailoverPauseChanged,
     GiveLease,
@@ -42,6 +43,7 @@ from gpulayer.core.leader.node_loss import (
     MemberView,
     ProbeHost,
 )
+from gpulayer.core.leader.pool import Pool
 from gpulayer.core.membership.joining import renewal_names
 from gpulayer.core.orders.messages import (
     LeaseGiven,
@@ -53,6 +55,7 @@ from gpulayer.core.orders.messages import (
     Returned,
 )
 from gpulayer.core.placement.plan import Planner
+from gpulayer.model.activity import Activity
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId
@@ -87,6 +90,7 @@ log = structlog.get_logger()
 
 ROTATION_POLL_SECONDS = 1.0
 MARK_POLL_SECONDS = 0.5
+IDLE_POLL_SECONDS = 2.0
 PLAN_PAUSE_SECONDS = 0.003
 # Each submission is a new state. When the event loop lags, planning pauses for this multiple of the lag, so that
 # heartbeats still reach the followers in time. It does not after a node's report, which may have freed a GPU.
@@ -119,6 +123,7 @@ class LeaderCallbacks(Struct, frozen=True, kw_only=True):
     """Probes whether anything on the node's host responds."""
     daemon_answers: Callable[[NodeId], Awaitable[bool]]
     """Probes whether the node's daemon responds."""
+    activity: Callable[[], Mapping[NodeId, Activity]]
     report_throttle: Callable[[FailoverPauseChanged], None]
     on_hosts_changed: Callable[[], None]
     """Called when `hosts` has changed."""
@@ -147,6 +152,8 @@ class LeaderLoop:
         self._losses_inbox: Inbox[LossEvent] = Inbox()
         self.autoscaler = Autoscaler(now(), raft.now_utc())
         self._autoscaler_inbox: Inbox[AutoscalerEvent] = Inbox()
+        self._pool = Pool(planner, self._leader.placeable, now(), raft.now_utc())
+        self._pool_inbox: Inbox[AutoscalerEvent] = Inbox()
         self._given = AssignmentPublisher(
             send=callbacks.send, propose=raft.propose_nowait, state=lambda: raft.state.value
         )
@@ -173,7 +180,7 @@ class LeaderLoop:
         """Take a node's current record and liveness. This node's own record comes this way too."""
         report = node_report(node, facts, replicas, is_alive=is_alive)
         self._inbox.put_nowait(report)
-        self._autoscaler_inbox.put_nowait(report)
+        self._to_scalers(report)
 
     def members_changed(self) -> None:
         """Take note that a member's gossip state has changed."""
@@ -207,7 +214,7 @@ class LeaderLoop:
                     self._forwarded += 1
                     self._nursery.start_soon(self._join, node, frame)
             case LoadReported(worker=worker, loads=loads):
-                self._autoscaler_inbox.put_nowait(LoadObserved(node=node, worker=worker, loads=loads))
+                self._to_scalers(LoadObserved(node=node, worker=worker, loads=loads))
             case CertificateWanted():
                 self._certify(node, frame)
             case LeaseWanted(serial=serial):
@@ -237,6 +244,8 @@ class LeaderLoop:
             self._nursery.start_soon(drive, self._leader, self._inbox, self._perform)
             self._nursery.start_soon(drive, self._losses, self._losses_inbox, self._perform_loss)
             self._nursery.start_soon(drive, self.autoscaler, self._autoscaler_inbox, self._perform_scaling)
+            self._nursery.start_soon(drive, self._pool, self._pool_inbox, self._perform_scaling)
+            self._nursery.start_soon(self._end_idle_jobs)
             self._nursery.start_soon(self._given.run)
             self._nursery.start_soon(self._follow_state)
             self._nursery.start_soon(self._publish_plans)
@@ -278,7 +287,7 @@ class LeaderLoop:
             seen = state
             self._inbox.put_nowait(StateAdvanced(state=state))
             self._losses_inbox.put_nowait(StateAdvanced(state=state))
-            self._autoscaler_inbox.put_nowait(StateAdvanced(state=state))
+            self._to_scalers(StateAdvanced(state=state))
             self._given.advanced(state)
             self._catalog.advanced(state)
             if ring_is_new:
@@ -324,6 +333,17 @@ class LeaderLoop:
             self._inbox.put_nowait(ProposalFailed(command=proposal.command))
 
     # --- autoscaling ----------------------------------------------------------------------------------------------
+
+    def _to_scalers(self, event: AutoscalerEvent) -> None:
+        self._autoscaler_inbox.put_nowait(event)
+        self._pool_inbox.put_nowait(event)
+
+    async def _end_idle_jobs(self) -> None:
+        idle = IdleGpus()
+        while True:
+            await next_tick(IDLE_POLL_SECONDS)
+            for command in idle.due(self.raft.state.value, self._callbacks.activity(), self.raft.now_utc()):
+                self._perform_scaling(Propose(command=command))
 
     def _perform_scaling(self, effect: Propose) -> None:
         assert self._nursery is not None

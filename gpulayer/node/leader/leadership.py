@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import structlog
 import trio
@@ -17,6 +17,7 @@ from gpulayer.core.orders.messages import (
     ReportAnswered,
     Reported,
 )
+from gpulayer.model.activity import Activity
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.node.config import Config
@@ -53,11 +54,13 @@ class Leadership:
         placeable: Placeable,
         membership_file: MembershipFile,
         table: Callable[[], Table],
+        activity: Callable[[], Mapping[NodeId, Activity]],
         on_change: Callable[[], None],
     ) -> None:
         self._context, self._node, self._config = context, context.own, config
         self._own_record, self._own_events, self._membership = own_record, own_events, membership_file
         self._planning, self._placeable, self._table, self._on_change = planning, placeable, table, on_change
+        self._activity = activity
         self._early: list[tuple[NodeId, PeerFrame]] = []
         self._leaders_registry: RegistryLearned | None = None
 
@@ -104,6 +107,7 @@ class Leadership:
                 member_views=context.member_views,
                 host_answers=context.host_answers,
                 daemon_answers=context.daemon_answers,
+                activity=self._activity,
                 report_throttle=self._own_events.report_throttle,
                 on_hosts_changed=self._own_record.publish,
             ),

@@ -13,7 +13,7 @@ from gpulayer.runtime.checks import sock_diag
 
 log = structlog.get_logger()
 
-POLL_SECONDS = 0.5
+POLL_SECONDS = 0.1
 # A connection in the accept queue is established. One in its handshake will be soon. A client that has closed only its
 # sending side is still waiting for the response.
 _OPEN = (sock_diag.ESTABLISHED, sock_diag.SYN_RECV, sock_diag.CLOSE_WAIT)

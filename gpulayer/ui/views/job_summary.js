@@ -4,7 +4,7 @@ import { actionButton, restart } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, commandLine, duration, latency, number, percent, size, visibleText } from "../format.js";
-import { gpusOf, idleSecondsOf, live, useOf } from "../live.js";
+import { gpusOf, idleSecondsOf, live, nowUtc, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
 import { pageUrl } from "../router.js";
 import { ago, badge, card, facts, hint, loaded, meter, muted, nodeLink, pager, reason, table } from "../widgets.js";
@@ -57,6 +57,9 @@ function summary(job, address) {
         scaling &&
         `${scaling.min_replicas} to ${scaling.max_replicas} replicas, ${scaling.target_concurrency} requests each`,
       Load: scaling?.load && `${scaling.load.in_flight} in flight, ${scaling.load.held} held`,
+      "Kept warm": scaling?.spare_replicas > 0 && `${scaling.spare_replicas} unneeded, until the room is needed`,
+      "Expected wait": scaling?.expected_wait_seconds > 0 && duration(Math.ceil(scaling.expected_wait_seconds)),
+      "Expected start": job.expected_start_utc > nowUtc() && `within ${duration(job.expected_start_utc - nowUtc())}`,
       "Last scaling": scaling?.last_decision && [
         scaling.last_decision.text,
         " ",

@@ -20,6 +20,7 @@ from gpulayer.model.autoscaling import (
 from gpulayer.model.check import CheckStage, status_to_json
 from gpulayer.model.cluster import Job
 from gpulayer.model.job import JobSpec
+from gpulayer.model.pool import expected_wait_seconds, max_wait_seconds
 from gpulayer.model.replica import DeviceShare, Exit, Reason, ReplicaState, SandboxState
 from gpulayer.wire.api.job_spec import share
 from gpulayer.wire.api.schema import Count, Kind, Positive, Share, Utc, doc, one_of
@@ -203,6 +204,12 @@ class AutoscalingJson(TypedDict):
     throughput: Annotated[float | None, doc("The measured requests per second of one fully used replica.")]
     load: Annotated[ScalingLoad | None, doc("null unless the leader responds.")]
     last_decision: ScalingDecision | None
+    keep_warm: bool
+    spare_replicas: Annotated[Count, doc("Unneeded replicas that are kept warm until another job needs their room.")]
+    max_wait_seconds: Annotated[float, doc("How long a held request waits before a busy replica elsewhere yields.")]
+    expected_wait_seconds: Annotated[
+        float | None, doc("How long a request would wait for a ready replica; null if that is not known.")
+    ]
 
 
 class JobGateway(TypedDict):
@@ -224,6 +231,9 @@ class JobImage(TypedDict):
 class JobStatusJson(JobFields):
     gateway: Annotated[JobGateway | None, doc("How the service is exposed; null if it is not.")]
     autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
+    expected_start_utc: Annotated[
+        Utc | None, doc("When its next waiting replica should start at the latest, if time limits allow an estimate.")
+    ]
     command: Annotated[list[str], doc("Empty for a user who does not own the job, like all of its output.")]
     image: Annotated[JobImage | None, doc("null for a job that runs without a container.")]
     on_replica_end: Literal["stop", "keep"]
@@ -318,7 +328,7 @@ def _task_indices(tasks: TasksView) -> TaskIndicesJson:
     return cast(TaskIndicesJson, {state: ranges.formatted(getattr(tasks, state)) for state in states})
 
 
-def autoscaling_to_json(job: Job, load: CurrentLoad | None) -> AutoscalingJson | None:
+def autoscaling_to_json(job: Job, load: CurrentLoad | None, *, ready: int, now_utc: float) -> AutoscalingJson | None:
     if not job.spec.is_autoscaled or job.stopping is not None:
         return None
     record = job.autoscaling or Autoscaling()
@@ -328,6 +338,10 @@ def autoscaling_to_json(job: Job, load: CurrentLoad | None) -> AutoscalingJson |
         "max_replicas": most,
         "target_concurrency": target_concurrency(job.spec),
         "scale_down_after_seconds": keep_seconds(job.spec, record.measured, is_last=job.size <= 1),
+        "keep_warm": job.spec.keep_warm,
+        "spare_replicas": job.spare,
+        "max_wait_seconds": max_wait_seconds(job),
+        "expected_wait_seconds": 0.0 if ready else expected_wait_seconds(job, now_utc),
         "start_seconds": record.measured.start_seconds,
         "throughput": record.measured.throughput,
         "load": None
@@ -358,6 +372,7 @@ def full_status(
     sandboxes: Mapping[int, str],
     last_lines: Mapping[int, Sequence[str]],
     autoscaling: AutoscalingJson | None = None,
+    expected_start_utc: float | None = None,
     sandbox_states: Mapping[int, SandboxState | None] | None = None,
 ) -> JobStatusJson:
     """Return a job's full status. `sandboxes` and `last_lines` are by replica index."""
@@ -365,6 +380,7 @@ def full_status(
     return {
         **_job_fields(view, spec),
         "autoscaling": autoscaling,
+        "expected_start_utc": expected_start_utc,
         "gateway": _gateway_to_json(spec),
         "command": list(spec.argv),
         "image": None if spec.image is None else {"reference": spec.image, "digest": image_digest(spec)},

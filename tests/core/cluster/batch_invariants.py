@@ -106,7 +106,9 @@ class BatchInvariants:
             if copy.withdrawn is not None and isinstance(command, CommitPlan):
                 by = [state.jobs[each.job] for each in command.preemptions if each.victim.replica.job == job.id]
                 assert job.spec.preemptible, f"{copy.id} is preempted without consent"
-                assert any(each.spec.priority > job.spec.priority for each in by), f"{copy.id} yields to no superior"
+                lenders = {each.borrowed_from for replica in old.replicas for each in replica.copies}
+                is_entitled = any(each.spec.priority > job.spec.priority or each.id in lenders for each in by)
+                assert is_entitled, f"{copy.id} yields to no superior and no lender"
 
 
 _COUNTED = ("replica.retrying", "replica.preempted")

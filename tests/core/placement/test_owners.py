@@ -11,6 +11,7 @@ from gpulayer.core.cluster.commands import (
     MarkLost,
     ReplicaEnded,
     ReplicaReleased,
+    SetPolicy,
     StopJob,
     UpdateJob,
 )
@@ -220,6 +221,7 @@ def test_a_rolling_update_at_the_quota_finishes_within_it(replicas, quota):
 
 def test_the_owner_who_holds_less_goes_first_and_equals_go_by_submission():
     cluster = Shared(8)
+    cluster.do(SetPolicy(half_life_seconds=0))
     cluster.start("ann", batch("held", gpus=2))
     cluster.submit("ann", *(batch(f"a{n}", gpus=1) for n in range(5)))
     cluster.submit("bob", *(batch(f"b{n}", gpus=1) for n in range(5)))
@@ -267,6 +269,7 @@ def test_an_older_array_does_not_starve_a_large_job_of_an_owner_who_holds_less()
 
 def test_a_starving_job_keeps_its_node_from_owners_who_hold_less_but_a_backlog_does_not():
     cluster = Shared(1, 4)
+    cluster.do(SetPolicy(half_life_seconds=0))
     cluster.start("ann", service("notebook", gpus=1))
     cluster.start("bob", array("b"))
     cluster.submit("ann", batch("large0", gpus=4), batch("large1", gpus=4))

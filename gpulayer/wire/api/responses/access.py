@@ -57,10 +57,16 @@ class QuotaJson(TypedDict):
     owner: str
     max_gpus: Annotated[Share | None, doc("Null if the owner has no quota.")]
     held_gpus: Share
+    past_gpus: Annotated[float, doc("The mean of the GPUs held lately, which counts in the fair order.")]
 
 
 class QuotasJson(TypedDict):
     quotas: list[QuotaJson]
+
+
+class PolicyJson(TypedDict):
+    half_life_seconds: Annotated[float, doc("After this long, past GPU time counts half. At 0 it does not count.")]
+    idle_timeout_seconds: Annotated[float, doc("The default idle timeout of jobs. 0 means never.")]
 
 
 class SecretUse(Named):

@@ -75,11 +75,14 @@ class Specification(TypedDict):
     expose_port: int | None
     balance: Policy | None
     hold_timeout_seconds: float
+    max_wait_seconds: float | None
     drain_timeout_seconds: float | None
     min_replicas: int | None
     max_replicas: int | None
     target_concurrency: int | None
     scale_down_after_seconds: float | None
+    keep_warm: bool
+    socket_idle_seconds: float | None
     node: str | None
     reuse: str | None
     setup: str | None
@@ -92,6 +95,8 @@ class Specification(TypedDict):
     nodes: int | None
     after: list[str]
     preemptible: bool
+    move: bool
+    idle_timeout_seconds: float | None
     shm_size_mib: int | None
     pull: str
     secrets: list[str]

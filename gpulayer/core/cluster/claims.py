@@ -1,0 +1,34 @@
+"""Keep a job's claims on room that is being freed for it. core/placement/claims.py honours them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from gpulayer.model.cluster import Claim, ClusterState, Job
+from gpulayer.model.features import level_of
+
+_LEVEL = level_of("Job.claims")
+
+
+def with_claims(state: ClusterState, job: Job, claims: Iterable[Claim]) -> Job:
+    return trimmed(replace(job, claims=(*job.claims, *(replace(each, since_utc=state.time_utc) for each in claims))))
+
+
+def trimmed(job: Job) -> Job:
+    """Drop the oldest claims that no replica needs."""
+    surplus = len(job.claims) - job.unplaced if job.claims else 0
+    return replace(job, claims=job.claims[surplus:]) if surplus > 0 else job
+
+
+def inheriting(state: ClusterState, job: Job) -> Job:
+    """Let each replica of a service that has lost its instance since `state` claim that instance's room."""
+    if state.feature_level < _LEVEL or job.spec.kind != "service":
+        return job
+    claims = [
+        Claim(node=old.assignment.node, devices=old.assignment.devices)
+        for old, new in zip(state.jobs[job.id].replicas, job.replicas, strict=False)
+        if old.assignment is not None and new.assignment is None and new.outcome is None
+    ]
+    return with_claims(state, job, claims) if claims else job

@@ -1,0 +1,32 @@
+"""Warn about a job whose GPUs are unused, and end it. core/leader/idle_gpus.py decides when."""
+
+from __future__ import annotations
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.commands import ReportIdleGpus
+from gpulayer.core.cluster.instances import running, withdraw_all
+from gpulayer.core.cluster.scaling import cancel_task
+from gpulayer.core.cluster.termination import finish
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.pool import idle_timeout_seconds
+from gpulayer.model.replica import Outcome, Reason
+from gpulayer.model.units import format_duration
+
+
+def report(state: ClusterState, command: ReportIdleGpus) -> Applied:
+    found = running(state, command.attempt)
+    if found is None or not (limit := idle_timeout_seconds(found[0], state.policy)):
+        return rejected(state, "refused", f"instance {command.attempt} is not running with an idle timeout")
+    job, index = found[0], found[1].index
+    if command.stops_in_seconds > 0:
+        name, task = (job.name, None) if job.tasks is None else (f"{job.name}.{index}", index)
+        idle, left = format_duration(max(0.0, command.idle_seconds)), format_duration(command.stops_in_seconds)
+        text = f"the GPUs of {name} have been unused for {idle}; it ends in {left} unless it uses them"
+        event = event_of(state, "job.idle_warning", text, job=job.id, replica=task)
+        return Applied(state=state, result=Accepted(job=job.id, name=job.name), events=(event,))
+    if command.idle_seconds < limit:
+        return rejected(state, "refused", f"the idle timeout of {job.name} was raised")
+    why = Reason(code="idle_timeout", text=f"cancelled because its GPUs were unused for {format_duration(limit)}")
+    if job.tasks is not None:
+        return cancel_task(state, job, index, why)
+    return finish(state, *withdraw_all(state, job, Outcome(result="cancelled", reason=why), why))

@@ -1,0 +1,66 @@
+"""Move replicas off a node, so that a waiting job fits there. core/placement/defragmentation.py chooses them.
+
+A service's instance is `leaving` (eviction.py), and so serves until its replacement is ready. A batch is preempted.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.claims import trimmed, with_claims
+from gpulayer.core.cluster.commands import Defragment, EndMoves
+from gpulayer.core.cluster.eviction import judged
+from gpulayer.core.cluster.instances import node_name, running, with_copy, with_job, with_replica
+from gpulayer.core.cluster.preemption import displacing, preempted
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.event import Event
+from gpulayer.model.pool import may_move
+
+
+def defragment(state: ClusterState, command: Defragment) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None or not job.waiting_replicas() or job.claims:
+        return rejected(state, "refused", f"job {command.job} no longer needs room")
+    after, events = state, list[Event]()
+    for move in command.moves:
+        found = running(after, move.attempt)
+        if found is None or not may_move(job, found[0], found[1]):
+            return rejected(state, "refused", f"instance {move.attempt} can no longer move")
+        mover, replica, copy = found
+        name, source, target = f"{mover.name}.{replica.index}", node_name(state, copy.node), move.to.node
+        text = f"moving from {source} to {node_name(state, target)}, so that {job.name} fits"
+        if mover.spec.kind == "batch":
+            after, more = preempted(after, copy, job.id, f"preempted: {text}")
+            events += more
+        else:
+            moving = replace(copy, makes_room_for=job.id, leaving=True)
+            after = with_job(after, with_replica(mover, with_copy(replica, moving)))
+            after = with_job(after, displacing(after.jobs[job.id], name))
+            data, index = (("attempt", str(copy.attempt)), ("for", job.id)), replica.index
+            events += [
+                event_of(
+                    state, "replica.moving", f"{name}: {text}", job=mover.id, replica=index, node=source, data=data
+                ),
+                event_of(state, "job.making_room", f"{name} is {text}", job=job.id, node=source),
+            ]
+        mover = replace(after.jobs[mover.id], moved_at_utc=state.time_utc)
+        after = with_job(after, with_claims(after, mover, (move.to,)))
+    after = with_job(after, with_claims(after, after.jobs[job.id], (command.claim,)))
+    return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=tuple(events))
+
+
+def end_moves(state: ClusterState, command: EndMoves) -> Applied:
+    moving = [copy for copy in state.instances() if copy.makes_room_for == command.job and not copy.withdrawn]
+    if not moving:
+        return rejected(state, "refused", f"nothing is moving for job {command.job}")
+    events = []
+    for copy in moving:
+        job, index, node = state.jobs[copy.replica.job], copy.replica.index, node_name(state, copy.node)
+        job = with_replica(job, with_copy(job.replica(index), replace(copy, makes_room_for=None)))
+        state = with_job(state, trimmed(judged(job, state.nodes)))
+        text = f"{job.name}.{index} stays on {node}: the move was called off"
+        events.append(event_of(state, "replica.stays", text, job=job.id, replica=index, node=node))
+    if (waiting := state.jobs.get(command.job)) is not None and waiting.claims:
+        state = with_job(state, replace(waiting, claims=()))
+    return Applied(state=state, result=Accepted(), events=tuple(events))

@@ -1,0 +1,59 @@
+"""Apply changes of the cluster's policy, and charge owners for the instances that end."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.commands import SetPolicy
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.policy import UNITS_PER_MILLI, ClusterPolicy, PastUse, faded
+from gpulayer.model.quota import milli_of
+from gpulayer.model.replica import Assignment
+from gpulayer.model.shared_map import differences
+from gpulayer.model.units import DURATION_MAX, format_duration
+
+# Beyond this many owners, the one with the least past use is forgotten.
+OWNERS_MAX = 1000
+
+
+def set_policy(state: ClusterState, command: SetPolicy) -> Applied:
+    old, half_life, idle = state.policy, command.half_life_seconds, command.idle_timeout_seconds
+    if not all(0 <= seconds <= DURATION_MAX for seconds in (half_life, idle) if seconds is not None):
+        return rejected(state, "invalid_request", "a duration of the policy is out of range")
+    policy = ClusterPolicy(
+        half_life_seconds=old.half_life_seconds if half_life is None else half_life,
+        idle_timeout_seconds=old.idle_timeout_seconds if idle is None else idle,
+    )
+    shown = [
+        format_duration(each) if each else "off" for each in (policy.half_life_seconds, policy.idle_timeout_seconds)
+    ]
+    event = event_of(state, "policy.set", f"policy set: half-life {shown[0]}, idle timeout {shown[1]}")
+    return Applied(state=replace(state, policy=policy), result=Accepted(), events=(event,))
+
+
+def charged(before: ClusterState, after: ClusterState) -> ClusterState:
+    """Add the GPU time of the instances that one entry has removed to their owners' past use."""
+    now_utc, policy, uses = after.time_utc, after.policy, after.past_use
+    for old, new in differences(before.job_table.active, after.job_table.active):
+        if old is None:
+            continue
+        ended = (copy for copy in _removed(old, new) if copy.placed_at_utc)
+        if units := sum(
+            faded(milli_of(each) * UNITS_PER_MILLI, now_utc - each.placed_at_utc, policy) for each in ended
+        ):
+            units += uses[old.owner].at(now_utc, policy) if old.owner in uses else 0
+            uses = {**uses, old.owner: PastUse(units=units, at_utc=now_utc)}
+    if len(uses) > OWNERS_MAX:
+        uses = dict(sorted(uses.items(), key=lambda item: (-item[1].at(now_utc, policy), item[0]))[:OWNERS_MAX])
+    return after if uses is after.past_use else replace(after, past_use=uses)
+
+
+def _removed(old: Job, new: Job | None) -> Iterator[Assignment]:
+    unchanged = set() if new is None else set(map(id, new.replicas))
+    for replica in old.replicas:
+        if id(replica) not in unchanged and replica.copies:
+            now = None if new is None else new.find_replica(replica.index)
+            yield from (copy for copy in replica.copies if now is None or now.copy(copy.attempt) is None)

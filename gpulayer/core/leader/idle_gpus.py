@@ -1,0 +1,59 @@
+"""Warn about the jobs whose GPUs are unused, and end them at their idle timeout. Pure; runs on the leader.
+
+A GPU without a current reading from its driver counts as used. A job is idle only if all GPUs of all its replicas are,
+except that an array's tasks are judged one by one. A new leader warns again before it ends anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from gpulayer.core.cluster.commands import ReportIdleGpus
+from gpulayer.model.activity import Activity
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.pool import idle_timeout_seconds
+from gpulayer.model.replica import Assignment
+
+# The warning precedes the end by this long, or by half of a shorter timeout.
+NOTICE_SECONDS_MAX = 900.0
+# The commands of one round. The next round continues.
+COMMANDS_MAX = 100
+
+
+class IdleGpus:
+    def __init__(self) -> None:
+        self._warned_at_utc: dict[AttemptId, float] = {}
+
+    def due(self, state: ClusterState, activity: Mapping[NodeId, Activity], now_utc: float) -> list[ReportIdleGpus]:
+        idle_since_utc = {
+            (node, gpu.uuid): gpu.idle_since_utc
+            for node, each in activity.items()
+            for gpu in each.gpus
+            if gpu.idle_since_utc is not None
+        }
+        warned, self._warned_at_utc, commands = self._warned_at_utc, {}, list[ReportIdleGpus]()
+        for job in state.job_table.active.values() if idle_since_utc else ():
+            limit = idle_timeout_seconds(job, state.policy) if job.stopping is None else 0.0
+            notice = min(limit / 2, NOTICE_SECONDS_MAX)
+            for copies in _groups(job) if limit else ():
+                since = [idle_since_utc.get((copy.node, gpu.uuid), now_utc) for copy in copies for gpu in copy.devices]
+                idle_seconds = now_utc - max(*(since or [now_utc]), *(copy.placed_at_utc for copy in copies))
+                id = copies[0].id
+                if idle_seconds < limit - notice or (id not in warned and len(commands) >= COMMANDS_MAX):
+                    continue
+                self._warned_at_utc[id] = warned.get(id, now_utc)
+                if id not in warned:
+                    commands.append(ReportIdleGpus(attempt=id, idle_seconds=idle_seconds, stops_in_seconds=notice))
+                elif idle_seconds >= limit and now_utc - warned[id] >= notice:
+                    commands.append(ReportIdleGpus(attempt=id, idle_seconds=idle_seconds, stops_in_seconds=0.0))
+        return commands[:COMMANDS_MAX]
+
+
+def _groups(job: Job) -> Iterator[list[Assignment]]:
+    """Yield the instances that are judged together."""
+    copies = [copy for each in job.replicas if each.outcome is None for copy in each.copies if not copy.withdrawn]
+    if job.tasks is not None:
+        yield from ([copy] for copy in copies)
+    elif copies:
+        yield copies

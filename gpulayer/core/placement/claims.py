@@ -1,0 +1,98 @@
+"""Keep the room that is being freed for a job from every other job, whatever its priority.
+
+A job gets a claim when instances are stopped or moved for it, and when its own instance stops before the replacement
+starts. A plan subtracts the claimed resources from the node, so the rest of the node stays usable. A claim is ignored
+while the job could not use it: its node is closed, its GPU has failed, or its quota has shrunk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+
+from msgspec.structs import replace
+
+from gpulayer.core.placement.fit import Choice, Free, fit
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.preemption import Room
+from gpulayer.core.placement.shares import Shares
+from gpulayer.model.cluster import Claim, Job
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.quota import is_exempt
+from gpulayer.model.replica import Assignment, DeviceShare
+
+
+class Claims:
+    """The claims that one plan honours. `put` changes a node's free resources until the plan ends."""
+
+    def __init__(
+        self, index: Index, closed: Collection[NodeId], shares: Shares, put: Callable[[NodeId, Free], None]
+    ) -> None:
+        self._index, self._closed, self._shares, self._put = index, closed, shares, put
+        self._rooms: dict[JobId, list[Room]] = {}
+
+    def hold_all(self) -> None:
+        """Hold every usable claim. Of two claims on one GPU the newer wins: it was made while the other was ignored."""
+        jobs, nodes = self.claimants(), self._index.state.nodes
+        for job in jobs:
+            for claim in job.claims:
+                if claim.node in nodes:
+                    self.add(job, Room(claim.node, claim.devices, ()))
+        self._shares.claimed.clear()
+        for job in jobs:
+            self._shares.claimed[job.owner] += len(self.of(job)) * job.spec.requirements.gpus_milli
+            self.hold(job, self.release(job))
+
+    def claimants(self) -> list[Job]:
+        return sorted(self._index.queue.claimants.values(), key=lambda job: (job.claims[0].since_utc, job.id))
+
+    def of(self, job: Job) -> list[Room]:
+        return self._rooms.get(job.id, [])
+
+    def release(self, job: Job) -> list[Claim]:
+        """Make the job's claimed room free, so that the job itself can be placed there."""
+        rooms = self._rooms.pop(job.id, [])
+        for room in rooms:
+            self._change(job, room, Free.given_back, -1)
+        return [Claim(node=room.node, devices=room.devices) for room in rooms]
+
+    def hold(self, job: Job, claims: Iterable[Claim]) -> None:
+        for claim in claims:
+            if self._is_usable(job, claim.node) and (room := self._room(job, claim.node, claim.devices)) is not None:
+                self.add(job, room)
+
+    def add(self, job: Job, room: Room) -> None:
+        self._rooms.setdefault(job.id, []).append(room)
+        self._change(job, room, Free.without, 1)
+
+    def _change(self, job: Job, room: Room, change: Callable[[Free, Assignment], Free], sign: int) -> None:
+        free = self._index.free[room.node]
+        self._put(room.node, replace(change(free, job.assignment_on(room.node, room.devices)), replicas=free.replicas))
+        self._shares.claimed[job.owner] += sign * job.spec.requirements.gpus_milli
+
+    def _is_usable(self, job: Job, node: NodeId) -> bool:
+        if node in self._closed or job.spec.node not in (None, self._index.state.nodes[node].name):
+            return False
+        if job.id not in self._index.queue.jobs and any(each.retry_at_utc for each in job.replicas):
+            return False
+        own = (each for each in self._index.held_on(node) if each.replica.job == job.id)
+        if not job.spec.shares_nodes and any(not (each.withdrawn or each.leaving) for each in own):
+            return False
+        return self._shares.excess(job, 1) <= 0 or any(is_exempt(self._index.state, job, each) for each in job.replicas)
+
+    def _room(self, job: Job, node: NodeId, devices: tuple[DeviceShare, ...]) -> Room | None:
+        """Return the room that the fewest departures make, beginning with those on the claimed devices."""
+        state, uuids = self._index.state, {share.uuid for share in devices}
+        going = [
+            copy
+            for copy in self._index.held_on(node)
+            if copy.withdrawn
+            or copy.makes_room_for == job.id
+            or state.jobs[copy.replica.job].replica(copy.replica.index).outcome is not None
+        ]
+        going.sort(key=lambda copy: (uuids.isdisjoint(share.uuid for share in copy.devices), copy.id))
+        free = replace(self._index.free[node], replicas={})
+        for count in range(len(going) + 1):
+            free = free.given_back(going[count - 1]) if count else free
+            if isinstance(found := fit(job.spec.requirements, state.nodes[node], free), Choice):
+                return Room(node, found.devices, tuple(going[:count]))
+        return None

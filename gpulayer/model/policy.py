@@ -1,0 +1,35 @@
+"""The cluster-wide settings of the scheduler, and the fading record of an owner's GPU time."""
+
+from __future__ import annotations
+
+import math
+
+from msgspec import Struct
+
+HALF_LIFE_SECONDS = 7 * 86400.0
+# Past use is counted in integers, so that every node orders the owners alike. One GPU-second still counts.
+UNITS_PER_MILLI = 10**6
+
+
+class ClusterPolicy(Struct, frozen=True, kw_only=True):
+    half_life_seconds: float = HALF_LIFE_SECONDS
+    """After this long, past GPU time counts half in the fair order. At 0 it does not count."""
+    idle_timeout_seconds: float = 0.0
+    """The default of the job option. 0 means never."""
+
+
+class PastUse(Struct, frozen=True, kw_only=True):
+    """The mean number of GPUs that an owner has held, in which recent time weighs most."""
+
+    units: int
+    at_utc: float
+
+    def at(self, now_utc: float, policy: ClusterPolicy) -> int:
+        return self.units - faded(self.units, now_utc - self.at_utc, policy) if policy.half_life_seconds else 0
+
+
+def faded(units: int, seconds: float, policy: ClusterPolicy) -> int:
+    """Return the part of a mean that fades in `seconds`. Holding `units` for as long adds that much to the mean."""
+    if not policy.half_life_seconds:
+        return 0
+    return round(units * (1 - math.exp2(-max(0.0, seconds) / policy.half_life_seconds)))

@@ -1,0 +1,120 @@
+"""The terms on which services share GPUs: what a yield costs, how long a request waits, and who may be stopped.
+
+The leader's cores, apply() and the gateways' catalog share these rules. docs/pool.md explains them.
+"""
+
+from __future__ import annotations
+
+import math
+
+from gpulayer.model.autoscaling import START_SECONDS, Use, replica_range
+from gpulayer.model.cluster import Job, Replica
+from gpulayer.model.policy import ClusterPolicy
+from gpulayer.model.replica import Assignment
+
+# A request after this much silence begins a session.
+SESSION_GAP_SECONDS = 120.0
+# Sessions fade with this time constant.
+SESSIONS_SECONDS = 4 * 3600.0
+# The typical pause between two requests of a session.
+THINK_SECONDS = 30.0
+# A cost is the waiting that a yield is expected to cause within this time, which makes it comparable to lost work.
+HORIZON_SECONDS = 300.0
+# A client that was refused at its hold timeout is expected to try again within this time.
+REFUSED_SECONDS = 30.0
+MAX_WAIT_STARTS = 3.0
+MAX_WAIT_SECONDS_MIN = 10.0
+
+
+def measured_start(job: Job) -> float | None:
+    return None if job.autoscaling is None else job.autoscaling.measured.start_seconds
+
+
+def start_seconds(job: Job) -> float:
+    return measured_start(job) or START_SECONDS
+
+
+def sessions_at(use: Use, at_utc: float) -> float:
+    return use.sessions * math.exp(-max(0.0, at_utc - use.at_utc) / SESSIONS_SECONDS)
+
+
+def with_request(use: Use, at_utc: float) -> Use:
+    """Return the use after a moment at which a request was in flight."""
+    is_new = at_utc - use.at_utc > SESSION_GAP_SECONDS
+    return Use(sessions=sessions_at(use, at_utc) + is_new, at_utc=max(at_utc, use.at_utc))
+
+
+def yield_cost(job: Job, used_at_utc: float, now_utc: float) -> float:
+    """Return the seconds of waiting that stopping the service's last replica is expected to cause."""
+    use = Use() if job.autoscaling is None else job.autoscaling.use
+    same_session = 1 / (max(0.0, now_utc - max(used_at_utc, use.at_utc)) + THINK_SECONDS)
+    return start_seconds(job) * HORIZON_SECONDS * (sessions_at(use, now_utc) / SESSIONS_SECONDS + same_session)
+
+
+def max_wait_seconds(job: Job) -> float:
+    """Return how long a held request waits before a busy replica yields. The default leaves time for the start."""
+    if job.spec.max_wait_seconds is not None:
+        return job.spec.max_wait_seconds
+    start = start_seconds(job)
+    return max(MAX_WAIT_SECONDS_MIN, min(MAX_WAIT_STARTS * start, (job.spec.hold_timeout_seconds - start) / 2))
+
+
+def ready_at_utc(job: Job) -> float | None:
+    """Return when a service that has no ready replica should have one, if its start time is known."""
+    if (start := measured_start(job)) is None or job.autoscaling is None or not job.size:
+        return None
+    placed = [each.assignment.placed_at_utc for each in job.wanted if each.assignment is not None]
+    if placed or job.claims:
+        return min(placed or [claim.since_utc for claim in job.claims]) + start
+    return job.autoscaling.decided_at_utc + max_wait_seconds(job) + start if job.is_waking else None
+
+
+def expected_wait_seconds(job: Job, now_utc: float) -> float | None:
+    """Return how long a request waits at a service that has no ready replica; None if that cannot be estimated."""
+    if job.is_parked or job.failed_start is not None:
+        return None
+    if job.is_idle:
+        return measured_start(job)
+    at_utc = ready_at_utc(job)
+    return None if at_utc is None or at_utc <= now_utc else at_utc - now_utc
+
+
+def surplus(job: Job) -> int:
+    """Return how many replicas a service can give up. One that is being updated gives up none."""
+    if not job.spec.is_autoscaled or job.rollout is not None or job.stopping is not None:
+        return 0
+    return max(0, sum(each.assignment is not None for each in job.wanted) - replica_range(job.spec)[0])
+
+
+def is_settled(replica: Replica) -> bool:
+    """Return whether a replica has one instance, which is not stopping, moving or held."""
+    own = replica.assignment
+    if own is None or replica.outcome is not None or own.withdrawn or own.leaving or own.held:
+        return False
+    return all(other.withdrawn for other in replica.others)
+
+
+def may_preempt(job: Job, victim: Job, copy: Assignment, *, has_requests: bool = False) -> bool:
+    """Return whether `job` may preempt an instance. Waiting requests go before batch work of the same priority."""
+    if not victim.spec.preemptible or victim.id == job.id:
+        return False
+    if victim.spec.priority == job.spec.priority and has_requests and victim.spec.kind == "batch":
+        return True
+    return victim.spec.priority < job.spec.priority or copy.borrowed_from == job.id
+
+
+def may_move(job: Job, mover: Job, replica: Replica) -> bool:
+    """Return whether a replica may be moved so that `job` fits. A service must be able to run twice for a while."""
+    spec = mover.spec
+    if mover.id == job.id or not spec.move or spec.node is not None or mover.starts_together or not is_settled(replica):
+        return False
+    if spec.kind == "batch":
+        return spec.preemptible and spec.priority <= job.spec.priority
+    return not spec.is_at_most_once and mover.rollout is None and not replica.others
+
+
+def idle_timeout_seconds(job: Job, policy: ClusterPolicy) -> float:
+    """Return how long a job's GPUs may be unused; 0 for no limit. The cluster's default spares model servers."""
+    if job.spec.idle_timeout_seconds is not None:
+        return job.spec.idle_timeout_seconds
+    return 0.0 if job.spec.is_autoscaled or job.spec.models else policy.idle_timeout_seconds
