@@ -738,7 +738,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             "Whether a service, or preemptible work, may be moved to another node so that a waiting job fits.",
             group="policy",
             cli="no-move",
-            cli_help="Never move it to another node so that a waiting job fits. Use this for a notebook.",
+            cli_help="Never move it to another node so that a waiting job fits. Use this if it keeps state.",
             in_place=True,
             added=True,
         ),

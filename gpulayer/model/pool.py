@@ -6,6 +6,7 @@ The leader's cores, apply() and the gateways' catalog share these rules. docs/po
 from __future__ import annotations
 
 import math
+import re
 
 from gpulayer.model.autoscaling import START_SECONDS, Use, replica_range
 from gpulayer.model.cluster import Job, Replica
@@ -24,6 +25,8 @@ HORIZON_SECONDS = 300.0
 REFUSED_SECONDS = 30.0
 MAX_WAIT_STARTS = 3.0
 MAX_WAIT_SECONDS_MIN = 10.0
+# A move would lose a person's unsaved work, and jobs of earlier releases could not opt out.
+_NOTEBOOK = re.compile(r"\b(jupyter|jupyterlab|code-server|marimo|rserver|rstudio)\b")
 
 
 def measured_start(job: Job) -> float | None:
@@ -106,7 +109,9 @@ def may_preempt(job: Job, victim: Job, copy: Assignment, *, has_requests: bool =
 def may_move(job: Job, mover: Job, replica: Replica) -> bool:
     """Return whether a replica may be moved so that `job` fits. A service must be able to run twice for a while."""
     spec = mover.spec
-    if mover.id == job.id or not spec.move or spec.node is not None or mover.starts_together or not is_settled(replica):
+    if mover.id == job.id or not spec.move or spec.node or spec.reuse or mover.starts_together:
+        return False
+    if not is_settled(replica) or any(map(_NOTEBOOK.search, spec.argv)):
         return False
     if spec.kind == "batch":
         return spec.preemptible and spec.priority <= job.spec.priority

@@ -360,6 +360,7 @@ def test_a_service_moves_aside_and_serves_throughout():
     [
         (service("other", gpus=1, move=False), False),
         (service("other", gpus=1, stop_after_seconds=60), False),
+        (replace(service("other", gpus=1), argv=("sh", "-c", "exec jupyter lab")), False),
         (batch("other", gpus=1), False),
         (batch("other", gpus=1, preemptible=True, priority=51), False),
         (batch("other", gpus=1, preemptible=True), True),
