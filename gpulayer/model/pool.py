@@ -19,6 +19,10 @@ SESSION_GAP_SECONDS = 120.0
 SESSIONS_SECONDS = 4 * 3600.0
 # The typical pause between two requests of a session.
 THINK_SECONDS = 30.0
+# The weight of a session that may continue. That chance falls only slowly, because real pauses have a long tail.
+SESSION_WEIGHT = 0.25
+# Further requests arrive during a start. For a start of this length, they double the waiting.
+DOUBLING_SECONDS = 120.0
 # A cost is the waiting that a yield is expected to cause within this time, which makes it comparable to lost work.
 HORIZON_SECONDS = 300.0
 # A client that was refused at its hold timeout is expected to try again within this time.
@@ -50,8 +54,9 @@ def with_request(use: Use, at_utc: float) -> Use:
 def yield_cost(job: Job, used_at_utc: float, now_utc: float) -> float:
     """Return the seconds of waiting that stopping the service's last replica is expected to cause."""
     use = Use() if job.autoscaling is None else job.autoscaling.use
-    same_session = 1 / (max(0.0, now_utc - max(used_at_utc, use.at_utc)) + THINK_SECONDS)
-    return start_seconds(job) * HORIZON_SECONDS * (sessions_at(use, now_utc) / SESSIONS_SECONDS + same_session)
+    same_session = SESSION_WEIGHT / (max(0.0, now_utc - max(used_at_utc, use.at_utc)) + THINK_SECONDS)
+    waiting_seconds = start_seconds(job) * (1 + start_seconds(job) / DOUBLING_SECONDS)
+    return waiting_seconds * HORIZON_SECONDS * (sessions_at(use, now_utc) / SESSIONS_SECONDS + same_session)
 
 
 def max_wait_seconds(job: Job) -> float:
