@@ -145,7 +145,7 @@ def test_a_port_expanded_by_the_submitting_shell_gets_a_note(daemon: Daemon) -> 
 def test_a_fixed_port_gets_a_hint_to_use_the_variable(daemon: Daemon) -> None:
     port = free_port()
     command = ["python3", "-m", "http.server", "--bind", "127.0.0.1", str(port)]
-    output = submit_until(daemon, rf"listens on 127\.0\.0\.1:{port} instead of \$PORT", "fixed", "--", *command)
+    output = submit_until(daemon, rf"listens on 127\.0\.0\.1:{port}, but not on \$PORT", "fixed", "--", *command)
     assert re.search(rf"hint: [^;]*`{port}`; [^;]*`\$PORT`", output), output
     cancel(daemon, "fixed")
 

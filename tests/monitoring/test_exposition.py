@@ -111,6 +111,7 @@ def test_a_restarted_daemon_does_not_count_its_log_again(daemon):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("version", ["0.1.0"])
 def test_every_series_of_the_release_is_kept_and_promtool_accepts_them(release, make_daemon):
     """promtool rejected gpulayer_loop_lag_seconds, a gauge with a quantile label."""
     populate(old := release.start(make_daemon(config=TWO_GPUS)))
