@@ -87,4 +87,4 @@ if SUPPORTED_LEVEL > 1:
     assert planner.rooms(state, {}, wants, offers, state.time_utc)
     measure("choosing among the 500 for a request", lambda: planner.rooms(state, {}, wants, offers, state.time_utc))
     change_services(lambda job: replace(job, spec=replace(job.spec, keep_warm=True), autoscaling=Autoscaling(spare=1)))
-    measure("plan that evicts all 500, kept warm", lambda: planner.plan(state, {}, why_of=()))
+    measure("plan that begins to evict the 500, kept warm", lambda: planner.plan(state, {}, why_of=()))

@@ -165,7 +165,8 @@ def test_work_above_the_quota_waits_until_it_is_raised(site):
     first, second = (bob.submit(["sleep", "300"], gpus=1) for _ in range(2))
     site.leader.wait_replica(first, lambda replica: replica["pid"])
     assert site.leader.job(second)["reason"]["code"] == "quota"
-    assert json.loads(bob.cli("quota", "list", "--json").stdout) == [{"owner": "bob", "max_gpus": 1, "held_gpus": 1}]
+    listed = json.loads(bob.cli("quota", "list", "--json").stdout)
+    assert [(each["owner"], each["max_gpus"], each["held_gpus"]) for each in listed] == [("bob", 1, 1)]
     assert site.follower.cli("quota", "remove", "bob").returncode == 0
     site.leader.wait_replica(second, lambda replica: replica["pid"])
     for job in (first, second):

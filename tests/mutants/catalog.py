@@ -278,6 +278,22 @@ SERVICES = (
         test="integration/test_gpus.py::test_a_gpu_is_given_by_uuid_and_in_the_order_of_the_bus",
         fails_at="== nvml.uuids[1]",
     ),
+    Mutant(
+        name="nothing-yields",
+        file="core/leader/yields.py",
+        old="if job.size and pool.surplus(job))",
+        new="if False)",
+        test="sim/test_pool.py::test_an_idle_model_yields_at_once",
+        fails_at="for its first start",
+    ),
+    Mutant(
+        name="update-loses-its-gpu",
+        file="core/cluster/updates.py",
+        old="finish(state, inheriting(state, job), events)",
+        new="finish(state, job, events)",
+        test="sim/test_pool.py::test_a_replacement_inherits_the_gpu_from_a_queue_of_higher_priority[update]",
+        fails_at='["sweep", "web"]',
+    ),
 )
 
 MUTANTS = {mutant.name: mutant for mutant in (*GUARDS, *JOBS, *SERVICES)}

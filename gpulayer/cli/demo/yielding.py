@@ -6,8 +6,9 @@ import sys
 import time
 import urllib.request
 from pathlib import Path
+from urllib.error import HTTPError
 
-from gpulayer.cli.demo.cluster import READY_SECONDS_MAX, Cluster
+from gpulayer.cli.demo.cluster import READY_SECONDS_MAX, Cluster, wait_for
 from gpulayer.client.requests import service
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import GpulayerError
@@ -53,8 +54,15 @@ def show_yielding(cluster: Cluster, script: Path) -> None:
 
 def _request(cluster: Cluster, job: Job) -> None:
     url, began = job.url(), time.monotonic()
-    try:
-        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=READY_SECONDS_MAX).close()
-    except OSError as error:
-        raise GpulayerError(f"the request to {job.name} failed: {error}", hint="report this as a bug") from error
+
+    def is_served() -> bool:
+        try:
+            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=READY_SECONDS_MAX).close()
+        except OSError as error:
+            if isinstance(error, HTTPError) and error.code == 404:
+                return False  # the gateway learns of a new service a moment after the submit
+            raise GpulayerError(f"the request to {job.name} failed: {error}", hint="report this as a bug") from error
+        return True
+
+    wait_for(is_served, f"the gateway to know {job.name}")
     cluster.report(f"a request to {job.name} was held until it had the GPU, and took {time.monotonic() - began:.2f}s")

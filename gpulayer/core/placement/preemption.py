@@ -27,6 +27,8 @@ from gpulayer.model.replica import Assignment, DeviceShare
 
 # Keeps a plan far below the size limit of a log entry. A later plan continues.
 EVICTED_MAX = 2000
+# A plan that has found victims begins no further search after visiting this many nodes. The next plan follows at once.
+VISITS_MAX = 200
 
 Cost: TypeAlias = tuple[float, ...]
 
@@ -61,10 +63,11 @@ class Preemptor:
         self._claimed: dict[NodeId, tuple[Assignment, ...]] = {}
         self._lowest = min((job.spec.priority for job in index.queue.preemptible.values()), default=None)
         self._only_owner: str | None = None
+        self._visits = 0
 
     def nodes_that_could_help(self, job: Job) -> Collection[NodeId]:
         index = self._index
-        if len(self.evicted) >= EVICTED_MAX:
+        if len(self.evicted) >= EVICTED_MAX or (self.evicted and self._visits >= VISITS_MAX):
             return ()
         if job.id in index.borrowers or (self._lowest is not None and self._lowest < job.spec.priority):
             return index.state.nodes
@@ -153,6 +156,7 @@ class Preemptor:
         """Return the cheapest victims that were found to make room for a replica, or None if there are none."""
         free, known = self._free_later(node), self._index.state.nodes[node]
         needs = job.spec.requirements
+        self._visits += 1
 
         def here(*victims: Victim) -> Iterable[Assignment]:
             return (copy for victim in victims for copy in victim.copies if copy.node == node)

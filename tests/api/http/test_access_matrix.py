@@ -76,6 +76,8 @@ EXPECTED = {
     "create_token": change(ADMINS, 201, {"role": "read"}),
     "create_join_token": change(ADMINS, 201, {"advertise": "127.0.0.1"}),
     "revoke_token": change(ADMINS, 204, before="create_token"),
+    "policy": Row(CLUSTER),
+    "set_policy": change(ADMINS, 200, {"half_life_seconds": 86400}),
     "set_quota": change(ADMINS, 200, {"max_gpus": 2}),
     "remove_quota": change(ADMINS, 204, before="set_quota"),
     "cordon": change(ADMINS, 200, before="uncordon"),

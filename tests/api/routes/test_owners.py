@@ -153,7 +153,9 @@ def test_a_quota_comes_with_a_token_and_outlives_it(daemon):
     made = daemon.ask("POST", "/v1/tokens", {"role": "user", "user": "carol", "max_gpus": 0.5}).json
     daemon.ask("DELETE", f"/v1/tokens/{made['id']}")
     assert daemon.ask("POST", "/v1/tokens", {"role": "submit", "user": "carol"}).json["max_gpus"] == 0.5
-    assert daemon.ask("GET", "/v1/quotas").json["quotas"] == [{"owner": "carol", "max_gpus": 0.5, "held_gpus": 0}]
+    assert daemon.ask("GET", "/v1/quotas").json["quotas"] == [
+        {"owner": "carol", "max_gpus": 0.5, "held_gpus": 0, "past_gpus": 0}
+    ]
     assert [daemon.ask("DELETE", "/v1/quotas/carol").status for _ in range(2)] == [204, 404]
 
 

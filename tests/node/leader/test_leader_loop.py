@@ -54,6 +54,7 @@ async def leading(path: Path) -> AsyncIterator[House]:
         member_views=dict,
         host_answers=_not_there,
         daemon_answers=_not_there,
+        activity=dict,
         report_throttle=print,
         on_hosts_changed=tuple,
     )
