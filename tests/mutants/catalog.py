@@ -291,7 +291,7 @@ SERVICES = (
         file="core/cluster/updates.py",
         old="finish(state, inheriting(state, job), events)",
         new="finish(state, job, events)",
-        test="sim/test_pool.py::test_a_replacement_inherits_the_gpu_from_a_queue_of_higher_priority[update]",
+        test="sim/test_pool.py::test_a_replacement_inherits_the_gpu_from_a_queue_of_higher_priority",
         fails_at='["sweep", "web"]',
     ),
 )
