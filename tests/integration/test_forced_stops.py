@@ -43,7 +43,8 @@ def test_a_forced_cancel_does_not_wait_for_a_pre_stop_command(daemon):
 @pytest.mark.shared_daemon
 def test_the_last_output_of_a_progress_bar_is_what_a_terminal_shows(daemon):
     # The bar is longer than the longest line that the log returns in one piece.
-    bar = "for n in range(1000): print(f'\\r{n} ' + '#' * 99, end='')\nprint('\\r\\x1b[Kfatal: no memory left'); raise SystemExit(1)"
+    bar = "for n in range(1000): print(f'\\r{n} ' + '#' * 99, end='')\n"
+    bar += "print('\\r\\x1b[Kfatal: no memory left'); raise SystemExit(1)"
     assert daemon.wait_ended(daemon.batch(python(bar)))["replicas"][0]["last_lines"][0] == "fatal: no memory left"
 
 

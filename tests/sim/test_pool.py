@@ -325,7 +325,7 @@ def test_waiting_jobs_get_an_estimate_where_time_limits_allow_one():
     world.run(1)
     for name, limit in (("second", 500), ("third", None), ("fourth", 10)):
         world.submit(batch(name, gpus=2, timeout_seconds=limit), 100)
-    found = [Planner().expected_start(world.state, world.job(name), {}) for name in ("second", "third", "fourth")]
+    found = [Planner().expected_start(world.state, f"j-{name}", {}) for name in ("second", "third", "fourth")]
     assert [each and round(each - EPOCH_UTC) for each in found] == [1000, 1500, None]
 
 

@@ -305,8 +305,9 @@ async def _status(
     current: ClusterView, job: Job, caller: Caller, *, is_latest_wanted: bool = False, also: Sequence[int] = ()
 ) -> JobStatusJson:
     view, node = current.view_for(caller, job, also=also), current.node
-    is_queued = node.cluster.leads and bool(job.waiting_replicas())
-    expected_start_utc = node.planner.expected_start(current.state, job, node.placeable.now()) if is_queued else None
+    expected_start_utc = None
+    if node.cluster.leads and job.waiting_replicas():
+        expected_start_utc = node.planner.expected_start(node.cluster.state, job.id, node.placeable.now())
     placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt and replica.node_id}
     owners = {attempt: replica.node_id or current.node.node_id for attempt, replica in placed.items()}
     wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)]

@@ -37,7 +37,7 @@ class Claims:
             for claim in job.claims:
                 if claim.node in nodes:
                     self.add(job, Room(claim.node, claim.devices, ()))
-        self._shares.claimed.clear()
+        self._shares.claimed.clear()  # a claim that has not been checked yet takes nobody's quota
         for job in jobs:
             self._shares.claimed[job.owner] += len(self.of(job)) * job.spec.requirements.gpus_milli
             self.hold(job, self.release(job))

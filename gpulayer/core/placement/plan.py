@@ -171,10 +171,10 @@ class Planner:
                 draft.add(job, is_last=False, most=most)
         return None
 
-    def expected_start(self, state: ClusterState, job: Job, placeable: Mapping[NodeId, str]) -> float | None:
+    def expected_start(self, state: ClusterState, id: JobId, placeable: Mapping[NodeId, str]) -> float | None:
         """Return when a waiting job should start at the latest, if time limits allow an estimate."""
         self.index.follow(state)
-        if job.id not in self.index.queue.jobs:
+        if (job := self.index.queue.jobs.get(id)) is None:
             return None
         with Draft(self.index, placeable, why_of=()) as draft:
             draft.claims.release(job)

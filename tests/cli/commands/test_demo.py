@@ -46,6 +46,7 @@ def test_the_demo_shows_a_restart_and_leaves_nothing(tmp_path: Path) -> None:
     assert len(ports) == 2, stdout
     assert ports[0] != ports[1]
     assert "restarts=1" in stdout
+    assert "coder.0 yielded to chat, which has requests waiting" in stdout
     assert "audit: 0 differences" in stdout
     answered, failed = map(int, re.findall(r"requests: (\d+) \w+, (\d+) failed", stdout)[0])
     assert answered > 20
