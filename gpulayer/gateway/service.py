@@ -197,15 +197,16 @@ class Service:
         if call.is_socket and call.is_counted and limit and silent_seconds >= limit:
             call.is_counted = False
             self.meter.ended(self._loop.now, None)
-        if target.key in self.pools:
-            return
-        is_awaited = (target.replica, target.attempt) in self.spec.awaited
-        if call.is_socket and (not call.is_counted or (is_awaited and silent_seconds >= SILENT_SECONDS)):
+        is_in_the_way = (target.replica, target.attempt) in self.spec.awaited and silent_seconds >= SILENT_SECONDS
+        if call.is_socket and target.key not in self.pools and (is_in_the_way or not call.is_counted):
             call.close_socket()
         elif target.key in self.route.lost and silent_seconds >= SILENT_SECONDS:
             name = f"{self.spec.name}.{target.replica}"
-            hint = "send the request again"
-            call.replica_lost(Refusal(502, "replica_failed", f"{name} was lost with its node", hint))
+            if target.key in self.pools:
+                self.failed(self.pools[target.key], is_unreachable=True)
+            call.replica_lost(
+                Refusal(502, "replica_failed", f"{name} was lost with its node", "send the request again")
+            )
 
     def _probed(self, key: str, error: OSError | None) -> None:
         if self._ejection.probed(key, self._loop.now, is_reachable=error is None):

@@ -108,7 +108,7 @@ class Route(Struct, frozen=True, kw_only=True):
     expects_more: bool = False
     """A replica is in its first start, and so will probably be listed."""
     lost: tuple[str, ...] = ()
-    """The keys of the replicas on nodes that were declared lost."""
+    """The keys of the replicas on hosts that do not respond and were declared lost."""
 
 
 class ServiceLoad(Struct, frozen=True, kw_only=True):

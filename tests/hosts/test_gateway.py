@@ -1,5 +1,7 @@
 """Gateways on separate hosts: TLS with the cluster's CA, host names, and a host that loses power."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from tests.integration.traffic import SERVER, gateway_port
@@ -30,3 +32,20 @@ def test_a_service_is_served_over_tls_by_address_and_name_while_a_host_dies(make
     doomed.host.power_off()
     cluster.wait_for(lambda: entry.states()[doomed.name] != "alive")
     assert curl("-d", "{}", *[url] * 20).count('"replica"') == 20
+
+
+def test_a_stream_is_closed_when_its_replicas_host_is_declared_lost(make_cluster):
+    cluster = make_cluster(3)
+    cluster.start()
+    entry, doomed = cluster[1], cluster.nodes[2]
+    job = entry.submit(SERVER, name="web", expose=True, public=True, node=doomed.name)
+    cluster.wait_for(lambda: entry.endpoints(job))
+    url = f"https://{entry.address}:{gateway_port(entry)}/s/web/gate"
+    cluster.wait_for(lambda: '"replica"' in entry.host.run("curl", "-ks", "--noproxy", "*", url.removesuffix("gate")))
+    received = entry.data_dir.parent / "stream"
+    script = f"curl -ksN --noproxy '*' -m 50 {url} > {received}; echo $?"
+    with ThreadPoolExecutor(1) as client:
+        code = client.submit(entry.host.run, "sh", "-c", script)
+        cluster.wait_for(lambda: received.exists() and "data:" in received.read_text())
+        doomed.host.power_off()
+        assert code.result().strip() in ("18", "56"), "curl reports an incomplete response, and not its timeout (28)"

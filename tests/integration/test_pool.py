@@ -184,7 +184,7 @@ def test_models_keep_swapping_through_a_change_of_leader(tmp_path):
             for step in range(6):
                 if step == 2:
                     leader.kill9()
-                first.wait_for_more(), second.wait_for_more()
+                first.wait_for_more(3), second.wait_for_more(3)
         assert (first.failures, second.failures) == ([], [])
     finally:
         hosts.end()

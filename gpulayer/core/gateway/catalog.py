@@ -81,7 +81,7 @@ def routes_of(catalog: Catalog, table: Table) -> tuple[Route, ...]:
         if node.is_verified and node.facts and node.facts.gateway and node.facts.gateway.chooser
     }
     lost: dict[JobId, list[str]] = {}
-    for node in (node for node in table.nodes.values() if node.state == "lost"):
+    for node in (node for node in table.nodes.values() if node.state == "silent" and "lost" in node.marks):
         for attempt, reported in node.replicas.items():
             if node.facts is not None and reported.status.port is not None:
                 key = str(Endpoint(address=node.facts.advertise, port=reported.status.port))

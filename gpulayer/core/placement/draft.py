@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from gpulayer.core.placement.claims import Claims
 from gpulayer.core.placement.fit import Choice, Free, fit
 from gpulayer.core.placement.index import Index
-from gpulayer.core.placement.preemption import Preemptor, Room
+from gpulayer.core.placement.making_room import RoomMaker
+from gpulayer.core.placement.preemption import Room
 from gpulayer.core.placement.preferred import PreferredNodes
 from gpulayer.core.placement.queue import class_of
 from gpulayer.core.placement.refusal import (
@@ -23,7 +24,6 @@ from gpulayer.core.placement.refusal import (
     NotAllAtOnce,
     NotPlaceable,
     PinnedElsewhere,
-    Preempting,
     Refusal,
     SameJobAlreadyThere,
     is_permanent,
@@ -33,7 +33,6 @@ from gpulayer.core.placement.score import Score
 from gpulayer.core.placement.shares import Shares
 from gpulayer.model.accounts import reuse_key
 from gpulayer.model.cluster import Claim, ClusterState, Job, Replica, without_claims
-from gpulayer.model.features import level_of
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import TOGETHER_MAX, Requirements
 from gpulayer.model.node import Node
@@ -43,9 +42,6 @@ from gpulayer.model.replica import Assignment, DeviceShare
 PLACEMENTS_MAX = TOGETHER_MAX
 # How many runner-up nodes are recorded with each placement.
 NEXT_BEST = 5
-# Keeps a plan below the size limit of a log entry. Further room is kept only by the order of the queue.
-CLAIMS_MAX = 256
-_POOL_LEVEL = level_of("Job.claims")
 
 ReplicaKey: TypeAlias = tuple[JobId, int]
 
@@ -83,10 +79,6 @@ class Draft:
         self.refusals_by_class: dict[Hashable, tuple[Refusal, ...]] = {}
         """The refusals of the last job of each class that was considered."""
         self.together: list[JobId] = []
-        self.preemptor = Preemptor(index)
-        self.new_claims: list[tuple[JobId, Claim]] = []
-        self.has_pool = index.state.feature_level >= _POOL_LEVEL
-        """Whether the cluster's feature level allows claims and backfill."""
         self.was_futile = False
         """The last job changed nothing, so neither would the later jobs of its class."""
         self.was_paused = False
@@ -114,6 +106,8 @@ class Draft:
         self._reservations = Reservations(index, self.closed)
         self.held = self._reservations.held
         self.claims = Claims(index, self.closed, self.shares, self._put)
+        self.rooms = RoomMaker(index, self.closed, self.shares, self._reservations, self.claims)
+        self.preemptor = self.rooms.preemptor
         self._free_before: dict[NodeId, Free] = {}
         # A plan only consumes capacity, so requirements that were refused to an unplaced job stay refused. The cached
         # refusals are valid until the next placement or reservation.
@@ -185,12 +179,6 @@ class Draft:
             self.refusals.pop((job.id, replica), None)
             own.update([node] if job.tasks is None else [])
 
-    def open_nodes(self, job: Job, own: Collection[NodeId], among: Iterable[NodeId] | None = None) -> list[NodeId]:
-        """Return the nodes that could take another replica of the job if they had room."""
-        nodes = self._pinned(job) if job.spec.node is not None else self._index.state.nodes if among is None else among
-        may_share = job.spec.shares_nodes and job.tasks is None
-        return [node for node in nodes if node not in self.closed and (may_share or node not in own)]
-
     def add(self, job: Job, *, is_last: bool, most: int | None = None) -> None:
         """Place as many of the job's replicas as fit, and preempt or reserve nodes for the rest.
 
@@ -237,7 +225,7 @@ class Draft:
             self._paused[job.id] = rest, earlier + taken
         elif is_refused:
             count = len(tried) - placed - len(self.claims.of(job))
-            rooms = self._preempt(job, count, own, is_all_or_nothing=bool(starting))
+            rooms = self.rooms.preempt(job, count, own, is_all_or_nothing=bool(starting))
             self._explain_rooms(job, rest, rooms)
             if job.spec.nodes is not None:
                 self._show(hidden)  # a gang also reserves the nodes that it was tried on
@@ -246,7 +234,7 @@ class Draft:
                 self._refusal_cache = {}
             self.was_futile = not (placed or earlier or rooms or has_reserved)
         elif is_over_quota:
-            rooms = self._preempt_for_quota(job, len(_starting_together(job)) or 1, len(left), own)
+            rooms = self.rooms.preempt_for_quota(job, len(_starting_together(job)) or 1, len(left), own)
             self._explain_rooms(job, rest, rooms)
             self.was_futile = not (placed or earlier or rooms)
         elif starting:
@@ -301,53 +289,9 @@ class Draft:
     def _placed_of(self, job: Job) -> int:
         return sum(each.job == job.id for each in self.placements)
 
-    def _preempt(self, job: Job, count: int, own: Mapping[NodeId, int], *, is_all_or_nothing: bool) -> list[Room]:
-        """Make room for up to `count` replicas. For a service that was woken, yielding.py does that."""
-        if count <= 0 or (self.has_pool and job.is_waking) or not (among := self.preemptor.nodes_that_could_help(job)):
-            return []
-        nodes, evicted = self._nodes_to_clear(job, own, among), len(self.preemptor.evicted)
-        rooms = self.preemptor.make_room(job, count, nodes, is_all_or_nothing=is_all_or_nothing)
-        return self._claim(job, rooms, has_victims=len(self.preemptor.evicted) > evicted)
-
-    def _preempt_for_quota(self, job: Job, count: int, waiting: int, own: Mapping[NodeId, int]) -> list[Room]:
-        """Make room in the quota for `count` replicas, at the expense of the owner's less important work."""
-        if not self.has_pool or job.is_waking or len(self.claims.of(job)) + count > waiting:
-            return []
-        if not self.preemptor.has_victims(job) or len(self.new_claims) + count > CLAIMS_MAX:
-            return []
-        excess, evicted = self.shares.excess(job, count), len(self.preemptor.evicted)
-        nodes = self._nodes_to_clear(job, own, None)
-        rooms = self.preemptor.make_room_in_quota(job, count, nodes, excess) if excess > 0 else []
-        return self._claim(job, rooms, has_victims=len(self.preemptor.evicted) > evicted)
-
-    def _nodes_to_clear(self, job: Job, own: Mapping[NodeId, int], among: Iterable[NodeId] | None) -> list[NodeId]:
-        held, claimed = self.held, () if job.spec.shares_nodes else [room.node for room in self.claims.of(job)]
-        nodes = (node for node in self.open_nodes(job, own, among) if node not in claimed)
-        return [node for node in nodes if node not in held or held[node].is_claim or not held[node].keeps_from(job)]
-
-    def _claim(self, job: Job, rooms: list[Room], *, has_victims: bool) -> list[Room]:
-        for room in rooms:
-            self._reservations.claim(room.node, job)
-            self.shares.taken[job.owner] += job.spec.requirements.gpus_milli
-        if self.has_pool and has_victims and len(self.new_claims) + len(rooms) <= CLAIMS_MAX:
-            self.new_claims += ((job.id, Claim(node=room.node, devices=room.devices)) for room in rooms)
-        return rooms
-
     def _explain_rooms(self, job: Job, replicas: list[int], made: list[Room]) -> None:
-        """Say what the replicas wait for. One that only waits for its own predecessor keeps its refusals."""
-        if not self._is_explained(job):
-            return
-        jobs, nodes = self._index.state.jobs, self._index.state.nodes
-        held = self.claims.of(job)
-        is_for_others = any(copy.replica.job != job.id for room in held for copy in room.awaited)
-        for index, room in zip(replicas, [*(held if is_for_others else ()), *made], strict=False):
-            names = tuple(f"{jobs[each.replica.job].name}.{each.replica.index}" for each in room.awaited)
-            refusal = Preempting(node=nodes[room.node].name, stopping=names)
-            if any(each.makes_room_for == job.id for each in room.awaited):
-                refusal = replace(refusal, how="move")
-            elif any(each.has_yielded for each in room.awaited):
-                refusal = replace(refusal, how="yield")
-            self.refusals[job.id, index] = (refusal,)
+        refusals = self.rooms.refusals(job, made) if self._is_explained(job) else ()
+        self.refusals |= {(job.id, index): (each,) for index, each in zip(replicas, refusals, strict=False)}
 
     def place_up_to(self, placements_max: int) -> None:
         self._placements_max = placements_max
@@ -458,7 +402,7 @@ class Draft:
         free = self._index.free[node]
         found = fit(needs, self._index.state.nodes[node], free)
         assert isinstance(found, Choice), f"the index says that {job.id} fits {node}, but it does not"
-        hold = self.held.get(node) if job.spec.preemptible and self.has_pool else None
+        hold = self.held.get(node) if job.spec.preemptible and self.rooms.has_pool else None
         is_borrowed = hold is not None and not hold.is_claim and hold.id != job.id and hold.is_wanted_by(job)
         placed = Placed(
             job=job.id,

@@ -103,7 +103,7 @@ class Planner:
             together=tuple(draft.together),
             is_complete=not is_full and len(draft.placements) < placements_max,
             preemptions=draft.preemptor.evicted,
-            claims=tuple(draft.new_claims),
+            claims=tuple(draft.rooms.new_claims),
         )
 
     def _draft(
@@ -124,7 +124,7 @@ class Planner:
                 if len(draft.placements) + at_once > placements_max:
                     return draft, True
                 draft.add(job, is_last=is_last, most=most)
-            if draft.has_pool:
+            if draft.rooms.has_pool:
                 backfill(self.index, draft)
         return draft, False
 

@@ -87,7 +87,7 @@ class Yielding(Preemptor):
         if key in self._failed or self._searches >= SEARCHES_MAX:
             return None
         self._searches += 1
-        nodes = [node for node in self._draft.open_nodes(job, own) if node not in self._awaited_nodes]
+        nodes = [node for node in self._draft.rooms.open_nodes(job, own) if node not in self._awaited_nodes]
         reserved = {node: hold for node, hold in holds.items() if hold.id != job.id and hold.keeps_from(job)}
         passes: list[tuple[Tier, Collection[NodeId]]] = [(Tier.IDLE, reserved)]
         if want.cause == "max_wait":

@@ -38,6 +38,8 @@ def test_a_model_stays_in_the_catalog_while_a_replica_of_its_revision_runs():
 def test_the_largest_catalog_fits_into_a_frame():
     models = ("m" * gateway.MODEL_BYTES_MAX,) * gateway.MODELS_MAX
     service = ExposedService(job=WEB, name="n" * 63, models=models, past_models=((9999, models),), policy="session")
+    text, awaited = "t" * gateway.TEXT_BYTES_MAX, ((9999, 99999),) * gateway.AWAITED_MAX
+    service = replace(service, check_path=text, failed_start=text, awaited=awaited, ready_at_utc=2**32, slots=10**6)
     key = GatewayKey(digest="0" * 64, service="n" * 63)
     catalog = Catalog(services=(service,) * gateway.EXPOSED_MAX, keys=(key,) * gateway.KEYS_MAX)
     assert len(encode(CatalogGiven(stamp=OrderStamp(1, 1, 1), catalog=catalog))) < 0.9 * FRAME_BYTES_MAX
@@ -75,3 +77,10 @@ def test_nodes_agree_on_the_choosers_and_a_lost_node_moves_only_its_own():
     assert set(before) == {"a", "b", "c"}
     after = [route.chooser.host for route in routes_of(catalog(30), table(a, b, replace(c, state="unsupervised")))]
     assert all(new == old if old != "c" else new != "c" for old, new in zip(before, after, strict=True))
+
+
+def test_a_replica_that_yields_is_unlisted_before_gossip_says_so():
+    there = node("a", 0)
+    (attempt,) = there.replicas
+    yielded = Catalog(services=(ExposedService(job="j-0", name="web", awaited=((0, attempt.attempt),)),))
+    assert [len(routes_of(each, table(there))[0].targets) for each in (catalog(1), yielded)] == [1, 0]
