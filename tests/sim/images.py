@@ -174,8 +174,7 @@ class ImageUsers(People):
                 engine.prune()
             case _:
                 if services := [job for job in self._jobs() if job.spec.kind == "service"]:
-                    wanted = update(chance.choice(services), image=chance.choice(REFERENCES), renews=True)
-                    self._ask(replace(wanted, min_healthy_seconds=2.0))
+                    self._ask(update(chance.choice(services), image=chance.choice(REFERENCES), renews=True))
         self.working.timeline.after(chance.uniform(0.5, 4.0), self._disturb)
 
     def _submit(self):

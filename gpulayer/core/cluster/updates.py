@@ -35,6 +35,7 @@ from gpulayer.model.event import Event
 from gpulayer.model.features import level_of
 from gpulayer.model.job import OPTIONS, JobSpec
 from gpulayer.model.replica import Assignment, Reason
+from gpulayer.model.units import counted
 
 # In addition to the revisions that still have instances.
 REVISIONS_KEPT = 10
@@ -152,10 +153,21 @@ def end_rollout(state: ClusterState, command: EndRollout) -> Applied:
         if job.rollout.back_to is None:
             return rejected(state, "refused", f"revision {command.revision} of {job.name} is itself a rollback")
         return finish(state, *rolled_back(state, job, command.failed))
+    text = f"{job.name} updated: all replicas are at revision {job.revision}"
+    old = sum(
+        each.assignment is not None and not _has_revision(each, job.revision)
+        for each in job.wanted
+        if each.outcome is None
+    )
+    if old and state.feature_level >= level_of("Job.claims"):
+        text = (
+            f"the rollback of {job.name} ended early, because revision {job.revision} keeps failing; "
+            f"{counted(old, 'replica')} not rolled back and still serving"
+        )
     event = event_of(
         state,
         "job.update_ended",
-        f"{job.name} updated: all replicas are at revision {job.revision}",
+        text,
         job=job.id,
         data=(("revision", str(job.revision)),),
     )
@@ -202,6 +214,9 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
     number, back_to = job.revision, job.rollout.back_to
     spec = replace(job.spec_of(back_to), replicas=job.spec.replicas)
     rollout = replace(job.rollout, since_utc=state.time_utc, back_to=None, moving=(), failed_pulls=())
+    if state.feature_level >= level_of("Job.claims"):
+        # A rollback cannot fail, so a trial period would only keep the failed revision serving, possibly for ever.
+        rollout = replace(rollout, min_healthy_seconds=0.0)
     event = event_of(
         state,
         "job.rolled_back",

@@ -11,11 +11,15 @@
 
 An instance of the new revision that exits, cannot be started or fails its health check causes a rollback. So does a
 changed check that fails on an instance which was adopted without a restart.
+
+A rollback cannot fail. If its revision keeps crashing, the rollback ends early and stops no instance that serves. Those
+instances remain outdated, so each is replaced if a new instance gets ready beside it (cluster/eviction.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 from types import MappingProxyType
 
 from msgspec.structs import replace
@@ -36,6 +40,18 @@ RETRY_SECONDS = Duration(1.0)
 AWAY_SECONDS = Duration(60.0)
 # A restarted daemon reports nothing as ready until it has probed it, which can be slow on a busy host.
 UNREADY_SECONDS = Duration(30.0)
+# A replica that fails again this long after its first failure in a rollback is in a crash loop.
+CRASH_LOOP_SECONDS = Duration(60.0)
+
+
+@dataclass(slots=True)
+class _Trial:
+    """One replica's failures at the revision of a rollback."""
+
+    replacement: int | None = None
+    """The attempt of the replacement that was seen last."""
+    first_failed_at: Instant = NEVER
+    is_crash_loop: bool = False
 
 
 class Rollouts:
@@ -57,6 +73,8 @@ class Rollouts:
         self._checks: dict[NodeId, Mapping[AttemptId, CheckStatus]] = {}
         self._without_place: dict[tuple[JobId, int, int], Instant] = {}
         """Since when each (job, revision, replica) has been waiting for its replacement to be placed."""
+        self._trials: dict[tuple[JobId, int, int], _Trial] = {}
+        self._backing_off: dict[NodeId, frozenset[AttemptId]] = {}
         self._proposed: dict[JobId, tuple[object, Instant]] = {}
         self._due_at: Instant = NEVER
 
@@ -89,10 +107,11 @@ class Rollouts:
             for attempt in attempts - ready - busy
         }
         self._busy[node], self._failed[node], self._checks[node] = busy, failed, checks
+        self._backing_off[node] = backing_off
 
     def forget(self, node: NodeId) -> None:
         """Discard the statuses of a node that is no longer alive."""
-        for known in (self._ready, self._busy, self._idle, self._failed, self._checks):
+        for known in (self._ready, self._busy, self._idle, self._failed, self._checks, self._backing_off):
             known.pop(node, None)
 
     def due(self, state: ClusterState, now: Instant) -> list[ReplaceReplicas | EndRollout]:
@@ -100,7 +119,7 @@ class Rollouts:
         self._due_at = NEVER
         found: list[ReplaceReplicas | EndRollout] = []
         if not self._updated:
-            self._without_place, self._proposed = {}, {}
+            self._without_place, self._trials, self._proposed = {}, {}, {}
             return found
         wanted = set[tuple[JobId, int, int]]()
         for id in sorted(self._updated):
@@ -120,6 +139,8 @@ class Rollouts:
             self._due_at = min(self._due_at, Instant(now + RETRY_SECONDS))
             found.append(command)
         self._without_place = {key: since for key, since in self._without_place.items() if key in wanted}
+        revisions = {(id, state.jobs[id].revision) for id in self._updated}
+        self._trials = {key: trial for key, trial in self._trials.items() if key[:2] in revisions}
         return found
 
     def _next(
@@ -130,6 +151,8 @@ class Rollouts:
         failed = self._failure(job) if rollout.back_to is not None else None
         if failed is not None:
             return EndRollout(job=job.id, revision=job.revision, failed=failed)
+        if rollout.back_to is None and (command := self._against_crashes(job, now)):
+            return command
         missed = {each.index for each in job.wanted if each.is_to_move and self._is_missed(job, each.index, now)}
         # The planner may give these replicas the room that another one frees. Accept that, or they would deadlock.
         as_planned = _with_staying(job, missed)
@@ -188,6 +211,52 @@ class Rollouts:
         if not turn and (not under_way or (is_stuck and not self._fits_instead(job, waiting[:1]))):
             return EndRollout(job=job.id, revision=job.revision)
         return None
+
+    def _against_crashes(self, job: Job, now: Instant) -> ReplaceReplicas | EndRollout | None:
+        """Return the command that keeps a rollback from waiting for a revision that crashes."""
+        live = [replica for replica in job.wanted if replica.outcome is None]
+        trials = [self._trial(job, replica, now) for replica in live]
+        old = [own for each in live if (own := each.assignment) is not None and own.revision != job.revision]
+        idle = [own.replica.index for own in old if not self._serves(own, now)]
+        if replaced := [index for index in idle if _replacement(job, job.replicas[index]) is not None]:
+            return self._replaced(job, replaced, stops_first=True)
+        # Without a rollout, an outdated instance that must not run twice would stop at once.
+        if idle or not old or any(job.spec.is_at_most_once or job.spec_of(own.revision).is_at_most_once for own in old):
+            return None
+        others = (each for each, trial in zip(live, trials, strict=True) if not trial.is_crash_loop)
+        if any(trial.is_crash_loop for trial in trials) and all(self._is_at_rest(job, each, now) for each in others):
+            return EndRollout(job=job.id, revision=job.revision)
+        return None
+
+    def _trial(self, job: Job, replica: Replica, now: Instant) -> _Trial:
+        """Update and return a replica's failures. A replacement that ends permanently is followed by another one."""
+        trial = self._trials.setdefault((job.id, job.revision, replica.index), _Trial())
+        replacement = _replacement(job, replica)
+        copy = replacement or replica.assignment
+        if copy is None or copy.revision != job.revision:
+            return trial
+        has_failed = copy.id in self._backing_off.get(copy.node, ())
+        if replacement is not None:
+            has_failed |= trial.replacement not in (None, replacement.attempt)
+            trial.replacement = replacement.attempt
+        if has_failed:
+            trial.first_failed_at = min(trial.first_failed_at, now)
+        trial.is_crash_loop = has_failed and now >= trial.first_failed_at + CRASH_LOOP_SECONDS
+        return trial
+
+    def _is_at_rest(self, job: Job, replica: Replica, now: Instant) -> bool:
+        """Return whether a replica can make no progress while the others crash."""
+        assert job.rollout is not None
+        own = replica.assignment
+        if self._trials[job.id, job.revision, replica.index].first_failed_at != NEVER:
+            return True
+        if own is None or _replacement(job, replica) is not None:
+            return False
+        if own.revision == job.revision:
+            return self._is_ready(own)
+        if replica.index in job.rollout.moving:
+            return self._is_missed(job, replica.index, now)
+        return any(_replacement(job, each) or each.is_to_move for each in job.wanted)  # its turn comes after theirs
 
     def _pulling(self, state: ClusterState, job: Job, now: Instant) -> set[int]:
         """Return the serving replicas whose node is yet to pull the new revision's image."""
@@ -302,6 +371,13 @@ class Rollouts:
     def _serves(self, copy: Assignment | None, now: Instant) -> bool:
         """Return whether an instance may be serving. Without a current report from its node, assume that it is."""
         return copy is not None and now < self._idle.get(copy.node, {}).get(copy.id, NEVER)
+
+
+def _replacement(job: Job, replica: Replica) -> Assignment | None:
+    """Return the instance of the current revision that is to take over from an outdated one."""
+    if replica.assignment is None or replica.assignment.revision == job.revision:
+        return None
+    return next((other for other in replica.others if other.withdrawn is None and other.revision == job.revision), None)
 
 
 def _failed_pull(job: Job, pulling: set[int], stopping: list[int]) -> EndRollout | None:

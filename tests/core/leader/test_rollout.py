@@ -14,6 +14,7 @@ from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import (
     Command,
     CordonNode,
+    RaiseFeatureLevel,
     ReplicaEnded,
     ReplicaReleased,
     ScaleJob,
@@ -463,3 +464,74 @@ def test_what_a_run_ended_by_is_remembered_in_the_next_one(ended_by: str, speaks
     exit = Exit(run=1, code=3 if ended_by == "itself" else None, ended_by=ended_by)
     runs = ReplicaStatus(attempt=A_COPY, state="ready", run=2, last_exit=exit, restarts=1)
     assert (why_restarted(runs) is not None) == speaks_against_it
+
+
+def rolling_back(nodes: int, v1: Program, level: int = 2, **more: Any) -> Fleet:
+    """Return two replicas in a rollback to `v1`, whose instances behave like that from now on. One serves v2."""
+    two = fleet(nodes, replicas=2, v2=Program(loads_for=2.0), **more)
+    two.do(RaiseFeatureLevel(level=level, nodes=frozenset(two.cluster.state.nodes)))
+    two.update("v2")
+    while two.job.replicas[1].attempts < 2:
+        two.go(STEP)
+    two.go(STEP)
+    two.broken.add(AttemptId(ReplicaId(two.job.id, 1), 2))
+    two.go(STEP)
+    two.programs["v1"] = v1
+    assert two.job.revision == 3
+    return two
+
+
+@pytest.mark.parametrize("nodes", [2, 4], ids=["no spare GPU", "spare GPUs"])
+@pytest.mark.parametrize("ends_for_good", [False, True])
+def test_a_rollback_to_a_revision_that_never_gets_ready_ends_and_keeps_what_serves(
+    nodes: int, ends_for_good: bool
+) -> None:
+    two = rolling_back(nodes, Program(crashes_after=0.0, ends_for_good=ends_for_good), on_replica_end="keep")
+    two.go(120)
+    assert (two.job.rollout, two.ready[-1][1]) == (None, (0, 1))
+
+
+def test_a_rollback_that_has_ended_early_is_completed_when_its_revision_recovers() -> None:
+    two = rolling_back(4, Program(crashes_after=0.0))
+    two.go(50)
+    assert two.job.rollout is not None
+    two.go(20)
+    assert two.job.rollout is None
+    (text,) = [
+        each.text for applied in two.cluster.applied for each in applied.events if each.kind == "job.update_ended"
+    ]
+    assert "1 replica" in text
+    two.programs["v1"] = Program()
+    two.broken.clear()
+    two.go(10)
+    assert (two.runs, two.ready[-1][1]) == ({"v1"}, (2, 0))
+
+
+def test_a_rollback_does_not_keep_an_instance_of_the_failed_revision_that_serves_nobody() -> None:
+    two = rolling_back(4, Program(crashes_after=0.0))
+    two.go(5)
+    two.programs["v2"] = Program(crashes_after=0.0)
+    two.go(10)
+    assert (two.job.rollout, two.runs) == (None, {"v1"})
+
+
+def test_a_rollback_does_not_wait_for_min_healthy() -> None:
+    """An instance that always crashes before that time never took over."""
+    two = rolling_back(4, Program(crashes_after=4.0))
+    two.go(15)
+    assert (two.job.rollout, two.runs) == (None, {"v1"})
+
+
+def test_below_level_2_a_rollback_keeps_min_healthy_and_still_ends() -> None:
+    two = rolling_back(4, Program(crashes_after=4.0), level=1)
+    assert two.job.rollout is not None
+    assert two.job.rollout.min_healthy_seconds == 5.0
+    two.go(80)
+    assert two.job.rollout is None
+
+
+def test_a_rollback_waits_for_an_instance_that_loads_slowly_although_another_one_crashes() -> None:
+    two = rolling_back(4, Program(loads_for=200.0))
+    two.broken.add(AttemptId(ReplicaId(two.job.id, 1), 1))
+    two.go(150)
+    assert two.job.rollout is not None
