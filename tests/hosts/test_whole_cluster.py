@@ -197,3 +197,24 @@ def test_a_node_that_was_cut_off_ends_what_was_cancelled_meanwhile(cluster: Clus
     assert is_alive(pid), "the cancel cannot reach the partitioned node"
     cluster.lan.heal()
     cluster.wait_for(lambda: not is_alive(pid), what="the run to stop after the partition heals")
+
+
+@pytest.mark.full
+def test_after_a_power_cut_the_work_of_a_host_that_stays_off_moves_well_before_lost_after(
+    make_cluster: ClusterMaker,
+) -> None:
+    cluster = make_cluster(3).start()
+    job = cluster[1].submit(serve(), name="web", lost_after_seconds=600.0)
+    cluster[1].wait_ready(job)
+    cluster.wait_for(lambda: len(cluster[1].call("GET", "/v1/cluster")["voters"]) == 3)
+    off = cluster.wait_for(lambda: next((node for node in cluster.nodes if node.runs_of(job)), None))
+    back = [node for node in cluster.nodes if node is not off]
+    for node in cluster.nodes:
+        node.host.power_off()
+    for node in back:
+        node.process.wait(60)  # type: ignore[union-attr]
+        node.host.power_on()
+        node.up()
+    for node in back:
+        node.wait_until_ready()
+    cluster.wait_for(lambda: any(node.runs_of(job) for node in back), what="the replica to move")

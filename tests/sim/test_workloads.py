@@ -198,6 +198,38 @@ def test_what_ran_on_the_leaders_host_runs_elsewhere_within_ten_seconds_when_it_
     working.wait_for(lambda: all(are_ready(working, name) for name in had), DEAD_SECONDS)
 
 
+def after_a_power_cut(seed: str) -> tuple[Working, Host]:
+    """Return three hosts that all lost power, once two are back and have a leader, and the third host."""
+    working = at_work(seed, 3, service("web", replicas=3, spread="any", gpus=1))
+    third = next(iter(runs(working, "web")))
+    for host in working.hosts:
+        working.power_off(host)
+    working.run(5.0)
+    for host in working.hosts:
+        if host is not third:
+            working.start(host)
+    working.wait_for(lambda: working.leading() is not None, 10.0)
+    return working, third
+
+
+def test_after_a_power_cut_the_work_of_a_host_that_stays_off_moves_once_it_has_had_time_to_boot() -> None:
+    """The new leader had never seen that host, did not probe it, and waited for --lost-after."""
+    working, third = after_a_power_cut("stays off")
+    working.run(14.0)
+    assert not is_given_up(working, third)
+    working.wait_for(lambda: is_given_up(working, third) and are_ready(working, "web"), 4.0)
+
+
+def test_after_a_power_cut_a_host_that_has_booted_gets_the_usual_time_to_start_its_daemon() -> None:
+    working, third = after_a_power_cut("boots")
+    working.run(10.0)
+    third.is_on = True
+    working.run(40.0)
+    working.start(third)
+    be_well(working, BACK_SECONDS)
+    assert attempts(working, "web") == [1, 1, 1]
+
+
 def test_what_is_never_to_be_placed_again_is_lost_with_its_host() -> None:
     once = service("once", retry_max_attempts=0)
     working = at_work("once", 4, once)

@@ -9,6 +9,9 @@ A firewall can block a node that gossip never declares dead: one that sends but 
 without TCP stays alive with the flag TCP_IMPAIRED. Neither can get assignments, so both are probed too. The same rules
 apply to them, with more evidence: BLOCKED_ROUNDS for a silent host, and at least BLOCKED_LOST_AFTER otherwise.
 
+A node that the leader's gossip has never seen, as after a power cut of all hosts, counts as dead. If it has replicas,
+it is probed at its remembered address. Its host may still be booting, so silence loses nothing within BOOT_SECONDS.
+
 Safeguards against false failovers:
 - A leader that reaches fewer than half of the members declares nothing lost.
 - Many nodes going silent together suggests a partition, so failover pauses for a minute (the brake) and then proceeds
@@ -44,6 +47,8 @@ SILENT_ROUNDS = 2
 BLOCKED_ROUNDS = 5
 # Longer than an unconfirmed suspicion, so that a short `lost_after` does not overtake gossip.
 BLOCKED_LOST_AFTER = Duration(30.0)
+# How much later than the quorum a host may boot. It responds to probes as soon as its network is up.
+BOOT_SECONDS = Duration(15.0)
 RETRY_DELAY = Duration(1.0)
 # A step this long after its deadline means that this process was stalled.
 LATE_WAKE = Duration(1.0)
@@ -330,8 +335,8 @@ class LossDetector:
         for node, doubt in sorted(self._doubts.items()):
             if doubt.try_at > now:
                 continue
-            if node not in self._members:
-                doubt.try_at = Instant(now + TRY_INTERVAL)  # its address is unknown
+            if node not in self._members and not self._of(node):
+                doubt.try_at = Instant(now + TRY_INTERVAL)  # it may be joining, with no known address
                 continue
             if self._own in doubt.unanswered:
                 self._unanswered_round(node, doubt, now)  # a helper that does not report counts as no response
@@ -447,9 +452,11 @@ class LossDetector:
 
     def _lost_without_lease(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:
         is_dead = self._state_of(node) == "dead"
-        if doubt.silent_since != NEVER and (is_dead or node in self._blocked):
-            return Instant(doubt.silent_since + (spec.silent_host_grace_seconds if spec is not None else 0.0))
         lost_after = spec.lost_after_seconds if spec is not None else LOST_AFTER_SECONDS
+        if doubt.silent_since != NEVER and (is_dead or node in self._blocked):
+            lost_at = doubt.silent_since + (spec.silent_host_grace_seconds if spec is not None else 0.0)
+            booted_at = doubt.since + (0.0 if node in self._members else min(BOOT_SECONDS, lost_after))
+            return Instant(max(lost_at, booted_at))
         return Instant(self._last_seen(node) + (lost_after if is_dead else max(lost_after, BLOCKED_LOST_AFTER)))
 
     def _proposals(self, node: NodeId, doubt: _Suspect, due: Iterable[Assignment], now: Instant) -> list[LossEffect]:
