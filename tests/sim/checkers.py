@@ -95,6 +95,8 @@ class Checks:
         self._held: dict[Process, dict[NodeId, _Held]] = {}
         self._left: set[Run] = set()
         """Runs that some node knows to have left."""
+        self._leaving: set[Run] = set()
+        """Runs that have announced that they leave."""
         self._buried: set[tuple[Run, int]] = set()
         self._sends: dict[tuple[Process, bytes, int], int] = {}
         """Send counts by process, encoded rumour and time window."""
@@ -164,6 +166,8 @@ class Checks:
         if self._seen_own.get(process) is own:
             return
         self._seen_own[process] = own
+        if own.state == "left":
+            self._leaving.add(process.run)
         owned = self._owned.setdefault(process.run, _Owned())
         if own.incarnation < owned.incarnation or own.version < owned.version:
             raise self._broken(
@@ -198,8 +202,8 @@ class Checks:
         if after.state == "suspect" and told is not None and told.state == "suspect":
             assert before is not None
             since = now if told.incarnation != after.incarnation or told.run != after.run else before.suspect_since
-        # replaced by its next run, so it may have been killed
-        if after.state == "left" and not effect.text.startswith("replaced"):
+        # A run that was killed is also reported as left, by the nodes that see its next run.
+        if after.state == "left" and after.run in self._leaving:
             self._left.add(after.run)
         if after.state == "dead" and (told is None or told.state != "dead"):
             self._died(process, subject, before, after)
