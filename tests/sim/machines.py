@@ -105,6 +105,8 @@ class Execution:
     """Belongs to the daemon, and ends with it."""
     saved_stage: CheckStage = "starting"
     draining_since: float | None = None
+    connected_until: float = -math.inf
+    """The end of the last request that a simulated gateway has sent to it."""
 
     @property
     def attempt(self) -> AttemptId:
@@ -382,7 +384,9 @@ class Machine:
             self._after(effect.after_seconds, partial(self._count_connections, run))
 
     def _streams_for(self, run: Execution) -> float:
-        return 0.0 if run.draining_since is None else run.draining_since + run.program.streams - self.uptime
+        if run.draining_since is None:
+            return 0.0
+        return max(run.draining_since + run.program.streams, run.connected_until) - self.uptime
 
     def _check_drained(self, attempt: AttemptId, order: Order | None) -> None:
         """Assert that a stop cuts no stream before the drain timeout."""

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 CLOCKS = 1.1
 
 
-def _replayed(entries: Sequence[Entry]) -> Iterator[tuple[ClusterState, Command, Applied]]:
+def replayed(entries: Sequence[Entry]) -> Iterator[tuple[ClusterState, Command, Applied]]:
     """Apply a log from its first entry. Yield each command between the previous state and its result."""
     state = ClusterState()
     for entry in entries:
@@ -57,7 +57,7 @@ def _replayed(entries: Sequence[Entry]) -> Iterator[tuple[ClusterState, Command,
             state = applied.state
 
 
-def _withdrawn(state: ClusterState) -> set[AttemptId]:
+def withdrawn(state: ClusterState) -> set[AttemptId]:
     return {copy.id for copy in state.instances() if copy.withdrawn is not None}
 
 
@@ -121,11 +121,11 @@ class Across:
         Their node may never have learned of the stop, and their loss uses up no retry.
         """
         requeued, lost = set[AttemptId](), set[AttemptId]()
-        for before, command, applied in _replayed(self._working.promises.whole_log(state)):
+        for before, command, applied in replayed(self._working.promises.whole_log(state)):
             if isinstance(command, StopDrained) or (isinstance(command, CommitPlan) and command.preemptions):
-                requeued |= _withdrawn(applied.state) - _withdrawn(before)
+                requeued |= withdrawn(applied.state) - withdrawn(before)
             elif isinstance(command, MarkLost):
-                lost |= requeued & (_withdrawn(before) - _withdrawn(applied.state))
+                lost |= requeued & (withdrawn(before) - withdrawn(applied.state))
         return lost
 
     def _check_parallelism(self, job: JobId, limit: int) -> None:
@@ -136,7 +136,7 @@ class Across:
     def check_log(self, entries: Sequence[Entry]) -> None:
         """Apply the whole log again, and check each command."""
         invariants = BatchInvariants()
-        for before, command, applied in _replayed(entries):
+        for before, command, applied in replayed(entries):
             check(applied.state)
             invariants.check(before, command, applied)
             if isinstance(command, CommitPlan) and before.quotas:
