@@ -490,6 +490,8 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By owner: the most GPUs, in thousandths, that the owner's jobs may hold together."""
     secrets: Mapping[str, Mapping[str, Secret]] = {}
     """By owner, then by name."""
+    claimed_at: int = 0
+    """The index of the latest entry that claimed free room outside a plan. A plan from before it is dropped."""
     policy: ClusterPolicy = msgspec.field(default_factory=ClusterPolicy)
     past_use: Mapping[str, PastUse] = {}
     """By owner: the GPU time of the instances that have ended."""

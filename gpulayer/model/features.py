@@ -147,7 +147,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(
         level=2,
         name="claims on freed room",
-        formats=("Job.claims", "Claim", "Claimed", "CommitPlan.claims"),
+        formats=("Job.claims", "Claim", "Claimed", "CommitPlan.claims", "ClusterState.claimed_at"),
     ),
     Feature(
         level=2,

@@ -47,6 +47,7 @@ def defragment(state: ClusterState, command: Defragment) -> Applied:
         mover = replace(after.jobs[mover.id], moved_at_utc=state.time_utc)
         after = with_job(after, with_claims(after, mover, (move.to,)))
     after = with_job(after, with_claims(after, after.jobs[job.id], (command.claim,)))
+    after = replace(after, claimed_at=state.index)
     return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=tuple(events))
 
 

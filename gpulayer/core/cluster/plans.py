@@ -65,6 +65,8 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         return rejected(
             state, "invalid_request", f"the plan is based on index {command.based_on}, but the log is at {state.index}"
         )
+    if command.based_on < state.claimed_at:
+        return Applied(state=replace(state, planned_at=command.based_on), result=Accepted(dropped=command.placements))
     held = _held(state, {placement.node for placement in command.placements})
     changed: dict[JobId, dict[int, Replica]] = {}
     waiting: dict[JobId, frozenset[int]] = {}

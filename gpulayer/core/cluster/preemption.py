@@ -79,6 +79,7 @@ def make_room(state: ClusterState, command: MakeRoom) -> Applied:
         events += more
     after = with_gangs_stopped(after, {attempt.replica.job for attempt in command.victims})
     after = with_job(after, with_claims(after, after.jobs[job.id], (command.claim,)))
+    after = replace(after, claimed_at=state.index)
     return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=tuple(events))
 
 

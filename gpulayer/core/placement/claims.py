@@ -94,5 +94,9 @@ class Claims:
         for count in range(len(going) + 1):
             free = free.given_back(going[count - 1]) if count else free
             if isinstance(found := fit(job.spec.requirements, state.nodes[node], free), Choice):
-                return Room(node, found.devices, tuple(going[:count]))
+                claimed = replace(
+                    free, gpu_milli={uuid: milli * (uuid in uuids) for uuid, milli in free.gpu_milli.items()}
+                )
+                same = fit(job.spec.requirements, state.nodes[node], claimed)
+                return Room(node, (same if isinstance(same, Choice) else found).devices, tuple(going[:count]))
         return None
