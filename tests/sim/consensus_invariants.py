@@ -45,7 +45,7 @@ Invariants across the log, gossip, assignments and processes are in system_invar
 | X10 work leaves a host that a firewall blocks, unless only UDP is cut | test_firewalls.py |
 | a GPU is never overcommitted; a batch job reruns only after a node loss or with a retry | executed() |
 | no attempt runs twice; an array has no more processes than its parallelism | executed() |
-| gangs start whole; dependents start after success; only preemptible jobs of lower priority yield | check_log() |
+| gangs start whole; dependents start after success; a plan stops only lower, borrowing or warm work | check_log() |
 | no placement takes an owner above the quota, except to leave a drained or failing place | check_log() |
 | after faults, every batch job ends | calm() of consensus_run.py, with --batches |
 """

@@ -213,5 +213,6 @@ def test_every_model_is_served_and_no_request_is_cut_while_leaders_change_and_a_
         scenario.run(1.0, per_second=0.0)
     scenario.run(WANTED_SECONDS + 5.0, per_second=0.0)
     scenario.check_evictions()
+    working.across.check_log(working.promises.whole_log(working.leading().machine.state))
     assert {each.job for each in scenario.requests if each.run is not None} == set(MODELS)
     assert all(scenario.counts[each] for each in ("served", "requests", "max_wait", "preempted")), scenario.counts

@@ -103,7 +103,7 @@ class BatchInvariants:
     def _check_victims(self, state, command, old, job):
         running = {copy.id for each in old.replicas for copy in each.copies if copy.withdrawn is None}
         for copy in (copy for each in job.replicas for copy in each.copies if copy.id in running):
-            if copy.withdrawn is not None and isinstance(command, CommitPlan):
+            if copy.withdrawn is not None and isinstance(command, CommitPlan) and not (old.spare and copy.has_yielded):
                 by = [state.jobs[each.job] for each in command.preemptions if each.victim.replica.job == job.id]
                 assert job.spec.preemptible, f"{copy.id} is preempted without consent"
                 lenders = {each.borrowed_from for replica in old.replicas for each in replica.copies}
