@@ -1,8 +1,9 @@
 """Compare autoscaling policies in simulation: `python -m tests.bench.bench_autoscaling [TRACE …]`.
 
 A TRACE is a CSV file with the columns TIMESTAMP, ContextTokens and GeneratedTokens, or the name of a generated trace:
-steady, diurnal, bursts or sparse. The default is all generated traces, and the Azure LLM inference trace 2023 (code)
-from $GPULAYER_AZURE_TRACE or from shared/data/azure-llm-2023 next to this repository.
+steady, diurnal, bursts, sparse or chat. A file named *.jsonl is read in Mooncake's format. The default is all generated
+traces, and the Azure LLM inference trace 2023 (code) from $GPULAYER_AZURE_TRACE or from shared/data/azure-llm-2023 next
+to this repository.
 
 Every policy runs with every combination of TARGETS and DELAYS. Its frontier is the lowest GPU time for each p95 wait,
 interpolated linearly between its runs. The default settings take the replica's slots as the target. scaling_sim.py has
@@ -14,6 +15,7 @@ from __future__ import annotations
 import argparse
 import csv
 import itertools
+import json
 import math
 import os
 import statistics
@@ -27,46 +29,58 @@ from tests.bench.scaling_sim import Gpulayer, Knative, Model, RayServe, Request,
 _SHARED = Path(__file__).parents[3] / "shared" / "data" / "azure-llm-2023" / "AzureLLMInferenceTrace_code.csv"
 AZURE = Path(os.environ.get("GPULAYER_AZURE_TRACE", _SHARED))
 POLICIES = {"gpulayer": Gpulayer, "Knative": Knative, "Ray Serve": RayServe}
-TARGETS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 64, 128)
+TARGETS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 DELAYS = (0.0, 30.0, 100.0, 300.0, 600.0, 1800.0)
 WAITS = (1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 # The speed of one of a replica's slots.
 PROMPT_TOKENS_PER_SECOND = 500.0
 OUTPUT_TOKENS_PER_SECOND = 10.0
 GENERATED_SECONDS = 3600
-GENERATED = ("steady", "diurnal", "bursts", "sparse")
+GENERATED = ("steady", "diurnal", "bursts", "sparse", "chat")
 
 
 def read_trace(path: Path) -> list[Request]:
     with path.open(newline="") as file:
-        rows = sorted(
-            (
-                datetime.fromisoformat(row["TIMESTAMP"]).timestamp(),
-                int(row["ContextTokens"]) / PROMPT_TOKENS_PER_SECOND
-                + int(row["GeneratedTokens"]) / OUTPUT_TOKENS_PER_SECOND,
-            )
-            for row in csv.DictReader(file)
-        )
-    return [Request(at - rows[0][0], seconds) for at, seconds in rows]
+        if path.suffix == ".jsonl":
+            rows = [
+                (row["timestamp"] / 1000, row["input_length"], row["output_length"]) for row in map(json.loads, file)
+            ]
+        else:
+            rows = [
+                (datetime.fromisoformat(row["TIMESTAMP"]).timestamp(), row["ContextTokens"], row["GeneratedTokens"])
+                for row in csv.DictReader(file)
+            ]
+    first = min(at for at, _, _ in rows)
+    return sorted(
+        Request(at - first, int(prompt) / PROMPT_TOKENS_PER_SECOND + int(output) / OUTPUT_TOKENS_PER_SECOND)
+        for at, prompt, output in rows
+    )
 
 
 def generate(name: str, seed: int, seconds: int = GENERATED_SECONDS) -> list[Request]:
-    """Return Poisson arrivals at a varying rate, with log-normal service times of 6.8 s on average."""
+    """Return Poisson arrivals at a varying rate, with log-normal service times of 6.8 s on average.
+
+    `chat` imitates the Azure conversation trace instead: 5.3 requests a second, which drift by a fifth, with 1,150
+    prompt and 210 output tokens on average. It is meant for `--slots 32`.
+    """
     random = Random(f"{name} {seed}")
     bursts = [
         (random.uniform(0, seconds), random.uniform(30, 400), random.uniform(2, 8)) for _ in range(seconds // 600)
     ]
     rates: Mapping[str, Callable[[float], float]] = {
         "steady": lambda at: 3.0,
+        "chat": lambda at: 5.3 * (1 + 0.2 * math.sin(seed + 3 * math.pi * at / seconds)),
         "diurnal": lambda at: 0.2 + 3.0 * (1 - math.cos(2 * math.pi * at / seconds)),
         "bursts": lambda at: 0.3 + sum(rate for began, length, rate in bursts if began <= at < began + length),
         "sparse": lambda at: 0.005 + 0.2 * any(began <= at < began + length for began, length, _ in bursts),
     }
+    chat_seconds = 1150 / PROMPT_TOKENS_PER_SECOND + 210 / OUTPUT_TOKENS_PER_SECOND
+    mu, sigma = (math.log(chat_seconds) - 0.7**2 / 2, 0.7) if name == "chat" else (1.6, 0.8)
     requests = []
     for second in range(seconds):
         rate, at = rates[name](second), float(second)
         while (at := at + random.expovariate(rate)) < second + 1:
-            requests.append(Request(at, random.lognormvariate(1.6, 0.8)))
+            requests.append(Request(at, random.lognormvariate(mu, sigma)))
     return [Request(each.at - requests[0].at, each.seconds) for each in requests]
 
 
@@ -96,7 +110,9 @@ def compare(requests: Sequence[Request], model: Model) -> None:
             + "".join(f"{cost:8.0f}" if cost else f"{'-':>8}" for cost in costs[name])
             + f"   {default.gpu_seconds:.0f} at {default.p95_wait:.1f} s, {default.starts} starts"
         )
-    for name in list(POLICIES)[1:]:
+    _, *others = costs.values()
+    costs["the better one"] = [min(filter(None, both), default=None) for both in zip(*others, strict=True)]
+    for name in list(costs)[1:]:
         pairs = zip(costs["gpulayer"], costs[name], strict=True)
         ratios = [ours / theirs if ours and theirs else None for ours, theirs in pairs]
         known = [ratio for ratio in ratios if ratio]

@@ -2,7 +2,8 @@
 
 - A replica serves `slots` requests at a time and queues the others. A request's wait ends when it gets a slot.
 - As in the gateway, a request goes at once to the ready replica with the fewest requests, and is held only if none is
-  ready. With `shared_queue`, it is held until a slot is free instead.
+  ready. A replica takes held requests up to the policy's target. While others are starting, new requests queue behind
+  the held ones; afterwards each pushes out the oldest. With `shared_queue`, every request waits for a free slot.
 - A replica costs GPU time from its order, through its start, until its last request has ended.
 - The service has one ready replica when the first request arrives. The policy gets one report per second.
 """
@@ -22,6 +23,8 @@ from gpulayer.core.cluster.apply import Accepted, apply
 from gpulayer.core.cluster.commands import Command, CommitPlan, LogEntry, Placement, ReplicaReleased
 from gpulayer.core.leader.autoscaler import Autoscaler, AutoscalerEvent, LoadObserved
 from gpulayer.core.leader.core import StateAdvanced, node_report
+from gpulayer.gateway.service import HELD_MAX, STALLED_SECONDS
+from gpulayer.model.autoscaling import TARGET_CONCURRENCY
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.gateway import ServiceLoad
 from gpulayer.model.ids import JobId, NodeId
@@ -30,6 +33,7 @@ from gpulayer.model.units import Instant
 from tests.core.cluster.states import admit, service, submit
 
 JOB, NODE = JobId("j-web"), NodeId("n-n1")
+HOLD_SECONDS = 600.0
 
 
 class Request(NamedTuple):
@@ -51,6 +55,9 @@ class Result(NamedTuple):
 
 
 class Policy(Protocol):
+    target: int
+    """The configured requests per replica."""
+
     def count(self, now: int, load: ServiceLoad, size: int, ready: frozenset[int]) -> int:
         """Return the wanted number of replicas. `ready` has the indexes of those that serve."""
         ...
@@ -65,8 +72,9 @@ class _Replica:
 
 
 class _Fleet:
-    def __init__(self, model: Model) -> None:
-        self.model = model
+    def __init__(self, model: Model, target: int) -> None:
+        self.model, self.target = model, target
+        self.progress_at = 0.0
         self.replicas = {0: _Replica(-model.start_seconds, 0.0, [0.0] * model.slots)}
         self.ready = list(self.replicas.values())
         self.held: deque[Request] = deque()
@@ -74,17 +82,34 @@ class _Fleet:
         self.waits: list[float] = []
         self.gpu_seconds, self.starts = 0.0, 0
 
+    @property
+    def expects_more(self) -> bool:
+        return len(self.ready) < len(self.replicas)
+
+    def arrive(self, request: Request) -> None:
+        is_queued = self.expects_more and 0 < len(self.held) < HELD_MAX
+        self.held.append(request)
+        if self.ready and not is_queued and not self.model.shared_queue:
+            self._send(min(self.ready, key=lambda each: each.in_flight), request.at)
+
     def dispatch(self, now: float) -> None:
+        """Send the held requests that may leave."""
         while self.held and self.ready:
             replica = min(self.ready, key=lambda each: each.in_flight)
-            if self.model.shared_queue and replica.in_flight >= self.model.slots:
+            is_stalled = not self.expects_more and now - self.progress_at >= STALLED_SECONDS
+            if replica.in_flight < (self.model.slots if self.model.shared_queue else self.target):
+                self.progress_at = now
+            elif self.model.shared_queue or not (is_stalled or now - self.held[0].at >= HOLD_SECONDS):
                 return
-            request = self.held.popleft()
-            began = max(now, replica.slots_free_at[0])
-            heapq.heapreplace(replica.slots_free_at, began + request.seconds)
-            replica.in_flight += 1
-            self.waits.append(began - request.at)
-            heapq.heappush(self.ends, (began + request.seconds, len(self.waits), now, replica))
+            self._send(replica, now)
+
+    def _send(self, replica: _Replica, now: float) -> None:
+        request = self.held.popleft()
+        began = max(now, replica.slots_free_at[0])
+        heapq.heapreplace(replica.slots_free_at, began + request.seconds)
+        replica.in_flight += 1
+        self.waits.append(began - request.at)
+        heapq.heappush(self.ends, (began + request.seconds, len(self.waits), now, replica))
 
     def resize(self, size: int, now: float) -> None:
         """Stop starting replicas first and then the highest indexes, like the product."""
@@ -101,7 +126,7 @@ class _Fleet:
 
 def simulate(requests: Sequence[Request], model: Model, policy: Policy) -> Result:
     """Replay requests, which are sorted by arrival, until all have ended."""
-    fleet, coming = _Fleet(model), deque(requests)
+    fleet, coming = _Fleet(model, policy.target), deque(requests)
     now, at, last_end = 0, 0.0, None
     while coming or fleet.held or fleet.ends:
         now += 1
@@ -116,7 +141,7 @@ def simulate(requests: Sequence[Request], model: Model, policy: Policy) -> Resul
                 replica.in_flight -= 1
                 completed, service_seconds = completed + 1, service_seconds + end - sent_at
             elif at == arrival:
-                fleet.held.append(coming.popleft())
+                fleet.arrive(coming.popleft())
                 arrived += 1
             else:
                 break
@@ -147,6 +172,7 @@ class Gpulayer:
     """The product's autoscaler, whose commands are applied to a real cluster state."""
 
     def __init__(self, model: Model, target: int | None, delay: float | None) -> None:
+        self.target = target or TARGET_CONCURRENCY
         self._now = Instant(-model.start_seconds)
         self._core, self._state = Autoscaler(self._now, self._now), ClusterState()
         self._ready: frozenset[int] = frozenset()
@@ -195,8 +221,8 @@ class Gpulayer:
 class Knative:
     """Knative's pod autoscaler: a 60 s window, a 6 s panic window, and the maximum over `scale-down-delay`."""
 
-    def __init__(self, model: Model, target: float | None, delay: float | None) -> None:
-        self._target, self._delay = 0.7 * (target or model.slots), delay or 0.0
+    def __init__(self, model: Model, target: int | None, delay: float | None) -> None:
+        self.target, self._delay = target or model.slots, delay or 0.0
         self._window: deque[float] = deque(maxlen=60)
         self._panic_until, self._panic_count = -math.inf, 0
         self._wanted_at: dict[int, int] = {}
@@ -206,8 +232,8 @@ class Knative:
         if now % 2 and (size or not load.in_flight):
             return size
         recent, serving = list(self._window)[-6:], max(1, len(ready))
-        stable = math.ceil(sum(self._window) / len(self._window) / self._target)
-        urgent = math.ceil(sum(recent) / len(recent) / self._target)
+        stable = math.ceil(sum(self._window) / len(self._window) / (0.7 * self.target))
+        urgent = math.ceil(sum(recent) / len(recent) / (0.7 * self.target))
         if urgent >= 2 * serving:
             self._panic_until = now + 60
         self._panic_count = max(self._panic_count, stable, urgent) if now <= self._panic_until else 0
@@ -218,8 +244,8 @@ class Knative:
 class RayServe:
     """Ray Serve's policy: a 30 s window, up after 30 s in a row, down after `downscale_delay_s` in a row."""
 
-    def __init__(self, model: Model, target: float | None, delay: float | None) -> None:
-        self._target, self._delay = target or model.slots, 600.0 if delay is None else delay
+    def __init__(self, model: Model, target: int | None, delay: float | None) -> None:
+        self.target, self._delay = target or model.slots, 600.0 if delay is None else delay
         self._window: deque[float] = deque(maxlen=30)
         self._seconds_above = self._seconds_below = 0
 
@@ -227,7 +253,7 @@ class RayServe:
         self._window.append(load.request_seconds)
         if not ready:
             return max(size, min(1, load.in_flight))
-        wanted = math.ceil(sum(self._window) / len(self._window) / self._target)
+        wanted = math.ceil(sum(self._window) / len(self._window) / self.target)
         self._seconds_above = self._seconds_above + 1 if wanted > size else 0
         self._seconds_below = self._seconds_below + 1 if wanted < size else 0
         if self._seconds_above <= 30 and self._seconds_below <= self._delay:
