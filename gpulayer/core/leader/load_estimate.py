@@ -19,19 +19,20 @@ from dataclasses import dataclass
 # The windows for the arrival rate, in start times. A shorter burst is over before a new replica can serve it.
 WINDOWS = (1, 3, 9)
 START_SECONDS_MIN = 5.0
-HEADROOM = 0.7
+# The concurrency of random arrivals varies by its square root. The headroom also covers a rise during a start.
+HEADROOM = 1.0
 # New replicas get only new requests, so a backlog is spread over several start times.
 BACKLOG_STARTS = 4.0
 # A need that exceeds a whole number by less than this is noise.
 TOLERANCE = 0.1
 # The throughput is averaged over about this many requests, or this many seconds of use.
-THROUGHPUT_REQUESTS = 500.0
+THROUGHPUT_REQUESTS = 200.0
 THROUGHPUT_SECONDS = 1800.0
 THROUGHPUT_REQUESTS_MIN = 30
 # The weight of a stored throughput, in requests.
 STORED_REQUESTS = 50.0
-# Above the target, the excess may sit at one replica while the others are idle. Such an interval says little.
-OVERLOAD_WEIGHT = 0.1
+# Above the target, the excess may sit at one replica while the others are idle. Such an interval counts less.
+OVERLOAD_WEIGHT = 0.25
 # The throughput does not describe requests that take this many times longer than usual.
 STALL_FACTOR = 3.0
 # Concurrency is lasting if it spans two periods of this many start times.

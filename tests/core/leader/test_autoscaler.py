@@ -167,7 +167,7 @@ def test_a_steady_load_writes_no_log_entry_and_its_measurements_survive_an_elect
 def test_a_backlog_starts_replicas_only_if_it_outlasts_their_start() -> None:
     def size_after_burst(start_seconds: int) -> int:
         world = World(start_seconds=start_seconds)
-        world.run(100, 1, arrived=1)  # a replica completes 4 requests/s
+        world.run(400, 1, arrived=1)  # a replica completes 4 requests/s
         world.run(1, 100, arrived=100, completed=4)
         for in_flight in range(97, 0, -3):
             world.run(1, in_flight, arrived=1, completed=4)
