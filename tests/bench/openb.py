@@ -5,8 +5,9 @@ list until they request 130 % of all GPUs, shuffled, and placed one at a time. A
 no task ends.
 
 `ours` is gpulayer's planner, called once per task with the state that the log would have. It gets the list as job
-history, as FGD gets it as its distribution. FGD and BestFit are implemented here from the paper and its artifact, and
-see the same orders. The published values are means over other orders, so compare planners within one run.
+history, as FGD gets it as its distribution. `cold` is the same planner in a new cluster, which learns the mix from the
+tasks that it has placed. FGD and BestFit are implemented here from the paper and its artifact, and see the same orders.
+The published values are means over other orders, so compare planners within one run.
 
 The files (openb_*.csv, published.json) are read from $GPULAYER_OPENB, or from shared/data/openb next to this
 repository.
@@ -115,7 +116,7 @@ def replay(arriving: Iterable[Task], all_milli: int, place: Callable[[Task], boo
 
 def ours(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
     """Return a placer that builds states as apply would: each job is submitted, planned, then placed or withdrawn."""
-    index = 10_000
+    index = 10_000 if known else 0
     ended = Outcome(result="succeeded", reason=Reason(code="exit_zero"))
     jobs = {}
     for number, (task, count) in enumerate(sorted(Counter(known).items(), key=str)):
@@ -128,10 +129,11 @@ def ours(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
     submitted = 0
 
     def place(task: Task) -> bool:
-        nonlocal state, submitted
+        nonlocal state, submitted, index
         submitted += 1
+        index += 0 if known else 2  # the submission and the plan
         job = job_for(task, f"j-{submitted}", (Replica(index=0),), submitted_at_index=index)
-        asked = replace(state, jobs=state.job_table.with_jobs([job]))
+        asked = replace(state, index=index, jobs=state.job_table.with_jobs([job]))
         made = planner.plan(asked, {}, why_of=())
         if not made.placements:
             return False
@@ -147,7 +149,7 @@ def ours(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
             memory_mib=needs.memory_mib,
         )
         running = replace(job, replicas=(Replica(index=0, attempts=1, assignment=assignment, last_node=placed.node),))
-        state = replace(state, jobs=state.job_table.with_jobs([running]))
+        state = replace(state, index=index, jobs=state.job_table.with_jobs([running]))
         return True
 
     return place
@@ -304,7 +306,7 @@ def fgd(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
 
 # Output
 
-PLANNERS = {"ours": ours, "FGD": fgd, "BestFit": best_fit}
+PLANNERS = {"ours": ours, "cold": lambda there, _: ours(there, []), "FGD": fgd, "BestFit": best_fit}
 
 
 def main() -> None:

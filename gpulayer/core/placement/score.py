@@ -19,8 +19,9 @@ from gpulayer.model.units import MILLI, format_gpus
 
 # The cost, in milli-GPUs, of taking a GPU whose model is requested in proportion to its supply.
 _SOUGHT_MILLI = 700
-# The cost of taking a GPU with 80 GiB more memory.
-_MEMORY_MILLI, _MEMORY_MIB = 300, 80 * 1024
+# The cost of taking a GPU with 80 GiB more memory. It outweighs the sampling noise in stranded capacity, which
+# would otherwise spend the largest nodes on small jobs.
+_MEMORY_MILLI, _MEMORY_MIB = 600, 80 * 1024
 # Eight whole free GPUs on one node are worth one extra GPU, and four are worth a quarter of that.
 _TOGETHER = 64
 # The cache is cleared when it reaches this size.
