@@ -65,6 +65,10 @@ def until_ready(
                     progress.show_successor_output()
                 raise _rolled_back(job, status, back)
             is_updated = status["rollout"] is None
+            scaling = status.get("autoscaling")
+            if status["state"] == "idle" and before is None and scaling and scaling["start_seconds"] is None:
+                text = f"job {job.name} was stopped before it was ready: {reason_sentence(status['reason'])}"
+                raise JobEnded(text, hint=f"a request starts it again; see gpulayer job logs {job.name}", state="idle")
             if is_updated and is_all_ready(status) and not any(replica["surplus"] for replica in status["replicas"]):
                 _print_ready(status, json=json)
                 return

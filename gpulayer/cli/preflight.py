@@ -80,6 +80,10 @@ def _ineffective_options(spec: JobSpec) -> Iterator[str]:
             f"only jobs with --priority above {spec.priority}, and services with waiting requests, preempt this job; "
             "--priority 0 yields to all others"
         )
+    if spec.idle_timeout_seconds and not spec.requirements.gpus_milli:
+        yield "--idle-timeout has no effect, because it watches GPUs and this job has none"
+    if spec.max_wait_seconds is not None and spec.max_wait_seconds >= spec.hold_timeout_seconds > 0:
+        yield "a held request is refused before a busy model yields, because --max-wait is not below --hold-timeout"
     for flag, count in (("--parallelism", spec.parallelism), ("--max-failures", spec.max_failures)):
         if count and spec.completions and count > spec.completions:
             yield f"{flag} {count} is never reached, because it exceeds --completions {spec.completions}"

@@ -149,7 +149,8 @@ class Router:
         if prefix and head.target[len(prefix) : len(prefix) + 1] != b"/":
             return Reply(308, b"Location: %b/%b\r\n" % (prefix, head.target[len(prefix) :]))
         if grant.allows(spec):
-            return _idle_check(spec) if spec.is_idle and destination.is_check(head) else destination
+            is_down = spec.is_idle or (spec.failed_start and not destination.service.pools)
+            return _idle_check(spec) if is_down and destination.is_check(head) else destination
         if (reply := _preflight(head)) is not None:
             return reply
         if head.method == b"GET" and b"text/html" in head.header(b"accept"):
@@ -184,9 +185,9 @@ def model_in_query(target: bytes) -> str | None:
 
 
 def _idle_check(spec: ExposedService) -> Reply:
-    """Answer a health check for a service that has scaled to zero, without waking it. Raises Refusal."""
+    """Answer a health check for a service that is idle or cannot start, without waking it. Raises Refusal."""
     if spec.failed_start:
-        text = f"{spec.name} is idle, and its last start failed: {spec.failed_start}"
+        text = f"{spec.name} has no replica, and its last start failed: {spec.failed_start}"
         raise Refusal(503, "start_failed", text, f"see gpulayer job status {spec.name}")
     return json_reply({"state": "idle"})
 

@@ -815,9 +815,6 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         if self.pre_stop is None and self.pre_stop_timeout_seconds != PRE_STOP_SECONDS:
             problem, hint = " has no effect without {other}", "add {other}, or remove {field}; in an update, unset both"
             raise InvalidOption(OPTIONS["pre_stop_timeout_seconds"], problem, hint=hint, other=OPTIONS["pre_stop"])
-        if self.idle_timeout_seconds and not self.requirements.gpus_milli:
-            problem, hint = " watches GPUs, and this job has none", "add {gpus}, or remove {field}"
-            raise InvalidOption(OPTIONS["idle_timeout_seconds"], problem, hint=hint, gpus=OPTIONS["gpus_milli"])
         if self.workdir is not None:
             workdir = OPTIONS["workdir"]
             if not self.workdir.startswith("/"):

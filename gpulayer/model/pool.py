@@ -27,6 +27,9 @@ DOUBLING_SECONDS = 120.0
 HORIZON_SECONDS = 300.0
 # A client that was refused at its hold timeout is expected to try again within this time.
 REFUSED_SECONDS = 30.0
+# A start is stuck after three measured ones and this margin, or after the second limit if none was measured.
+STUCK_MARGIN_SECONDS, STUCK_FIRST_SECONDS = 180.0, 1800.0
+BACKOFF_SECONDS, BACKOFF_SECONDS_MAX = 60.0, 3600.0
 MAX_WAIT_STARTS = 3.0
 MAX_WAIT_SECONDS_MIN = 10.0
 # A move would lose a person's unsaved work, and jobs of earlier releases could not opt out.
@@ -67,6 +70,18 @@ def max_wait_seconds(job: Job) -> float:
     return max(MAX_WAIT_SECONDS_MIN, min(MAX_WAIT_STARTS * start, (job.spec.hold_timeout_seconds - start) / 2))
 
 
+def stuck_seconds(job: Job) -> float:
+    measured = measured_start(job)
+    return STUCK_FIRST_SECONDS if measured is None else 3 * measured + STUCK_MARGIN_SECONDS
+
+
+def backoff_ends_utc(job: Job) -> float:
+    """Return from when a service whose start has failed may evict again; 0 if it has not failed."""
+    if (failed := job.failed_start) is None:
+        return 0.0
+    return failed.at_utc + min(BACKOFF_SECONDS * math.exp2(min(failed.count - 1, 16)), BACKOFF_SECONDS_MAX)
+
+
 def ready_at_utc(job: Job) -> float | None:
     """Return when a service that has no ready replica should have one, if its start time is known."""
     if (start := measured_start(job)) is None or job.autoscaling is None or not job.size:
@@ -74,7 +89,8 @@ def ready_at_utc(job: Job) -> float | None:
     placed = [each.assignment.placed_at_utc for each in job.wanted if each.assignment is not None]
     if placed or job.claims:
         return min(placed or [claim.since_utc for claim in job.claims]) + start
-    return job.autoscaling.decided_at_utc + max_wait_seconds(job) + start if job.is_waking else None
+    evicts_at_utc = max(job.autoscaling.decided_at_utc + max_wait_seconds(job), backoff_ends_utc(job))
+    return evicts_at_utc + start if job.is_waking else None
 
 
 def expected_wait_seconds(job: Job, now_utc: float) -> float | None:

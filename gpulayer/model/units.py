@@ -43,8 +43,10 @@ MIB_MAX = Mib(2**40)
 
 
 def parse_duration(text: str, what: str = "duration") -> Duration:
-    """Parse `90s`, `1h30m`, `30 min` or Slurm's `[D-]HH:MM:SS`. A bare number has no unit, and is rejected."""
+    """Parse `90s`, `1h30m`, `30 min` or Slurm's `[D-]HH:MM:SS`. A bare number other than 0 is rejected."""
     cleaned = text.strip().lower()
+    if cleaned == "0":
+        return Duration(0.0)
     if clock := re.fullmatch(r"(?:(\d+)-)?(\d+):([0-5]\d):([0-5]\d)", cleaned):
         cleaned = "{}d{}h{}m{}s".format(*clock.groups("0"))
     elif clock := re.fullmatch(r"(\d+):([0-5]\d)", cleaned):

@@ -100,6 +100,21 @@ def test_a_short_job_uses_a_reserved_gpu_and_waiting_jobs_get_an_estimate(daemon
     assert daemon.job("long")["state"] == "waiting"
 
 
+@pytest.mark.full
+def test_submit_fails_if_the_first_start_yields_and_an_idle_timeout_can_be_updated(daemon):
+    daemon.submit(SERVER, name="used", max_wait_seconds=0, **FROM_ZERO | {"gpus": 2})
+    daemon.wait_ready("used")
+    for value in ("2h", "0"):
+        assert daemon.cli("job", "update", "used", "--idle-timeout", value).returncode == 0
+    options = ("--service", "--name", "slow", "--gpus", "2", "--expose", "--min-replicas", "0", "--max-replicas", "1")
+    with ThreadPoolExecutor(1) as client:
+        submitted = client.submit(daemon.cli, "submit", *options, "--", *SLEEP)
+        daemon.wait_job("used", lambda status: status["state"] == "idle")
+        wait_until_running(daemon, "slow")
+        assert request(gateway_port(daemon), "GET", "/s/used/").status == 200
+    assert (submitted.result().returncode, "before it was ready" in submitted.result().stderr) == (1, True)
+
+
 def test_the_policy_ends_a_job_whose_gpu_is_unused_and_weighs_past_use(make_daemon, tmp_path):
     nvml = FakeNvml(tmp_path, gpus=1)
     nvml.use(0, 0)

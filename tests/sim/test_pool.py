@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import SetQuota, StopJob, StopReplica, UpdateJob
 from gpulayer.core.placement.plan import Planner
+from gpulayer.core.views.job_status import job_view
 from gpulayer.model.quota import held_by_owner
 from tests import suite
 from tests.core.cluster.states import CANCELLED, batch, service
@@ -73,6 +74,40 @@ def test_a_running_generation_finishes_before_its_model_yields():
     assert reason.text == "making room: waiting for b.0 to finish and yield on n1"
     world.run(210)
     assert (long.result, held.result, len(starts(world, "b"))) == ("served", "served", 1)
+
+
+def test_a_model_whose_victim_is_slow_to_finish_takes_one_that_has_become_idle():
+    world = registered(World(2), model("a", max_wait_seconds=2))
+    registered(world, model("long"), model("short"))
+    long = world.request("long", 250)
+    load(world, "short", 10, every=0.1)
+    world.run(1)
+    held = world.request("a")
+    world.run(300)
+    assert (long.result, held.wait < 30) == ("served", True)
+
+
+def test_models_that_keep_swapping_do_not_starve_a_job_of_higher_priority():
+    world = registered(World(1), model("a"), model("b"))
+    load(world, "a", 500)
+    load(world, "b", 500)
+    world.submit(batch("urgent", gpus=1, priority=90), 5)
+    world.run(400)
+    assert world.job("urgent").outcome.result == "succeeded"
+    world.run(200)
+    assert {each.result for each in world.requests} == {"served"}
+
+
+def test_a_start_that_hangs_counts_as_failed_and_gives_way():
+    world = registered(World(1), model("hangs"), model("good"))
+    world.seconds["j-hangs"] = 100 * HOUR
+    load(world, "hangs", 300, every=10)
+    world.run(10)
+    held = world.request("good")
+    world.run(230)
+    assert (held.result, world.job("hangs").failed_start.reason.code) == ("served", "never_ready")
+    view = job_view(world.job("hangs"), {}, Planner().waiting_reasons(world.state, {}), node_names={}, now_utc=0)
+    assert view.reason.text.startswith("its last start failed: not ready after 3m28s; no other model yields to it")
 
 
 def test_requests_are_grouped_by_model_and_no_model_starves():

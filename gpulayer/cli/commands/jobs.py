@@ -62,7 +62,7 @@ _TASKS_SHOWN_MAX = 8
 _TASK_STATES: Final = ("succeeded", "failed", "cancelled", "running", "waiting")
 _LIMITS = {
     "max_replicas": "the service is at --max-replicas",
-    "no_capacity": "no capacity is free for another replica; the running replicas continue",
+    "no_capacity": "no capacity is free for a replica that it needs; any that run continue",
     "failing": "no replica is added until one of the failing replicas is ready",
 }
 

@@ -298,7 +298,7 @@ class CommitPlan(Struct, frozen=True, kw_only=True):
 
 
 class MakeRoom(Struct, frozen=True, kw_only=True):
-    """Stop all of these instances or none, and claim their room for a service that has no replica.
+    """Stop all of these instances or none, and claim their room for a job that has no replica.
 
     A replica above its service's minimum yields, and any other victim is preempted. `known` are the job's claims that
     the proposer saw, so that a repeated decision stops nothing more.
@@ -307,7 +307,7 @@ class MakeRoom(Struct, frozen=True, kw_only=True):
     job: JobId
     claim: Claim
     victims: tuple[AttemptId, ...]
-    cause: Literal["requests", "max_wait", "first_start"]
+    cause: Literal["requests", "max_wait", "first_start", "priority"]
     waited_seconds: float = 0.0
     known: tuple[Claim, ...] = ()
 

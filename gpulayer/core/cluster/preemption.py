@@ -64,6 +64,7 @@ def make_room(state: ClusterState, command: MakeRoom) -> Applied:
         "requests": "which has requests waiting",
         "max_wait": f"whose requests have waited {format_duration(max(0.0, round(command.waited_seconds, 1)))}",
         "first_start": "for its first start",
+        "priority": "which has a higher priority and has waited long",
     }[command.cause]
     after, events = state, list[Event]()
     for attempt in command.victims:
@@ -113,7 +114,7 @@ def with_gangs_stopped(state: ClusterState, victims: Iterable[JobId]) -> Cluster
 
 
 def displacing(job: Job, name: str) -> Job:
-    return replace(job, displaced=(*job.displaced, name)[-VICTIMS_KEPT:])
+    return replace(job, displaced=(*(each for each in job.displaced if each != name), name)[-VICTIMS_KEPT:])
 
 
 def _why_preempted(by: Job, victim: Job) -> str:

@@ -50,9 +50,9 @@ from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.features import level_of
 from gpulayer.model.gateway import ServiceLoad
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.pool import REFUSED_SECONDS, sessions_at, with_request
+from gpulayer.model.pool import REFUSED_SECONDS, sessions_at, stuck_seconds, with_request
 from gpulayer.model.replica import Reason, ReplicaStatus
-from gpulayer.model.units import NEVER, Instant
+from gpulayer.model.units import NEVER, Instant, format_duration
 
 TICK_SECONDS = 1.0
 # A commit takes milliseconds, so a proposal that has had no effect after a second has failed.
@@ -291,7 +291,11 @@ class Autoscaler:
                     found.starting += now - service.placed_at.get(copy.id, -math.inf) < STARTING_SECONDS_MAX
                 elif status.state == "starting" and not status.streaks.short_runs:
                     now_utc = now + self._utc_offset
-                    found.starting += now_utc - (status.started_at_utc or now_utc) < STARTING_SECONDS_MAX
+                    seconds = now_utc - (status.started_at_utc or now_utc)
+                    found.starting += seconds < STARTING_SECONDS_MAX
+                    if seconds >= (limit := stuck_seconds(service.job) - 2 * TICK_SECONDS):  # before it must yield
+                        text = f"not ready after {format_duration(round(limit))}"
+                        found.failure = found.failure or Reason(code="never_ready", text=text)
         return found
 
     # --- decisions ------------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ Invariants:
 - Nothing is stopped for a service whose clients have left, except for its first start.
 - A replica that is starting for waiting requests is not stopped, so every swap serves somebody.
 - Wants are served by priority and then by age, so none starves.
+- A service whose victim is still finishing requests takes a replica that has become idle meanwhile.
 - A service whose starts fail evicts again only after a backoff.
 """
 
@@ -21,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from gpulayer.core.cluster.commands import MakeRoom
-from gpulayer.core.leader.autoscaler import SETTLE_SECONDS, SILENT_GRACE_SECONDS, STARTING_SECONDS_MAX, LoadObserved
+from gpulayer.core.leader.autoscaler import SETTLE_SECONDS, SILENT_GRACE_SECONDS, LoadObserved
 from gpulayer.core.placement.yielding import Found, Offer, Tier, Want
 from gpulayer.model import pool
 from gpulayer.model.cluster import Claim, ClusterState, Job
@@ -42,9 +43,6 @@ CONTESTED_GAP_SECONDS = 1.0
 FIRST_START_GAP_SECONDS = 5.0
 # The part of a service's cost at which a replica other than its last one yields.
 IDLE_EXTRA_PART, NEEDED_EXTRA_PART = 0.1, 0.5
-# A start that takes this much longer than three measured ones is stuck.
-STUCK_SECONDS = 600.0
-BACKOFF_SECONDS, BACKOFF_SECONDS_MAX = 60.0, 3600.0
 
 FindRooms = Callable[[ClusterState, Sequence[Want], Mapping[AttemptId, Offer], float], list[Found]]
 
@@ -160,12 +158,8 @@ class Yields:
 
     def _want(self, state: ClusterState, id: JobId, now: Instant) -> Want | None:
         job = state.job_table.active.get(id)
-        if job is None or not _lacks_room(job):
+        if job is None or not _lacks_room(job) or now + self._utc_offset < pool.backoff_ends_utc(job):
             return None
-        if (failed := job.failed_start) is not None:
-            backoff = min(BACKOFF_SECONDS * 2 ** min(failed.count - 1, 16), BACKOFF_SECONDS_MAX)
-            if now + self._utc_offset < failed.at_utc + backoff:
-                return None
         since = self._traffic[id].waiting_since(now) if id in self._traffic else None
         if since is not None:
             return Want(id, "max_wait" if now - since >= pool.max_wait_seconds(job) else "requests", now - since)
@@ -179,7 +173,15 @@ class Yields:
         since = None if wants[0].cause == "first_start" else now - max(want.waited_seconds for want in wants)
         services = (job for job in state.job_table.active.values() if job.size and pool.surplus(job))
         offers = {copy.id: offer for job in services for copy, offer in self._offers(job, since, now)}
+        offers |= {copy.id: Offer(Tier.BUSY, 0.0) for copy in self._still_busy(state, now)}
         return self._find_rooms(state, wants, offers, now + self._utc_offset)
+
+    def _still_busy(self, state: ClusterState, now: Instant) -> Iterator[Assignment]:
+        """Yield the instances that have yielded, but are still finishing requests."""
+        for id, traffic in self._traffic.items():
+            if busy := {index for load in traffic.loads(now) for index in load.busy}:
+                replicas = (each for each in state.jobs[id].replicas if each.index in busy)
+                yield from (copy for each in replicas for copy in each.others if copy.has_yielded)
 
     def _offers(self, job: Job, wanted_since: float | None, now: Instant) -> Iterator[tuple[Assignment, Offer]]:
         """Offer each replica of a service. `wanted_since` is None if no request is waiting for the room."""
@@ -213,7 +215,8 @@ class Yields:
             is_busy = any((each.idle_seconds or 0.0) < gap for each in loads) and not all(at_others)
             # A client that was refused during the start has not yet had the time to try again.
             was_refused = (
-                traffic.used_at <= traffic.refused_at + GAP_SECONDS and traffic.refused_at > ready_since - STUCK_SECONDS
+                traffic.used_at <= traffic.refused_at + GAP_SECONDS
+                and traffic.refused_at > ready_since - pool.stuck_seconds(job)
             )
             is_busy |= was_refused and now - ready_since < pool.REFUSED_SECONDS
         if not is_busy and (since is None or not any(each.held for each in loads)):
@@ -228,8 +231,7 @@ class Yields:
         is_wanted = any(load.in_flight for load in traffic.loads(now))
         if not is_wanted and now - traffic.refused_at > age_seconds + pool.REFUSED_SECONDS:
             return Tier.BUSY if measured is None else Tier.IDLE
-        limit = STARTING_SECONDS_MAX if measured is None else 3 * measured + STUCK_SECONDS
-        return Tier.PROTECTED if age_seconds < limit else Tier.BUSY
+        return Tier.PROTECTED if age_seconds < pool.stuck_seconds(job) else Tier.BUSY
 
 
 def _lacks_room(job: Job) -> bool:

@@ -38,7 +38,7 @@ from gpulayer.core.placement.refusal import (
 from gpulayer.core.placement.reservations import Reservation
 from gpulayer.core.placement.score import Score
 from gpulayer.core.placement.turns import Turn, turns
-from gpulayer.core.placement.yielding import Found, Offer, Want, Yielding
+from gpulayer.core.placement.yielding import Found, Offer, Want, Yielding, starving
 from gpulayer.model.cluster import Claim, ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
@@ -147,9 +147,12 @@ class Planner:
                     holds[job.id] = {node: hold for node, hold in draft.held.items() if hold.id not in wanted}
                 draft.add(job, is_last=is_last, most=most)
             served = {each.job for each in draft.placements} | {*draft.preemptor.evicted.values()}
-            left = [each for each in wants if each.job not in served and not draft.claims.of(state.jobs[each.job])]
+            early = starving(self.index, draft, wants, now_utc)
+            holds |= {want.job: draft.held for want in early}
+            ordered = sorted([*early, *wants], key=lambda want: -state.jobs[want.job].spec.priority)
             yielding = Yielding(self.index, draft, offers, now_utc)
-            return [found for want in left if want.job in holds and (found := yielding.find(want, holds[want.job]))]
+            left = (want for want in ordered if want.job in holds and want.job not in served)
+            return [found for want in left if (found := yielding.find(want, holds[want.job]))]
 
     def moves(
         self,

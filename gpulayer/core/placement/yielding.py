@@ -7,6 +7,7 @@ core/leader/yields.py knows the traffic, and so provides the wants and the offer
 3. the waiting that the yields are expected to cause, plus the GPU time of the batch work that is lost.
 
 Free GPUs that are reserved for an earlier job are left alone, unless the want is overdue and of no lower priority.
+So that swaps do not starve a job of higher priority, one that has waited long gets a want of its own.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.preemption import Cost, Preemptor, Room, Victim, victim_of
 from gpulayer.core.placement.reservations import Reservation
+from gpulayer.core.placement.turns import STARVING_SECONDS
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.pool import may_preempt, surplus
@@ -48,7 +50,7 @@ class Offer(NamedTuple):
 
 class Want(NamedTuple):
     job: JobId
-    cause: Literal["requests", "max_wait", "first_start"]
+    cause: Literal["requests", "max_wait", "first_start", "priority"]
     waited_seconds: float
 
 
@@ -59,6 +61,19 @@ class Found(NamedTuple):
     is_busy: bool
 
 
+def starving(index: Index, draft: Draft, wants: Sequence[Want], now_utc: float) -> list[Want]:
+    """Return wants for the jobs with a reservation that have waited long, while lower priorities swap GPUs."""
+    jobs, wanted = index.state.jobs, {want.job for want in wants}
+    lowest = min(jobs[id].spec.priority for id in wanted)
+    reserving = (jobs[id] for id in dict.fromkeys(hold.id for hold in draft.held.values()) if id not in wanted)
+    return [
+        Want(job.id, "priority", now_utc - job.submitted_at_utc)
+        for job in reserving
+        if job.spec.priority > lowest and now_utc - job.submitted_at_utc >= STARVING_SECONDS
+        if not job.starts_together and not any(replica.copies for replica in job.replicas)
+    ]
+
+
 class Yielding(Preemptor):
     """The evictions for the wants of one round, after `draft` has given every job its turn."""
 
@@ -67,7 +82,7 @@ class Yielding(Preemptor):
         self.evicted = dict(draft.preemptor.evicted)
         self._claimed = dict(draft.preemptor._claimed)
         self._draft, self._offers, self._now_utc = draft, offers, now_utc
-        self._tier = Tier.IDLE
+        self._tier, self._has_requests = Tier.IDLE, True
         self._reserved: Collection[NodeId] = ()
         self._awaited_nodes: set[NodeId] = set()
         """Nodes on which an overdue want fits once the protected replicas have served. Later wants stay off them."""
@@ -81,7 +96,19 @@ class Yielding(Preemptor):
 
     def find(self, want: Want, holds: Mapping[NodeId, Reservation]) -> Found | None:
         """`holds` are the reservations that precede the job in the queue."""
-        job = self._index.state.jobs[want.job]
+        job, claims = self._index.state.jobs[want.job], self._draft.claims
+        if not claims.of(job):
+            return self._find(job, want, holds)
+        if not any(copy.id in self._offers for room in claims.of(job) for copy in room.awaited):
+            return None
+        # Its victim is still busy, so an idle one would be quicker.
+        held = claims.release(job)
+        if (found := self._find(job, want._replace(cause="requests"), holds)) is None:
+            claims.hold(job, held)
+        return found
+
+    def _find(self, job: Job, want: Want, holds: Mapping[NodeId, Reservation]) -> Found | None:
+        self._has_requests = want.cause != "priority"
         own = own_replicas(job, self._index.state)
         key = job.spec.requirements, job.spec.node, job.spec.priority, job.owner, want.cause, frozenset(own)
         if key in self._failed or self._searches >= SEARCHES_MAX:
@@ -90,7 +117,7 @@ class Yielding(Preemptor):
         nodes = [node for node in self._draft.rooms.open_nodes(job, own) if node not in self._awaited_nodes]
         reserved = {node: hold for node, hold in holds.items() if hold.id != job.id and hold.keeps_from(job)}
         passes: list[tuple[Tier, Collection[NodeId]]] = [(Tier.IDLE, reserved)]
-        if want.cause == "max_wait":
+        if want.cause in ("max_wait", "priority"):
             higher = [node for node, hold in reserved.items() if hold.priority > job.spec.priority]
             passes = [(Tier.BUSY, reserved), *([(Tier.BUSY, higher)] if len(higher) < len(reserved) else [])]
             passes.append((Tier.PROTECTED, higher))
@@ -124,10 +151,11 @@ class Yielding(Preemptor):
 
     def _victim(self, job: Job, other: Job, copy: Assignment) -> Victim | None:
         offer = self._offers.get(copy.id) if other.spec.kind == "service" else None
-        if offer is not None and offer.tier <= self._tier and (other.spec.priority <= job.spec.priority or other.spare):
+        is_lower = other.spec.priority < job.spec.priority + self._has_requests
+        if offer is not None and offer.tier <= self._tier and (is_lower or other.spare):
             priority = self._warm_priority if other.spare else other.spec.priority
             return victim_of(other, copy)._replace(tier=offer.tier, priority=priority, lost_seconds=offer.cost_seconds)
-        if not may_preempt(job, other, copy, has_requests=True):
+        if not may_preempt(job, other, copy, has_requests=self._has_requests):
             return None
         victim = victim_of(other, copy)
         # The requests also wait while it stops.

@@ -99,6 +99,8 @@ def history_of(job: Job, replica: Replica) -> Iterable[str]:
     if job.preempted:
         yield f"this job preempted {', '.join(job.preempted)}"
     if job.displaced:
-        yield f"{', '.join(job.displaced)} yielded or moved for this job"
+        yield f"so far, {', '.join(job.displaced)} yielded or moved for this job"
+    if replica.assignment is not None and replica.assignment.borrowed_from is not None:
+        yield f"it uses room that is reserved for job {replica.assignment.borrowed_from}, which may preempt it"
     if job.autoscaling is not None and (last := job.autoscaling.decision) is not None and last.cause == "yielded":
         yield f"a replica {last.detail}"

@@ -24,6 +24,7 @@ from gpulayer.model.inventory import CONFIRM_SECONDS
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Node
 from gpulayer.model.node_view import NodeState, NodeView
+from gpulayer.model.pool import backoff_ends_utc, max_wait_seconds, measured_start
 from gpulayer.model.replica import (
     CRASH_LOOP_RUNS,
     HOST_FAULT_REASONS,
@@ -36,7 +37,7 @@ from gpulayer.model.replica import (
     ReplicaState,
     ReplicaStatus,
 )
-from gpulayer.model.units import format_duration, format_size
+from gpulayer.model.units import format_duration, format_size, format_time
 
 JobState: TypeAlias = Literal[
     "waiting",
@@ -513,6 +514,8 @@ def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_na
     found = reason_not_queued(job, replica) or reasons(replica.index)
     if found is not None and found.code == "no_capacity" and replica.preempted_by and replica.assignment is None:
         return replace(found, text=f"{found.text}; last preempted by {replica.preempted_by}")
+    if found is not None and found.code == "no_capacity" and job.is_waking:
+        return _reason_of_waking(job, found)
     if found is not None:
         return found
     left = job.blocking_instance(replica)
@@ -526,6 +529,18 @@ def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_na
     gone = f"{what} has stopped on {node}" if left.withdrawn is not None else f"{what} has moved to {node}"
     text = f"waiting until {gone}: {why}"
     return Reason(code="queued", text=text, hint=f"if this persists, check {node}")
+
+
+def _reason_of_waking(job: Job, lack: Reason) -> Reason:
+    if (failed := _failed_start(job)) is not None:
+        at_utc = backoff_ends_utc(job)
+        pause = f"no other model yields to it before {format_time(at_utc, seen_from_utc=at_utc)}"
+        return replace(failed, code=lack.code, text=f"{failed.text}; {pause}; {lack.text}")
+    hint = (
+        f"another model yields when it is idle or, once a request has waited {format_duration(max_wait_seconds(job))}, "
+        "when it has started and served for a while; `gpulayer status` shows which jobs hold the GPUs"
+    )
+    return replace(lack, hint=hint)
 
 
 def _reason_of(view: ReplicaView, status: ReplicaStatus) -> Reason | None:
@@ -708,7 +723,8 @@ def _reason_of_idle(job: Job) -> Reason:
     if (failed := _failed_start(job)) is not None:
         return replace(failed, code="idle", text=f"scaled to zero; {failed.text}")
     if decision is not None and decision.cause == "yielded":
-        return Reason(code="idle", text=f"{decision.detail}; at zero until the next request")
+        never = "; it has never been ready" if measured_start(job) is None else ""
+        return Reason(code="idle", text=f"{decision.detail}{never}; at zero until the next request")
     return Reason(code="idle", text="scaled to zero until the next request")
 
 
