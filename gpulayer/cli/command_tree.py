@@ -8,7 +8,7 @@ from collections.abc import Sequence
 COMMANDS = {
     "up": ("up:up", "Run the daemon in the foreground."),
     "systemd": ("systemd:systemd", "Install and start the daemon as a systemd unit."),
-    "doctor": ("doctor:doctor", "Check this host, and show what to fix."),
+    "doctor": ("doctor:doctor", "Check this host or test the GPUs, and show what to fix."),
     "demo": ("demo:demo", "Run a three-node demo cluster on this host."),
     "status": ("status:status", "Show the cluster on one screen."),
     "ui": ("ui:ui", "Open the cluster's web page in a browser."),

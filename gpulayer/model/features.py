@@ -36,6 +36,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=0, name="level check on join", formats=("JoinNode.supported_level",)),
     Feature(level=0, name="join secrets", formats=("JoinRequest.secret_proof", "JoinAccepted.secret_proof")),
     Feature(level=0, name="naming who made a change", formats=("LogEntry.by", "RequestHead.user")),
+    Feature(level=0, name="image identity across engines", formats=("ImagePin.content",)),
     Feature(level=1, name="feature levels", formats=("ClusterState.feature_level",)),
     Feature(
         level=1,

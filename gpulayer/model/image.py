@@ -31,6 +31,8 @@ class ImagePin(Struct, frozen=True, kw_only=True):
     """The engine's image id, `sha256:…`. It survives a push, a save and a load, which a digest does not."""
     digest: str = ""
     """`NAME@sha256:…`, by which other nodes pull it; empty for an image that comes from no registry."""
+    content: str = ""
+    """A hash of the layers and the settings. Unlike the id, it is the same in Docker's containerd store."""
 
     def __str__(self) -> str:
         return self.digest or self.id

@@ -39,6 +39,10 @@ class DeviceReading(Struct, frozen=True, kw_only=True):
     nvlink_peers: tuple[str, ...] = ()
     device_files: tuple[str, ...] = ()
     """The device nodes that a container needs. Empty for NVIDIA, whose toolkit knows them."""
+    minor: int | None = None
+    """The minor number of its /dev/nvidiaN or /dev/dri/renderDN. A MIG instance has that of its GPU."""
+    mig_ids: tuple[int, int] | None = None
+    """For a MIG instance, the ids of its GPU instance and its compute instance."""
     parent: str = ""
     """For a MIG instance, the UUID of its GPU."""
     is_split: bool = False

@@ -865,7 +865,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
                 problem, hint = ": {key} is also set by {other}", "remove one of them; in an update, unset env.{key}"
                 raise InvalidOption(option, problem, hint=hint, key=variable, other=OPTIONS["env"])
             # Messages about a command that is not found quote PATH.
-            if variable == "PATH" or _is_controlled(variable):
+            if variable == "PATH" or is_controlled(variable):
                 raise InvalidOption(option, ": {key} is reserved by gpulayer", hint="use NAME=VAR", key=variable)
 
     def _validate_container(self) -> None:
@@ -1075,7 +1075,7 @@ def _validate_string(field: str, what: str, text: str) -> None:
         )
 
 
-def _is_controlled(name: str) -> bool:
+def is_controlled(name: str) -> bool:
     return name.startswith(RESERVED_PREFIX) or name.endswith("_VISIBLE_DEVICES") or name in RESERVED_ON_NODES
 
 
@@ -1085,7 +1085,7 @@ def checked_node_env(env: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
         if not name or not name.isprintable() or " " in name or "=" in name:
             problem = f"env: the name that starts with {name.partition('=')[0][:80]!r} is not a valid variable name"
             raise InvalidRequest(problem, hint='use NAME = "value"')
-        if _is_controlled(name):
+        if is_controlled(name):
             raise InvalidRequest(
                 f"env: {name} is controlled by gpulayer",
                 hint="remove it; to withhold GPUs, use exclude in [devices]" if "DEVICE" in name else "remove it",

@@ -29,10 +29,12 @@ from gpulayer.model.units import MILLI, parse_count, parse_cpus, parse_size
 from gpulayer.node.config_paths import expand_paths
 from gpulayer.node.gateway.config import KEYS as GATEWAY_KEYS
 from gpulayer.node.gateway.config import GatewayConfig, gateway_config
+from gpulayer.node.inherited_env import inherited_env
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
 from gpulayer.runtime.accelerators.exclude import checked_exclusions
 from gpulayer.runtime.containers.settings import KEYS as CONTAINER_KEYS
 from gpulayer.runtime.containers.settings import EngineSettings, engine_settings
+from gpulayer.runtime.host.detect import ARCH
 from gpulayer.runtime.pki.secret_keys import SecretKey
 from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.wire.peer.join_secret import JoinSecret
@@ -136,6 +138,9 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     """A GPU that is missing after a restart was reassigned, as in a container, and has not failed."""
     gpu_ids: GpuIds = "auto"
     """How CUDA_VISIBLE_DEVICES names the GPUs of jobs that do not set --gpu-ids."""
+    isolates_gpus: bool = False
+    tests_gpus: bool = False
+    """A GPU must pass a self-test after a fault and after a reboot."""
     cpus_milli: int | None = None
     """None: all that this process may use."""
     memory_mib: int | None = None
@@ -182,17 +187,26 @@ _KNOWN: Mapping[str, Any] = {
     "name": str,
     "log_format": str,
     "voter": str,
+    "gpu_isolation": bool,
     "labels": dict,
     "volumes": dict,
     "env": dict,
     "accelerators": list,
-    "devices": {"exclude": list, "foreign_processes": str, "gpu_ids": str, "missing": str},
+    "devices": {"exclude": list, "foreign_processes": str, "gpu_ids": str, "missing": str, "self_test": bool},
     "resources": {"cpus": (int, float, str), "memory": str, "disk": str},
     "logs": {"max_bytes": (int, str), "keep": int},
-    "supervision": {"cgroups": str, "service_ports": str, "run_as": str, "fallback_account": str},
+    "supervision": {"cgroups": str, "service_ports": str, "run_as": str, "fallback_account": str, "inherit_env": list},
     "storage": {"snapshot_every": int, "free_min": str},
     "gateway": GATEWAY_KEYS,
     "containers": CONTAINER_KEYS,
+}
+_TYPE_NAMES = {
+    str: "text",
+    int: "a whole number",
+    float: "a number",
+    dict: "a table",
+    list: "a list",
+    bool: "true or false",
 }
 _ARRAYS_OF_TABLES = ("accelerators",)
 _ENVIRONMENT = (
@@ -217,6 +231,7 @@ _OTHER_ENVIRONMENT = (
     "ca_file",
     "failpoints",
     "container_engine",
+    "inherit_env",
     "join",
     "join_token",
     "unpack_dir",
@@ -252,7 +267,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
     voter = str(merged.get("voter", "auto"))
     if voter not in VOTER_WISHES:
         raise InvalidRequest(f"voter: unknown value {voter!r}", hint="use one of " + ", ".join(VOTER_WISHES))
-    labels = _checked_labels({**table.get("labels", {}), **dict(options.labels)})
+    labels = _checked_labels({"arch": ARCH, **table.get("labels", {}), **dict(options.labels)})
     resources, logs = table.get("resources", {}), table.get("logs", {})
     supervision, storage = table.get("supervision", {}), table.get("storage", {})
     cgroups = supervision.get("cgroups", "auto")
@@ -298,13 +313,15 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         name_is_derived=not merged.get("name"),
         labels=labels,
         volumes=_checked_volumes(table.get("volumes", {}), path),
-        env=_checked_env(table.get("env", {}), path),
+        env=_checked_env({**inherited_env(supervision.get("inherit_env", ()), environ), **table.get("env", {})}, path),
         voter=voter,
         accelerators=accelerators,
         devices_excluded=devices_excluded,
         foreign_processes=foreign_processes,
         forgets_missing_devices=missing == "forget",
         gpu_ids=gpu_ids,
+        isolates_gpus=table.get("gpu_isolation", False),
+        tests_gpus=devices.get("self_test", False),
         cpus_milli=_checked_cpus(resources["cpus"]) if "cpus" in resources else None,
         memory_mib=parse_size(resources["memory"], "resources.memory") if "memory" in resources else None,
         disk_mib=parse_size(resources["disk"], "resources.disk") if "disk" in resources else None,
@@ -346,12 +363,9 @@ def _check_keys(table: Mapping[str, Any], known: Mapping[str, Any], path: str, p
             if not isinstance(value, dict):
                 raise InvalidRequest(f"{path}: {prefix + key} is not a table", hint=f"write it as [{prefix + key}]")
             _check_keys(value, wanted, path, f"{prefix}{key}.")
-        elif not isinstance(value, wanted) or isinstance(value, bool):
+        elif not isinstance(value, wanted) or isinstance(value, bool) != (wanted is bool):
             names = wanted if isinstance(wanted, tuple) else (wanted,)
-            expected = " or ".join(
-                {str: "text", int: "a whole number", float: "a number", dict: "a table", list: "a list"}[kind]
-                for kind in names
-            )
+            expected = " or ".join(_TYPE_NAMES[kind] for kind in names)
             shown = "" if key == "env" else f" = {value!r}"
             raise InvalidRequest(
                 f"{path}: {prefix + key}{shown} is not {expected}", hint=_how_to_write(prefix, key, names[0], value)
@@ -369,6 +383,8 @@ def _how_to_write(prefix: str, key: str, kind: type, value: object) -> str:
         return f'write {key} = ["…"]' + (f" below [{prefix[:-1]}]" if prefix else "")
     if kind is dict:
         return f"write it as [{prefix + key}]"
+    if kind is bool:
+        return f"write it without quotes: {key} = true"
     number = value if isinstance(value, str) and value.isdecimal() else 4
     return f'write it in quotes: {key} = "…"' if kind is str else f"write it without quotes: {key} = {number}"
 

@@ -23,7 +23,7 @@ from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import judge_log
 from gpulayer.files.atomic import atomic_write
 from gpulayer.files.text import read_text
-from gpulayer.model.errors import GpulayerError
+from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.node import Capabilities
@@ -37,6 +37,7 @@ from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from gpulayer.node.raft.snapshots import TRAILING_ENTRIES
 from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
+from gpulayer.runtime.accelerators.device_files import ISOLATION_HINT, isolation_error
 from gpulayer.runtime.accelerators.survey import DriverQuery, survey
 from gpulayer.runtime.host.detect import detect_host
 from gpulayer.runtime.host.load import DiskBudget
@@ -72,6 +73,8 @@ def run(options: UpOptions) -> int:
         config = replace(config, join_secret=parse_join_secret(read_text(path, "join_secret_file"), path))
     if path := config.secrets_key_file:
         config = replace(config, secrets_keys=parse_key_file(read_text(path, "secrets_key_file"), path))
+    if config.isolates_gpus and (error := isolation_error(config.cgroups)):
+        raise Refused(f"gpu_isolation is on, but {error}", hint=ISOLATION_HINT)
     # Override the parent's umask: the owner must have full access, and other users none.
     os.umask(0o077)
     configure_logs(config.log_format)
@@ -210,7 +213,7 @@ def _surveyed(config: Config, data_dir: Path) -> Capabilities:
     return Capabilities(
         accelerators=tuple(each.device for each in found.devices if each.state != "excluded"),
         cpus_milli=config.cpus_milli or host.cpus_milli,
-        memory_mib=config.memory_mib or host.memory_mib,
+        memory_mib=config.memory_mib or host.memory_beside(found.unified_memory_mib),
         labels=config.labels,
         undetected=(*host.undetected, *found.undetected),
         gpu_detect=found.gpu_detect,

@@ -17,8 +17,8 @@ import stat
 import struct
 from typing import Any, NamedTuple
 
-_CLONE_NEWNS = 0x20000
-_MS_NOSUID_NODEV_NOEXEC, _MS_BIND, _MS_REC, _MS_SLAVE = 0xE, 0x1000, 0x4000, 0x80000
+from gpulayer.shim.mounts import bind, check, cover, unshare_mounts
+
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
 _CAPABILITY_VERSION_3 = 0x20080522
 _SYS_KEYCTL = {"x86_64": 250, "aarch64": 219, "riscv64": 219, "ppc64le": 271}.get(os.uname().machine)
@@ -75,19 +75,8 @@ def enter(account: Account, sandbox: str) -> None:
     # Until exec, this process has the memory of a shim, which may have served other users.
     _prctl(_PR_SET_DUMPABLE, 0)
     # The unit's securebits may have kept the capabilities.
-    _check(_LIBC.capset(ctypes.create_string_buffer(struct.pack("Ii", _CAPABILITY_VERSION_3, 0)), bytes(24)), "capset")
+    check(_LIBC.capset(ctypes.create_string_buffer(struct.pack("Ii", _CAPABILITY_VERSION_3, 0)), bytes(24)), "capset")
     _prctl(_PR_SET_NO_NEW_PRIVS, 1)
-
-
-def unshare_mounts() -> None:
-    """Give the calling thread its own mounts. The host's later mounts, such as automounted homes, still appear."""
-    _check(_LIBC.unshare(_CLONE_NEWNS), "unshare")
-    _mount("none", "/", _MS_REC | _MS_SLAVE)
-
-
-def cover(directory: str) -> None:
-    """Hide a directory under an empty one that only root can change."""
-    _mount("tmpfs", directory, _MS_NOSUID_NODEV_NOEXEC, b"tmpfs", b"mode=755,size=64k")
 
 
 def _mount_view(sandbox: str) -> None:
@@ -99,7 +88,7 @@ def _mount_view(sandbox: str) -> None:
     cover(data)
     for target, fd in fds.items():
         _make_reachable(target)
-        _mount(f"/proc/self/fd/{fd}", target, _MS_BIND)
+        bind(f"/proc/self/fd/{fd}", target)
         os.close(fd)
     if named != work:  # --reuse
         _make_reachable(os.path.dirname(named))
@@ -118,15 +107,5 @@ def _make_reachable(directory: str) -> None:
                 cover(path)
 
 
-def _mount(source: str, target: str, flags: int, kind: bytes | None = None, options: bytes | None = None) -> None:
-    _check(_LIBC.mount(os.fsencode(source), os.fsencode(target), kind, ctypes.c_ulong(flags), options), "mount")
-
-
 def _prctl(option: int, value: int) -> None:
-    _check(_LIBC.prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))), "prctl")
-
-
-def _check(result: int, call: str) -> None:
-    if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"{call}: {os.strerror(number)}")
+    check(_LIBC.prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))), "prctl")

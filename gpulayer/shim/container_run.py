@@ -123,4 +123,4 @@ class ContainerRun(Run):
 
 def _shortened(error: str) -> str:
     half = MESSAGE_CHARACTERS_MAX // 2  # engines put the cause at the end
-    return f"{error[: half - 40]}…{error[-half - 39 :]}" if len(error) > MESSAGE_CHARACTERS_MAX else error
+    return f"{error[: half - 80]}…{error[-half - 79 :]}" if len(error) > MESSAGE_CHARACTERS_MAX else error

@@ -31,6 +31,7 @@ _NS_GET_OWNER_UID = 0xB704
 _PF_FORKNOEXEC = 0x40  # in the flags of /proc/<pid>/stat
 # Both engines exit with 125 to 127 if they cannot run the command. An init or the wrapper has only its prefix.
 _ENGINE_PREFIXES = ("Error: ", "docker: ")
+_AFTERWORDS = ("Run 'docker", "See 'docker", "time=", "ERRO[")
 _INIT_PREFIXES = ("ERROR (catatonit", "[FATAL tini", f"{WRAPPER_NAME}: ")
 
 
@@ -145,7 +146,9 @@ class Container:
             return ""
         prefixes = (*_INIT_PREFIXES, *(_ENGINE_PREFIXES if code in (125, 126, 127) else ()))
         lines = self._stderr.decode("utf-8", "replace").splitlines()
-        return tree.printable(next((line for line in reversed(lines) if line.startswith(prefixes)), ""))
+        first = next((at for at in reversed(range(len(lines))) if lines[at].startswith(prefixes)), len(lines))
+        # A hook's own output continues the message, and has the cause.
+        return tree.printable(" ".join(line for line in lines[first:] if line and not line.startswith(_AFTERWORDS)))
 
 
 def _namespace(process: str) -> str:

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from gpulayer.shim import containers, launch, limits, tree
+from gpulayer.shim import containers, device_filter, launch, limits, shared_memory, tree
 from gpulayer.shim.account import parse_account
 
 _PR_SET_CHILD_SUBREAPER = 36
@@ -49,8 +49,11 @@ def _run(daemon: socket.socket, request: dict[str, Any]) -> dict[str, object]:
     woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    command = command._replace(limits=limits.parse(request.get("limits", ())))
+    denied = device_filter.parse(request.get("denied_devices", ()))
+    command = command._replace(limits=limits.parse(request.get("limits", ())), denied_devices=denied)
     try:
+        if request.get("private_shm") and request["shim"] is not None:
+            shared_memory.enter(request["shim"])
         launched = launch.launch(command, stdout_fd=1, stderr_fd=2, cgroup=request["cgroup"], nofile=request["nofile"])
     except OSError as error:
         return {"error": f"cannot start {command.argv[0]!r}: {error.strerror}"}

@@ -19,8 +19,9 @@ import stat
 import struct
 from typing import Any, NamedTuple, NoReturn, TypeAlias
 
-from gpulayer.shim import limits, linux, tree
+from gpulayer.shim import device_filter, limits, linux, tree
 from gpulayer.shim.account import Account, enter
+from gpulayer.shim.device_filter import DeviceRange
 from gpulayer.shim.limits import Group
 
 Json: TypeAlias = dict[str, Any]
@@ -49,6 +50,8 @@ class Command(NamedTuple):
     sandbox: str = ""
     """The sandbox that `account` may see."""
     limits: tuple[Group, ...] = ()
+    denied_devices: tuple[DeviceRange, ...] = ()
+    """With any, the command runs in its cgroup or not at all."""
 
 
 class Launched(NamedTuple):
@@ -73,6 +76,8 @@ def launch(
 ) -> Launched:
     """Fork the run's process. The caller closes `stdout_fd` and `stderr_fd`. On OSError there is no child."""
     limits.prepare(command.limits)
+    if command.denied_devices:
+        device_filter.attach(cgroup, command.denied_devices)
     report_read, report_write = os.pipe2(os.O_CLOEXEC)
     # Block signals across the fork, or the shim's handlers would run in the child and write to the shared wakeup pipe.
     mask = linux.raw_signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
@@ -262,7 +267,7 @@ def _run_child(
                 file.write(os.fsencode(command.env_file))
         _reset_signals(not_default)
         if cgroup is not None:
-            _join(cgroup, report_fd)
+            _join(cgroup, report_fd, is_required=bool(command.denied_devices))
         _reset_priorities()
         if nofile is not None:
             _restore_nofile(nofile)
@@ -350,7 +355,7 @@ def _reset_signals(not_default: list[int]) -> None:
     linux.raw_signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
 
-def _join(cgroup: str, report_fd: int) -> None:
+def _join(cgroup: str, report_fd: int, *, is_required: bool) -> None:
     try:
         fd = os.open(f"{cgroup}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
         try:
@@ -359,6 +364,8 @@ def _join(cgroup: str, report_fd: int) -> None:
             os.close(fd)
     except OSError as error:
         _report(report_fd, {"cgroup_errno": error.errno})
+        if is_required:
+            raise
 
 
 def _reset_priorities() -> None:

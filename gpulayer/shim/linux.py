@@ -42,11 +42,11 @@ def boot_time() -> float:
 
 def pidfd_open(pid: int) -> int:
     """Return a close-on-exec descriptor for a process. Raises OSError, with ENOSYS before Linux 5.3."""
-    return _syscall(_SYS_PIDFD_OPEN, pid, 0)
+    return syscall(_SYS_PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, signal_number: int) -> None:
-    _syscall(_SYS_PIDFD_SEND_SIGNAL, pidfd, signal_number, 0, 0)
+    syscall(_SYS_PIDFD_SEND_SIGNAL, pidfd, signal_number, 0, 0)
 
 
 def memfd_create(name: bytes) -> int:
@@ -57,7 +57,8 @@ def memfd_create(name: bytes) -> int:
     return fd
 
 
-def _syscall(*arguments: int) -> int:
+def syscall(*arguments: int) -> int:
+    """Raises OSError."""
     result: int = _LIBC.syscall(*map(ctypes.c_long, arguments))
     if result < 0:
         number = ctypes.get_errno()

@@ -44,7 +44,7 @@ class Output:
             stdout_read, stdout_write = _pipe(opened)
             stderr_read, stderr_write = _pipe(opened)
             launched = launch.launch(
-                command._replace(limits=attempt.limits),
+                command._replace(limits=attempt.limits, denied_devices=attempt.denied_devices),
                 stdout_fd=stdout_write,
                 stderr_fd=stderr_write,
                 cgroup=attempt.cgroup,

@@ -10,9 +10,10 @@ import os
 import signal
 from typing import Any, NamedTuple, TypeAlias
 
-from gpulayer.shim import launch, limits
+from gpulayer.shim import device_filter, launch, limits
 from gpulayer.shim.account import parse_account
 from gpulayer.shim.containers import Container
+from gpulayer.shim.device_filter import DeviceRange
 from gpulayer.shim.limits import Group
 
 Json: TypeAlias = dict[str, Any]
@@ -42,6 +43,8 @@ class Attempt(NamedTuple):
     cgroup: str | None
     nofile: tuple[int, int] | None
     limits: tuple[Group, ...]
+    denied_devices: tuple[DeviceRange, ...]
+    has_private_shm: bool
 
 
 class PreStopCommand(NamedTuple):
@@ -78,6 +81,8 @@ def _attempt(content: Json) -> Attempt:
         cgroup=content.get("cgroup"),
         nofile=None if nofile is None else (int(nofile[0]), int(nofile[1])),
         limits=limits.parse(content.get("limits", ())),
+        denied_devices=device_filter.parse(content.get("denied_devices", ())),
+        has_private_shm=content.get("private_shm") is True,
     )
 
 

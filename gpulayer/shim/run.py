@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from gpulayer.shim import launch, limits, linux, log_format, notes, tree
+from gpulayer.shim import launch, limits, linux, log_format, notes, shared_memory, tree
 from gpulayer.shim.channel import failure
 from gpulayer.shim.output import Output, Shared
 from gpulayer.shim.pre_stop import PreStop
@@ -59,6 +59,8 @@ class Run:
         attempt = self._shared.attempt
         if attempt.cgroup is not None and self.number > 1:  # the daemon made a new one for the first run
             tree.renew_cgroup(attempt.cgroup)
+        if attempt.has_private_shm:
+            shared_memory.renew()
         self._command, self._memory = command, limits.MemoryWatch.of_new_run(attempt.limits)
         self.pid, self.report_fd = self.output.launch(command)
         self._shared.epoll.register(self.report_fd, select.EPOLLIN)

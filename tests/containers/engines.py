@@ -73,7 +73,8 @@ def root_filesystem(files, without=()):
 class Engine:
     """One host's engine."""
 
-    def __init__(self, home, kind="podman", *, storage=None, as_user=()):
+    def __init__(self, home, kind="podman", *, storage=None, as_user=(), program=None, settings=None):
+        """`program` replaces the installed client, and `settings` are added to dockerd's."""
         require("runc", "busybox", *(["podman"] if kind == "podman" else ["docker", "dockerd", "containerd"]))
         if kind == "docker" and os.path.exists("/sys/class/net/docker0"):
             pytest.skip("a second dockerd would remove the bridge of this machine's Docker")
@@ -86,9 +87,9 @@ class Engine:
         )
         (home / "registries.conf").write_text('[[registry]]\nlocation = "127.0.0.1"\ninsecure = true\n')
         (home / "auth.json").write_text("{}")
-        self.path.write_text(WRAPPER.format(home=home, program=shutil.which(kind)))
+        self.path.write_text(WRAPPER.format(home=home, program=program or shutil.which(kind)))
         self.path.chmod(0o755)
-        self.dockerd = None
+        self.dockerd, self._settings = None, settings or {}
         if kind == "docker":
             self.start_dockerd()
 
@@ -102,6 +103,7 @@ class Engine:
             "deprecated-key-path": str(self.home / "key.json"),
             "default-ulimits": {"nofile": {"Name": "nofile", "Soft": 1024, "Hard": 1024}},
             "containerd-namespace": (self.home.parent.name + self.home.name).replace("_", "x"),
+            **self._settings,
         }
         (self.home / "daemon.json").write_text(json.dumps(config))
         with open(self.home / "dockerd.log", "ab") as log:
@@ -124,10 +126,11 @@ class Engine:
         assert done.returncode == 0, f"{self.kind} {arguments}: {done.stderr.decode()}"
         return done.stdout.decode().strip()
 
-    def build(self, name, *changes, version="1", files=None, without=()):
+    def build(self, name, *changes, version="1", files=None, without=(), arch=None):
         """Create an image that has its version in /www/index.html. `changes` are lines of a Containerfile."""
         content = root_filesystem({"www/index.html": version.encode(), **(files or {})}, without)
-        self.call("import", *(f"--change={each}" for each in changes), "-", name, stdin=content)
+        options = [*(f"--change={each}" for each in changes), *([f"--arch={arch}"] if arch else [])]
+        self.call("import", *options, "-", name, stdin=content)
         return name
 
     def containers(self):

@@ -35,3 +35,15 @@ def test_a_service_in_a_container_is_served_entered_and_removed(host):
     daemon.cancel(job)
     daemon.wait_nothing_left()
     wait_for(lambda: not daemon.engine.containers(), what=daemon.engine.containers)
+
+
+def test_an_entry_point_gets_a_models_name_and_the_address(host):
+    """The command line that vLLM's image documents."""
+    serve = b'#!/bin/sh\necho "$@"\nexec httpd -f -p "${3#*=}:$5" -h /www\n'
+    image = host.daemon.engine.build("localhost/server:1", 'ENTRYPOINT ["/serve"]', files={"serve": serve})
+    arguments = ["Qwen/Qwen3-8B", "$PORTS", "--host=$HOST", "--port", "${PORT}"]
+    (endpoint,) = host.daemon.wait_ready(job := host.daemon.submit(arguments, image=image))
+    address, port = endpoint.split(":")
+    assert host.daemon.output(job) == [f"Qwen/Qwen3-8B $PORTS --host={address} --port {port}"]
+    host.daemon.cancel(job)
+    host.daemon.wait_nothing_left()

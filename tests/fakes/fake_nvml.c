@@ -641,6 +641,28 @@ int nvmlDeviceGetMigMode(void *handle, unsigned *current, unsigned *pending)
     return SUCCESS;
 }
 
+int nvmlDeviceGetMinorNumber(void *handle, unsigned *minor)
+{
+    BEGIN(handle);
+    *minor = (unsigned)gpu_of(handle);
+    return device->parent < 0 ? SUCCESS : INVALID_ARGUMENT;
+}
+
+/* The n-th instance of a GPU, counted from 1, is GPU instance n with the compute instance 0. */
+int nvmlDeviceGetGpuInstanceId(void *handle, unsigned *id)
+{
+    BEGIN(handle);
+    *id = (unsigned)(device - state.devices - device->parent);
+    return device->parent < 0 ? NOT_SUPPORTED : SUCCESS;
+}
+
+int nvmlDeviceGetComputeInstanceId(void *handle, unsigned *id)
+{
+    BEGIN(handle);
+    *id = 0;
+    return device->parent < 0 ? NOT_SUPPORTED : SUCCESS;
+}
+
 int nvmlDeviceGetMaxMigDeviceCount(void *handle, unsigned *count)
 {
     BEGIN(handle);

@@ -43,7 +43,7 @@ class FakeKfd:
         _write(self.root / "dev", kfd="")
 
     def env(self) -> dict[str, str]:
-        return {"GPULAYER_TEST_KFD_ROOT": str(self.root)}
+        return {"GPULAYER_TEST_HOST_ROOT": str(self.root)}
 
     def add(
         self,

@@ -17,6 +17,7 @@ import atexit
 import functools
 import os
 import shutil
+import stat
 import subprocess
 import tempfile
 import uuid
@@ -43,8 +44,8 @@ ERRORS = {
 }
 """NVML's return codes by name. Methods that take an error also accept the number."""
 
-Action = Literal["hang", "crash", "abort", "exit", "error", "delay", "missing"]
-Variant = Literal["full", "old"]
+Action = Literal["hang", "crash", "abort", "exit", "error", "delay", "missing", "wrong"]
+Variant = Literal["full", "old", "cuda"]
 
 
 @functools.cache
@@ -57,7 +58,8 @@ def built(variant: Variant = "full") -> Path:
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     library = directory / LIBRARY
     old = ["-DOLD"] if variant == "old" else []
-    subprocess.run([compiler, *old, "-shared", "-fPIC", "-O1", "-o", str(library), str(SOURCE)], check=True, timeout=60)
+    source = SOURCE.with_name("fake_cuda.c") if variant == "cuda" else SOURCE
+    subprocess.run([compiler, *old, "-shared", "-fPIC", "-O1", "-o", str(library), str(source)], check=True, timeout=60)
     return library
 
 
@@ -231,6 +233,11 @@ class FakeNvml:
         if not self.library.exists():
             shutil.copy(built(self.variant), self.library)
 
+    def add_runtime(self, name: str = "libcuda.so.1") -> FakeNvml:
+        """Install the library of fake_cuda.c, which can also be libamdhip64.so. `on` overrides its functions too."""
+        shutil.copy(built("cuda"), self.library.with_name(name))
+        return self
+
     def remove(self) -> None:
         """Uninstall the driver. Processes that have already loaded it are unaffected."""
         self.library.unlink(missing_ok=True)
@@ -244,6 +251,7 @@ class FakeNvml:
         """Override an NVML function, by its exported name (`nvmlDeviceGetHandleByIndex_v2`), on one GPU or on all.
 
         `value` is the milliseconds for `delay`, the return code for `error`, and the exit status for `exit`.
+        `wrong` makes some CUDA functions distort their result by `value`.
         """
         self.rules.append(f"{function} {action} {value} {gpu}")
         self.write()
@@ -363,6 +371,17 @@ class FakeNvml:
         (directory / "vendor").write_text(f"0x{vendor:04x}\n")
         (directory / "class").write_text(f"0x{kind:06x}\n")
         (directory / "numa_node").write_text(f"{numa_node}\n")
+
+    def device_node(self, name: str, major: int, minor: int) -> Path:
+        """Create a real device node in `root`/dev. No driver is behind it, so an allowed open fails with ENXIO."""
+        (path := self.root / "dev" / name).parent.mkdir(parents=True, exist_ok=True)
+        os.mknod(path, stat.S_IFCHR, os.makedev(major, minor))
+        path.chmod(0o666)
+        return path
+
+    def proc_file(self, name: str, text: str) -> None:
+        (path := self.root / "proc" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
 
     def driver_lists(self, *bus_ids: str) -> None:
         """Set the GPUs that the kernel module lists in `root`/proc."""

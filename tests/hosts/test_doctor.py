@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from gpulayer.model.batch import MASTER_PORTS
 from tests.hosts.hosts import PEER_PORT
 
 
@@ -51,3 +52,37 @@ def test_a_peer_that_does_not_respond_is_not_taken_for_a_closed_port(pair):
         (peer,) = pair[2].call("POST", "/v1/connectivity", {})["peers"]
     assert peer["error"]
     assert (peer["peer_tcp"], peer["peer_udp"], peer["service_ports"]) == (None, None, None)
+
+
+def gang_findings(node):
+    report = json.loads(node.cli("doctor", "--gpus", "--all", "--json").stdout)
+    return [each for each in report["findings"] if each["check"] == "network"]
+
+
+def test_a_gang_reports_its_interface_and_reaches_the_other_ranks(pair):
+    # It is listed after eth0, but NCCL prefers it by its name. It is no network card, so gpulayer overrides that.
+    pair[2].host.add_address("10.78.0.1", device="ibridge")
+    first, second, paths = gang_findings(pair[1])
+    assert all("meet on eth0" in each["text"] and each["text"].endswith("NCCL uses eth0") for each in (first, second))
+    assert (paths["status"], paths["text"]) == ("ok", "2 connections between 2 ranks worked")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("rule", "hint"),
+    [
+        ("tcp dport 32768-65535 tcp flags & (syn|ack) == syn drop", "allow all TCP"),
+        ("tcp dport 32768-65535 tcp sport 32768-65535 meta length > 1000 drop", "MTU"),
+        (f"tcp dport {MASTER_PORTS[0]}-{MASTER_PORTS[-1]} drop", f"TCP ports {MASTER_PORTS[0]}"),
+    ],
+    ids=["ephemeral-ports", "mtu", "master-port"],
+)
+def test_a_path_that_a_gang_cannot_use_is_an_error(pair, rule, hint):
+    for node in (pair[1], pair[2]):
+        node.host.rule(f"incoming {rule}")
+    try:
+        errors = [each["hint"] for each in gang_findings(pair[1]) if each["status"] == "error"]
+    finally:
+        pair.mend()
+    assert errors
+    assert all(hint in each for each in errors)

@@ -102,7 +102,7 @@ def commands_in(document: Path) -> set[tuple[str, ...]]:
     blocks = [block for language, block in fenced if language in ("", "sh")]
     spans = re.findall(r"`([^`\n]+)`", prose_of(document))
     code = re.findall(r"(?:^|[\s/;&|(])gpulayer ([a-z].*)$", "\n".join([*blocks, *spans]), re.MULTILINE)
-    return {tuple(re.findall(r"[^\s`]+", words)) for words in code}
+    return {tuple(re.findall(r"[^\s`;]+", words)) for words in code}
 
 
 def test_every_command_in_the_documents_exists() -> None:

@@ -18,6 +18,7 @@ BELOW: dict[str, frozenset[str]] = {
     "core": frozenset({"model"}),
     "wire": frozenset({"model", "core"}),
     "shim": frozenset(),
+    "probes": frozenset(),
     "files": frozenset({"model"}),
     "runtime": frozenset({"model", "core", "wire", "shim", "files"}),
     "api": frozenset({"model", "core", "wire", "files", "runtime"}),
@@ -105,12 +106,13 @@ def test_every_folder_is_on_a_floor() -> None:
     assert folders <= {*BELOW, "ui"}  # ui has no Python code
 
 
-def test_the_shim_stands_on_the_standard_library_alone() -> None:
+@pytest.mark.parametrize("floor", ["shim", "probes"])
+def test_what_runs_beside_a_job_needs_only_the_standard_library(floor: str) -> None:
     wrong = [
         f"{named(path)}:{line}: {module}"
-        for path in sorted((PACKAGE / "shim").rglob("*.py"))
+        for path in sorted((PACKAGE / floor).rglob("*.py"))
         for line, module, _ in imports(path)
-        if module.split(".")[0] not in sys.stdlib_module_names and not module.startswith("gpulayer.shim")
+        if module.split(".")[0] not in sys.stdlib_module_names and not module.startswith(f"gpulayer.{floor}")
     ]
     assert not wrong, "\n".join(wrong)
 

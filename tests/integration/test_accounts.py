@@ -304,3 +304,16 @@ def test_a_daemon_that_cannot_switch_accounts_takes_no_job_of_a_user(tmp_path):
         assert daemon.replica(job)["node"] is None
     finally:
         daemon.end()
+
+
+def test_each_run_has_an_empty_dev_shm_that_only_its_sessions_share(site):
+    """logind deletes a user's files in the host's /dev/shm at logout, and a killed server leaves its own there."""
+    daemon, name = site.daemon, f"/dev/shm/{site.home.name}"
+    job = site.alice.submit(["sh", "-c", f"ls /dev/shm; touch {name}; echo up; exec sleep 300"], "service", port=False)
+    wait_for(lambda: daemon.output(job) == ["up"], what=lambda: daemon.output(job))
+    assert not os.path.exists(name)
+    assert site.alice.cli("job", "exec", job, "--", "ls", "/dev/shm").stdout == f"{site.home.name}\n"
+    os.kill(running(daemon, job)["pid"], 9)
+    wait_for(lambda: daemon.output(job) == ["up", "up"], what=lambda: daemon.output(job))
+    host = site.alice.run("stat -c %d /dev/shm", workdir="/dev/shm")
+    assert host == [str(os.stat("/dev/shm").st_dev)]

@@ -109,3 +109,13 @@ def test_a_jetson_gpu_gets_the_uuid_prefix_that_cuda_needs(make_daemon: DaemonMa
     host = make_daemon(env=nvml.env()).start()
     job = host.submit(SLEEP, port=False, gpus=1, gpu_memory_mib=512)
     assert held(host, job) == uuid
+
+
+def test_unified_memory_is_divided_between_the_gpu_and_the_host(make_daemon: DaemonMaker, tmp_path: Path) -> None:
+    nvml = FakeNvml(tmp_path, gpus=1)
+    nvml.on("nvmlDeviceGetMemoryInfo", "error", 3)  # not supported, as on DGX Spark
+    host = make_daemon(env=nvml.env()).start()
+    wait_device(host, nvml.uuids[0], "unhealthy", text="")
+    detected = host.cli_json("resources", "detect")
+    assert node(host)["memory_mib"] == detected["memory_mib"]
+    assert 0 < detected["memory_mib"] <= detected["memory_all_mib"] - devices(host)[nvml.uuids[0]]["memory_mib"]

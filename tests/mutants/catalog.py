@@ -110,6 +110,22 @@ GUARDS = (
         fails_at="known.isdisjoint",
         times_out=True,
     ),
+    Mutant(
+        name="isolation-is-not-attached",
+        file="shim/launch.py",
+        old="device_filter.attach(cgroup, command.denied_devices)",
+        new="pass",
+        test="integration/test_gpu_isolation.py::test_a_job_opens_only_its_own_gpus",
+        fails_at="assert (opened,",
+    ),
+    Mutant(
+        name="session-escapes-isolation",
+        file="runtime/process/attempt.py",
+        old="self._starter.switch() | confinement_in(self._context.content)",
+        new="self._starter.switch()",
+        test="integration/test_gpu_isolation.py::test_restarts_checks_and_sessions_are_isolated_too",
+        fails_at="site.show).stdout ==",
+    ),
 )
 
 JOBS = (
@@ -293,6 +309,15 @@ SERVICES = (
         new="finish(state, job, events)",
         test="sim/test_pool.py::test_a_replacement_inherits_the_gpu_from_a_queue_of_higher_priority",
         fails_at='["sweep", "web"]',
+    ),
+    Mutant(
+        name="failed-self-test-passes",
+        file="core/agent/self_tests.py",
+        old="if problem:",
+        new="if False:",
+        test="integration/test_gpu_doctor.py::test_a_gpu_returns_from_a_fault_and_a_reboot_only_after_its_self_test",
+        fails_at="CUDA_ERROR_ECC_UNCORRECTABLE",
+        times_out=True,
     ),
 )
 

@@ -1,26 +1,40 @@
-"""gpulayer doctor. The checks are in runtime/host/diagnosis.py."""
+"""gpulayer doctor. The host's checks are in runtime/host/diagnosis.py, and those of --gpus in cli/doctor."""
 
 from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Annotated, Any
 
+from cyclopts import Parameter
+
+from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import print_json, print_line, print_wrapped
-from gpulayer.model.errors import GpulayerError
+from gpulayer.cli.render import note, print_json, print_line, print_wrapped
+from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.locations import SOCKET_NAME
-from gpulayer.model.units import counted
+from gpulayer.model.units import counted, parse_duration
 
 if TYPE_CHECKING:
+    from gpulayer.model.finding import Finding
     from gpulayer.node.config import Config
-    from gpulayer.runtime.host.diagnosis import Finding
 
+IMAGE = "python:3.13-slim"
 _INDENT = " " * 18
 
 
-def doctor(*, json: Json = False, config: str | None = None, data_dir: str | None = None) -> int:
+def doctor(
+    *,
+    json: Json = False,
+    config: str | None = None,
+    gpus: bool = False,
+    all: bool = False,
+    image: str | None = None,
+    containers: Annotated[bool, Parameter(negative="--no-containers")] = True,
+    timeout: str | None = None,
+    connection: Connection = LOCAL,
+) -> int:
     """Check this host's driver, accounts, cgroups, limits, disk, clock and ports, and show how to fix each problem.
 
     Run it as the daemon's user. With a running daemon, it checks that daemon's limits and has the other nodes test this
@@ -31,18 +45,58 @@ def doctor(*, json: Json = False, config: str | None = None, data_dir: str | Non
     config
         The configuration file ($GPULAYER_CONFIG). Default: gpulayer.toml in ~/.config/gpulayer, except for root, or
         else in /etc/gpulayer.
-    data_dir
-        The daemon's data directory ($GPULAYER_DATA_DIR).
+    gpus
+        Instead, test each free GPU and the network with real jobs. This also works from another machine. With --json,
+        the report has no host names.
+    all
+        With --gpus: test every node, and the connections between them.
+    image
+        With --gpus: the image for the test in containers. It needs Python. Default: python:3.13-slim.
+    containers
+        With --gpus: also test in containers, on the nodes that have an engine.
+    timeout
+        With --gpus: how long the test of a GPU may take. Default: 60s.
     """
     gc.enable()
+    if gpus:
+        if config is not None or (image is not None and not containers):
+            other = "--config and --gpus" if config is not None else "--image and --no-containers"
+            raise InvalidRequest(f"{other} cannot be used together", hint="pass only one of them")
+        return _test_gpus(connection, all, (image or IMAGE) if containers else None, timeout or "60s", json=json)
+    given = {"all": all, "image": image, "no-containers": not containers, "timeout": timeout}
+    if flag := next(
+        (name for name, value in {**given, "url": connection.url, "token": connection.token}.items() if value), ""
+    ):
+        raise InvalidRequest(f"--{flag} applies only to the test of the GPUs", hint="add --gpus")
     from msgspec.structs import asdict
 
     from gpulayer.node.config import UpOptions, load_config
 
-    findings = list(_findings(load_config(UpOptions(config=config, data_dir=data_dir), os.environ, uid=os.getuid())))
+    options = UpOptions(config=config, data_dir=connection.data_dir)
+    findings = list(_findings(load_config(options, os.environ, uid=os.getuid())))
+    return _show(findings, {"findings": [asdict(each) for each in findings]} if json else None)
+
+
+def _test_gpus(connection: Connection, is_all: bool, image: str | None, timeout: str, *, json: bool) -> int:
+    from gpulayer.cli.doctor.gpu_test import test_nodes
+    from gpulayer.cli.doctor.report import bug_report, labelled
+    from gpulayer.client.requests import batch
+
+    if not 1 <= (seconds := parse_duration(timeout, "--timeout")) <= 3600:
+        raise InvalidRequest(f"--timeout: {timeout} is not between 1s and 1h", hint="use a duration such as 60s")
+    batch(["true"], image=image)  # rejects a malformed image before any job runs
+    client = connection.client(meanwhile="Ctrl-C stops the test")
+    everyone = [node for node in client.nodes() if node["state"] != "left"]
+    nodes = [node for node in everyone if is_all or node["is_self"]]
+    note(f"testing {counted(len(nodes), 'node')}")
+    results = test_nodes(client, nodes, is_all=len(nodes) == len(everyone), image=image, seconds=seconds)
+    return _show([labelled(each) for each in results], bug_report(results, nodes, everyone, image) if json else None)
+
+
+def _show(findings: Sequence[Finding], document: dict[str, Any] | None) -> int:
     errors, warnings = (sum(each.status == status for each in findings) for status in ("error", "warning"))
-    if json:
-        print_json({"errors": errors, "warnings": warnings, "findings": [asdict(each) for each in findings]})
+    if document is not None:
+        print_json({"errors": errors, "warnings": warnings, **document})
     else:
         for each in findings:
             print_wrapped(each.text, indent=_INDENT, first=f"{each.status:<9}{each.check:<9}")
@@ -53,12 +107,16 @@ def doctor(*, json: Json = False, config: str | None = None, data_dir: str | Non
 
 
 def _findings(config: Config) -> Iterator[Finding]:
+    from msgspec.structs import replace
+
+    from gpulayer.cli.systemd_unit import own_command
     from gpulayer.client.sync import connect
+    from gpulayer.model.finding import Finding
+    from gpulayer.runtime.accelerators.host_root import host_root
     from gpulayer.runtime.accelerators.survey import DriverQuery, survey
     from gpulayer.runtime.containers.diagnosis import check_engine
-    from gpulayer.runtime.host import diagnosis
+    from gpulayer.runtime.host import diagnosis, environments
     from gpulayer.runtime.host.detect import detect_host
-    from gpulayer.runtime.host.diagnosis import Finding
 
     query, pid, report = DriverQuery(), None, None
     if os.path.isdir(config.data_dir) and not os.access(config.data_dir, os.X_OK):
@@ -87,15 +145,41 @@ def _findings(config: Config) -> Iterator[Finding]:
     )
     yield from diagnosis.check_driver(found)
     yield from diagnosis.check_fabric_manager()
-    usable = (each.device for each in found.devices if each.state in ("usable", "in_use"))
-    yield from check_engine(config.containers, [device.uuid for device in usable if device.source == "nvml"])
+    yield from diagnosis.check_uvm(host_root())
+    usable = [each for each in found.devices if each.state in ("usable", "in_use")]
+    nvidia = [each.device.uuid for each in usable if each.device.source == "nvml"]
+    yield from check_engine(config.containers, nvidia, [path for each in usable for path in each.device_files])
     yield from diagnosis.check_accounts(config.accounts)
     # The pid is 0 if the daemon is in another pid namespace.
-    yield from diagnosis.check_cgroups(pid or os.getpid(), config.cgroups)
-    yield from diagnosis.check_limits(pid or os.getpid())
+    own = [*diagnosis.check_cgroups(pid or os.getpid(), config.cgroups), *diagnosis.check_limits(pid or os.getpid())]
+    if environments.is_plain_container():
+        # The usual fixes need systemd.
+        yield from (replace(each, hint=each.hint and "only the container's provider can change that") for each in own)
+        yield from environments.check_container(unavailable=_unavailable(config))
+    else:
+        yield from own
+    if config.isolates_gpus:
+        yield from diagnosis.check_isolation(config.cgroups)
+    yield from environments.check_shared_memory(os.geteuid())
+    yield from environments.check_selinux(own_command()[0]) if not os.geteuid() else ()
     yield from diagnosis.check_disk(detect_host(config.data_dir), config.disk_free_min_mib)
     yield from diagnosis.check_clock([*report["peers"]] if report else [])
     if report:
         yield from diagnosis.check_network(report)
     else:
         yield Finding("network", "skipped", "the test needs a running daemon and another node")
+
+
+def _unavailable(config: Config) -> list[str]:
+    """Name the features that need privileges which this process lacks."""
+    from gpulayer.runtime.accelerators.device_files import isolation_error
+    from gpulayer.runtime.containers.client import find_engine
+    from gpulayer.runtime.process import account_lookup, limit_groups
+
+    lacks = {
+        "job accounts (run_as and the role user)": account_lookup.switch_error(),
+        "memory, CPU and process limits": limit_groups.detect("gpulayer-doctor", mode=config.cgroups).unenforced,
+        "gpu_isolation": isolation_error(config.cgroups),
+        "--image": find_engine(config.containers, os.environ, owner="") is None,
+    }
+    return [name for name, why in lacks.items() if why]

@@ -95,7 +95,7 @@ def _document(host: Host, found: Survey, given: Config) -> dict[str, object]:
         "cpu_model": host.cpu_model,
         "cpus": share(given.cpus_milli or host.cpus_milli),
         "cpus_all": host.cpus,
-        "memory_mib": given.memory_mib or host.memory_mib,
+        "memory_mib": given.memory_mib or host.memory_beside(found.unified_memory_mib),
         "memory_all_mib": host.memory_all_mib,
         "memory_available_mib": host.memory_available_mib,
         "data_dir": str(given.data_dir),
@@ -140,7 +140,10 @@ def _device_document(found: SurveyedDevice) -> dict[str, object]:
 
 def _print_host(host: Host, found: Survey, given: Config) -> None:
     _print_fact("host", f"{host.hostname}, {host.kernel}")
-    cpus_milli, memory_mib = given.cpus_milli or host.cpus_milli, given.memory_mib or host.memory_mib
+    cpus_milli, memory_mib = (
+        given.cpus_milli or host.cpus_milli,
+        given.memory_mib or host.memory_beside(found.unified_memory_mib),
+    )
     part = f", {cpus_milli / MILLI:g} of them for jobs" if cpus_milli != host.cpus * MILLI else ""
     _print_fact("cpu", f"{host.cpu_model}, {host.cpus} CPUs{part}")
     part = f", {format_size(memory_mib)} of it for jobs" if memory_mib != host.memory_all_mib else ""

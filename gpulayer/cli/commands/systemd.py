@@ -78,6 +78,7 @@ def systemd(
         The configuration file. Default: /etc/gpulayer/gpulayer.toml, or ~/.config/gpulayer/gpulayer.toml with --user.
     """
     from gpulayer.node.config import UpOptions, load_config
+    from gpulayer.runtime.host.environments import check_selinux
 
     if now and print:
         raise InvalidRequest("--now and --print cannot be used together", hint="pass only one of them")
@@ -133,6 +134,8 @@ def systemd(
     _write(unit_path, unit, 0o644)
     if own_command()[0].startswith(("/tmp/", "/var/tmp/", "/dev/shm/")):
         note(f"warning: the unit runs {own_command()[0]}, which may be gone after a reboot; move it to /usr/local/bin")
+    for finding in () if user else check_selinux(own_command()[0]):
+        note(f"warning: {finding.text}; {finding.hint}")
     if not now:
         note(f"wrote {unit_path}; now run:")
         print_line(" ".join(["systemctl", *scope, "daemon-reload"]))

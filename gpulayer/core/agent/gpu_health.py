@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.agent.gpu_mask import Masks, hidden_by
+from gpulayer.core.agent.self_tests import SelfTests
 from gpulayer.model.inventory import CONFIRM_SECONDS, DeviceProcess, DeviceReading, Reading, ReadingFailed
 from gpulayer.model.node import VENDOR_OF_KIND, Accelerator, Fault, GpuDetect
 from gpulayer.model.units import MILLI, Instant, format_size
@@ -115,14 +116,14 @@ class _Device:
     elsewhere: Elsewhere | None = None
     lock_trouble: str = ""
 
-    def accelerator(self) -> Accelerator:
+    def accelerator(self, tests: SelfTests | None = None) -> Accelerator:
         if self.foreign:
             foreign, milli = self.foreign, MILLI
         elif self.elsewhere is not None and self.elsewhere.milli > 0:
             foreign, milli = self.elsewhere.text, min(self.elsewhere.milli, MILLI)
         else:
             foreign, milli = "", 0
-        unhealthy = self.unhealthy or self.lock_trouble
+        unhealthy = self.unhealthy or self.lock_trouble or (tests.obstacle(self.facts.uuid) if tests else "")
         return replace(self.facts, unhealthy=unhealthy, fault=self.fault, foreign=foreign, foreign_milli=milli)
 
 
@@ -146,6 +147,7 @@ class Inventory:
     `known` is this node's devices according to the log, and `is_excluded` selects those that the configuration
     disables. `masks` hides further devices. `foreign_processes` says whether a device with a foreign process may be
     used. With `forgets_missing`, a known device that the driver never reports is dropped once no replica holds it.
+    With `self_tests`, a detected device is unhealthy until it has passed its test.
     """
 
     def __init__(
@@ -157,7 +159,9 @@ class Inventory:
         masks: Masks = (),
         foreign_processes: Literal["skip", "allow"] = "skip",
         forgets_missing: bool = False,
+        self_tests: SelfTests | None = None,
     ) -> None:
+        self._self_tests = self_tests
         self._declared = {device.uuid: _Device(facts=device) for device in declared}
         self._is_excluded = is_excluded
         self._foreign_processes = foreign_processes
@@ -183,6 +187,7 @@ class Inventory:
         self._completing: set[str] = set()
         """Declarations that supply what the driver cannot report."""
         self._has_detected_rocm = bool(self._found_of("rocm"))
+        self._unified: set[str] = set()
         self._masks = masks
         self._hidden: dict[str, str] = {}
         """Why each detected device is masked, or "". Decided once, because indices shift when a GPU disappears."""
@@ -195,7 +200,7 @@ class Inventory:
     @property
     def accelerators(self) -> tuple[Accelerator, ...]:
         """All assignable devices, healthy or not: detected ones in the driver's order, then declared ones."""
-        found = [device.accelerator() for device in self._found.values()]
+        found = [device.accelerator(self._self_tests) for device in self._found.values()]
         found.sort(key=lambda device: (device.kind, device.index is None, device.index or 0, device.uuid))
         declared = [device.accelerator() for uuid, device in self._declared.items() if self._is_offered(uuid)]
         return (*found, *declared)
@@ -271,6 +276,11 @@ class Inventory:
         return seen is not None and seen.processes is not None and len(seen.processes) == seen.process_count
 
     @property
+    def unified_memory_mib(self) -> int:
+        """The part of the host's memory that NVIDIA GPUs without their own are listed with."""
+        return sum(self._found[uuid].facts.memory_mib for uuid in self._unified if uuid in self._found)
+
+    @property
     def has_readings(self) -> bool:
         """Whether a driver currently reports any assignable device."""
         return bool(self._seen)
@@ -335,10 +345,12 @@ class Inventory:
         return len(earlier)
 
     def device(self, uuid: str) -> Accelerator | None:
-        device = self._found.get(uuid)
-        if device is None and uuid in self._declared and self._is_offered(uuid):
-            device = self._declared[uuid]
-        return device.accelerator() if device is not None else None
+        if uuid in self._found:
+            return self._found[uuid].accelerator(self._self_tests)
+        return self._declared[uuid].accelerator() if uuid in self._declared and self._is_offered(uuid) else None
+
+    def reading(self, uuid: str) -> DeviceReading | None:
+        return self._seen.get(uuid)
 
     def users_of(self, uuid: str) -> str:
         """Describe the foreign processes on a device, or return an empty string."""
@@ -372,6 +384,9 @@ class Inventory:
                     self._read(result, event, now)
                 else:
                     self._failed(result, event)
+                for uuid, device in self._found.items():
+                    if device.fault and self._self_tests is not None:
+                        self._self_tests.saw_fault(uuid)
             case ExternalLocksChecked(elsewhere=elsewhere, only=only):
                 for uuid, device in self._all():
                     if only is None or uuid in only:
@@ -479,6 +494,7 @@ class Inventory:
         usable = {uuid: device for uuid, device in named.items() if uuid not in excluded and not device.is_split}
         self._seen = {uuid: seen for uuid, seen in self._seen.items() if seen.kind != kind} | usable
         self._forgettable -= named.keys()
+        self._unified |= {uuid for uuid, device in usable.items() if device.shares_host_memory and kind == "cuda"}
         for device in usable.values():
             self._read_device(device, event, now)
         nameless = unexplained = [device for device in devices if not device.uuid]

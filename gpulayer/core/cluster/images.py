@@ -21,6 +21,8 @@ from gpulayer.model.replica import Assignment, Outcome, Reason
 
 # By the number of recent failures. The first is short, because another node may not have the problem.
 RETRY_SECONDS = (1.0, 10.0, 30.0)
+# The feature level from which a pin keeps its `content`. Nodes report it at any level.
+CONTENT_LEVEL = 2
 
 
 def image_pulled(state: ClusterState, command: ImagePulled) -> Applied:
@@ -35,7 +37,9 @@ def image_pulled(state: ClusterState, command: ImagePulled) -> Applied:
     is_retained = is_current or any(past.number == command.revision for past in job.past)
     if command.pin is None or not is_retained or spec.image is None or spec.image_pin is not None:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name))
-    pinned = replace(spec, image_pin=command.pin)
+    # Older voters drop the content.
+    pin = command.pin if state.feature_level >= CONTENT_LEVEL else replace(command.pin, content="")
+    pinned = replace(spec, image_pin=pin)
     past = tuple(replace(each, spec=pinned) if each.number == command.revision else each for each in job.past)
     event = event_of(
         state,

@@ -37,6 +37,7 @@ from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import TOGETHER_MAX, Requirements
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, DeviceShare
+from gpulayer.model.versions import accepts
 
 # A plan is one log entry, which is limited to 1 MiB and 1,000 events (one per placement).
 PLACEMENTS_MAX = TOGETHER_MAX
@@ -251,7 +252,9 @@ class Draft:
         placed = 0
         for replica in replicas:
             failed = job.replica(replica).failed_nodes(self._index.state.time_utc)
-            found = (failed and self.best_except(job, own, failed)) or self._best(job, own)
+            alike = failed and _with_no_newer_cuda(self._index.state, job.replica(replica), failed)
+            elsewhere = (alike and self.best_except(job, own, alike)) or (failed and self.best_except(job, own, failed))
+            found = elsewhere or self._best(job, own)
             if not found:
                 break
             node = found[0][1]
@@ -524,3 +527,14 @@ def _ends_on(node: NodeId, replica: Replica) -> bool:
     """Return whether all of the replica's instances on the node are stopping."""
     there = [copy for copy in replica.copies if copy.node == node]
     return bool(there) and all(copy.withdrawn is not None or replica.outcome is not None for copy in there)
+
+
+def _with_no_newer_cuda(state: ClusterState, replica: Replica, failed: list[NodeId]) -> list[NodeId]:
+    """Return the nodes to avoid first after an engine's failure, whose usual cause is a driver that is too old."""
+    if replica.last_failure is None or replica.last_failure.code != "engine_failed":
+        return []
+    versions = {id: dict(node.capabilities.drivers).get("cuda", "") for id, node in state.nodes.items()}
+    too_old = {versions[id] for id in failed if versions.get(id)}
+    return [
+        id for id, version in versions.items() if id in failed or any(accepts(f"<={each}", version) for each in too_old)
+    ]

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
+from gpulayer.core.replica.entry_point import starts_with_model
 from gpulayer.core.replica.programs import recognise
 from gpulayer.core.replica.shell_line import SHELLS, Line, Step, base_name, read
 from gpulayer.model.ids import program_name
@@ -82,7 +83,7 @@ def after_exit(spec: JobSpec, exit: Exit) -> Finding | None:
 
 
 def _found(rows: Iterable[_Rule], spec: JobSpec, code: int, *, may_quote: bool = False) -> Iterator[Finding]:
-    if spec.image is not None and not has_program(spec.argv):
+    if spec.image is not None and (not has_program(spec.argv) or starts_with_model(spec.argv)):
         return iter(())
     case = _Case(spec=spec, line=read(spec.argv), code=code, may_quote=may_quote)
     return (trap for row in rows if (trap := row(case)) is not None)

@@ -27,7 +27,10 @@ _BAD_COMMAND = (
 )
 # Starts the errors of the shell that exports the secrets (WRAPPER_NAME in shim/containers.py).
 _WRAPPER_PREFIX = "gpulayer-exec: "
-_CDI_HINT = "install the NVIDIA Container Toolkit on the node; podman also needs `nvidia-ctk cdi generate`"
+_CDI_HINT = (
+    "install the NVIDIA Container Toolkit on the node; podman also needs `nvidia-ctk cdi generate`, before 5.1 with "
+    "`--feature-flag no-additional-gids-for-device-nodes`"
+)
 
 
 class PullProgress:
@@ -78,6 +81,11 @@ def pull_failure(reference: str, node: str, message: str) -> Reason:
 def start_failure(message: str, *, program: str = "", has_secrets: bool = False) -> Reason:
     """Explain why an engine did not run a container's command, whose first word is `program`, or lost track of it."""
     text = one_line(message)
+    if needed := re.search(r"unsatisfied condition: cuda>=([0-9.]{1,8}[0-9])", message):
+        hint = f"add --cuda {needed[1]}, use an image for an older CUDA, or upgrade the driver"
+        return Reason(
+            code="engine_failed", text=f"the image needs CUDA {needed[1]}, but the driver is older", hint=hint
+        )
     if program != program_name(program) and re.search(_BAD_COMMAND, message, re.I):
         # The engine quotes the whole word, which is a command line and may hold a secret.
         text = f"the image has no program {program_name(program) + ' …'!r}: pass each argument separately"
@@ -88,6 +96,8 @@ def start_failure(message: str, *, program: str = "", has_secrets: bool = False)
             text = f"cannot execute the image's /bin/sh, which a container with secrets needs: {text}"
             return Reason(code="bad_command", text=text, hint="use an image that has /bin/sh, or omit --secret")
         hint = "name a program that the image has after --; --setup needs /bin/sh there"
+        if re.search("is a directory|permission denied", message, re.I):
+            hint = "the first word after -- is the program; to pass a model's path, name the server before it"
         return Reason(code="bad_command", text=f"cannot execute the command in the container: {text}", hint=hint)
     if re.search(r"workdir|chdir to cwd", message):
         return Reason(code="bad_workdir", text=text, hint="with --image, --workdir is a directory in the container")

@@ -67,6 +67,18 @@ def gpu_names_in_container(spec: JobSpec, devices: Sequence[Accelerator], defaul
     return GpuNames(indices=tuple(map(by_address.index, devices)), uses_indices=(spec.gpu_ids or default) != "uuid")
 
 
+def gpu_names_when_isolated(
+    spec: JobSpec, devices: Sequence[Accelerator], *, default: GpuIds, node_name: str
+) -> GpuNames:
+    """Decide the GPU ids of a run that can open only its own devices, which the runtimes then number from 0."""
+    inside = gpu_names_in_container(spec, devices, default)
+    if inside.rocm_ids:
+        return inside
+    found = ["CUDA selects a MIG instance only by its UUID"] if any(each.is_instance for each in devices) else None
+    kinds = frozenset(device.kind for device in devices)
+    return gpu_names(spec, found or inside.indices, kinds=kinds, default=default, node_name=node_name)
+
+
 def cuda_uuid(uuid: str) -> str:
     """Return a device's UUID as CUDA_VISIBLE_DEVICES needs it. Jetson's driver reports UUIDs without `GPU-`."""
     return f"GPU-{uuid}" if _BARE_UUID.fullmatch(uuid) else uuid

@@ -34,6 +34,7 @@ from gpulayer.model.redaction import WithSecrets
 from gpulayer.node.config import Config, Seed
 from gpulayer.node.membership.roll_call import absent_nodes
 from gpulayer.runtime.failpoints import failpoint
+from gpulayer.runtime.net.frame_stream import LinkEnded
 from gpulayer.runtime.net.handshake import ask_to_join
 from gpulayer.runtime.net.source_address import source_towards
 from gpulayer.runtime.pki import x509
@@ -59,10 +60,7 @@ DELAY_MIN, DELAY_MAX = 1.0, 30.0
 DELAY_MAX_UNRESOLVED = 4.0
 REPORT_SECONDS = 60.0
 
-_HINT = (
-    f"retrying until a node responds; check that its firewall allows this host on the peer port ({PEER_PORT}, "
-    "TCP and UDP)"
-)
+_HINT_SLOW = "retrying; that node accepts connections, but is busy, paused or itself waiting to join"
 
 _HINT_LEADERLESS = (
     "retrying until the cluster has a leader; run gpulayer cluster status on that node to see why it has none"
@@ -203,7 +201,7 @@ async def join(
         if joined is not None:
             return joined
         hint = tried.hint
-        if bootstrap and met_cluster.is_set() and hint == _HINT:
+        if bootstrap and met_cluster.is_set() and not tried.has_own_hint:
             hint = _HINT_MET
         if isinstance(token, JoinSecret) and bootstrap and not met_cluster.is_set():
             first, *others = bootstrap
@@ -245,6 +243,7 @@ class _Round:
         self.addresses: set[Address] = set()
         self._rejection_hint = ""
         self._is_clock_suspect = False
+        self._is_slow = False
         self._applicant = applicant
         self._token = token
         self._ask = ask
@@ -264,7 +263,15 @@ class _Round:
                 f"this host's clock shows {datetime.now(UTC):%Y-%m-%d %H:%M} UTC; compare it with that node's, and "
                 "correct the wrong clock (timedatectl set-ntp true); the join is retried automatically"
             )
-        return _HINT
+        if self._is_slow:
+            return _HINT_SLOW
+        ports = ", ".join(f"port {port}" for port in sorted({each.port for each in self.addresses})) or "the peer port"
+        return f"retrying; check that a node runs there, and that its firewall allows {ports} for TCP and UDP"
+
+    @property
+    def has_own_hint(self) -> bool:
+        """Whether a node's response explains the failure."""
+        return bool(self._rejection_hint) or self.has_responded or self._is_clock_suspect
 
     async def run(self, seeds: tuple[Seed, ...]) -> Joined | None:
         async with trio.open_nursery() as nursery:
@@ -310,9 +317,14 @@ class _Round:
                 answer = await self._send(address, self._request(advertise))
         except trio.TooSlowError:
             self.failures[str(address)] = f"no response within {ASK_SECONDS:g} s"
+            self._is_slow = True
             return
         except GpulayerError as error:
             self.failures[str(address)] = _describe(error)
+            # A link is opened only after the CA was fetched, so the port is open in both cases.
+            self._is_slow |= isinstance(error, x509.Unresponsive) or (
+                isinstance(error, LinkEnded) and error.why == "timeout"
+            )
             self._is_clock_suspect |= error.code == "certificate_expired"  # also if it is not valid yet
             if error.code == "wrong_authority" and isinstance(self._token, JoinTokenText):
                 self._wrong.append(error)

@@ -128,7 +128,7 @@ class OwnRecord:
         return Capabilities(
             accelerators=inventory.accelerators,
             cpus_milli=self._config.cpus_milli or host.cpus_milli,
-            memory_mib=self._config.memory_mib or host.memory_mib,
+            memory_mib=self._config.memory_mib or host.memory_beside(inventory.unified_memory_mib),
             labels=self._config.labels,
             undetected=(
                 *host.undetected,

@@ -32,6 +32,7 @@ from gpulayer.runtime.accelerators.device_locks import SHARED_DIRECTORIES, Devic
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.accelerators.exclude import is_excluded
 from gpulayer.runtime.accelerators.nvml import PciGpu, pci_gpus
+from gpulayer.runtime.accelerators.self_tests import SelfTestRunner, stored_self_tests
 from gpulayer.runtime.host.detect import detect_host
 from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.account_lookup import AccountSettings
@@ -61,6 +62,7 @@ class ReplicaHost:
         self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
         self._known_devices = KnownDevices(data.path)
         self._attempts_found = trio.Event()
+        self._self_tests = stored_self_tests(data.path) if config.tests_gpus and not config.tethered else None
         cards = pci_gpus()
         self.service_counts = ServiceCounts(lambda: context.orders)
         self.secret_keys = SecretKeys(config.name, config.secrets_keys)
@@ -96,6 +98,7 @@ class ReplicaHost:
                 masks=masks_of(os.environ),
                 foreign_processes=config.foreign_processes,
                 forgets_missing=config.forgets_missing_devices,
+                self_tests=self._self_tests,
             ),
             locks=DeviceLocks(_lock_directory(), owner.data_dir),
             assigned=self._assigned_devices,
@@ -123,6 +126,7 @@ class ReplicaHost:
             volumes=dict(config.volumes),
             devices=self.devices,
             gpu_ids=config.gpu_ids,
+            isolates_gpus=config.isolates_gpus and not config.tethered,
             ports=config.service_ports,
             nofile=nofile,
             wanted=lambda: self._context.orders,
@@ -153,6 +157,10 @@ class ReplicaHost:
         self.agent_loop.put_nowait(AttemptsFound(found=found))
         self.supervisor.start_events()
         nursery.start_soon(self.agent_loop.run)
+        if self._self_tests is not None:
+            nursery.start_soon(
+                SelfTestRunner(self._self_tests, self.devices, self._data.path, dict(self._config.env)).run
+            )
         return sum(attempt.shim_alive for attempt in found)
 
     async def wait_for_devices(self) -> None:

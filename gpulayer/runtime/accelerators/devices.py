@@ -6,7 +6,10 @@ This is the I/O shell around core/agent/gpu_health.py, which interprets the read
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import os
+import subprocess
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import structlog
 import trio
@@ -30,9 +33,11 @@ from gpulayer.model.inventory import CONFIRM_SECONDS, Reading, ReadingFailed
 from gpulayer.model.node import Accelerator, GpuDetect
 from gpulayer.model.replica import DeviceShare, Reason
 from gpulayer.model.units import MILLI, Instant, format_gpus
+from gpulayer.runtime.accelerators.device_files import create_uvm, lacks_uvm
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Held, Hold
 from gpulayer.runtime.accelerators.device_users import DeviceUsers, pids_of, without_unusable_pids
-from gpulayer.runtime.accelerators.kfd import KfdReader, kfd_root
+from gpulayer.runtime.accelerators.host_root import host_root
+from gpulayer.runtime.accelerators.kfd import KfdReader
 from gpulayer.runtime.accelerators.nvml import NO_DRIVER, NvmlChild, PciGpu, driver_is_likely
 from gpulayer.runtime.accelerators.survey import cards_not_listed
 from gpulayer.runtime.ticks import next_tick_at
@@ -97,9 +102,12 @@ class Devices:
         self._changed = changed
         self._cards = cards
         self._child = NvmlChild()
-        self._kfd = KfdReader(kfd_root())
+        self._root = host_root()
+        self._kfd = KfdReader(self._root)
+        self._uvm_retry_at = -math.inf
         self._users = {"cuda": DeviceUsers(), "rocm": DeviceUsers()}
         self._holds: dict[AttemptId, tuple[Hold, ...]] = {}
+        self._borrowed: list[Hold] = []
         self._unlocked: dict[AttemptId, Sequence[DeviceShare]] = {}
         """Running attempts whose lock was lost while the daemon was down, and is now held by another process."""
         self._awaited: set[AttemptId] = set()
@@ -159,6 +167,10 @@ class Devices:
             while self._readings == 0:
                 await self._polled.park()
         return self._readings > 0
+
+    async def nvidia_uuids(self) -> list[str]:
+        await self.wait_for_first_poll()
+        return [device.uuid for device in self.inventory.accelerators if device.source == "nvml"]
 
     async def _poll(self) -> None:
         self._begun += 1
@@ -236,7 +248,18 @@ class Devices:
             evidence = tuple(f"NVIDIA card {card.bus_id}" for card in self._cards if card.vendor == "nvidia")
         else:
             result = replace(result, notes=(*result.notes, *self._not_listed(result)))
+            await self._provide_uvm()
         await self._record("cuda", result, evidence)
+
+    async def _provide_uvm(self) -> None:
+        if trio.current_time() < self._uvm_retry_at or os.geteuid() or not lacks_uvm(self._root):
+            return
+        try:
+            await trio.to_thread.run_sync(create_uvm, self._root, abandon_on_cancel=True)
+            log.info("devices.uvm_created")
+        except (OSError, subprocess.SubprocessError) as error:
+            self._uvm_retry_at = trio.current_time() + TROUBLE_SECONDS
+            log.warning("devices.uvm_not_created", reason=str(error))
 
     async def _read_kfd(self) -> None:
         result = await self._kfd.read()
@@ -309,7 +332,7 @@ class Devices:
         device = self.inventory.device(uuid)
         if device is None:
             return 0
-        own = [hold for holds in self._holds.values() for hold in holds]
+        own = [hold for holds in (*self._holds.values(), self._borrowed) for hold in holds]
         milli = self._locks.held_by_others(uuid, own, parent=device.parent, is_declared=device.source == "declared")
         # These locks are ours too, although their shim has not sent copies yet.
         for attempt in self._awaited - self._holds.keys():
@@ -482,6 +505,28 @@ class Devices:
         )
         self._publish_changes()
         return AcquireFailure(reason, tuple(device for device in observed if device is not None))
+
+    def in_use(self) -> set[str]:
+        """Return the devices that a live attempt or a self-test of this daemon uses."""
+        locked = (hold.uuid for holds in (*self._holds.values(), self._borrowed) for hold in holds)
+        return {
+            *locked,
+            *(share.uuid for attempt in (*self._awaited, *self._unlocked) for share in self.assigned(attempt)),
+        }
+
+    @contextmanager
+    def borrowed(self, device: Accelerator) -> Iterator[list[int] | None]:
+        """Lock a whole device for a self-test. Provide the lock's descriptors, or None if it cannot be taken now."""
+        taken = self._try_to_take([DeviceShare(uuid=device.uuid, milli=MILLI)])
+        if not isinstance(taken, list):
+            yield None
+            return
+        self._borrowed += taken
+        try:
+            yield [fd for hold in taken for fd in hold.fds.values()]
+        finally:
+            self._borrowed = [hold for hold in self._borrowed if hold.uuid != device.uuid]
+            _close(taken)
 
     def assigned(self, attempt: AttemptId) -> tuple[DeviceShare, ...]:
         """Return the device shares of the attempt's assignment, if it has one."""

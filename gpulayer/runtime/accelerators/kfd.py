@@ -17,8 +17,6 @@ from typing import NamedTuple
 
 from gpulayer.model.inventory import DeviceProcess, DeviceReading, Reading, ReadingFailed
 
-# Tests point this variable at a directory with a fake /sys and /dev.
-ROOT_VARIABLE = "GPULAYER_TEST_KFD_ROOT"
 # A healthy driver responds within milliseconds.
 READ_SECONDS_MAX = 3.0
 NO_KFD = ReadingFailed(code="no_driver", text="the amdgpu driver is not loaded", hint="run modprobe amdgpu")
@@ -65,10 +63,6 @@ class _Node(NamedTuple):
     properties: Mapping[str, int]
     address: str
     """The PCI address, in which the function number counts the partitions."""
-
-
-def kfd_root(root: str = "/") -> Path:
-    return Path(os.environ.get(ROOT_VARIABLE) or root)
 
 
 def has_kfd(root: Path) -> bool:
@@ -212,6 +206,7 @@ def _device(
         pci_bus_id=card.name,
         numa_node=_optional_number(card / "numa_node"),
         device_files=tuple(str(root / name) for name in _device_files(node)),
+        minor=node.properties["drm_render_minor"],
         processes=listed,
         process_count=len(listed or ()),
         busy_percent=None if is_partition or listed is None else _busy_percent(card, is_used=bool(listed)),

@@ -517,6 +517,8 @@ def _device(value: object) -> DeviceReading:
         pci_bus_id=_text(entry["pci_bus_id"]),
         numa_node=None if numa_node is None else _number(numa_node),
         nvlink_peers=tuple(_uuid(peer) for peer in _list(entry.get("nvlink_peers", []))),
+        minor=None if (minor := entry.get("minor")) is None else _number(minor),
+        mig_ids=None if (ids := entry.get("mig_ids")) is None else _pair(ids),
         parent=_uuid(entry.get("parent", "")),
         is_split=_boolean(entry.get("is_split", False)),
         processes=None if processes is None else tuple(_process(each) for each in _list(processes)),
@@ -526,6 +528,11 @@ def _device(value: object) -> DeviceReading:
         problems=tuple(_text(problem) for problem in _list(entry["problems"])),
         is_lost=_boolean(entry.get("is_lost", False)),
     )
+
+
+def _pair(value: object) -> tuple[int, int]:
+    first, second = map(_number, _list(value))
+    return first, second
 
 
 def _process(value: object) -> DeviceProcess:

@@ -42,6 +42,8 @@ PEERS_MAX = 128
 DRAWING_MIB_IGNORED = 64
 # An idle MPS server holds about 30 MiB. Its clients are listed separately, or before Volta as part of its memory.
 MPS_SERVER_MIB_IGNORED = 128
+# A GPU with unified memory is listed with this share of the host's, and --memory reserves from the rest.
+UNIFIED_SHARE = 7 / 8
 # Events handled per reading. A faulty program can raise thousands.
 EVENTS_MAX = 1024
 
@@ -125,6 +127,7 @@ class _Facts(NamedTuple):
     pci_bus_id: str
     compute_capability: str
     numa_node: int | None
+    minor: int | None
 
 
 class _Processes(NamedTuple):
@@ -356,6 +359,7 @@ class Driver:
             "compute_capability": facts.compute_capability,
             "pci_bus_id": facts.pci_bus_id,
             "numa_node": facts.numa_node,
+            "minor": facts.minor,
             "nvlink_peers": self._peers.get(uuid, []),
             "is_split": instances is not None,
             **processes,
@@ -384,6 +388,7 @@ class Driver:
             pci_bus_id=pci_bus_id,
             compute_capability=_compute_capability(query),
             numa_node=self._numa_node(pci_bus_id),
+            minor=query.ask("minor number", pynvml.nvmlDeviceGetMinorNumber),
         )
         if uuid and not query.problems:
             self._facts[uuid] = facts
@@ -435,6 +440,8 @@ class Driver:
             "compute_capability": gpu.compute_capability,
             "pci_bus_id": gpu.pci_bus_id,
             "numa_node": gpu.numa_node,
+            "minor": gpu.minor,
+            "mig_ids": _mig_ids(query),
             "parent": parent,
             **self._processes(query),
             "problems": query.problems,
@@ -570,13 +577,13 @@ def _address(handle: Any) -> int | None:
 
 
 def _shared_memory_mib(query: _DeviceQuery) -> int:
-    """Return the host's memory size if the GPU has no memory of its own (GB10, Jetson), otherwise 0."""
+    """Return the GPU's part of the host's memory if it has no memory of its own (GB10, Jetson), otherwise 0."""
     if not query.is_gone:
         try:
             pynvml.nvmlDeviceGetMemoryInfo(query.handle)
         except pynvml.NVMLError as error:
             if error.value == pynvml.NVML_ERROR_NOT_SUPPORTED:
-                return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // _MIB
+                return int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // _MIB * UNIFIED_SHARE)
     return 0
 
 
@@ -610,6 +617,12 @@ def _instance_model(query: _DeviceQuery, gpu_model: str, memory_mib: int) -> str
     attributes = query.ask("slices", pynvml.nvmlDeviceGetAttributes_v2)
     slices = f"{attributes.gpuInstanceSliceCount}g." if attributes is not None else ""
     return f"{model or gpu_model} MIG {slices}{round(memory_mib / 1024)}gb".strip()
+
+
+def _mig_ids(query: _DeviceQuery) -> list[int] | None:
+    functions = pynvml.nvmlDeviceGetGpuInstanceId, pynvml.nvmlDeviceGetComputeInstanceId
+    ids = [query.ask("instance id", function) for function in functions]
+    return None if None in ids else ids
 
 
 def _compute_capability(query: _DeviceQuery) -> str:

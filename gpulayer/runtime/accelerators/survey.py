@@ -36,7 +36,8 @@ from gpulayer.model.units import Instant
 from gpulayer.runtime.accelerators.declared import declared_accelerators
 from gpulayer.runtime.accelerators.device_users import DeviceUsers, pids_of, without_unusable_pids
 from gpulayer.runtime.accelerators.exclude import exclusion_of, is_excluded, pci_bus_id, unmatched_exclusions
-from gpulayer.runtime.accelerators.kfd import HANGS, Usage, kfd_root, read_kfd, read_usage
+from gpulayer.runtime.accelerators.host_root import host_root
+from gpulayer.runtime.accelerators.kfd import HANGS, Usage, read_kfd, read_usage
 from gpulayer.runtime.accelerators.nvml import NO_DRIVER, PciGpu, driver_is_likely, pci_gpus, read_once
 from gpulayer.shim.tree import printable
 
@@ -85,6 +86,7 @@ class SurveyedDevice(Struct, frozen=True, kw_only=True):
     """Includes processes omitted from an overlong list."""
     usage: Usage = Usage()
     """Reported for AMD cards only."""
+    device_files: tuple[str, ...] = ()
 
 
 class Survey(Struct, frozen=True, kw_only=True):
@@ -97,6 +99,7 @@ class Survey(Struct, frozen=True, kw_only=True):
     undetected: tuple[str, ...]
     warnings: tuple[str, ...]
     """Warnings about the configuration."""
+    unified_memory_mib: int = 0
 
 
 class DriverQuery:
@@ -116,7 +119,7 @@ class DriverQuery:
         self._amd_thread.start()
 
     def _ask_amd(self) -> None:
-        root = kfd_root(self._root)
+        root = host_root(self._root)
         self._amd_answer = answer = read_kfd(root)
         for card in dict.fromkeys(each.pci_bus_id for each in answer.devices) if isinstance(answer, Reading) else ():
             self._usage[card] = read_usage(root, card)
@@ -175,7 +178,15 @@ def survey(
     devices = _surveyed(inventory, read, processes, excluded, foreign_processes)
     return Survey(
         node_id=node_id,
-        devices=tuple(replace(each, usage=usage.get(each.device.pci_bus_id, Usage())) for each in devices),
+        devices=tuple(
+            replace(
+                each,
+                usage=usage.get(each.device.pci_bus_id, Usage()),
+                device_files=inventory.device_files(each.device.uuid),
+            )
+            for each in devices
+        ),
+        unified_memory_mib=inventory.unified_memory_mib,
         gpu_detect=inventory.gpu_detect,
         drivers=inventory.drivers,
         undetected=(*inventory.undetected, *not_listed, *cards_of_other_vendors(cards, inventory)),

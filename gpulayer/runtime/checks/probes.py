@@ -66,7 +66,7 @@ class Target(Struct, frozen=True, kw_only=True):
     secrets: tuple[str, ...] = ()
     """Further values to redact from the check's output: those of the node's [env] table."""
     beside: Surroundings | None = None
-    """Set if a check command must run in the run's container or under its account."""
+    """Set if a check command must run in the run's container, under its account or within its GPU isolation."""
 
 
 class _Failed(Exception):

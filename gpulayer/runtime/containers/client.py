@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import json
 import os
 import re
@@ -45,7 +46,10 @@ class EngineFailed(Exception):
 class LocalImage(Struct, frozen=True, kw_only=True):
     id: str
     digests: tuple[str, ...]
-    """Each is NAME@sha256:…; the one that was pulled comes first."""
+    """Each is NAME@sha256:…. podman also lists that of the one architecture which it took from an index."""
+    content: str = ""
+    """As in ImagePin."""
+    arch: str = ""
     user: str
     entry_point: tuple[str, ...] = ()
     command: tuple[str, ...] = ()
@@ -86,7 +90,7 @@ class EngineClient:
         self.engine, self._timeout_seconds = engine, timeout_seconds
         self._calls = trio.CapacityLimiter(CALLS_AT_ONCE)
         self._pulls = 0
-        self._knows_cgroups = engine.limits_pids
+        self._knows_features = engine.kind == "podman" and engine.limits_pids
 
     @property
     def timeout_seconds(self) -> float:
@@ -105,13 +109,24 @@ class EngineClient:
             )
         return one_line(version)[:40]
 
-    async def detect_cgroups(self) -> None:
-        """Find out once whether rootless podman can limit processes, which takes a controller from systemd."""
-        if not self._knows_cgroups:
+    async def detect_features(self) -> None:
+        """Find out once whether Docker supports CDI, and whether rootless podman has systemd's pids controller."""
+        if self._knows_features:
+            return
+        if self.engine.kind == "docker":
+            try:
+                info = json.loads(await self._call("info", "--format={{json .}}"))
+                version, directories = str(info["ServerVersion"]), tuple(map(str, info.get("CDISpecDirs") or ()))
+            except (ValueError, LookupError, TypeError, AttributeError):
+                raise EngineFailed("`docker info` printed no description of the engine") from None
+            if not version:  # with a format, an old client prints its own part although the engine is down
+                raise EngineFailed(one_line(" ".join(info.get("ServerErrors") or ["it does not respond"])))
+            self.engine = replace(self.engine, version=version, cdi_directories=directories)
+        else:
             fields = "{{.Host.CgroupManager}} {{.Host.CgroupsVersion}} {{.Host.CgroupControllers}}"
             words = set(re.findall(r"\w+", await self._call("info", f"--format={fields}")))
             self.engine = replace(self.engine, limits_pids={"systemd", "v2", "pids"} <= words)
-            self._knows_cgroups = True
+        self._knows_features = True
 
     async def keeps_group_ids(self) -> bool:
         """Return whether the runtime is crun, or runc 1.3 or newer.
@@ -122,7 +137,8 @@ class EngineClient:
             text = await self._call("info", "--format={{.Host.OCIRuntime.Version}}")
         else:
             text = await self._call("version", "--format={{range .Server.Components}}{{.Name}} {{.Version}} {{end}}")
-        found = re.search(r"\b(crun|runc) (?:version |v)?(\d+)\.(\d+)", text)
+        # Docker names the component after its default runtime. NVIDIA's reports the version of the runc that it wraps.
+        found = re.search(r"\b(crun|runc|nvidia) (?:version |v)?(\d+)\.(\d+)", text)
         return found is not None and (found[1] == "crun" or (int(found[2]), int(found[3])) >= (1, 3))
 
     async def images(self) -> list[list[str]]:
@@ -150,12 +166,21 @@ class EngineClient:
             return LocalImage(
                 id=id,
                 digests=tuple(digests),
+                content=_content_of(found["RootFS"].get("Layers"), config),
+                arch=str(found.get("Architecture") or ""),
                 user=str(config.get("User") or ""),
                 entry_point=tuple(map(str, config.get("Entrypoint") or ())),
                 command=tuple(map(str, config.get("Cmd") or ())),
             )
         except (ValueError, LookupError, TypeError, AttributeError):
             raise EngineFailed(f"`{self.engine.kind} image inspect` printed no description of {name}") from None
+
+    async def is_index(self, digest: str) -> bool:
+        """Ask the registry whether NAME@sha256:… lists the images of several architectures."""
+        try:
+            return bool(json.loads(await self._call("manifest", "inspect", "--", digest))["manifests"])
+        except (EngineFailed, ValueError, LookupError, TypeError):
+            return False
 
     async def own_containers(self) -> list[str]:
         own = f"--filter=label={OWNER_LABEL}={self.engine.owner}"
@@ -235,6 +260,11 @@ class EngineClient:
                 for stream in filter(None, (process.stdout, process.stderr)):
                     await stream.aclose()
                 await process.wait()
+
+
+def _content_of(layers: object, config: Mapping[str, object]) -> str:
+    settings = [config.get(key) or None for key in ("Entrypoint", "Cmd", "Env", "User", "WorkingDir")]
+    return hashlib.sha256(json.dumps([layers, *settings]).encode()).hexdigest()
 
 
 async def _collect(stream: trio.abc.ReceiveStream | None, output: bytearray) -> None:

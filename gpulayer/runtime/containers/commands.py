@@ -1,10 +1,11 @@
-"""Build the command lines of podman and Docker. Pure; decision 0038 explains the design.
+"""Build the command lines of podman and Docker. Decision 0038 explains the design.
 
 A job's variables never appear in an argument, and do not reach the engine's own environment where that can be avoided.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from msgspec import Struct
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.image import has_program
+from gpulayer.runtime.containers import cdi
 from gpulayer.shim.account import Account
 from gpulayer.shim.containers import WRAPPER_NAME, Mark
 from gpulayer.shim.launch import ENV_FILE
@@ -48,7 +50,13 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     workdir: str | None
     """None: the image's."""
     nvidia_uuids: tuple[str, ...] = ()
+    uses_cdi: bool = True
+    """Otherwise Docker passes the NVIDIA GPUs through the toolkit's hook."""
     device_files: tuple[str, ...] = ()
+    open_device_files: tuple[str, ...] = ()
+    """Further device files, which any account may open."""
+    memlock_bytes: int | None = None
+    """-1: unlimited. None: the engine's default."""
     device_groups: tuple[int, ...] = ()
     shm_mib: int
     stop_signal: str
@@ -84,6 +92,14 @@ class Engine(Struct, frozen=True, kw_only=True):
     """The job's account, if it is not the daemon's. The client still runs as root."""
     limits_pids: bool = True
     """False if rootless podman has no pids controller. It then has no default limit, and may fail with any other."""
+    version: str = ""
+    cdi_directories: tuple[str, ...] = ()
+    """Where Docker finds CDI specifications; empty if it does not support them."""
+
+    def has_cdi_for(self, uuids: Sequence[str]) -> bool:
+        """Return whether Docker can pass these GPUs by CDI. Reads the specifications."""
+        texts = cdi.specifications(self.cdi_directories)
+        return not cdi.unnamed(texts, uuids) and not cdi.unreadable(texts, uuids, self.kind, self.version)
 
     @property
     def has_init(self) -> bool:
@@ -98,7 +114,7 @@ class Engine(Struct, frozen=True, kw_only=True):
     def run(self, spec: ContainerSpec, argv: Sequence[str], *, streams: Sequence[str] = ()) -> Invocation:
         """Return the command that runs a container in the foreground. Raises InvalidRequest."""
         # Without `void`, a node whose default runtime is NVIDIA's would honour an image's `all`.
-        visible = ",".join(spec.nvidia_uuids) if self.kind == "docker" else ""
+        visible = "" if spec.uses_cdi else ",".join(spec.nvidia_uuids)
         variables, given = self._variables({**spec.env, "NVIDIA_VISIBLE_DEVICES": visible or "void"})
         options = [
             *("--rm", f"--name={spec.mark.name}", f"--label={OWNER_LABEL}={self.owner}"),
@@ -171,17 +187,23 @@ class Engine(Struct, frozen=True, kw_only=True):
     def _limits(self, spec: ContainerSpec) -> Iterator[str]:
         if spec.pids_limit or self.limits_pids:
             yield f"--pids-limit={spec.pids_limit or (_PIDS_MAX if self.kind == 'podman' else -1)}"
+        if spec.memlock_bytes is not None:
+            yield f"--ulimit=memlock={spec.memlock_bytes}:{spec.memlock_bytes}"
         if spec.memory_limit_mib is not None:
             yield from (f"--{option}={spec.memory_limit_mib}m" for option in ("memory", "memory-swap"))
         if spec.cpu_limit_milli is not None:  # Docker refuses --cpus above the host's count
             yield from ("--cpu-period=100000", f"--cpu-quota={spec.cpu_limit_milli * 100}")
 
     def _devices(self, spec: ContainerSpec) -> Iterator[str]:
-        yield from (f"--device={path}" for path in spec.device_files)
-        if self.kind == "podman":
+        yield from (f"--device={path}" for path in (*spec.device_files, *spec.open_device_files))
+        if spec.uses_cdi:
             yield from (f"--device=nvidia.com/gpu={uuid}" for uuid in spec.nvidia_uuids)
         elif spec.nvidia_uuids:
             yield f'--gpus="device={",".join(spec.nvidia_uuids)}"'
+
+
+def needs_group(device: str) -> bool:
+    return os.path.exists(device) and os.stat(device).st_mode & 0o006 != 0o006
 
 
 def streams_of_session(*, has_terminal: bool) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
@@ -13,10 +13,12 @@ from msgspec.structs import replace
 from gpulayer.core.replica.engine_output import PullProgress, pull_failure
 from gpulayer.model.image import Containers, ImagePin, WantedImage, image_key, is_reference, repository_of
 from gpulayer.model.replica import Reason
+from gpulayer.runtime.containers.choice import working_client
 from gpulayer.runtime.containers.client import EngineClient, EngineFailed, LocalImage, find_engine
 from gpulayer.runtime.containers.commands import Engine
 from gpulayer.runtime.containers.secret_files import SecretFiles
 from gpulayer.runtime.containers.settings import EngineSettings
+from gpulayer.runtime.host.detect import ARCH
 from gpulayer.runtime.ticks import next_tick_at
 
 log = structlog.get_logger()
@@ -31,6 +33,8 @@ PULLS_AT_ONCE = 4
 # They are part of the node's record and of its entry in the log. An image has up to three.
 IMAGE_KEYS_MAX = 192
 PINS_MAX = 64
+# A host of one of these cannot run the images of another.
+_ARCHITECTURES = frozenset(("amd64", "arm64", "ppc64le", "riscv64", "s390x"))
 
 
 class NoImage(Exception):
@@ -50,6 +54,10 @@ class _Pull:
     error: str | None = None
 
 
+async def _no_gpus() -> Sequence[str]:
+    return ()
+
+
 class Images:
     """`changed` is called after `state` has changed."""
 
@@ -61,6 +69,7 @@ class Images:
         owner: str,
         node_name: str,
         changed: Callable[[], None] = lambda: None,
+        nvidia_uuids: Callable[[], Awaitable[Sequence[str]]] = _no_gpus,
     ) -> None:
         self.state: Containers | None = None
         self.was_polled = trio.Event()
@@ -70,6 +79,7 @@ class Images:
         self._settings, self._environ, self._owner = settings, environ, owner
         self._node_name, self._changed = node_name, changed
         self._client: EngineClient | None = None
+        self._nvidia_uuids, self._choosing, self._has_chosen = nvidia_uuids, trio.Lock(), False
         self._find_engine()
         self._pulls: dict[str, _Pull] = {}
         self._pull_slots = trio.CapacityLimiter(PULLS_AT_ONCE)
@@ -93,15 +103,23 @@ class Images:
         if self._client is None and (engine := find_engine(self._settings, self._environ, self._owner)) is not None:
             self._client = EngineClient(engine, self._settings.timeout_seconds)
 
+    async def _chosen(self) -> EngineClient | None:
+        """Return the client, after choosing once between two installed engines."""
+        async with self._choosing:
+            if self._client is not None and not self._has_chosen:
+                self._client = await working_client(self._client, self._settings, self._environ, self._nvidia_uuids)
+                self._has_chosen = True
+        return self._client
+
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             while self._settings.engine != "off":
                 self._poll_due = trio.Event()
                 self._find_engine()
-                if self._client is not None:
+                if (client := await self._chosen()) is not None:
                     self.remove_unused_secrets()
-                    await self._poll(self._client)
+                    await self._poll(client)
                 self.was_polled.set()
                 await trio.sleep(PAUSE_SECONDS)
                 is_unsettled = self._may_have_strays and self._client is not None
@@ -177,32 +195,47 @@ class Images:
                 if found is None or image.pull == "always" or error.reason.code == "disk_full":
                     raise
                 warning = f"using the node's copy of the image: {error.reason.text}"
+        digest = reference if "@" in reference else await self._portable_digest(reference, found)
+        pin = ImagePin(id=found.id, digest="" if _is_local(digest) else digest, content=found.content)
+        return pin, self._remember(reference, pin, found), warning
+
+    async def _portable_digest(self, reference: str, image: LocalImage) -> str:
+        """Return the image's digest in the reference's repository: that of its index, which serves any architecture."""
         name = repository_of(reference)
-        own = (each for each in found.digests if f"/{repository_of(each)}".endswith(f"/{name}") and is_reference(each))
-        digest = reference if "@" in reference else next(own, "")
-        pin = ImagePin(id=found.id, digest="" if _is_local(digest) else digest)
-        return pin, self._remember(pin, found), warning
+        own = [each for each in image.digests if f"/{repository_of(each)}".endswith(f"/{name}") and is_reference(each)]
+        if len(own) > 1 and self._client is not None and not _is_local(own[0]):
+            for each in own[:2]:
+                if await self._client.is_index(each):
+                    return each
+        return own[0] if own else ""
 
     async def provide(self, reference: str, pin: ImagePin, report: Callable[[str], None]) -> LocalImage:
         """Return the image with exactly the pinned content. Raises NoImage."""
         for name in filter(None, (self._local_ids.get(pin.id, pin.id), pin.digest)):
             if (found := await self._inspect(name)) is not None:
-                return self._remember(pin, found)
+                return self._remember(reference, pin, found)
+        if pin.content and (found := await self._inspect(reference)) is not None and found.content == pin.content:
+            return self._remember(reference, pin, found)
         if pin.digest:
             try:
-                return self._remember(pin, await self._pulled(pin.digest, reference, report))
+                return self._remember(reference, pin, await self._pulled(pin.digest, reference, report))
             except NoImage as error:
                 if error.reason.code != "image_unavailable" or pin.digest == reference:
                     raise
         # podman gives an image that it has built another digest than the registry does.
-        if (found := await self._pulled(reference, reference, report)).id == pin.id:
-            return self._remember(pin, found)
+        if (found := await self._pulled(reference, reference, report)).id == pin.id or found.content == pin.content:
+            return self._remember(reference, pin, found)
         text = f"{reference} has changed, and {self._node_name} cannot pull {pin}, which the other replicas run"
         raise NoImage(
             Reason(code="image_unavailable", text=text, hint="`gpulayer job update JOB --renew` follows the tag")
         )
 
-    def _remember(self, pin: ImagePin, image: LocalImage) -> LocalImage:
+    def _remember(self, reference: str, pin: ImagePin, image: LocalImage) -> LocalImage:
+        """Accept an image for a pin. Raises NoImage if it is for another architecture, which engines only warn of."""
+        if image.arch != ARCH and {image.arch, ARCH} <= _ARCHITECTURES:
+            text = f"{reference} is built for {image.arch}, but {self._node_name} is {ARCH}"
+            hint = f"add --label arch={image.arch}, or use an image that has both architectures"
+            raise NoImage(Reason(code="pull_failed", text=text, hint=hint))
         self._local_ids.pop(pin.id, None)
         self._local_ids = dict([*self._local_ids.items(), (pin.id, image.id)][-PINS_MAX:])
         if self.state is None or image_key(pin.id) not in self.state.images:
@@ -211,10 +244,10 @@ class Images:
 
     async def _inspect(self, name: str) -> LocalImage | None:
         try:
-            if self._client is None:
+            if (client := await self._chosen()) is None:
                 raise EngineFailed("none is installed or enabled")
-            await self._client.detect_cgroups()
-            return await self._client.inspect(name)
+            await client.detect_features()
+            return await client.inspect(name)
         except EngineFailed as error:
             self._poll_due.set()
             text = f"the container engine on {self._node_name} failed: {error}"

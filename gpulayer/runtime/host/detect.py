@@ -15,6 +15,8 @@ from gpulayer.model.node import NumaNode
 from gpulayer.model.units import MIB_MAX, MILLI
 from gpulayer.runtime.process.cgroups import find_mount, own_path
 
+# In the spelling of container images and Kubernetes.
+ARCH = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
 _MIB = 2**20
 # Enough for the mountinfo of a host with thousands of containers, at about 300 bytes per mount.
 READ_BYTES_MAX = 4 * _MIB
@@ -56,15 +58,28 @@ class Host(Struct, frozen=True, kw_only=True):
     """The versions of the loaded GPU drivers and of ROCm, sorted by name."""
     undetected: tuple[str, ...]
 
+    def memory_beside(self, unified_mib: int) -> int:
+        """Return what jobs may reserve if GPUs are listed with this much of the host's memory."""
+        return max(1, min(self.memory_mib, self.memory_all_mib - unified_mib))
+
 
 def detect_host(
-    data_dir: str | os.PathLike[str], *, proc: str = "/proc", sys: str = "/sys", rocm: str = _ROCM_VERSION
+    data_dir: str | os.PathLike[str],
+    *,
+    proc: str = "/proc",
+    sys: str = "/sys",
+    rocm: str = _ROCM_VERSION,
+    arch: str = ARCH,
 ) -> Host:
     """Inspect the host once. Tests override the paths."""
     reader = _HostReader(proc, sys)
     system = os.uname()
     memory_all_mib, memory_available_mib = reader.memory()
-    cpus_milli, memory_mib = reader.limits(len(os.sched_getaffinity(0)) * MILLI, memory_all_mib)
+    numa, drivers = reader.numa(), reader.drivers(rocm)
+    # On GH200 and GB200, the GPUs' memory is part of MemTotal, as NUMA nodes without CPUs. On x86, those are CXL.
+    is_coherent = arch != "amd64" and "nvidia" in dict(drivers)
+    of_gpus_mib = sum(node.memory_mib for node in numa if is_coherent and not node.cpus)
+    cpus_milli, memory_mib = reader.limits(len(os.sched_getaffinity(0)) * MILLI, max(1, memory_all_mib - of_gpus_mib))
     disk_path, disk_mib, disk_free_mib = reader.disk(os.path.abspath(data_dir))
     return Host(
         hostname=system.nodename,
@@ -78,8 +93,8 @@ def detect_host(
         disk_path=disk_path,
         disk_mib=disk_mib,
         disk_free_mib=disk_free_mib,
-        numa=reader.numa(),
-        drivers=reader.drivers(rocm),
+        numa=numa,
+        drivers=drivers,
         undetected=tuple(reader.undetected),
     )
 

@@ -7,11 +7,12 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
-from msgspec import Struct
-
+from gpulayer.core.diagnosis.network import LOCKED_BYTES_MIN
+from gpulayer.model.finding import NAMES_MAX, Finding, some_names
 from gpulayer.model.units import counted, format_duration, format_size
+from gpulayer.runtime.accelerators import device_files
 from gpulayer.runtime.accelerators.survey import Survey
 from gpulayer.runtime.host.detect import Host
 from gpulayer.runtime.process import account_lookup, cgroups
@@ -20,22 +21,12 @@ from gpulayer.runtime.process import account_lookup, cgroups
 OPEN_FILES_MIN = 4096
 # A PyTorch job with data loaders has hundreds of threads per GPU.
 TASKS_MIN = 8192
-# NCCL registers gigabytes of memory for RDMA.
-LOCKED_BYTES_MIN = 2**32
 DISK_FREE_MIB_ADVISED = 1024
 CLOCK_OFFSET_SECONDS_MAX = 2.0
-NODES_NAMED_MAX = 5
 NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "9p"})
 _TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
 _USE_THE_UNIT = "run the daemon with `gpulayer systemd --now`, whose unit sets"
 _SYNCHRONIZE = "synchronize the clocks, for example with `timedatectl set-ntp true`"
-
-
-class Finding(Struct, frozen=True):
-    check: str
-    status: Literal["ok", "skipped", "warning", "error"]
-    text: str
-    hint: str | None = None
 
 
 def check_driver(found: Survey) -> Iterator[Finding]:
@@ -66,6 +57,21 @@ def check_fabric_manager(proc: Path = Path("/proc")) -> Iterator[Finding]:
     ):
         text = "this host has NVSwitches, but no fabric manager is visible; CUDA cannot start without one"
         yield Finding("driver", "warning", text, "run on the host: systemctl enable --now nvidia-fabricmanager")
+
+
+def check_uvm(root: Path) -> Iterator[Finding]:
+    if device_files.lacks_uvm(root):
+        text = "/dev/nvidia-uvm is missing, so CUDA fails in a job that has an account or a container"
+        yield Finding(
+            "driver", "warning", text, "a root daemon creates it; otherwise run: sudo nvidia-modprobe -u -c 0"
+        )
+
+
+def check_isolation(mode: cgroups.CgroupMode) -> Iterator[Finding]:
+    if error := device_files.isolation_error(mode):
+        yield Finding("cgroups", "error", f"gpu_isolation is on, but {error}", device_files.ISOLATION_HINT)
+    else:
+        yield Finding("cgroups", "ok", "each replica can open only its own GPUs")
 
 
 def check_cgroups(pid: int, mode: cgroups.CgroupMode) -> Iterator[Finding]:
@@ -225,21 +231,16 @@ def check_network(report: Mapping[str, Any]) -> Iterator[Finding]:
         tested = [peer for peer in peers if peer[key] is not None]
         if failed := [peer["node"] for peer in tested if not peer[key]]:
             hint = f"allow {rule} from the other hosts, in this host's firewall and in any security group"
-            yield Finding("network", "error", f"{_names(failed)} cannot reach {target}", hint)
+            yield Finding("network", "error", f"{some_names(failed)} cannot reach {target}", hint)
         elif tested:
             yield Finding("network", "ok", f"{counted(len(tested), 'node')} can reach {target}")
     # This does not show whose fault it is, so it is not an error of this host.
     untested = [peer for peer in peers if peer["error"]]
-    for peer in untested[:NODES_NAMED_MAX]:
+    for peer in untested[:NAMES_MAX]:
         hint = f"see `gpulayer node status {peer['node']}`; TCP and UDP port {port} must be open on both hosts"
         yield Finding("network", "warning", f"{peer['node']} could not run the test: {peer['error']}", hint)
-    if others := [peer["node"] for peer in untested[NODES_NAMED_MAX:]]:
-        yield Finding("network", "warning", f"{_names(others)} could not run it either")
-
-
-def _names(names: list[str]) -> str:
-    more = len(names) - NODES_NAMED_MAX
-    return ", ".join(names[:NODES_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+    if others := [peer["node"] for peer in untested[NAMES_MAX:]]:
+        yield Finding("network", "warning", f"{some_names(others)} could not run it either")
 
 
 def _read(path: str) -> str:

@@ -1,4 +1,4 @@
-"""Find the network interface that has an address, by asking the kernel (rtnetlink(7))."""
+"""Find the network interface that has an address by asking the kernel (rtnetlink(7)), and decide if NCCL gets it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import socket
 import struct
 from contextlib import suppress
 from ipaddress import ip_address
+from pathlib import Path
+from typing import NamedTuple
 
 _RTM_NEWADDR, _RTM_GETADDR = 20, 22
 _DUMP_REQUEST = 0x301
@@ -14,6 +16,43 @@ _IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _HEAD = struct.Struct("=IHH8xB3xI")
 # The kernel sends at most 32 KiB of a dump at a time.
 _READ_BYTES = 65536
+
+
+class GangInterface(NamedTuple):
+    name: str
+    suits_nccl: bool
+
+
+def gang_interface(host: str, root: Path = Path("/")) -> GangInterface | None:
+    """Return the interface with the node's address, on which the ranks of a gang certainly reach each other.
+
+    Without a setting, NCCL takes the first `ib*` interface, or else the first that is not Docker's, which may be any
+    bridge. Its choice is kept if the host configures NCCL, has IPoIB, or has a faster network card.
+    """
+    if (name := interface_with(host)) is None:
+        return None
+    cards = {each.parent.name: _speed(each.parent) for each in root.glob("sys/class/net/*/device")}
+    own = _speed(root / "sys/class/net" / name)
+    # NCCL sends its data over RDMA if there is any, and then uses the interface only to start.
+    needs_speed = not any(root.glob("sys/class/infiniband/*"))
+    has_better = any(
+        speed and other != name and (other.startswith("ib") or (needs_speed and speed > own))
+        for other, speed in cards.items()
+    )
+    return GangInterface(name, not has_better and "NCCL_SOCKET_IFNAME" not in _text(root / "etc/nccl.conf"))
+
+
+def _speed(interface: Path) -> int:
+    """Return the speed in Mbit/s, or 0 if the interface is down or does not report one."""
+    text = _text(interface / "speed").strip()
+    return int(text) if text.isdecimal() else 0
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""
 
 
 def interface_with(host: str) -> str | None:

@@ -335,6 +335,10 @@ def presented_authority(connection: ssl.SSLSocket | ssl.SSLObject, pinned: str |
     )
 
 
+class Unresponsive(Unreachable):
+    """A server accepted the connection, but did not respond in time."""
+
+
 def fetch_authority(host: str, port: int, pinned: str | None, *, seconds: float) -> str:
     """Fetch the pinned CA certificate from a node. Blocks, and sends no data.
 
@@ -353,7 +357,10 @@ def fetch_authority(host: str, port: int, pinned: str | None, *, seconds: float)
     except ssl.SSLError as error:
         why = f"does not speak TLS ({error.reason or error})"
     except TimeoutError:
-        why = f"did not respond within {seconds:g} s"
+        text = f"the server at {host}:{port} did not respond within {seconds:g} s"
+        raise Unresponsive(
+            text, hint="check that this is a node's peer port, and that its host is not overloaded"
+        ) from None
     except OSError as error:
         why = f"closed the connection: {error.strerror or error}"
     raise Unreachable(

@@ -15,7 +15,8 @@ from contextlib import suppress
 from msgspec import Struct
 
 from gpulayer.shim import tree
-from gpulayer.shim.account import Account, cover, unshare_mounts
+from gpulayer.shim.account import Account
+from gpulayer.shim.mounts import cover, unshare_mounts
 
 # Members can become root, or read what only root should. Their ids differ between hosts.
 PRIVILEGED_GROUPS = frozenset(

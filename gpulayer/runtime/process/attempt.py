@@ -24,6 +24,7 @@ from gpulayer.runtime.checks.connections import watch_connections
 from gpulayer.runtime.checks.probes import Target
 from gpulayer.runtime.process.adoption import OnDisk, cgroup_of, run_id_from
 from gpulayer.runtime.process.attempt_context import AttemptContext, Services
+from gpulayer.runtime.process.run_confinement import confinement_in
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_starter import RunStarter
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
@@ -109,7 +110,7 @@ class AttemptShell:
         if check is None or order is None or run is None or run.number != effect.run:
             return
         endpoint = None if run.port is None else Endpoint(address=self._services.advertise, port=run.port)
-        is_plain = self._context.runs_as.is_decided(order.spec.requirements.user) and not self._starter.switch()
+        is_plain = self._context.runs_as.is_decided(order.spec.requirements.user) and not self._switch()
         self._checker = Checker(
             check,
             effect.stage,
@@ -168,9 +169,12 @@ class AttemptShell:
             is_over=lambda: not is_known or end.is_set() or (was_alive and (run.has_exited or run.is_gone)),
             shim_pid=None if shim is None else shim.pid,
             sessions=self._sessions,
-            switch=self._starter.switch(),
+            switch=self._switch(),
             in_container=None if container is None else partial(container.session_request, was_alive),
         )
+
+    def _switch(self) -> dict[str, object]:
+        return self._starter.switch() | confinement_in(self._context.content)
 
     def pull_next(self, effect: messages.PullNext) -> None:
         self._starter.image.pull_next(effect.image)

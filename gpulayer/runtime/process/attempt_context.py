@@ -69,6 +69,7 @@ class Services:
     report: Callable[[ImagePulled], None]
     count_check: Callable[[AttemptId, CheckOutcome], None]
     secret_keys: SecretKeys = field(default_factory=SecretKeys)
+    isolates_gpus: bool = False
     cgroup_base: CgroupBase | None = None
     limit_groups: LimitGroups = field(default_factory=LimitGroups)
     leased_since: float = 0.0  # when the last granted lease renewal was requested (CLOCK_BOOTTIME)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import sys
 from collections.abc import Mapping
 from itertools import zip_longest
 from types import MappingProxyType
@@ -15,6 +16,7 @@ from gpulayer.core.replica.gpu_ids import GpuNames, cuda_uuid
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.replica import Gang
 from gpulayer.model.units import MILLI
+from gpulayer.runtime.net.interfaces import GangInterface
 from gpulayer.shim.account import Account, temporary_directory
 
 # What a login shell would provide. The daemon's other variables (sockets, tokens, watchdog) must not leak into runs.
@@ -23,6 +25,8 @@ INHERITED_PREFIX = "LC_"
 PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _OF_THE_IMAGE = ("PATH", "LD_LIBRARY_PATH", "HOME")
 _UUIDS_ONLY = GpuNames()
+# A job's account can often run the interpreter although it cannot enter the daemon's virtual environment.
+_PYTHON = os.path.realpath(sys.executable)
 
 
 def with_user(environment: Mapping[str, str]) -> dict[str, str]:
@@ -53,7 +57,7 @@ def run_environment(
     secrets: Mapping[str, str] = MappingProxyType({}),
     volumes: Mapping[str, str] = MappingProxyType({}),
     gpus: GpuNames = _UUIDS_ONLY,
-    interface: str | None = None,
+    interface: GangInterface | None = None,
     has_own_user: bool = False,
     account: Account | None = None,
 ) -> dict[str, str]:
@@ -108,7 +112,9 @@ def run_environment(
         convenient |= _rendezvous(assignment.gang, assignment.replica.index, processes=len(held) or 1)
         if interface is not None:
             # Gloo would listen on the hostname's address, which is 127.0.1.1 on many hosts.
-            convenient["GLOO_SOCKET_IFNAME"] = interface
+            convenient["GLOO_SOCKET_IFNAME"] = interface.name
+            if interface.suits_nccl:
+                convenient["NCCL_SOCKET_IFNAME"] = f"={interface.name}"  # without `=`, eth1 also matches eth10
         fixed["GPULAYER_PEERS"] = ",".join(assignment.gang.peers)
     if spec.kind == "service":
         # Also set while the service is not exposed, because exposing it restarts nothing.
@@ -134,6 +140,7 @@ def run_environment(
         of_node = {name: value for name, value in node_env.items() if name not in _OF_THE_IMAGE}
         defaults = {} if has_own_user else {**logins, "HOME": f"{sandbox}/work"}
         return {**defaults, **convenient, **of_node, **dict(spec.env), **secrets, **fixed}
+    fixed["GPULAYER_PYTHON"] = _PYTHON
     return {"PATH": PATH_DEFAULT, **inherited, **convenient, **node_env, **dict(spec.env), **secrets, **fixed}
 
 

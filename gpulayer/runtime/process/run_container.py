@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import secrets
 import stat
 from collections.abc import Mapping, Sequence
@@ -11,11 +12,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from gpulayer.core.replica.entry_point import starts_with_model, with_address
 from gpulayer.core.replica.gpu_ids import cuda_uuid
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.image import READ_ONLY, has_program
 from gpulayer.model.secret import variable_of
+from gpulayer.runtime.accelerators.device_files import nvidia_files, rdma_files
+from gpulayer.runtime.accelerators.host_root import host_root
 from gpulayer.runtime.containers.client import LocalImage
 from gpulayer.runtime.containers.commands import (
     SECRETS_PATH,
@@ -24,6 +28,7 @@ from gpulayer.runtime.containers.commands import (
     Engine,
     Invocation,
     Mount,
+    needs_group,
     streams_of_session,
 )
 from gpulayer.runtime.process.attempt_context import AttemptContext
@@ -67,8 +72,11 @@ class RunContainer:
 
     def start_request(self, argv: Sequence[str], image: LocalImage) -> Json:
         engine, name = self._engine, self._mark.name
-        spec = self._spec(self._mark, self._env, argv)
-        if self._wrapper and not has_program(tuple(argv)):  # the wrapper replaces the entry point
+        is_model = bool(image.entry_point) and starts_with_model(argv) and not self._may_be_file(argv[0])
+        if is_arguments := is_model or not has_program(tuple(argv)):
+            argv = with_address(argv, self._env)
+        spec = self._spec(self._mark, self._env, () if is_arguments else argv)
+        if is_model or (is_arguments and self._wrapper):  # the engine would not run the entry point
             argv = (*image.entry_point, *(argv or image.command))
             if not has_program(argv):
                 raise InvalidRequest("the image has no command", hint="name a program that the image has after --")
@@ -77,6 +85,11 @@ class RunContainer:
         request["env"] |= {key: self._env[key] for key in ("GPULAYER_RUN_ID", "GPULAYER_SANDBOX")}
         exec_argv = engine.exec(name, self._wrapper, {}).argv
         return request | {"container": name, "has_init": engine.has_init, "exec_argv": exec_argv}
+
+    def _may_be_file(self, path: str) -> bool:
+        work = self._context.services.sandboxes.work(self._context.id)
+        # Only the first component is looked up, because the job may have made it a link.
+        return self._order.spec.workdir is not None or os.path.lexists(work / path.partition("/")[0])
 
     def session_request(
         self, is_running: bool, argv: Sequence[str], env: Mapping[str, str], has_terminal: bool
@@ -133,9 +146,14 @@ class RunContainer:
         if account is not None:
             # The engine would look up a numeric group by name first, in a file that the image controls.
             mounts["/etc/group"] = Mount(str(context.directory / "group"), "/etc/group", is_read_only=True)
-        if account is not None and self._engine.kind == "docker" and (closed := list(filter(_needs_group, files))):
+        if account is not None and self._engine.kind == "docker" and (closed := list(filter(needs_group, files))):
             text = f"Docker cannot safely give {account.name} the group that may open {closed[0]}"
             raise Refused(text, hint="use podman on this node, or run the job without --image")
+        uses_cdi = self._engine.kind == "podman" or not nvidia or self._engine.has_cdi_for(nvidia)
+        # systemd does not know the devices that the hook adds, and revokes them at its next daemon-reload.
+        readings = () if uses_cdi else filter(None, (inventory.reading(share.uuid) for share in context.shares))
+        hooked = dict.fromkeys(path for each in readings for path in nvidia_files(host_root(), each))
+        rdma, run_args = rdma_files(host_root()), " ".join(self._engine.run_args)
         return ContainerSpec(
             mark=mark,
             image=self._image,
@@ -144,7 +162,12 @@ class RunContainer:
             mounts=tuple(mounts.values()),
             workdir=spec.workdir or (real if uses_sandbox else None),
             nvidia_uuids=tuple(nvidia),
+            uses_cdi=uses_cdi,
             device_files=tuple(files),
+            open_device_files=(*hooked, *(() if "/dev/infiniband" in run_args else rdma)),
+            memlock_bytes=resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
+            if rdma and "memlock" not in run_args
+            else None,
             device_groups=tuple(os.stat(path).st_gid for path in files if os.path.exists(path)),
             shm_mib=spec.shm_size_mib or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2**21,
             stop_signal=spec.stop_signal,
@@ -157,10 +180,6 @@ class RunContainer:
 
 def _fields(invocation: Invocation) -> Json:
     return {"argv": invocation.argv, "env": invocation.env, "env_file": invocation.env_file, "cwd": "/"}
-
-
-def _needs_group(device: str) -> bool:
-    return os.path.exists(device) and os.stat(device).st_mode & 0o006 != 0o006
 
 
 def check_volumes(volumes: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:

@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from gpulayer.core.orders.lease import lease_until
 from gpulayer.core.replica.engine_output import start_failure
-from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names, gpu_names_in_container
+from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names, gpu_names_in_container, gpu_names_when_isolated
 from gpulayer.core.replica.messages import Order, StartRefused, StartRun
 from gpulayer.model.accounts import reuse_key
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.image import IMAGE_FAILURES
 from gpulayer.model.replica import Reason
-from gpulayer.runtime.net.interfaces import interface_with
+from gpulayer.runtime.net.interfaces import gang_interface
 from gpulayer.runtime.process.adoption import START_HINTS, boottime, run_id_of
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.environment import run_environment
@@ -28,6 +28,7 @@ from gpulayer.runtime.process.ports import NoPort, choose_port
 from gpulayer.runtime.process.reused_directories import link_in
 from gpulayer.runtime.process.run_account import NO_ACCOUNT
 from gpulayer.runtime.process.run_bundle import RunBundle
+from gpulayer.runtime.process.run_confinement import confinement
 from gpulayer.runtime.process.run_container import RunContainer, check_volumes, open_to_any_user, write_group_file
 from gpulayer.runtime.process.run_image import RunImage
 from gpulayer.runtime.process.run_notes import RunNotes
@@ -93,11 +94,10 @@ class RunStarter:
             return None
         if self._services.is_withdrawn(context.id):  # while the devices were being locked
             return Reason(code="cancelled", text="the assignment was withdrawn before the start")
-        gpus = self._gpu_names(order)
-        if gpus.error is not None:
-            return gpus.error
         try:
             link = await self._ensure_shim(order)
+            if (gpus := self._gpu_names(order)).error is not None:
+                return gpus.error
             if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
                 return failure
             has_image_user = self.image.local is not None and not self.image.local.runs_as_root
@@ -256,6 +256,7 @@ class RunStarter:
             # Lets the next daemon relock the devices if both this daemon and the shim die.
             "devices": [{"uuid": share.uuid, "milli": share.milli} for share in context.shares],
             **context.runs_as.recorded,
+            **confinement(context, order),
         }
         key = reuse_key(spec.reuse, spec.requirements.user)
         services.sandboxes.make(context.id, context.content, reuse=key, live=live)
@@ -377,15 +378,17 @@ class RunStarter:
             secrets=self.secrets(order),
             volumes=self._services.volumes,
             gpus=run.gpus or self._gpu_names(order),
-            interface=None if order.assignment.gang is None else interface_with(self._services.advertise),
+            interface=None if order.assignment.gang is None else gang_interface(self._services.advertise),
         )
 
     def _gpu_names(self, order: Order) -> GpuNames:
         services, shares = self._services, self._context.shares
         inventory, kinds = services.devices.inventory, services.devices.kinds(shares)
+        held = [device for share in shares if (device := inventory.device(share.uuid)) is not None]
         if order.spec.image is not None:
-            held = [device for share in shares if (device := inventory.device(share.uuid)) is not None]
             return gpu_names_in_container(order.spec, held, services.gpu_ids)
+        if "denied_devices" in self._context.content:
+            return gpu_names_when_isolated(order.spec, held, default=services.gpu_ids, node_name=services.node_name)
         if "rocm" in kinds:
             return GpuNames(rocm_ids=tuple(inventory.rocm_id(share.uuid) for share in shares))
         found = [inventory.cuda_index(share.uuid) for share in shares]

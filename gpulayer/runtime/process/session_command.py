@@ -44,7 +44,7 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     sessions: Watch[int]
     """The number of commands that are running beside the replica."""
     switch: Mapping[str, Any] = {}
-    """The fields of the keeper's request that select the replica's account."""
+    """The fields of the keeper's request that select the replica's account and confinement."""
     in_container: Callable[[Sequence[str], Mapping[str, str], bool], dict[str, Any]] | None = None
     """Returns the keeper's request for a command, its extra variables, and whether it has a terminal."""
 

@@ -111,6 +111,7 @@ class Supervisor:
         volumes: Mapping[str, str] = MappingProxyType({}),
         devices: Devices,
         gpu_ids: GpuIds = "auto",
+        isolates_gpus: bool = False,
         ports: tuple[int, int] = (20000, 29999),
         rng: Random | None = None,
         nofile: tuple[int, int] | None = None,
@@ -145,7 +146,12 @@ class Supervisor:
         # A daemon that was restored beside the original has the same node id and attempts, but another directory.
         self._place = f"{node_id}-{zlib.crc32(os.fsencode(Sandboxes(data_dir).root.resolve())):08x}"
         self.images = Images(
-            engine, with_user(base_env), owner=self._place, node_name=node_name, changed=engine_changed
+            engine,
+            with_user(base_env),
+            owner=self._place,
+            node_name=node_name,
+            changed=engine_changed,
+            nvidia_uuids=devices.nvidia_uuids,
         )
         image_error = "" if self.images.engine is None else self.images.engine.confinement_error
         self.accounts = NodeAccounts(accounts, accounts_changed, image_error=image_error)
@@ -167,6 +173,7 @@ class Supervisor:
             volumes=volumes,
             devices=devices,
             gpu_ids=gpu_ids,
+            isolates_gpus=isolates_gpus,
             is_withdrawn=is_withdrawn,
             is_exposed=lambda attempt: (order := wanted().get(attempt)) is not None and order.spec.is_exposed,
             live_attempts=self._live_attempts,

@@ -255,3 +255,20 @@ def test_a_refusal_for_a_device_has_no_backoff():
     cluster = placed()
     refuse_all(cluster, Reason(code="device_unavailable"))
     assert cluster.job().waiting_replicas() == [0]
+
+
+def test_after_an_engine_failure_the_nodes_with_the_same_driver_are_avoided_too():
+    def with_cuda(admitted, version):
+        return replace(admitted, capabilities=replace(admitted.capabilities, drivers=(("cuda", version),)))
+
+    old = [with_cuda(node(f"n{number}"), "12.4") for number in range(1, 6)]
+    cluster = placed(None, *old)
+    cluster.do(with_cuda(node("n9", gpus=8), "12.10"))
+    refuse_all(cluster, Reason(code="engine_failed", text="the image needs CUDA 12.8, but the driver is older"))
+    end_backoffs(cluster)
+    cluster.plan()
+    assert cluster.state.nodes[own(cluster).node].name == "n9"
+
+
+def test_a_pin_keeps_its_content_only_once_every_voter_would():
+    assert placed(pin=replace(A, content="c")).job().spec.image_pin == A

@@ -445,3 +445,20 @@ async def test_a_wrong_clock_is_named_in_the_hint(
         nursery.cancel_scope.cancel()
     assert "clock" in said
     assert "firewall" not in said
+
+
+@pytest.mark.parametrize("is_listening", [True, False])
+async def test_only_a_closed_port_is_blamed_on_a_firewall(
+    capfd: pytest.CaptureFixture[str], is_listening: bool
+) -> None:
+    said = ""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        port = silent.getsockname()[1] if is_listening else free_port()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(joined, Seed("127.0.0.1", port), token=A_TOKEN))
+            with trio.fail_after(SECONDS_MAX):
+                while "join.no_answer" not in (said := said + "".join(capfd.readouterr())):  # noqa: ASYNC110
+                    await trio.sleep(0.02)
+            nursery.cancel_scope.cancel()
+    assert ("busy" in said, f"firewall allows port {port}" in said) == (is_listening, not is_listening)
+    assert "7451" not in said

@@ -133,6 +133,7 @@ def test_a_gpu_is_told_with_all_that_the_driver_knows(fake: FakeNvml) -> None:
         compute_capability="9.0",
         pci_bus_id="0000:01:00.0",
         numa_node=1,
+        minor=0,
         processes=(DeviceProcess(pid=4711, memory_mib=20480), DeviceProcess(pid=4712)),
         process_count=2,
         busy_percent=0,
@@ -1028,10 +1029,10 @@ def test_an_idle_mps_server_is_not_listed(fake: FakeNvml, tmp_path: Path) -> Non
     assert listed == [([os.getpid()], 1), ([server.pid], 1)]
 
 
-def test_a_gpu_with_unified_memory_has_the_hosts_memory(fake: FakeNvml) -> None:
+def test_a_gpu_with_unified_memory_has_most_of_the_hosts_memory(fake: FakeNvml) -> None:
     fake.on("nvmlDeviceGetMemoryInfo", "error", 3, gpu=0)
     unified, discrete = once(fake).devices
-    assert unified.memory_mib == os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2**20
+    assert unified.memory_mib == os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2**20 * 7 // 8
     assert (unified.shares_host_memory, discrete.shares_host_memory, unified.problems) == (True, False, ())
 
 

@@ -182,3 +182,11 @@ def test_a_file_without_end_is_read_up_to_a_bound(kernel: Kernel) -> None:
     kernel.write("proc/self/mountinfo", b"x" * (READ_BYTES_MAX + 10))
     (note,) = kernel.detect().undetected
     pin(note, kernel.root)
+
+
+@pytest.mark.parametrize(("arch", "memory_gib"), [("arm64", 32), ("amd64", 64)])
+def test_the_memory_of_a_coherent_gpu_is_not_also_the_hosts(kernel: Kernel, arch: str, memory_gib: int) -> None:
+    kernel.write("sys/devices/system/node/node1/cpulist", "\n")
+    kernel.write("sys/module/nvidia/version", "570.86.15\n")
+    host = detect_host(kernel.root, proc=f"{kernel.root}/proc", sys=f"{kernel.root}/sys", arch=arch)
+    assert (host.memory_all_mib, host.memory_mib) == (64 * 1024, memory_gib * 1024)

@@ -10,7 +10,7 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.runtime.host import diagnosis
+from gpulayer.runtime.host import diagnosis, environments
 from gpulayer.runtime.host.detect import detect_host
 from tests.configs import clean_environment
 from tests.wording import pin
@@ -82,3 +82,25 @@ def test_network_findings_name_the_nodes_and_the_ports():
     findings = list(diagnosis.check_network(report))
     assert [each.status for each in findings] == ["ok", "error", "ok", "warning"]
     pin(summary(findings))
+
+
+def test_a_user_whose_shared_memory_logind_deletes_is_warned(tmp_path):
+    def warns(*paths, text=""):
+        for path in paths:
+            (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / path).write_text(text)
+        return [bool(list(environments.check_shared_memory(uid, tmp_path))) for uid in (0, 65534)]
+
+    assert warns() == [False, False]
+    assert warns("run/systemd/users/1", "etc/systemd/logind.conf", text="#RemoveIPC=no") == [False, True]
+    assert warns("etc/systemd/logind.conf.d/ipc.conf", text="RemoveIPC = no") == [False, False]
+    assert warns("etc/systemd/logind.conf.d/later.conf", text="RemoveIPC=yes") == [False, True]
+    assert warns("var/lib/systemd/linger/nobody") == [False, False]
+
+
+def test_selinux_is_reported_only_for_a_program_in_a_home_directory(tmp_path):
+    (enforce := tmp_path / "sys/fs/selinux/enforce").parent.mkdir(parents=True)
+    for mode, expected in (("0", [0, 0]), ("1", [1, 0])):
+        enforce.write_text(mode)
+        paths = ("/home/a/venv/bin/gpulayer", "/usr/local/bin/gpulayer")
+        assert [len(list(environments.check_selinux(path, tmp_path))) for path in paths] == expected

@@ -1,0 +1,200 @@
+"""Test the free GPUs and the network of some nodes with real jobs, for `gpulayer doctor --gpus`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec import Struct
+
+from gpulayer.cli.doctor.probe_jobs import NO_PYTHON, ProbeJob, ProbeJobs, probe_jobs
+from gpulayer.client.sync import Client
+from gpulayer.core.diagnosis.facts import read_facts
+from gpulayer.core.diagnosis.gpu import SLOW_HINT, GpuFacts, failure_of, slow_ones
+from gpulayer.core.diagnosis.network import NetworkFacts, network_findings
+from gpulayer.model.finding import Finding, Status
+from gpulayer.wire.api.jobs import ReplicaJson
+from gpulayer.wire.api.node_types import NodeDevice, NodeJson
+
+RENDEZVOUS_SECONDS = 8.0
+# The longest that probes/network.py takes: two rendezvous, a connection and its payload, and the wait for the others.
+NETWORK_SECONDS = 3 * RENDEZVOUS_SECONDS + 20.0
+# Generous. They show that a limited job can use the GPU.
+_LIMITS: dict[str, dict[str, Any]] = {
+    "memory": {"memory_limit": "4GiB"},
+    "cpu": {"cpu_limit": 4},
+    "pids": {"pids_limit": 4096},
+}
+_NO_IMAGE = ("image_unavailable", "pull_failed", "pulling")
+
+
+class Result(Struct, frozen=True):
+    finding: Finding
+    node: str | None = None
+    gpu: NodeDevice | None = None
+    engine: str | None = None
+    """The container engine through which the test ran."""
+    copy_bytes_per_second: float | None = None
+
+
+@dataclass
+class _GpuJob:
+    """One replica for each free GPU of a kind. Replicas are placed together, so each gets another GPU."""
+
+    node: NodeJson
+    gpus: list[NodeDevice]
+    engine: str | None
+    probe: ProbeJob
+
+
+def test_nodes(
+    client: Client, nodes: Sequence[NodeJson], *, is_all: bool, image: str | None, seconds: float
+) -> list[Result]:
+    """Return the results for one node or for all. With an `image`, the GPUs are also tested in containers."""
+    results = [each for node in nodes for each in _untested(node)]
+    open_nodes = [node for node in nodes if not _why_closed(node)]
+    if not open_nodes:
+        return results
+    with probe_jobs(client) as jobs:
+        # A gang cannot name its nodes, but one that is as large as the cluster has them all.
+        place = {"nodes": len(open_nodes)} if is_all else {"node": open_nodes[0]["name"]}
+        gang = jobs.submit("network", [str(RENDEZVOUS_SECONDS)], NETWORK_SECONDS, **place)
+        results += _test_gpus(jobs, open_nodes, None, seconds)
+        if image is not None:
+            results += (each for node in open_nodes for each in _unusable_engine(node))
+            fresh = {node["id"]: node for node in client.nodes()}  # the queue may have taken GPUs meanwhile
+            able = [fresh.get(node["id"], node) for node in open_nodes if _engine_of(node)]
+            results += _test_gpus(jobs, able, image, seconds)
+        jobs.wait([gang])
+        results += _network_results(gang)
+    return sorted(results, key=lambda each: (each.node is None, each.node or ""))
+
+
+def _why_closed(node: NodeJson) -> str:
+    return (
+        f"it is {node['state']}" if node["state"] != "alive" else ", ".join(f"it is {each}" for each in node["marks"])
+    )
+
+
+def _engine_of(node: NodeJson) -> str | None:
+    found = node.get("containers")
+    return found["engine"] if found and not found["error"] else None
+
+
+def _is_free(gpu: NodeDevice) -> bool:
+    return gpu["kind"] in ("cuda", "rocm") and not (
+        gpu["unhealthy"] or gpu["blocked"] or gpu["foreign"] or gpu["held_by"]
+    )
+
+
+def _untested(node: NodeJson) -> Iterator[Result]:
+    name, gpus = node["name"], [each for each in node["devices"] if each["kind"] != "cpu"]
+    if why := _why_closed(node):
+        hint = f"see `gpulayer node status {name}`; only a node that takes jobs can be tested"
+        yield Result(
+            Finding("node", "skipped" if node["state"] == "alive" else "warning", f"not tested: {why}", hint), name
+        )
+        return
+    if node["gpu_detect"] == "error":
+        text = "; ".join(node["undetected"]) or "the driver cannot be read"
+        yield Result(Finding("driver", "error", text, "run `gpulayer doctor` on the node"), name)
+    elif not gpus:
+        yield Result(Finding("driver", "warning", "no GPU to test", "if the node has GPUs, install their driver"), name)
+    for gpu in gpus:
+        if gpu["unhealthy"]:
+            finding = Finding("gpu", "error", f"unhealthy: {gpu['unhealthy']}", "see the remedies in docs/gpus.md")
+        elif gpu["held_by"] or gpu["foreign"]:
+            finding = Finding("gpu", "skipped", "busy with a job" if gpu["held_by"] else "busy with another program")
+        elif not _is_free(gpu):
+            finding = Finding("gpu", "skipped", "blocked" if gpu["blocked"] else f"no test for the kind {gpu['kind']}")
+        else:
+            continue
+        yield Result(finding, name, gpu)
+
+
+def _unusable_engine(node: NodeJson) -> Iterator[Result]:
+    if (found := node.get("containers")) and found["error"]:
+        hint = "run `gpulayer doctor` on the node"
+        yield Result(Finding("engine", "warning", f"containers were not tested: {found['error']}", hint), node["name"])
+
+
+def _test_gpus(jobs: ProbeJobs, nodes: Sequence[NodeJson], image: str | None, seconds: float) -> list[Result]:
+    submitted = []
+    for node in nodes:
+        limits = {key: value for name in node.get("limits") or () for key, value in _LIMITS.get(name, {}).items()}
+        for kind in ("cuda", "rocm"):
+            if gpus := [each for each in node["devices"] if each["kind"] == kind and _is_free(each)]:
+                needs = {"node": node["name"], "accelerator": kind, "gpus": 1, "replicas": len(gpus), "spread": "any"}
+                probe = jobs.submit(
+                    "gpu", [kind, str(seconds)], seconds, image=image, on_replica_end="keep", **needs, **limits
+                )
+                submitted.append(_GpuJob(node, gpus, image and _engine_of(node), probe))
+    jobs.wait([each.probe for each in submitted])
+    return [result for each in submitted for result in _gpu_results(each)]
+
+
+def _gpu_results(job: _GpuJob) -> Iterator[Result]:
+    name, probe = job.node["name"], job.probe
+    replicas = probe.status["replicas"] if probe.status else []
+    if not probe.output:
+        yield Result(_not_run(probe, "gpu", f"{len(job.gpus)} free GPUs were", job.engine), name, None, job.engine)
+        return
+    by_uuid = {each["uuid"]: each for each in job.node["devices"]}
+    read = [(each, read_facts(GpuFacts, probe.output.get(each["index"], ()))) for each in replicas]
+    ran, facts = {found.assigned: each for each, found in read}, {found.assigned: found for _, found in read}
+    if "" in ran:
+        text = f"a replica did not run its test: {probe.problem or _end(ran[''])}"
+        yield Result(Finding("gpu", "warning", text, "run the test again"), name, None, job.engine)
+    speeds = defaultdict[str, dict[str, float]](dict)
+    for uuid in facts.keys() & by_uuid.keys():
+        if facts[uuid].copy_bytes_per_second:
+            speeds[by_uuid[uuid]["model"]][uuid] = facts[uuid].copy_bytes_per_second
+    slow = {uuid: usual for siblings in speeds.values() for uuid, usual in slow_ones(siblings).items()}
+    for uuid, gpu in by_uuid.items():
+        if uuid not in ran:
+            if gpu in job.gpus:
+                yield Result(Finding("gpu", "skipped", "no test ran on it"), name, gpu, job.engine)
+            continue
+        speed, in_container = facts[uuid].copy_bytes_per_second, job.engine is not None
+        finding = failure_of(
+            facts[uuid], kind=gpu["kind"], uuid=uuid, in_container=in_container, ending=_end(ran[uuid])
+        )
+        if finding is None and uuid in slow:
+            text = f"copies only {speed / 1e9:.1f} GB/s from the host, and its siblings {slow[uuid] / 1e9:.1f} GB/s"
+            finding = Finding("gpu", "warning", text, SLOW_HINT)
+        finding = finding or Finding("gpu", "ok", f"passed; copies {speed / 1e9:.1f} GB/s from the host")
+        yield Result(finding, name, gpu, job.engine, speed or None)
+
+
+def _end(replica: ReplicaJson) -> str:
+    found = replica["reason"] or replica["last_exit"]
+    return found["text"] if found else replica["state"]
+
+
+def _not_run(probe: ProbeJob, check: str, subject: str, engine: str | None = None) -> Finding:
+    """Explain a job that produced no facts."""
+    replicas = probe.status["replicas"] if probe.status else []
+    reason = next((each["reason"] for each in replicas if each["reason"]), None)
+    code, why = reason["code"] if reason else "", probe.problem or (reason["text"] if reason else "it has no output")
+    status: Status = "warning"
+    if any(each["last_exit"] and each["last_exit"]["code"] == NO_PYTHON for each in replicas):
+        why = f"{'the image' if engine else 'the job'} has no Python 3.8 or newer"
+        hint = "pass an image that has one with --image" if engine else "install python3 where jobs can run it"
+    elif code in _NO_IMAGE:
+        hint = "pass an image that has Python with --image, or use --no-containers"
+    elif all(each["state"] == "waiting" and not each["attempt"] for each in replicas):
+        hint = "run the test again when there is room, or with a token whose quota allows it"
+    else:
+        status, hint = "error", (reason and reason["hint"]) or "run `gpulayer doctor` on the node"
+    return Finding(check, status, f"{subject} not tested: {why}", hint)
+
+
+def _network_results(probe: ProbeJob) -> Iterator[Result]:
+    replicas = probe.status["replicas"] if probe.status else []
+    if not replicas or any(each["index"] not in probe.output for each in replicas):
+        yield Result(_not_run(probe, "network", "the network was"))
+        return
+    ranks = [(each["node"] or "", read_facts(NetworkFacts, probe.output[each["index"]])) for each in replicas]
+    yield from (Result(finding, node) for node, finding in network_findings(ranks))

@@ -1,0 +1,22 @@
+"""Read the output of a program in probes/. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TypeVar
+
+import msgspec
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+
+def read_facts(kind: type[T], lines: Iterable[str | bytes]) -> T:
+    """Merge the lines that are valid facts. A driver may print anything in between."""
+    facts, merged = kind(), dict[str, object]()
+    for line in lines:
+        with suppress(ValueError, TypeError, RecursionError, msgspec.ValidationError):
+            more = {**merged, **json.loads(line)}
+            facts, merged = msgspec.convert(more, kind), more
+    return facts

@@ -1,0 +1,13 @@
+"""Find the directory below which the GPU drivers' files in /sys, /proc and /dev are read."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+# Tests point this variable at a directory with fake ones.
+ROOT_VARIABLE = "GPULAYER_TEST_HOST_ROOT"
+
+
+def host_root(root: str = "/") -> Path:
+    return Path(os.environ.get(ROOT_VARIABLE) or root)

@@ -1,0 +1,52 @@
+"""Decide what a new shim confines its runs to: the device files of their GPUs, and a private /dev/shm.
+
+attempt.json keeps both decisions, so they hold for the shim's lifetime, whatever a later daemon's configuration says.
+A container needs neither, because its engine provides both.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+from gpulayer.core.replica.messages import Order
+from gpulayer.runtime.accelerators.device_files import denied_ranges
+from gpulayer.runtime.accelerators.host_root import host_root
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.shim_link import Json
+from gpulayer.shim import shared_memory
+
+# CUDA's Multi-Process Service shares memory with its clients through the host's /dev/shm.
+_MPS_VARIABLE, _MPS_DIRECTORY = "CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"
+
+
+def confinement(context: AttemptContext, order: Order) -> Json:
+    """Return the keys for attempt.json. Blocks, and raises OSError."""
+    keys: Json = {}
+    if order.spec.image is None and context.services.isolates_gpus:
+        held = []
+        for share in context.shares:
+            if (reading := context.services.devices.inventory.reading(share.uuid)) is not None:
+                held.append(reading)
+            elif context.services.devices.kinds([share]) & {"cuda", "rocm"}:
+                raise OSError(errno.ENODEV, f"gpu_isolation is on, but no driver reports {share.uuid}")
+        keys["denied_devices"] = denied_ranges(host_root(), held)
+    if order.spec.image is None and context.runs_as.account is not None and not _needs_host_shm(context, order):
+        keys["private_shm"] = True
+    return keys
+
+
+def confinement_in(content: Json) -> Json:
+    """Return those keys of an attempt.json, which a keeper needs too."""
+    return {key: content[key] for key in ("denied_devices", "private_shm") if key in content}
+
+
+def _needs_host_shm(context: AttemptContext, order: Order) -> bool:
+    services, spec = context.services, order.spec
+    if _MPS_VARIABLE in services.node_env or _MPS_VARIABLE in dict(spec.env) or os.path.exists(_MPS_DIRECTORY):
+        return True
+    paths = (context.directory, spec.workdir, *map(services.volumes.get, spec.requirements.volume_names))
+    # The paths are not resolved, because a dead file system would hang the start.
+    inside = any(Path(os.path.normpath(path)).is_relative_to(shared_memory.PATH) for path in paths if path)
+    return inside or not os.path.isdir(shared_memory.PATH)
