@@ -124,7 +124,7 @@ def test_limits_without_an_effect_are_pointed_out(daemon):
     said = run(daemon, "submit --detach --completions 2 --parallelism 3 --max-failures 4 --preemptible -- true")
     assert "--parallelism 3 is never reached" in said
     assert "--max-failures 4 is never reached" in said
-    assert "only jobs with --priority above 50 preempt this job" in said
+    assert "only jobs with --priority above 50, and services with waiting requests, preempt this job" in said
     (daemon.home / "job.sh").write_text("#!/bin/sh\n#SBATCH --array=0-3\ntrue\n")
     assert "the #SBATCH lines of job.sh are ignored" in run(daemon, "submit --detach -- bash job.sh")
 

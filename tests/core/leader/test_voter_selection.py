@@ -906,8 +906,10 @@ def test_whatever_happens_it_takes_no_majority_away_and_comes_to_rest_as_it_shou
     for node in sorted(led.nodes):
         life.well(node)
         led.set(node, is_draining=False, conditions=())
+    if not led.config.has_majority([node for node in led.config.voters if node in led.nodes]):
+        return  # most voters were removed before they could be replaced, which an operator must repair
     if not life.has_majority():
-        return  # voters were removed while down, which an operator must repair
+        return  # the same, with voters that were removed while down
     changes = life.live(2 * COUNTED_FOR, step=60.0)
     assert changes <= 40
     assert life.twin.explain() == led.machine.explain()
