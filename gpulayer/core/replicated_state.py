@@ -80,6 +80,7 @@ ReplicatedStateEvent: TypeAlias = (
     | raft.Unreachable
     | raft.Restarted
     | raft.Vouched
+    | raft.Strained
     | Tick
 )
 

@@ -326,6 +326,7 @@ class Daemon:
             transport=SessionTransport(
                 send=self._context.send,
                 reach=self._context.reach,
+                members=self._context.member_count,
                 voters=self._context.voters,
                 on_leader=self._leader_changed,
             ),
@@ -369,6 +370,7 @@ class Daemon:
             on_member=self._leadership.member_changed,
             on_record=self._leadership.record_changed,
             on_change=self._changes.notify,
+            on_strain=lambda factor: self._context.raft.strained(factor),  # it may be replaced
             on_join=self._context.session.admit,
             on_bulk=self._router.serve_stream,
             is_led=lambda: self._context.session.is_current,

@@ -99,6 +99,9 @@ class NodeContext:
             return True
         return self.mesh is not None and self.mesh.reach(node)
 
+    def member_count(self) -> int:
+        return 1 if self.mesh is None else len(self.mesh.gossip.members())
+
     def voters(self) -> Collection[NodeId]:
         """Return the other nodes that may be alive and whose records say that they vote."""
         if self.mesh is None:

@@ -9,7 +9,6 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from typing import Generic, Protocol, TypeVar
 
 import trio
@@ -52,6 +51,7 @@ class Inbox(Generic[E]):
         self._most = most
         self._taker = trio.lowlevel.ParkingLot()
         self._is_woken = False
+        self._waiting: tuple[Callable[[E], float], trio.CancelScope] | None = None
 
     def __len__(self) -> int:
         return len(self._events)
@@ -63,19 +63,39 @@ class Inbox(Generic[E]):
         self._events.append(event)
         self._taker.unpark()
 
+    def hand_over(self, event: E) -> None:
+        """Have an idle consumer handle the event at once, in the caller's task; otherwise queue it.
+
+        This saves a turn of the event loop, which costs more than most events. The caller must not be a callback.
+        """
+        waiting, self._waiting = self._waiting, None
+        if waiting is None or self._events:
+            self.put_nowait(event)
+        else:
+            handle, timer = waiting
+            timer.deadline = handle(event)
+        self._waiting = waiting
+
     def wake(self) -> None:
         """Make `take` return even without events, because the deadline has changed."""
         self._is_woken = True
         self._taker.unpark()
 
-    async def take(self, *, at_most: int, until: float) -> list[E]:
-        """Wait for events and return them. Return [] once `until` has passed, or after `wake`."""
+    async def take(self, *, at_most: int, until: float, handle: Callable[[E], float] | None = None) -> list[E]:
+        """Wait for events and return them. Return [] once `until` has passed, or after `wake`.
+
+        Meanwhile, `handle` gets the events of `hand_over`, and returns the new `until`.
+        """
         if self._events:
             await trio.lowlevel.checkpoint()
         else:
-            with trio.move_on_at(until) if until < math.inf else nullcontext():
-                while not self._events and not self._is_woken:
-                    await self._taker.park()
+            with trio.CancelScope(deadline=until) as timer:
+                self._waiting = None if handle is None else (handle, timer)
+                try:
+                    while not self._events and not self._is_woken:
+                        await self._taker.park()
+                finally:
+                    self._waiting = None
         self._is_woken = False
         return self.take_nowait(at_most)
 
@@ -127,16 +147,21 @@ async def drive(
     """
     sleep = HostSleep(uptime)
     sleep.since_last_call()
-    while True:
-        events = await inbox.take(at_most=EVENTS_PER_TURN, until=core.deadline)
+
+    def handle(*events: E) -> float:
         if slept is not None and (seconds := sleep.since_last_call()) > SLEPT_SECONDS_MIN:
-            events.insert(0, slept(seconds))
-        if refill is not None and now() >= core.deadline:
-            refill()
-            events += inbox.take_nowait(EVENTS_PER_TURN)
+            events = (slept(seconds), *events)
         for event in events:
             for effect in core.step(event, now()):
                 perform(effect)
+        return core.deadline
+
+    while True:
+        events = await inbox.take(at_most=EVENTS_PER_TURN, until=core.deadline, handle=handle)
+        if refill is not None and now() >= core.deadline:
+            refill()
+            events += inbox.take_nowait(EVENTS_PER_TURN)
+        handle(*events)
         # Tick only after draining the inbox, so that a late loop does not suspect peers whose messages are waiting.
         if now() >= core.deadline:
             for effect in core.step(Tick(), now()):

@@ -129,3 +129,25 @@ async def test_waiting_for_a_state_ends_when_it_is_reached(nursery: trio.Nursery
 async def test_a_state_that_holds_already_is_not_waited_for() -> None:
     with trio.fail_after(60):
         assert await Watch("ready").wait_for(lambda value: value == "ready") == "ready"
+
+
+async def test_an_event_that_is_handed_over_is_handled_at_once_and_keeps_the_order_and_the_deadline(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    inbox: Inbox[str] = Inbox()
+    done: list[str] = []
+
+    def perform(effect: tuple[str, float]) -> None:
+        done.append(effect[0])
+        if effect[0] == "a":
+            inbox.hand_over("b")
+
+    nursery.start_soon(drive, Countdown(), inbox, perform)
+    await trio.testing.wait_all_tasks_blocked()
+    inbox.hand_over("alarm")
+    assert done == ["alarm", "alarm!"]
+    await trio.sleep(3)
+    inbox.hand_over("a")
+    inbox.hand_over("c")
+    await trio.testing.wait_all_tasks_blocked()
+    assert done[2:] == ["tick", "a", "a!", "b", "b!", "c", "c!"]

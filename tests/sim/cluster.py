@@ -16,6 +16,7 @@ from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId, node_id
 from gpulayer.model.member import MemberState, Run
 from gpulayer.model.trust import GossipKey, KeyRing
+from tests.sim.cpu import SharedCpu
 from tests.sim.network import Network
 from tests.sim.processes import CoreMaker, Disk, Host, Process
 from tests.sim.timeline import Timeline
@@ -50,6 +51,8 @@ class Cluster:
         self.profile = profile or Profile()
         self.make_core = make_core
         self.timeline = Timeline()
+        self.cpu: SharedCpu | None = None
+        """None: every step is instant."""
         self.chance = self.stream("cluster")
         self.network = Network(self.timeline, self.stream("network"))
         self.id = f"c-{self.chance.getrandbits(64):016x}"

@@ -39,6 +39,7 @@ from gpulayer.core.gossip.messages import (
     SetRegistry,
     SetSeeds,
     SetSelf,
+    StrainChanged,
     Suspended,
     Warned,
 )
@@ -235,7 +236,16 @@ class Process:
         if self.has_ended:
             return
         self._inbox.append(item)
-        if not self.is_asleep:
+        self._run_soon()
+
+    def _run_soon(self) -> None:
+        if self.cluster.cpu is None:
+            self._run_if_awake()
+        else:
+            self.cluster.cpu.schedule(self._run_if_awake)
+
+    def _run_if_awake(self) -> None:
+        if not self.has_ended and not self.is_asleep:
             self._turn()
 
     def _receive(self, event: GossipEvent) -> None:
@@ -273,8 +283,9 @@ class Process:
     def _wake(self, due: float) -> None:
         if due >= self._wake_at:
             self._wake_at = float("inf")
-        if not self.has_ended and not self.is_asleep:
-            self._turn()
+        elif self.cluster.cpu is not None:
+            return  # a real timer would have been cancelled
+        self._run_soon()
 
     def pause(self, seconds: float) -> None:
         """Pause the process, as with SIGSTOP. The kernel keeps receiving."""
@@ -354,6 +365,8 @@ class Process:
 
     def _step(self, event: GossipEvent) -> None:
         effects = self.gossip.step(event, self.local_now)
+        if self.cluster.cpu is not None:
+            self.cluster.cpu.stepped(event, effects)
         if self.cluster.checks is not None:
             self.cluster.checks.stepped(self, event, effects)
         for effect in effects:
@@ -412,6 +425,7 @@ class Process:
         MemberForgotten: _member_forgotten,
         RecordChanged: _record_changed,
         Departed: _depart,
+        StrainChanged: lambda self, effect: None,
         Warned: _warn,
     }
 
@@ -514,7 +528,7 @@ class Process:
     def _connect(self, attempt: Attempt, is_urgent: bool) -> None:
         timeline, network = self.cluster.timeline, self.cluster.network
         timeline.after(URGENT_TIMEOUT if is_urgent else CONNECT_TIMEOUT, self._fail, attempt, "timeout", True)
-        self.host.count_sent(HANDSHAKE_BYTES)
+        self._shake_hands()
         for address in attempt.addresses:
             target = network.host_at(address)
             if self.host.cannot_send:
@@ -527,6 +541,11 @@ class Process:
             else:
                 wait = network.latency(self.host, target) + network.retransmissions(self.host, target)
                 timeline.after(wait, target.process._put, target.process._accept, attempt, address)
+
+    def _shake_hands(self) -> None:
+        self.host.count_sent(HANDSHAKE_BYTES)
+        if self.cluster.cpu is not None:
+            self.cluster.cpu.shook_hands()
 
     def _fail(self, attempt: Attempt, why: str, is_all: bool) -> None:
         attempt.waiting -= 1
@@ -546,7 +565,7 @@ class Process:
         network, opener = self.cluster.network, attempt.process
         if attempt.is_over or opener.has_ended or not network.can_stream(self.host, opener.host):
             return
-        self.host.count_sent(HANDSHAKE_BYTES)
+        self._shake_hands()
         both_ways = network.latency(self.host, opener.host) + network.latency(opener.host, self.host)
         if opener.run.node == self.run.node:
             self._hear_of_double(opener.run)

@@ -29,7 +29,9 @@ def write_daemon(out: Exposition, current: ClusterView) -> None:
     out.sample("loop_lag_seconds_sum", seconds)
     out.sample("loop_lag_seconds_count", count)
 
-    counts = node.metrics.counters()
+    counts = dict(node.metrics.counters())
+    strain = counts.pop("gossip_strain", 1)
+    out.gauge("gossip_strain", "The factor by which overload stretches failure detection; normally 1.", strain)
     # Release 0.1.0 has the two gauges among these counters, so they stay there as well.
     out.counters("peer_total", "Gossip and peer link counters.", ("what",), {(k,): counts[k] for k in sorted(counts)})
     out.gauge("gossip_rumours", "Rumours that this node is spreading.", counts.get("gossip_rumours", 0))

@@ -211,8 +211,15 @@ class Vouched(Struct, frozen=True, kw_only=True):
     """Another member has checked this node's disk against its high-water mark and found no rollback."""
 
 
+class Strained(Struct, frozen=True, kw_only=True):
+    """Gossip finds this node or the cluster overloaded, and stretches its times by this factor."""
+
+    factor: int
+
+
 ConsensusEvent: TypeAlias = (
     Received
+    | Strained
     | Persisted
     | Proposed
     | ProposedTogether

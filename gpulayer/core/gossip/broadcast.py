@@ -165,14 +165,12 @@ class RumourQueue:
 
 
 def _key(rumour: Rumour) -> _Key:
-    """Return a rumour's key: its subject and kind, plus the reporter for suspicions and vouches, which are counted."""
+    """Return a rumour's key: its subject and kind, plus the reporter for suspicions, which are counted."""
     match rumour:
         case Alive(run=run):
             return run.node, "alive"
         case Suspect(node=node, reporter=reporter):
             return node, f"suspect {reporter}"
-        case Vouch(node=node, witness=witness):
-            return node, f"vouch {witness}"
         case _:
             return rumour.node, type(rumour).__name__
 

@@ -14,6 +14,7 @@ from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.messages import CloseLink, Contact
 from gpulayer.core.gossip.settings import Profile
+from gpulayer.core.gossip.strain import Strain
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant
@@ -33,7 +34,8 @@ LEADER_DELAY_MAX = 5.0
 class Contacts:
     """Peer discovery and link upkeep. `rng` chooses the next contact and the jitter."""
 
-    def __init__(self, members: Members, outbox: Outbox, profile: Profile, rng: Random) -> None:
+    def __init__(self, members: Members, outbox: Outbox, profile: Profile, rng: Random, strain: Strain) -> None:
+        self._strain = strain
         self._members = members
         self._outbox = outbox
         self._profile = profile
@@ -133,6 +135,9 @@ class Contacts:
     def has_links(self) -> bool:
         return bool(self._links)
 
+    def is_linked(self, node: NodeId) -> bool:
+        return node in self._links
+
     def used(self, node: NodeId, now: Instant) -> None:
         if node in self._ours:
             self._ours[node] = now
@@ -155,7 +160,8 @@ class Contacts:
     @property
     def _silent_from(self) -> Instant:
         """The time by which some live member should have been heard again."""
-        return Instant(self._members.any_member_seen_at + self._profile.suspicion_min + self._profile.probe_interval)
+        patience = (self._profile.suspicion_min + self._profile.probe_interval) * self._strain.factor
+        return Instant(self._members.any_member_seen_at + patience)
 
     @property
     def _wants_leader(self) -> bool:

@@ -3,6 +3,7 @@
 Pure: events in, effects out, with time and randomness supplied by the caller. This module routes events to its parts:
 - members.py: the member table;
 - detection.py: probes and suspicions;
+- strain.py: slowing down under overload;
 - merge.py and refutation.py: rumours about other members and about this node;
 - broadcast.py: the rumour queue;
 - record_sync.py: record replication and anti-entropy;
@@ -75,6 +76,7 @@ class Gossip:
         self._suspicions = Suspicions(profile)
         self._spread = RumourQueue(profile, size_of)
         self._health = LocalHealth(profile)
+        self._strain = self._health.strain
         self._records = Records(own, profile)
         self._outbox = Outbox(
             self._members, self._suspicions, self._spread, profile, size_of=size_of, room=room, rng=stream()
@@ -88,11 +90,12 @@ class Gossip:
             profile,
             rng=stream(),
             order=stream(),
+            is_linked=lambda node: self._contacts.is_linked(node),  # created below
         )
         self._record_sync = RecordSync(
             self._members, self._outbox, self._spread, self._records, profile, size_of=size_of, rng=stream()
         )
-        self._contacts = Contacts(self._members, self._outbox, profile, stream())
+        self._contacts: Contacts = Contacts(self._members, self._outbox, profile, stream(), self._strain)
         self._departure = Departure(self._members, self._outbox, profile)
         self._refuter = Refuter(self._members, self._spread, self._record_sync, self._outbox, self._health)
         self._tcp_health = TcpHealth(self._members, self._contacts, self._outbox, self._refuter)
@@ -160,8 +163,9 @@ class Gossip:
         return self._outbox.story(node)
 
     def counters(self) -> Mapping[str, int]:
-        """Return the counters since startup, and the current numbers of rumours and suspicions."""
-        return {**self._outbox.counters, "rumours": len(self._spread), "suspected": len(self._suspicions)}
+        """Return the counters since startup, and the current strain and numbers of rumours and suspicions."""
+        current = {"rumours": len(self._spread), "suspected": len(self._suspicions), "strain": self._strain.factor}
+        return {**self._outbox.counters, **current}
 
     def check(self) -> None:
         """Assert the invariants that hold between steps."""
@@ -191,6 +195,7 @@ class Gossip:
         """Handle one event, and return the effects in execution order. `now` must never decrease."""
         assert now >= self._now, (now, self._now)
         self._now = now
+        strain = self._strain.factor
         self._notice_late_wake(now)
         match event:
             case msg.Received():
@@ -222,6 +227,9 @@ class Gossip:
                 self._leave(now)
             case _:
                 assert_never(event)
+        if self._strain.factor != strain:
+            self._suspicions.stretch(self._strain.factor, now)
+            self._outbox.do(msg.StrainChanged(factor=self._strain.factor))
         effects = self._outbox.take()
         kinds = {type(effect) for effect in effects}
         if msg.MemberChanged in kinds:
@@ -255,6 +263,8 @@ class Gossip:
         )
 
     def _tick(self, now: Instant) -> None:
+        self._strain.timer_ran(now - self._due if now > self._due else 0.0, now)
+        self._suspicions.stretch(self._strain.factor, now)  # before any expires
         for node in self._members.reap(now):
             self._forget(node, "tombstone expired", now)
         self._detection.tick(now)
@@ -263,7 +273,7 @@ class Gossip:
         self._tcp_health.tick(now)
         self._departure.tick(now)
         if self._spread.is_pressing and self._members.count > 1 and self._gossip_at <= now:
-            self._gossip_at = Instant(now + self._profile.gossip_interval)
+            self._gossip_at = Instant(now + self._profile.gossip_interval * self._strain.lag)
             self._outbox.gossip(now)
 
     def _notice_late_wake(self, now: Instant) -> None:

@@ -9,7 +9,7 @@ This is SWIM (Das, Gupta, Motivala 2002) with Lifeguard (Dadgar, Phillips, Curre
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Literal
 
@@ -23,7 +23,7 @@ from gpulayer.core.gossip.paths import Paths
 from gpulayer.core.gossip.probe import Probes, Round
 from gpulayer.core.gossip.relaying import Relaying
 from gpulayer.core.gossip.settings import Profile
-from gpulayer.core.gossip.suspicion import Suspicion, Suspicions
+from gpulayer.core.gossip.suspicion import VOUCH_INTERVAL, Suspicion, Suspicions
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import IMPAIRED, DeathCause, Member, MemberState, Run
@@ -47,12 +47,14 @@ class Detection:
         *,
         rng: Random,
         order: Random,
+        is_linked: Callable[[NodeId], bool],
     ) -> None:
         self._members = members
         self._suspicions = suspicions
         self._spread = spread
         self._outbox = outbox
-        self._health = health
+        self._health, self._strain = health, health.strain
+        self._is_linked = is_linked
         self._profile = profile
         self._random = rng
         self.probes = Probes(profile, order)
@@ -153,6 +155,7 @@ class Detection:
             self._health.probe_interval,
             announced_version=self._members.own.version[1],
             is_in_turn=is_in_turn,
+            strain=self._strain.factor,
         )
         if round_ is not None:
             self._outbox.counters["probes"] += 1
@@ -176,9 +179,14 @@ class Detection:
         for address in self._outbox.other_addresses_of(member.id):
             round_.sent += 1
             self._outbox.datagram(member.id, [ping], now, address)
-        self._outbox.frame(member.id, [ping])
+        self._ping_by_link(member.id, ping)
         if round_.is_refused_by_stream:
             self._refused(member, now)
+
+    def _ping_by_link(self, node: NodeId, ping: Ping) -> None:
+        """Under overload, open no link for a probe: a handshake costs both ends as much as dozens of pings."""
+        if self._strain.lag == 1 or self._is_linked(node) or node in self._outbox.over_stream:
+            self._outbox.frame(node, [ping])
 
     def _end_round(self, round_: Round, now: Instant) -> None:
         self.probes.end(round_)
@@ -243,6 +251,8 @@ class Detection:
     def receive_ack(self, ack: Ack, source: Run, at: Address | None, now: Instant) -> None:
         if self._relaying.pass_on(ack, source, now):
             return
+        if at is not None and (seconds := self.probes.round_trip(ack.seq, source.node, now)) is not None:
+            self._strain.acked(source.node, seconds, now)
         round_ = self.probes.get(ack.seq)
         if round_ is None or (round_.target.node, round_.target.epoch) != (ack.node, ack.epoch):
             return
@@ -277,7 +287,7 @@ class Detection:
         vouch = Vouch(
             node=node, epoch=suspicion.run.epoch, incarnation=suspicion.incarnation, witness=self._members.own.id
         )
-        self._spread.add(vouch, now)
+        self._spread_vouch(vouch, suspicion, now, is_refused=is_refused)
         if is_refused:
             # The refusal grace period may end before the next gossip round.
             self._outbox.gossip(now, without=(node,))
@@ -357,7 +367,9 @@ class Detection:
         suspicion = self._suspicions.get(rumour.node)
         assert suspicion is not None
         self._members.suspect(rumour.node, rumour.incarnation, now)
-        if merged is None:
+        # Further reports would not shorten anyone's timeout.
+        reports = suspicion.refused if rumour.reporter in suspicion.refused else suspicion.confirmed
+        if merged is None and len(reports) <= max(needed, self._profile.confirmations):
             self._spread.add(rumour, now)
         if change == "confirmed":
             self._outbox.note(rumour.node, f"suspicion confirmed by {rumour.reporter} ({rumour.cause})", now)
@@ -370,7 +382,7 @@ class Detection:
         # A merged suspicion is not gossiped, so no other member would act as witness.
         if rumour.reporter == own or merged or self._random.random() < self._profile.witnesses / self._members.count:
             least, _ = self._profile.suspicion_bounds(self._members.count)
-            suspicion.pings.extend(Instant(now + least * part / 3) for part in range(3))
+            suspicion.pings.extend(Instant(now + self._strain.factor * least * part / 3) for part in range(3))
 
     def receive_vouch(self, rumour: Vouch, source: Run, now: Instant) -> None:
         if rumour.witness in (self._members.own.id, rumour.node) or rumour.witness not in self._members.all:
@@ -378,8 +390,15 @@ class Detection:
         suspicion = self._suspicions.get(rumour.node)
         if suspicion is None or suspicion.run.epoch != rumour.epoch or rumour.incarnation < suspicion.incarnation:
             return
+        is_refused = bool(suspicion.refused)
         if self._receive_vouch(rumour.node, rumour.witness, now, is_direct=source.node == rumour.witness):
-            self._spread.add(rumour, now)
+            self._spread_vouch(rumour, suspicion, now, is_refused=is_refused)
+
+    def _spread_vouch(self, vouch: Vouch, suspicion: Suspicion, now: Instant, *, is_refused: bool) -> None:
+        """Spread one vouch per interval, however many members hear from the suspect."""
+        if is_refused or now >= suspicion.vouch_spread_at + VOUCH_INTERVAL:
+            suspicion.vouch_spread_at = now
+            self._spread.add(vouch, now)
 
     def _receive_vouch(self, node: NodeId, witness: NodeId, now: Instant, *, is_direct: bool) -> bool:
         suspicion = self._suspicions.get(node)
@@ -397,7 +416,7 @@ class Detection:
             return
         ping = self._members.ping_of(self.probes.next_seq(), member.run)
         self._outbox.datagram(node, [ping], now)
-        self._outbox.frame(node, [ping])
+        self._ping_by_link(node, ping)
 
     def _ask_before_its_end(self, suspicion: Suspicion, now: Instant) -> None:
         """Ping a suspect before declaring it dead. No datagrams are arriving, so we may have missed its refutation."""
@@ -434,8 +453,10 @@ class Detection:
         self._outbox.changed(before, rumour.node, f"declared dead by {rumour.reporter}: {why}", now)
         self._outbox.do(CloseLink(node=rumour.node))
 
-    def alive_again(self, node: NodeId) -> None:
-        """End the suspicion of a member that refuted it or restarted."""
+    def alive_again(self, node: NodeId, now: Instant) -> None:
+        """End the suspicion of a member that refuted it."""
+        if self._suspicions.get(node) is not None:
+            self._strain.refuted(node, now)
         self._suspicions.end(node)
 
     def gone(self, node: NodeId) -> None:

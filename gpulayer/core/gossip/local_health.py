@@ -7,6 +7,7 @@ slows our probes, and makes peers ignore our confirmations.
 from __future__ import annotations
 
 from gpulayer.core.gossip.settings import Profile
+from gpulayer.core.gossip.strain import Strain
 
 
 class LocalHealth:
@@ -14,6 +15,7 @@ class LocalHealth:
 
     def __init__(self, profile: Profile) -> None:
         self._profile = profile
+        self.strain = Strain(profile)
         self.score = 0
 
     @property
@@ -24,7 +26,7 @@ class LocalHealth:
     @property
     def probe_interval(self) -> float:
         """The length of a round in seconds. Lifeguard scales the interval, but not the direct ping's timeout."""
-        return self._profile.probe_interval * (self.score + 1)
+        return self._profile.probe_interval * max(self.score + 1, self.strain.factor)
 
     def better(self) -> None:
         self.score = max(0, self.score - 1)

@@ -26,6 +26,8 @@ from gpulayer.model.units import Instant
 UNKNOWN_ACCUSED_MAX = 64
 # The minimum interval between unsolicited notices to an accused member.
 NOTIFY_INTERVAL = 0.2
+# In members.
+URGENT_JOINS_UP_TO = 32
 
 
 class RumourMerger:
@@ -62,7 +64,7 @@ class RumourMerger:
                 self.joined(before, node, now)
             case MergeResult.CHANGED:
                 assert before is not None
-                self._detection.alive_again(node)
+                self._detection.alive_again(node, now)
                 text = "alive" if before.state == "alive" else f"alive again: refuted being {before.state}"
                 self._outbox.changed(before, node, f"{text} (incarnation {alive.incarnation})", now)
                 if before.state not in ("alive", "suspect"):
@@ -86,7 +88,9 @@ class RumourMerger:
             case _:
                 assert_never(news)
         if news in (MergeResult.JOINED, MergeResult.CHANGED) and is_passed_on:
-            self._spread.add(self._members.rumour_of(node), now)
+            # Nobody waits for a newcomer to a large cluster, so it spreads like a record, mostly on probes.
+            is_urgent = before is not None or self._members.count <= URGENT_JOINS_UP_TO
+            self._spread.add(self._members.rumour_of(node), now, is_urgent=is_urgent)
         self._record_sync.receive_version(node, alive.run.epoch, (alive.gc_version, alive.version), source.node, now)
         if news is MergeResult.JOINED and (unknown := self._strangers.pop(node, None)):
             self.receive_accusation(unknown, source, None, now)
@@ -151,8 +155,12 @@ class RumourMerger:
 
     def receive_members(self, table: SyncMembers, source: Run, now: Instant) -> None:
         """Merge a peer's table. A member that is dead there only becomes suspect here, so that it can refute."""
+        # What a newcomer learns about a large cluster is news to nobody else.
+        is_news = sum(alive.run.node not in self._members.all for alive, _, _ in table.members) <= URGENT_JOINS_UP_TO
         for alive, state, _ in table.members:
-            self.receive_alive(alive, source, now, is_passed_on=state == "alive")
+            self.receive_alive(alive, source, now, is_passed_on=is_news and state == "alive")
+            if not is_news:
+                self._record_sync.keep_quiet_about(alive.run.node)
             member = self._members.get(alive.run.node)
             if member is None or member.run != alive.run or state == "alive" or member.id == self._members.own.id:
                 continue

@@ -364,6 +364,12 @@ class Departed(Struct, frozen=True, kw_only=True):
     acknowledged: int
 
 
+class StrainChanged(Struct, frozen=True, kw_only=True):
+    """Overload now stretches failure detection by this factor (strain.py)."""
+
+    factor: int
+
+
 class Warned(Struct, frozen=True, kw_only=True):
     """A warning for the operator, with a stable code."""
 
@@ -372,5 +378,14 @@ class Warned(Struct, frozen=True, kw_only=True):
 
 
 GossipEffect: TypeAlias = (
-    SendDatagram | SendFrame | Contact | CloseLink | MemberChanged | MemberForgotten | RecordChanged | Departed | Warned
+    SendDatagram
+    | SendFrame
+    | Contact
+    | CloseLink
+    | MemberChanged
+    | MemberForgotten
+    | RecordChanged
+    | Departed
+    | StrainChanged
+    | Warned
 )

@@ -24,6 +24,8 @@ ROUNDS_MAX = 16
 # The limits on concurrent relayed pings, in total and per requester. Excess requests get no response, not even a nack.
 RELAYED_MAX = 256
 RELAYED_PER_ASKER_MAX = ROUNDS_MAX
+# How many direct pings are remembered after their round, so that a late ack still shows its delay.
+PINGS_KEPT = 32
 
 
 @dataclass(slots=True)
@@ -87,6 +89,7 @@ class Probes:
         self._proofs: dict[NodeId, tuple[int, Instant]] = {}
         """For each member's last UDP ack: the record version that we had announced, and the time."""
         self._relayed: dict[int, Relayed] = {}
+        self._pinged: dict[int, tuple[NodeId, Instant]] = {}
         self.next_at: Instant = NEVER
         """When the next scheduled round starts."""
 
@@ -111,16 +114,16 @@ class Probes:
         self, live: Collection[NodeId], is_known_to_live: Callable[[NodeId], bool] = lambda node: False
     ) -> NodeId | None:
         """Return the next member to probe. Each pass is a new shuffle, and skips those known to be alive."""
-        members = set(live)
-        while members:
+        skipped: set[NodeId] = set()
+        while len(skipped) < len(live):
             if not self._order:
-                self._order = sorted(members)
+                self._order = sorted(node for node in live if node not in skipped)
                 self._random.shuffle(self._order)
             target = self._order.pop()
-            if target in members:
+            if target in live and target not in skipped:
                 if not is_known_to_live(target):
                     return target
-                members.discard(target)
+                skipped.add(target)
         return None
 
     def next_seq(self) -> int:
@@ -128,7 +131,14 @@ class Probes:
         return self._seq
 
     def begin(
-        self, target: Member, now: Instant, interval: float, *, is_in_turn: bool, announced_version: int = 0
+        self,
+        target: Member,
+        now: Instant,
+        interval: float,
+        *,
+        is_in_turn: bool,
+        announced_version: int = 0,
+        strain: int = 1,
     ) -> Round | None:
         """Start a round. Return None if the member is already being probed, or too many rounds are running."""
         if len(self._rounds) >= ROUNDS_MAX or self.of(target.id) is not None:
@@ -138,12 +148,21 @@ class Probes:
             seq,
             target.run,
             is_in_turn,
-            indirect_at=Instant(now + min(self._profile.direct_timeout, interval)),
+            indirect_at=Instant(now + min(self._profile.direct_timeout * strain, interval)),
             ends_at=Instant(now + interval),
             announced_version=announced_version,
         )
         self._rounds[seq] = round_
+        self._pinged[seq] = target.id, now
+        if len(self._pinged) > PINGS_KEPT:
+            del self._pinged[next(iter(self._pinged))]
         return round_
+
+    def round_trip(self, seq: int, node: NodeId, now: Instant) -> float | None:
+        """Return the seconds since the direct ping that this ack is the first to answer, or None."""
+        if seq not in self._pinged or self._pinged[seq][0] != node:
+            return None
+        return now - self._pinged.pop(seq)[1]
 
     def of(self, node: NodeId) -> Round | None:
         return next((r for r in self._rounds.values() if r.target.node == node), None)

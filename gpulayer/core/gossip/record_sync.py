@@ -229,6 +229,10 @@ class RecordSync:
             newer = Newer(node=node, epoch=member.run.epoch, gc_version=gc_version, version=version)
             self._spread.add(newer, now, is_urgent=False)
 
+    def keep_quiet_about(self, node: NodeId) -> None:
+        """Do not announce the version that we are about to get."""
+        self._untold.discard(node)
+
     def forget(self, node: NodeId) -> None:
         self._met.pop(node, None)
         self._records.forget(node)

@@ -52,6 +52,12 @@ class Profile(Struct, frozen=True, kw_only=True):
     accusations_window: float = 10.0
     """More than max(min, part · N) local suspicions within the window indicate a local fault."""
     late_wake: float = 0.3
+    timer_late: float = 0.05
+    """Timers that repeatedly run n times this late stretch gossip's times by n (strain.py)."""
+    refuted_per_strain: int = 2
+    """So do n times this many members that recently refuted a suspicion."""
+    strain_life: float = 8.0
+    strain_max: int = 10
     sync_interval: float = 10.0
     reconnect_interval: float = 10.0
     refusal_grace: float = 0.1

@@ -49,6 +49,7 @@ class Suspicion:
     """When each witness's last vouch was accepted."""
     vouched_at: Instant = LONG_AGO
     """When any vouch was last accepted."""
+    vouch_spread_at: Instant = LONG_AGO
     pings: deque[Instant] = field(default_factory=deque)
     """When we ping the suspect as a witness."""
     is_asked: bool = False
@@ -82,6 +83,7 @@ class Suspicions:
         self._all: dict[NodeId, Suspicion] = {}
         self._own: deque[Instant] = deque()
         """When our own probes started suspicions."""
+        self._stretch = 1
 
     def __len__(self) -> int:
         return len(self._all)
@@ -155,7 +157,7 @@ class Suspicions:
         timeout = self._timeout(members, members - len(self._all), len(held.confirmed))
         if held.merged == "dead":
             timeout, _ = self._profile.suspicion_bounds(members)
-        slow = held.timer_from + timeout
+        slow = held.timer_from + timeout * self._stretch
         return Instant(min(slow, held.refused_at + self._profile.refusal_grace))
 
     def deadline(self, members: int) -> Instant:
@@ -171,6 +173,13 @@ class Suspicions:
         for held in self._all.values():
             held.timer_from = Instant(held.timer_from + seconds)
             held.refused_at = Instant(held.refused_at + seconds)
+
+    def stretch(self, factor: int, now: Instant) -> None:
+        """Multiply the timeouts by `factor` from now on. Each timer keeps the fraction that has passed."""
+        if factor != self._stretch:
+            for held in self._all.values():
+                held.timer_from = Instant(now - (now - held.timer_from) * factor / self._stretch)
+            self._stretch = factor
 
     def may_begin(self, members: int, now: Instant) -> bool:
         """Return whether our own probes may start another suspicion."""

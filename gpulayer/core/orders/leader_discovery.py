@@ -6,6 +6,7 @@ assignments, with the leader's id, or with no leader if an election is in progre
 
 from __future__ import annotations
 
+from binascii import crc32
 from collections.abc import Collection
 
 from gpulayer.model.ids import NodeId
@@ -15,6 +16,8 @@ from gpulayer.model.units import NEVER, Duration, Instant
 ANSWER_SECONDS = Duration(1.0)
 # The pause between unsuccessful rounds, while an election finishes.
 PAUSE_SECONDS = Duration(0.2)
+# In a larger cluster, the handshakes of all nodes would delay the election. They wait for it, and ask different voters.
+CROWD = 16
 
 
 class LeaderSearch:
@@ -29,6 +32,8 @@ class LeaderSearch:
         self._first, self._own = first, own
         self._agreed: NodeId | None = None
         self._tried: dict[NodeId, Instant] = {}
+        self._has_lost_leader = False
+        self._not_before = Instant(-NEVER)
         self._missed: NodeId | None = None
         """The node that was most recently unreachable."""
 
@@ -59,10 +64,10 @@ class LeaderSearch:
         if node == self.asked:
             self.asked = None
         if node == self.leader:
-            self.leader = None
+            self.leader, self._has_lost_leader = None, True
 
-    def poll(self, voters: Collection[NodeId], now: Instant) -> None:
-        """Choose the node to ask next, among the `voters` that may be alive."""
+    def poll(self, voters: Collection[NodeId], now: Instant, members: int = 1) -> None:
+        """Choose the node to ask next, among the `voters` that may be alive. `members` is the cluster's size."""
         if self._agreed is not None:
             self._ask_known_leader(self._agreed, now)
             return
@@ -70,6 +75,12 @@ class LeaderSearch:
             return
         if self.asked is not None:
             self.unreached(self.asked)
+        if self._has_lost_leader and members > CROWD:
+            self._not_before = Instant(now + PAUSE_SECONDS)
+        self._has_lost_leader = False
+        if now < self._not_before:
+            self.deadline = self._not_before
+            return
         candidates = {*voters, *([self._first] if self._first is not None and not voters else [])}
         if self.leader is not None:
             candidates.add(self.leader)
@@ -80,7 +91,8 @@ class LeaderSearch:
 
         def merit(node: NodeId) -> tuple[object, ...]:
             """Rank the named leader first, then the node that was asked least recently."""
-            return node != self.leader, node == self._missed, self._tried.get(node, -NEVER), node
+            spread = crc32(f"{self._own}{node}".encode()) if members > CROWD else 0
+            return node != self.leader, node == self._missed, self._tried.get(node, -NEVER), spread, node
 
         chosen = min(fresh, key=merit)
         self._tried[chosen] = now

@@ -92,6 +92,7 @@ class Mesh:
         on_bulk: Callable[[Run, FrameStream], Awaitable[None]],
         is_led: Callable[[], bool],
         feature_level: Callable[[], int] = lambda: 0,
+        on_strain: Callable[[int], None] = lambda factor: None,
         profile: Profile | None = None,
         uptime: Callable[[], float] = uptime,
     ) -> None:
@@ -106,7 +107,7 @@ class Mesh:
         self._own_run, self._uptime, self._is_led, self._feature_level = own, uptime, is_led, feature_level
         self._trust, self._cache, self._seeds, self._listening = trust, cache, tuple(seeds), sockets.links
         self._on_frame, self._on_link, self._on_member = on_frame, on_link, on_member
-        self._on_record, self._on_bulk = on_record, on_bulk
+        self._on_record, self._on_bulk, self._on_strain = on_record, on_bulk, on_strain
         self._inbox: Inbox[swim.GossipEvent] = Inbox()
         self._departed = trio.Event()
         self.gossip = Gossip(
@@ -158,7 +159,7 @@ class Mesh:
         """Gossip until cancelled. Raise Refused if a peer reports that this node is a clone."""
         self.peers.listening_since = trio.current_time()
         async with trio.open_nursery() as nursery:
-            await nursery.start(self.socket.run, self._inbox.put_nowait)
+            await nursery.start(self.socket.run, self._inbox.hand_over)
             nursery.start_soon(self._drive)
             nursery.start_soon(self._cache.run)
             nursery.start_soon(self._expire_removals)
@@ -355,6 +356,8 @@ class Mesh:
             case swim.Departed(acknowledged=acknowledged):
                 log.info("member.departed", acknowledged=acknowledged)
                 self._departed.set()
+            case swim.StrainChanged(factor=factor):
+                self._on_strain(factor)
             case swim.Warned():
                 self._warnings.gossip_warned(effect)
 

@@ -126,7 +126,9 @@ class PeerDirectory:
                 self._log(change, name)
         if after.state == "left":
             self._cache.update((), gone={after.id})
-        elif after.id != self.own:
+        elif after.id != self.own and (
+            before is None or (before.run, before.addresses) != (after.run, after.addresses)
+        ):
             self._remember(after, name)
         self.changed()
 

@@ -386,6 +386,10 @@ class RaftServer:
         if self.replicated is not None and self.failed is None:
             self._inbox.put_nowait(raft.Unreachable(node=node, refused=refused))
 
+    def strained(self, factor: int) -> None:
+        if self.replicated is not None and self.failed is None:
+            self._inbox.put_nowait(raft.Strained(factor=factor))
+
     def restarted(self, node: NodeId) -> None:
         """Take note of a peer's new run. Call this before passing on its messages."""
         if self.replicated is not None and self.failed is None:

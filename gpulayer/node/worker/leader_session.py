@@ -56,6 +56,7 @@ class SessionTransport(Struct, frozen=True, kw_only=True):
     """Returns whether a link is open. If not, it opens one, and `link` reports the result."""
     voters: Callable[[], Collection[NodeId]]
     """Returns the voters that may be alive."""
+    members: Callable[[], int] = lambda: 1
     on_leader: Callable[[NodeId | None], None]
     """Called with the new leader, or None if it is unknown."""
 
@@ -144,7 +145,7 @@ class LeaderSession:
             self._poll_search()
 
     def _poll_search(self) -> None:
-        self._search.poll(self._transport.voters(), now())
+        self._search.poll(self._transport.voters(), now(), self._transport.members())
         asked = self._search.asked
         if asked != self._asked:
             if self._asked is not None:

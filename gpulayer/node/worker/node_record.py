@@ -6,6 +6,7 @@ with the next one.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -49,6 +50,8 @@ PUBLISH_SECONDS = 0.02
 BUSY_PUBLISH_SECONDS = 0.1
 PUBLISH_BURST = 20
 LOAD_SECONDS = 10.0
+# Every node gets every change of a load, so a large cluster measures less often.
+LOAD_SECONDS_PER_NODE = 2.0
 # A network file system responds in milliseconds, or hangs for minutes.
 VOLUME_SECONDS_MAX = 0.5
 # The most threads that hung file systems may hold. Each check of one leaves a thread behind.
@@ -232,9 +235,12 @@ class OwnRecord:
 
     async def _measure_load(self) -> None:
         meter = LoadMeter(self._data_dir)
+        measured_at = -math.inf
         while True:
             await next_tick(LOAD_SECONDS)
-            self._load = meter.measure()
+            every = self._context.member_count() * LOAD_SECONDS_PER_NODE
+            if trio.current_time() - measured_at >= every - LOAD_SECONDS / 2:
+                self._load, measured_at = meter.measure(), trio.current_time()
             free_mib = disk_free_mib(self._data_dir)
             if free_mib is not None:
                 self._room.update(free_mib, sum(order.assignment.disk_mib for order in self._context.orders.values()))

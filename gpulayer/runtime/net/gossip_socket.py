@@ -237,12 +237,13 @@ class GossipSocket:
         if self._deliver is None:
             return 0
         now = self._uptime()  # counts suspension, so that packets queued before it are treated as replays
-        self._read_errors(bound)
         for count in range(DATAGRAMS_PER_TURN):
             try:
                 # Read one extra byte to detect an oversized datagram.
                 data, source = bound.recvfrom(self._gate.packet_bytes_max + 1)
             except BlockingIOError:
+                if not count:  # a queued error keeps the socket readable
+                    self._read_errors(bound)
                 return count
             except OSError as error:
                 # The error belongs to an earlier send, and is also in the error queue.

@@ -8,9 +8,9 @@ import trio
 
 from gpulayer.runtime.ticks import next_tick_at
 
-POLL_SECONDS = 0.5
+POLL_SECONDS = 1.0
 # One minute of samples.
-SAMPLES_KEPT = 120
+SAMPLES_KEPT = 60
 
 
 class LagMonitor:

@@ -13,6 +13,7 @@ from gpulayer.core.consensus.messages import (
     Message,
     Received,
     Removed,
+    Strained,
     TimeoutNow,
     Unreachable,
 )
@@ -550,3 +551,19 @@ def test_an_answer_to_a_heartbeat_is_given_at_once_and_one_to_entries_when_they_
     first = next(at for at, answer in said if answer.durable == index)
     assert first - told[0] >= 0.05
     assert any(at < first and answer.durable < index for at, answer in said) or first - told[0] < 0.1
+
+
+def test_under_overload_a_late_leader_stays_and_a_lost_one_is_still_replaced() -> None:
+    world = World(1, 3)
+    leader = lead(world)
+    term = core(leader).term
+    for machine in world.machines.values():
+        machine.give(Strained(factor=10))
+    world.run(1.0)
+    world.isolate({leader.node}, set(world.machines) - {leader.node})
+    world.run(2.0)
+    world.heal()
+    world.run(2.0)
+    assert (world.leader, core(leader).term) == (leader, term)
+    world.isolate({leader.node}, set(world.machines) - {leader.node})
+    assert world.run(12.0, lambda: world.leader not in (None, leader) and core(leader).role != "leader")

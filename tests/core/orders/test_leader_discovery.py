@@ -93,3 +93,17 @@ def test_when_the_own_log_knows_no_leader_any_more_nobody_is_followed() -> None:
     search.poll((A, B), START)
     search.leader_elected(None)
     assert search.leader is None
+
+
+def test_the_nodes_of_a_large_cluster_wait_for_the_election_and_ask_different_voters() -> None:
+    asked = set()
+    for number in range(20):
+        search = LeaderSearch(A, own=NodeId(f"n{number}"))
+        search.poll((), START, 100)
+        search.confirmed(A)
+        search.unreached(A)
+        search.poll((A, B, C), later(5), 100)
+        assert (search.asked, search.deadline) == (None, later(5) + PAUSE_SECONDS)
+        search.poll((A, B, C), search.deadline, 100)
+        asked.add(search.asked)
+    assert asked == {B, C}

@@ -1,0 +1,75 @@
+"""Slow gossip down while this node or the cluster is overloaded, so that lateness causes less work instead of more.
+
+Without this, missed acks start indirect probes, TLS handshakes, suspicions and refutations, whose cost makes more acks
+late. Three signs count: late timers, slow acks, and suspicions that turned out to be false. One sample or one peer is
+never enough, so a single stall or a single slow host changes nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable
+
+from gpulayer.core.gossip.settings import Profile
+from gpulayer.model.ids import NodeId
+from gpulayer.model.units import Instant
+
+# How many recent timers, and acks of different peers, are considered.
+SAMPLES = 8
+
+
+class _Recent:
+    """The latest value for each of the last few keys."""
+
+    def __init__(self, count_max: int, life: float) -> None:
+        self._count_max, self._life = count_max, life
+        self._samples: dict[Hashable, tuple[Instant, int]] = {}
+
+    def add(self, key: Hashable, value: int, now: Instant) -> None:
+        self._samples.pop(key, None)
+        self._samples[key] = now, value
+        if len(self._samples) > self._count_max:
+            del self._samples[next(iter(self._samples))]
+
+    def values(self, now: Instant) -> list[int]:
+        return [value for at, value in self._samples.values() if now - at < self._life]
+
+    def second_highest(self, now: Instant) -> int:
+        return sorted([1, 1, *self.values(now)])[-2]
+
+
+class Strain:
+    """The factors by which gossip's times are stretched. Both are 1 on a healthy cluster."""
+
+    def __init__(self, profile: Profile) -> None:
+        self._profile = profile
+        self._timers = _Recent(SAMPLES, profile.strain_life)
+        self._acks = _Recent(SAMPLES, profile.strain_life)
+        self._refuted = _Recent(profile.strain_max * profile.refuted_per_strain, profile.strain_life)
+        self._calm_at = Instant(-math.inf)
+        """When the last sign of strain expires."""
+        self.lag = 1
+        """From late timers and slow acks. It spaces the rumour packets, and keeps probes from opening links."""
+        self.factor = 1
+        """From all signs. It stretches probes and suspicions."""
+
+    def timer_ran(self, late: float, now: Instant) -> None:
+        self._add(self._timers, now, late / self._profile.timer_late, now)
+
+    def acked(self, node: NodeId, seconds: float, now: Instant) -> None:
+        """Record a direct ping's round trip. The direct timeout is kept at twice the slow ones."""
+        self._add(self._acks, node, 2 * seconds / self._profile.direct_timeout, now)
+
+    def refuted(self, node: NodeId, now: Instant) -> None:
+        self._add(self._refuted, node, 2, now)
+
+    def _add(self, samples: _Recent, key: Hashable, ratio: float, now: Instant) -> None:
+        if ratio > 1:
+            self._calm_at = Instant(now + self._profile.strain_life)
+        elif now >= self._calm_at:
+            self.lag = self.factor = 1
+            return
+        samples.add(key, math.ceil(ratio), now)
+        most = self._profile.strain_max
+        self.lag = min(most, max(self._timers.second_highest(now), self._acks.second_highest(now)))
+        self.factor = max(self.lag, len(self._refuted.values(now)) // self._profile.refuted_per_strain)
