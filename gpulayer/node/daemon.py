@@ -370,7 +370,7 @@ class Daemon:
             on_member=self._leadership.member_changed,
             on_record=self._leadership.record_changed,
             on_change=self._changes.notify,
-            on_strain=lambda factor: self._context.raft.strained(factor),  # it may be replaced
+            on_strain=self._context.raft.strained,
             on_join=self._context.session.admit,
             on_bulk=self._router.serve_stream,
             is_led=lambda: self._context.session.is_current,

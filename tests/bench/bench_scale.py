@@ -155,26 +155,34 @@ def idle(nodes, what, seconds):
 def place(nodes, count):
     """Return a function that lists where the replicas run."""
     client, began = nodes.client(leader := nodes.leader()), time.monotonic()
-    before = cpu_seconds(pid := nodes.processes[leader].pid)
+    before, elections = cpu_seconds(pid := nodes.processes[leader].pid), nodes.count(rb'"leader.begun"')
     requests = (gpulayer.service(["sleep", "3600"], gpus=1, replicas=count // 8, port=False) for _ in range(8))
     jobs = [client.submit(each).id for each in requests]
 
     def replicas(at=leader):
         return [replica for job in jobs for replica in nodes.client(at).job(job).status()["replicas"]]
 
-    until(lambda: all(each["node"] for each in replicas()), 120, 0.2)
+    until(lambda: all(each["node"] for each in replicas()), 400, 1.0)
     placed = time.monotonic() - began
     until(lambda: all(each["state"] == "ready" for each in replicas()), 180, 1.0)
     memory = int(re.search(rb"Pss: +(\d+)", read(f"/proc/{pid}/smaps_rollup"))[1]) / 1024
     print(f"  {count} replicas: placed after {placed:.1f} s, all ready after {time.monotonic() - began:.1f} s")
     print(f"  the leader used {cpu_seconds(pid) - before:.1f} s of CPU, and has {memory:.0f} MiB PSS")
+    print(f"  changes of the leader meanwhile: {nodes.count(rb'leader.begun') - elections}")
     return lambda at=leader: {(each["node"], each["pid"]) for each in replicas(at)}
 
 
 def starve(nodes, options, usual):
     before = nodes.accusations()
-    # A session of its own gives each the same share of the CPU as a node, also with the scheduler's autogroups.
-    busy = ["nice", "-n", str(options.nice), "sh", "-c", "while :; do :; done"]
+    # With the scheduler's autogroups, the priority of a process's session decides.
+    busy = [
+        "nice",
+        "-n",
+        str(options.nice),
+        "sh",
+        "-c",
+        f"echo {options.nice} >/proc/self/autogroup; while :; do :; done",
+    ]
     with ExitStack() as stack:
         for _ in range(options.burners):
             stack.callback(stack.enter_context(subprocess.Popen(busy, start_new_session=True)).kill)
@@ -212,7 +220,7 @@ def measure(nodes, options):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    numbers = {"nodes": 100, "replicas": 400, "burners": 32, "nice": -10, "settle": 15, "idle": 30, "starve": 60}
+    numbers = {"nodes": 100, "replicas": 400, "burners": 16, "nice": -15, "settle": 60, "idle": 30, "starve": 60}
     for name, default in numbers.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     parser.add_argument("--systems", default="gpulayer,serf")

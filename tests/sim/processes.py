@@ -376,7 +376,8 @@ class Process:
         if self.host.cannot_send:
             self.cluster.timeline.after(1e-4, self._put, self._step, SendFailed(address=effect.address))
             return
-        self.cluster.network.send(self.host, effect.address, self.gate.seal(effect.messages, effect.to))
+        for packet in self.gate.seal_in_parts(effect.messages, effect.to):
+            self.cluster.network.send(self.host, effect.address, packet)
 
     def _send_frame(self, effect: SendFrame) -> None:
         payload = codec.encode(effect.messages)

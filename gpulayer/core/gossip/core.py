@@ -93,7 +93,14 @@ class Gossip:
             is_linked=lambda node: self._contacts.is_linked(node),  # created below
         )
         self._record_sync = RecordSync(
-            self._members, self._outbox, self._spread, self._records, profile, size_of=size_of, rng=stream()
+            self._members,
+            self._outbox,
+            self._spread,
+            self._records,
+            profile,
+            size_of=size_of,
+            rng=stream(),
+            strain=self._strain,
         )
         self._contacts: Contacts = Contacts(self._members, self._outbox, profile, stream(), self._strain)
         self._departure = Departure(self._members, self._outbox, profile)

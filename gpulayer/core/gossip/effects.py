@@ -35,6 +35,8 @@ HISTORIES_MAX = 4096
 # The minimum interval between two warnings about the same subject.
 WARNING_INTERVAL = 300.0
 WARNINGS_MAX = 256
+# A part starts with its index and the number of parts.
+PART_HEAD_BYTES = 2
 
 
 class Outbox:
@@ -105,6 +107,13 @@ class Outbox:
             self.datagram(to, messages, now, at)
         else:
             self.frame(to, messages)
+
+    def in_parts(self, to: NodeId, messages: Sequence[Message], at: Address, parts: int) -> bool:
+        """Send messages that exceed one datagram in several, if that many suffice. Return whether they do."""
+        size = sum(map(self._size_of, messages))
+        if is_sent := self._room < size <= parts * (self._room - PART_HEAD_BYTES) and to not in self.over_stream:
+            self.do(SendDatagram(to=to, address=at, messages=tuple(messages)))
+        return is_sent
 
     def fits(self, message: Message, bytes_max: int) -> bool:
         return self._size_of(message) <= min(bytes_max, self._room)

@@ -154,6 +154,8 @@ class Pull(Struct, frozen=True, kw_only=True):
     node: NodeId
     epoch: int
     have: tuple[int, int]
+    parts: int = 1
+    """Over how many datagrams the response may be split. A larger one takes a link, and so usually a handshake."""
 
 
 # --- messages: anti-entropy (over links only) -----------------------------------------------------------------------

@@ -34,6 +34,7 @@ from gpulayer.core.gossip.messages import (
 )
 from gpulayer.core.gossip.records import Applied, Records
 from gpulayer.core.gossip.settings import Profile
+from gpulayer.core.gossip.strain import Strain
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run
@@ -82,7 +83,9 @@ class RecordSync:
         *,
         size_of: Callable[[Message], int],
         rng: Random,
+        strain: Strain,
     ) -> None:
+        self._strain = strain
         self._members = members
         self._outbox = outbox
         self._spread = spread
@@ -217,7 +220,9 @@ class RecordSync:
         self._settle(delta.node, applied, now)
 
     def receive_pull(self, pull: Pull, source: NodeId, at: Address | None, now: Instant) -> None:
-        self._give(source, self._records.answer(pull, FRAME_ROOM), at, now)
+        deltas, parts = self._records.answer(pull, FRAME_ROOM), min(pull.parts, self._profile.pull_parts)
+        if at is None or not self._outbox.in_parts(source, deltas, at, parts):
+            self._give(source, deltas, at, now)
 
     def announce_held_version(self, node: NodeId, now: Instant) -> None:
         """Announce the version that we hold. Repeated when the owner dies, since its probes no longer announce it."""
@@ -257,7 +262,7 @@ class RecordSync:
 
     def _jitter(self, node: NodeId, source: NodeId) -> float:
         """Return the delay before a pull. It is longer for the owner, which everyone may be pulling from."""
-        most = self._profile.pull_jitter
+        most = self._profile.pull_jitter * self._strain.lag
         if self.leader == self._members.own.id:
             return 0.0
         return self._random.uniform(0.0, most if source == node else most / 10)
@@ -275,10 +280,11 @@ class RecordSync:
         if to is None:
             del self._pulls[node]
             return
-        pull.due = Instant(now + PULL_RETRY * 2**pull.tries)
+        pull.due = Instant(now + PULL_RETRY * 2**pull.tries * self._strain.lag)
         pull.tries += 1
         self._outbox.counters["pulls"] += 1
-        asked = [self._records.pull(node, member.run.epoch)]
+        parts = self._profile.pull_parts if pull.tries < PULL_TRIES_BY_DATAGRAM else 1
+        asked = [replace(self._records.pull(node, member.run.epoch), parts=parts)]
         if pull.tries <= PULL_TRIES_BY_DATAGRAM:
             self._outbox.send(to, asked, now)
         else:
@@ -288,13 +294,14 @@ class RecordSync:
 
     def joined(self, now: Instant) -> None:
         """Schedule an early sync after a join, because rumours can miss members when many join at once."""
-        soon = Instant(now + SYNC_SOON * self._random.uniform(1.0, 2.0))
+        soon = Instant(now + SYNC_SOON * self._strain.lag * self._random.uniform(1.0, 2.0))
         self._sync_at = min(self._sync_at, soon)
 
     def schedule_sync(self, now: Instant) -> None:
         """Schedule the next periodic sync, unless one is scheduled."""
         if self._sync_at == NEVER:
-            self._sync_at = Instant(now + self._profile.sync_interval * self._random.uniform(0.8, 1.2))
+            interval = self._profile.sync_interval * self._strain.lag
+            self._sync_at = Instant(now + interval * self._random.uniform(0.8, 1.2))
 
     def meet(self, run: Run, now: Instant) -> None:
         """Sync with a member to which we have just opened a link."""

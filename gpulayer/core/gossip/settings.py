@@ -72,6 +72,7 @@ class Profile(Struct, frozen=True, kw_only=True):
     packet_bytes_max: int = 1200
     delta_bytes_max: int = 600
     """Larger changes are announced and pulled instead of pushed."""
+    pull_parts: int = 8
     pull_jitter: float = 0.5
     members_max: int = 4096
     new_members_per_packet: int = 32

@@ -49,7 +49,7 @@ class Strain:
         self._calm_at = Instant(-math.inf)
         """When the last sign of strain expires."""
         self.lag = 1
-        """From late timers and slow acks. It spaces the rumour packets, and keeps probes from opening links."""
+        """From late timers and slow acks. It spaces rumours, pulls and syncs, and keeps probes from opening links."""
         self.factor = 1
         """From all signs. It stretches probes and suspicions."""
 

@@ -256,13 +256,13 @@ class GossipSocket:
     def send(self, to: NodeId, address: Address, messages: Sequence[Message]) -> None:
         """Send one datagram that only `to` can decrypt. Delivers SendFailed if this host cannot send it."""
         try:
-            packet = self._gate.seal(messages, to)
+            packets = self._gate.seal_in_parts(messages, to)
         except EncodeError as error:
             # A local bug, but one bad record must not crash every daemon that forwards it.
             self._count("unsendable")
             self._warn("gossip.unsendable", error)
             return
-        if not self._transmit(address, packet) and self._deliver is not None:
+        if not all(self._transmit(address, each) for each in packets) and self._deliver is not None:
             self._deliver(SendFailed(address=address))
 
     @contextmanager

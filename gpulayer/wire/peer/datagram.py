@@ -34,6 +34,8 @@ CHALLENGE = 1
 """The body is a token, which the recipient echoes to prove that it is live."""
 ANSWER = 2
 """The body is the echoed token, and the counter above which the sender's packets are recent."""
+PART = 3
+"""A piece of a MESSAGES body, after its index and the number of pieces. Since 0.3.0."""
 
 _HEADER = struct.Struct(">2sBB4s24sQ")
 _COUNTER = struct.Struct(">Q")

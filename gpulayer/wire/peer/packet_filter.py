@@ -27,6 +27,7 @@ from gpulayer.wire.peer.datagram import (
     DATAGRAM_BYTES_MAX,
     MESSAGES,
     OVERHEAD,
+    PART,
     Header,
     RunCipher,
     RunKeys,
@@ -50,6 +51,8 @@ TOKEN_SECONDS = 2.0
 UNKNOWN_KEY_SECONDS = 1.0
 _MARK_SECONDS = 0.25
 _TOKEN_BYTES = 16
+PARTS_MAX = 8
+_PART = struct.Struct(">BB")
 _ANSWER = struct.Struct(f">{_TOKEN_BYTES}sQ")
 
 
@@ -79,6 +82,8 @@ class _KnownRun:
     """By key id; only for keys that have opened one of its packets."""
     answer: int = 0
     """The counter of its challenge response, until the window is closed below it."""
+    first_part: int = 0
+    parts: dict[int, bytes] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -201,6 +206,14 @@ class PacketFilter:
             )
         return self._sealed(MESSAGES, body, to)
 
+    def seal_in_parts(self, messages: Sequence[Message], to: NodeId) -> list[bytes]:
+        """Like `seal`, but split messages that need several datagrams. Only a node that asked for parts reads them."""
+        body, room = encode(messages), self.packet_bytes_max - OVERHEAD - _PART.size
+        count = -(-len(body) // room)
+        if len(body) <= room + _PART.size or count > PARTS_MAX:
+            return [self.seal(messages, to)]
+        return [self._sealed(PART, _PART.pack(at, count) + body[at * room :][:room], to) for at in range(count)]
+
     def _sealed(self, kind: int, body: bytes, to: NodeId) -> bytes:
         self._sent += 1
         return self._sealing.seal(kind, self._sent, body, to)
@@ -262,7 +275,24 @@ class PacketFilter:
             return Opened(received=(_sign_of_life(header.run, at),), replies=self._answer(header.run, body, now))
         if header.kind == ANSWER:
             return Opened(received=(_sign_of_life(header.run, at),))
+        if header.kind == PART:
+            return self._part(header, body, at)
         return self._drop("unknown_kind")
+
+    def _part(self, header: Header, body: bytes, at: Address) -> Opened:
+        """Collect the parts of a run's latest payload. Their counters are consecutive."""
+        index, count = _PART.unpack_from(body.ljust(_PART.size))
+        known, first = self._known[header.run.node], header.counter - index
+        if not index < count <= PARTS_MAX or first < known.first_part:
+            return self._drop("stray_part")
+        if first > known.first_part:
+            known.first_part, known.parts = first, {}
+        known.parts[index] = body[_PART.size :]
+        if len(known.parts) < count:
+            return _NOTHING
+        parts, known.parts = known.parts, {}
+        received = self._read(header.run, b"".join(parts[each] for each in sorted(parts)), at)
+        return _NOTHING if received is None else Opened(received=(received,))
 
     def _from_unknown(self, header: Header, body: bytes, at: Address, now: float) -> Opened:
         if header.kind == ANSWER:

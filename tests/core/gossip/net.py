@@ -19,6 +19,7 @@ from gpulayer.core.gossip.messages import (
     CloseLink,
     Contact,
     DatagramRefused,
+    Delta,
     Departed,
     GossipEffect,
     GossipEvent,
@@ -250,7 +251,8 @@ class Net:
 
     def _send(self, host: Host, effect: SendDatagram) -> None:
         data = encode(effect.messages)
-        assert len(data) <= ROOM, (len(data), effect)
+        is_answer = all(isinstance(message, Delta) for message in effect.messages)
+        assert len(data) <= ROOM * (Profile().pull_parts if is_answer else 1), (len(data), effect)
         host.bytes_sent += len(data) + OVERHEAD
         host.packets_sent += 1
         self.kinds.update(type(message).__name__ for message in effect.messages)

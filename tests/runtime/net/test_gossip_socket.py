@@ -179,7 +179,9 @@ async def test_whatever_one_packet_brings_about_the_next_one_is_heard() -> None:
 
 
 async def test_a_message_that_fits_into_no_packet_is_not_sent_and_ends_nothing() -> None:
-    huge = Delta(node=N1, epoch=1, gc_version=0, from_version=0, to_version=1, entries=(Entry("node", 1, bytes(2000)),))
+    huge = Delta(
+        node=N1, epoch=1, gc_version=0, from_version=0, to_version=1, entries=(Entry("node", 1, bytes(20000)),)
+    )
     async with peer(gate_of(N1), V4) as a, peer(gate_of(N2), V4) as b:
         a.sockets.send(N2, b.address, (huge,))
         a.sockets.send(N2, b.address, (Nack(seq=1),))

@@ -516,3 +516,14 @@ def test_garbage_costs_less_than_a_packet() -> None:
     dear = timeit(lambda: here.open(next(packets), A2, 0.0), number=3000)
     cheap = min(timeit(lambda: here.open(garbage, A2, 0.0), number=3000) for _ in range(3))
     assert cheap < dear
+
+
+def test_a_payload_in_parts_is_read_once_in_any_order_and_never_in_part(here: PacketFilter) -> None:
+    there = gate_of(N2)
+    meet(here, there)
+    messages = [Nack(seq=2**32 + number) for number in range(300)]
+    incomplete, whole = there.seal_in_parts(messages, N1), there.seal_in_parts(messages, N1)
+    assert len(whole) == 3
+    assert max(map(len, whole)) <= DATAGRAM_BYTES_MAX
+    opened = [heard(here.open(packet, A2, 1.0)) for packet in (*incomplete[:2], *whole[::-1], *whole, incomplete[2])]
+    assert opened == [[]] * 4 + [[each.seq for each in messages]] + [[]] * 4
