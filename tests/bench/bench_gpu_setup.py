@@ -19,11 +19,12 @@ from tests.own_ports import free_port
 NODES, GPUS = 3, 8
 
 
-def node(stack, home, name, **options):
+def node(stack, home, name, config="", **options):
     nvml = FakeNvml(home / f"{name}-driver", gpus=GPUS).add_runtime()
     for minor in range(GPUS):
         nvml.device_node(f"nvidia{minor}", 195, minor)
-    daemon = Daemon(home / name, name=name, env=nvml.env() | {timing.VARIABLE: "production"}, **options)
+    config += '[containers]\nengine = "off"\n'  # otherwise the test would pull an image
+    daemon = Daemon(home / name, name=name, config=config, env=nvml.env() | {timing.VARIABLE: "production"}, **options)
     stack.callback(nvml.remove_locks)
     stack.callback(daemon.end)
     return daemon
