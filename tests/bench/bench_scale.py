@@ -41,6 +41,14 @@ def until(is_so, seconds, pause=0.5):
     return None
 
 
+def retried(call):
+    """Return the result of a call that may find no leader while the nodes share too few cores."""
+    results = []
+    if until(lambda: results.append(call()) or True, 180) is None:
+        raise SystemExit("the cluster did not answer for 180 s")
+    return results[0]
+
+
 def shown(seconds):
     return "NEVER" if seconds is None else f"{seconds:.1f} s"
 
@@ -154,13 +162,13 @@ def idle(nodes, what, seconds):
 
 def place(nodes, count):
     """Return a function that lists where the replicas run."""
-    client, began = nodes.client(leader := nodes.leader()), time.monotonic()
+    client, began = nodes.client(leader := retried(nodes.leader)), time.monotonic()
     before, elections = cpu_seconds(pid := nodes.processes[leader].pid), nodes.count(rb'"leader.begun"')
-    requests = (gpulayer.service(["sleep", "3600"], gpus=1, replicas=count // 8, port=False) for _ in range(8))
-    jobs = [client.submit(each).id for each in requests]
+    request = gpulayer.service(["sleep", "3600"], gpus=1, replicas=count // 8, port=False)
+    jobs = [retried(lambda key=key: client.submit(request, f"service-{key}").id) for key in range(8)]
 
-    def replicas(at=leader):
-        return [replica for job in jobs for replica in nodes.client(at).job(job).status()["replicas"]]
+    def replicas():
+        return [replica for job in jobs for replica in client.job(job).status()["replicas"]]
 
     until(lambda: all(each["node"] for each in replicas()), 400, 1.0)
     placed = time.monotonic() - began
@@ -169,7 +177,7 @@ def place(nodes, count):
     print(f"  {count} replicas: placed after {placed:.1f} s, all ready after {time.monotonic() - began:.1f} s")
     print(f"  the leader used {cpu_seconds(pid) - before:.1f} s of CPU, and has {memory:.0f} MiB PSS")
     print(f"  changes of the leader meanwhile: {nodes.count(rb'leader.begun') - elections}")
-    return lambda at=leader: {(each["node"], each["pid"]) for each in replicas(at)}
+    return lambda: retried(lambda: {(each["node"], each["pid"]) for each in replicas()})
 
 
 def starve(nodes, options, usual):
@@ -196,7 +204,7 @@ def starve(nodes, options, usual):
 
 def fail_over(nodes):
     other = len(nodes.processes) - 1
-    nodes.processes[leader := nodes.leader()].kill()
+    nodes.processes[leader := retried(nodes.leader)].kill()
     asked = other if leader != other else 0
     seconds = until(lambda: nodes.client(asked).set_quota("nobody", 1), 60, 0.02)
     print(f"  kill -9 of the leader, until the next write: {seconds and round(seconds, 2)} s")
