@@ -124,6 +124,8 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     name_is_derived: bool = False
     """The name comes from the hostname, so the cluster may add a number to make it unique."""
     labels: tuple[tuple[str, str], ...] = ()
+    detected_labels: tuple[tuple[str, str], ...] = ()
+    """Those in `labels` override them."""
     volumes: tuple[tuple[str, str], ...] = ()
     """Volume names and their directories."""
     env: tuple[tuple[str, str], ...] = ()
@@ -167,6 +169,10 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     observed_seconds: float = 10.0
     """The minimum interval between commits of changed capabilities, each of which is a log entry."""
     warnings: tuple[str, ...] = ()
+
+    @property
+    def all_labels(self) -> tuple[tuple[str, str], ...]:
+        return sorted_pairs(dict(self.detected_labels) | dict(self.labels))
 
 
 VOTER_WISHES = ("yes", "no", "auto")
@@ -267,7 +273,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
     voter = str(merged.get("voter", "auto"))
     if voter not in VOTER_WISHES:
         raise InvalidRequest(f"voter: unknown value {voter!r}", hint="use one of " + ", ".join(VOTER_WISHES))
-    labels = _checked_labels({"arch": ARCH, **table.get("labels", {}), **dict(options.labels)})
+    labels = _checked_labels({**table.get("labels", {}), **dict(options.labels)})
     resources, logs = table.get("resources", {}), table.get("logs", {})
     supervision, storage = table.get("supervision", {}), table.get("storage", {})
     cgroups = supervision.get("cgroups", "auto")
@@ -312,6 +318,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         name=_node_name(str(merged.get("name") or "")),
         name_is_derived=not merged.get("name"),
         labels=labels,
+        detected_labels=(("arch", ARCH),),
         volumes=_checked_volumes(table.get("volumes", {}), path),
         env=_checked_env({**inherited_env(supervision.get("inherit_env", ()), environ), **table.get("env", {})}, path),
         voter=voter,
@@ -399,7 +406,7 @@ def _unknown_environment(environ: Mapping[str, str]) -> Iterable[str]:
     """Yield a warning for each unknown GPULAYER_ variable, because a misspelt one would be silently ignored."""
     known = {f"GPULAYER_{key.upper()}" for key in (*_ENVIRONMENT, *_OTHER_ENVIRONMENT)}
     inherited = re.compile(
-        r"GPULAYER_(JOB_ID|JOB_NAME|REPLICA|REPLICAS|RUN_ID|SESSION|NODE|SANDBOX|VOLUME_.*|TEST_.*|KILLS)"
+        r"GPULAYER_(JOB_ID|JOB_NAME|REPLICA|REPLICAS|RUN_ID|SESSION|NODE|SANDBOX|PYTHON|VOLUME_.*|TEST_.*|KILLS)"
     )
     if "GPULAYER_RUN_ID" in environ:
         # Outside a replica, GPULAYER_PORT or GPULAYER_HOST is more likely a guess at a setting.

@@ -214,7 +214,7 @@ def _surveyed(config: Config, data_dir: Path) -> Capabilities:
         accelerators=tuple(each.device for each in found.devices if each.state != "excluded"),
         cpus_milli=config.cpus_milli or host.cpus_milli,
         memory_mib=config.memory_mib or host.memory_beside(found.unified_memory_mib),
-        labels=config.labels,
+        labels=config.all_labels,
         undetected=(*host.undetected, *found.undetected),
         gpu_detect=found.gpu_detect,
         drivers=tuple(

@@ -132,7 +132,7 @@ class OwnRecord:
             accelerators=inventory.accelerators,
             cpus_milli=self._config.cpus_milli or host.cpus_milli,
             memory_mib=self._config.memory_mib or host.memory_beside(inventory.unified_memory_mib),
-            labels=self._config.labels,
+            labels=self._config.all_labels,
             undetected=(
                 *host.undetected,
                 *inventory.undetected,
