@@ -194,6 +194,37 @@ def test_a_user_tests_under_their_account_and_within_their_quota():
 
 @pytest.mark.full
 @pytest.mark.skipif(os.path.exists("/dev/nvidiactl") or os.path.exists("/dev/kfd"), reason="this host has a GPU")
+def test_a_run_that_tests_less_than_it_could_says_so(make_daemon, nvml):
+    daemon = make_daemon(env=nvml.env(), api_port=free_port()).start()
+    wait_for(lambda: len(devices(daemon)) == 2)
+    reader = daemon.call("POST", "/v1/tokens", {"role": "read"})["token"]
+    done = daemon.cli("doctor", "--gpus", env={"GPULAYER_URL": daemon.url, "GPULAYER_TOKEN": reader})
+    assert (done.returncode, "needs the role submit" in done.stderr) == (5, True)
+    limited = daemon.call("POST", "/v1/tokens", {"role": "submit", "user": "alice", "max_gpus": 1})["token"]
+    done = daemon.cli("doctor", "--gpus", "--json", env={"GPULAYER_URL": daemon.url, "GPULAYER_TOKEN": limited})
+    assert sorted(statuses(json.loads(done.stdout))) == ["ok", "warning"]
+    ready(daemon, gpus=2)
+    assert "no GPU was tested" in json.dumps(doctor(daemon))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("victim", ["doctor", "daemon"])
+def test_a_hung_test_frees_its_gpus_after_a_kill(make_daemon, nvml, victim):
+    nvml.on("cuMemcpyHtoD_v2", "delay", 600_000)
+    daemon = make_daemon(env=nvml.env()).start()
+    wait_for(lambda: len(devices(daemon)) == 2)
+    command = [*daemon.command, "--data-dir", daemon.data_dir, "doctor", "--gpus", "--timeout", "3s"]
+    with subprocess.Popen(command, env=daemon.env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as run:
+        wait_for(lambda: all(each["held_by"] for each in devices(daemon).values()))
+        run.kill() if victim == "doctor" else daemon.kill9()
+        output = run.communicate(timeout=SECONDS_MAX)[0]
+    assert ("Traceback" in output, run.returncode != 0) == (False, True), output
+    if victim == "daemon":
+        daemon.start()
+    wait_for(lambda: all(each["share_free"] == 1 for each in devices(daemon).values()))
+    daemon.wait_nothing_left()
+
+
 def test_the_suite_for_real_hardware_fails_without_a_gpu():
     suite = [sys.executable, "-m", "pytest", "-q", "tests/hardware/on_real_gpus.py"]
     output = subprocess.run(suite, cwd=ROOT, capture_output=True, text=True).stdout

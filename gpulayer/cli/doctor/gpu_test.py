@@ -27,6 +27,7 @@ _LIMITS: dict[str, dict[str, Any]] = {
     "cpu": {"cpu_limit": 4},
     "pids": {"pids_limit": 4096},
 }
+_NO_ROOM_HINT = "run the test again when there is room, or with a token whose quota allows it"
 _NO_IMAGE = ("image_unavailable", "pull_failed", "pulling")
 
 
@@ -69,7 +70,14 @@ def test_nodes(
             results += _test_gpus(jobs, able, image, seconds)
         jobs.wait([gang])
         results += _network_results(gang)
-    return sorted(results, key=lambda each: (each.node is None, each.node or ""))
+    if {each.finding.status for each in results if each.finding.check == "gpu"} == {"skipped"}:
+        results.append(Result(Finding("gpus", "warning", "no GPU was tested", "run the test again when some are free")))
+    return sorted(results, key=_position)
+
+
+def _position(result: Result) -> tuple[bool, str, bool, int]:
+    gpu = result.gpu
+    return result.node is None, result.node or "", result.finding.check == "network", (gpu and gpu["index"]) or 0
 
 
 def _why_closed(node: NodeJson) -> str:
@@ -155,7 +163,8 @@ def _gpu_results(job: _GpuJob) -> Iterator[Result]:
     for uuid, gpu in by_uuid.items():
         if uuid not in ran:
             if gpu in job.gpus:
-                yield Result(Finding("gpu", "skipped", "no test ran on it"), name, gpu, job.engine)
+                text = "not tested: a quota or another job left no room for all tests at once"
+                yield Result(Finding("gpu", "warning", text, _NO_ROOM_HINT), name, gpu, job.engine)
             continue
         speed, in_container = facts[uuid].copy_bytes_per_second, job.engine is not None
         finding = failure_of(
@@ -185,7 +194,7 @@ def _not_run(probe: ProbeJob, check: str, subject: str, engine: str | None = Non
     elif code in _NO_IMAGE:
         hint = "pass an image that has Python with --image, or use --no-containers"
     elif all(each["state"] == "waiting" and not each["attempt"] for each in replicas):
-        hint = "run the test again when there is room, or with a token whose quota allows it"
+        hint = _NO_ROOM_HINT
     else:
         status, hint = "error", (reason and reason["hint"]) or "run `gpulayer doctor` on the node"
     return Finding(check, status, f"{subject} not tested: {why}", hint)

@@ -14,7 +14,7 @@ from typing import Any
 from gpulayer.client.requests import batch
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
-from gpulayer.model.errors import GpulayerError
+from gpulayer.model.errors import GpulayerError, PermissionDenied
 from gpulayer.wire.api.jobs import JobStatusJson
 
 # The room was free a moment ago, so a job that waits longer has lost it to other work.
@@ -72,6 +72,8 @@ class ProbeJobs:
         try:
             response = self._client.submit_document(request)
             submitted.job = Job(self._client, response["id"], response["name"])
+        except PermissionDenied:
+            raise
         except GpulayerError as error:
             submitted.problem = error.message
         return submitted
