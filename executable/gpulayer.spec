@@ -5,8 +5,8 @@ from PyInstaller.utils.hooks import collect_submodules
 
 import gpulayer
 
-# gpulayer starts these files by their path.
-SCRIPTS = ["shim/__main__.py", "runtime/accelerators/nvml_child.py"]
+# gpulayer starts or reads these files by their path.
+SCRIPTS = ["shim/__main__.py", "runtime/accelerators/nvml_child.py", "probes/gpu.py", "probes/network.py"]
 # Their modules are imported by name at run time.
 DYNAMIC = ["gpulayer", "anyio._backends", "cyclopts"]
 # Only the demo's service imports this.

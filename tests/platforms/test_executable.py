@@ -60,6 +60,12 @@ def test_concurrent_first_runs_unpack_once_into_a_private_directory(executable, 
     assert (base / version / "gpulayer").stat().st_ctime_ns == before.st_ctime_ns
 
 
+def test_it_tests_gpus(executable, env, make_daemon, tmp_path):  # noqa: F811
+    daemon = make_daemon(command=[str(executable)], env=FakeNvml(tmp_path, gpus=1).add_runtime().env() | env).start()
+    findings = daemon.cli_json("doctor", "--gpus")["findings"]
+    assert {(each["check"], each["status"]) for each in findings} >= {("gpu", "ok"), ("network", "ok")}
+
+
 def test_deleted_files_are_unpacked_again(executable, base, env):
     run(executable, "--version", env=env)
     (library,) = base.glob("*/_internal/base_library.zip")
