@@ -22,7 +22,8 @@ RESULT_TYPES = [getattr(types, name) for name in types.__all__]
 # These handle options, request bodies, files or undecoded JSON, whose keys no type describes.
 WITH_UNTYPED_DICTS = {
     *(f"cli/{name}" for name in ("check_options", "job_file", "job_options", "plain_submit")),
-    *(f"cli/commands/{name}" for name in ("job_logs", "resources", "systemd", "updates")),
+    *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "systemd", "updates")),
+    *(f"cli/doctor/{name}" for name in ("gpu_test", "report")),
     *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),
 }
 SOURCES = {
