@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import re
 
 import pytest
 
@@ -37,7 +38,8 @@ def test_a_full_disk_refuses_the_upload_or_fails_the_start_with_a_reason(cluster
         assert raised.value.code == "disk_full"
         assert not cluster[1].client().jobs("all")
         job = cluster[1].client().submit(request)
-        cluster.wait_for(lambda: "disk_full" in str(job.status()) + str(list(job.events())))
+        # The node may notice its low disk before the job is placed on it.
+        cluster.wait_for(lambda: re.search("disk.full|disk.low", str(job.status()) + str(list(job.events()))))
         assert not list(cluster[3].data_dir.glob("sandboxes/*/work/*"))
         assert sum(chunk.stat().st_size for chunk in cluster[3].data_dir.glob("chunks/*")) < 2**20
     finally:

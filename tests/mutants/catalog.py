@@ -124,7 +124,8 @@ GUARDS = (
         old="self._starter.switch() | confinement_in(self._context.content)",
         new="self._starter.switch()",
         test="integration/test_gpu_isolation.py::test_restarts_checks_and_sessions_are_isolated_too",
-        fails_at="site.show).stdout ==",
+        fails_at='"cat", "checked"',
+        times_out=True,
     ),
 )
 

@@ -430,7 +430,9 @@ class Machine:
         if length is None:
             return
         box.lease_until = lease_until(length, leased_since=self.leased_since, first_start_at=first_start_at)
-        self._after(max(0.0, box.lease_until - self.uptime), partial(self._look_at_lease, box))
+        # A shim waits by its own clock, which may be slow.
+        seconds = max(0.0, box.lease_until - self.uptime) / self.working.hosts[self.index].clock.rate
+        self._after(seconds, partial(self._look_at_lease, box))
 
     def _look_at_lease(self, box: Sandbox) -> None:
         run = box.last
