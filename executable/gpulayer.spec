@@ -7,10 +7,13 @@ import gpulayer
 
 # gpulayer starts or reads these files by their path.
 SCRIPTS = ["shim/__main__.py", "runtime/accelerators/nvml_child.py", "probes/gpu.py", "probes/network.py"]
+SCRIPTS += ["runtime/weights/embedding_server.py"]
 # Their modules are imported by name at run time.
 DYNAMIC = ["gpulayer", "anyio._backends", "cyclopts"]
 # Only the demo's service imports this.
 EXTRA = ["http.server"]
+# huggingface_hub imports these at their first use.
+EXTRA += ["huggingface_hub.hf_api", "huggingface_hub.file_download", "hf_xet"]
 # Optional imports of the dependencies. readline is under the GPL.
 EXCLUDED = ["readline", "tkinter", "curses", "pydoc", "unittest", "setuptools", "pkg_resources", "pip", "_pyrepl"]
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from gpulayer.client.check import Check
     from gpulayer.client.exec_result import ExecResult
     from gpulayer.client.logs import LogLine
+    from gpulayer.client.model_calls import ModelRequest, model
     from gpulayer.client.requests import JobRequest, Retry, batch, service
     from gpulayer.client.sync import Client, Job, connect
     from gpulayer.client.waits import JobWaits
@@ -50,6 +51,7 @@ _PUBLIC = {
     "JobRequest": "gpulayer.client.requests",
     "JobWaits": "gpulayer.client.waits",
     "LogLine": "gpulayer.client.logs",
+    "ModelRequest": "gpulayer.client.model_calls",
     "NotFound": "gpulayer.model.errors",
     "PermissionDenied": "gpulayer.model.errors",
     "Refused": "gpulayer.model.errors",
@@ -60,6 +62,7 @@ _PUBLIC = {
     "aio": "gpulayer.aio",
     "batch": "gpulayer.client.requests",
     "connect": "gpulayer.client.sync",
+    "model": "gpulayer.model",
     "service": "gpulayer.client.requests",
     "types": "gpulayer.types",  # not in __all__, where `import *` would shadow the standard module
 }
@@ -76,6 +79,7 @@ __all__ = [
     "JobRequest",
     "JobWaits",
     "LogLine",
+    "ModelRequest",
     "NotFound",
     "PermissionDenied",
     "Refused",
@@ -87,8 +91,31 @@ __all__ = [
     "aio",
     "batch",
     "connect",
+    "model",
     "service",
 ]
+
+
+if not TYPE_CHECKING:
+    import sys
+
+    class _ModelPackage(type(sys)):
+        """`gl.model(…)` has the name of a subpackage, so calling that package calls the function."""
+
+        def __call__(self, *arguments, **options):
+            from gpulayer.client.model_calls import model
+
+            return model(*arguments, **options)
+
+    class _Package(type(sys)):
+        """Adapts the subpackage when it is imported. Shims run without it."""
+
+        def __setattr__(self, name, value):
+            if name == "model":
+                value.__class__, value.__doc__ = _ModelPackage, "Describe a model to serve; see docs/serve.md."
+            super().__setattr__(name, value)
+
+    sys.modules[__name__].__class__ = _Package
 
 
 def __getattr__(name: str) -> object:

@@ -107,6 +107,13 @@ from gpulayer.wire.api.responses.job_actions import (
     SubmittedJson,
     UpdatedJson,
 )
+from gpulayer.wire.api.responses.models import (
+    ModelPlanJson,
+    PulledJson,
+    RemovedWeightsJson,
+    WeightsJson,
+    WeightTransfer,
+)
 from gpulayer.wire.api.responses.specification import CheckSpecification, Specification
 from gpulayer.wire.api.responses.usage import GpuSeries, JobSeriesJson, NodeSeriesJson, UsageGap, UsageJson, UsageRow
 from gpulayer.wire.backup import BackupJson
@@ -159,6 +166,7 @@ __all__ = [
     "LogMemberState",
     "LogState",
     "ModelCapacity",
+    "ModelPlanJson",
     "Named",
     "NewJoinTokenJson",
     "NewTokenJson",
@@ -184,6 +192,7 @@ __all__ = [
     "PastPlacement",
     "PeerPaths",
     "PolicyJson",
+    "PulledJson",
     "QueuedJob",
     "QuotaJson",
     "ReadyEndpoint",
@@ -191,6 +200,7 @@ __all__ = [
     "RecoveredJson",
     "RemainingReplica",
     "RemovedJson",
+    "RemovedWeightsJson",
     "ReplicaJson",
     "RequestRateJson",
     "RerunJson",
@@ -217,4 +227,6 @@ __all__ = [
     "UsageJson",
     "UsageRow",
     "VersionGroup",
+    "WeightTransfer",
+    "WeightsJson",
 ]

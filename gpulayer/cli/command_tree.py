@@ -13,6 +13,8 @@ COMMANDS = {
     "status": ("status:status", "Show the cluster on one screen."),
     "ui": ("ui:ui", "Open the cluster's web page in a browser."),
     "top": ("top:top", "Show nodes, GPUs, jobs and request rates, live."),
+    "serve": ("serve:serve", "Serve a model from a hub or a directory."),
+    "chat": ("chat:chat", "Talk to a served model."),
     "submit": ("submit:submit", "Submit a batch job, or with --service a service."),
     "events": ("status:events", "Show the cluster's events."),
     "usage": ("usage:usage", "Report GPU-hours by job and node."),
@@ -50,6 +52,14 @@ GROUPS = {
             "cancel": ("job_control:job_cancel", "Stop one or more jobs permanently."),
             "rerun": ("ended_jobs:job_rerun", "Run an ended job, or its failed tasks, again."),
             "prune": ("ended_jobs:job_prune", "Remove ended jobs."),
+        },
+    ),
+    "model": (
+        "Manage the weights that nodes store.",
+        {
+            "list": ("models:model_list", "List the weights, with their nodes and jobs."),
+            "pull": ("models:model_pull", "Fetch weights to nodes ahead of time."),
+            "remove": ("models:model_remove", "Delete weights from every node."),
         },
     ),
     "node": (

@@ -5,8 +5,9 @@ from __future__ import annotations
 import signal
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.arrays import ArrayProgress
@@ -22,6 +23,8 @@ from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, RolledBack
+
+OnReady = Callable[["JobStatusJson"], None]
 
 # The last lines may still be in transit when the job has ended. After this time the rest is fetched.
 _LOG_END_SECONDS_MAX = 2.0
@@ -39,6 +42,7 @@ def until_ready(
     in_foreground: bool = False,
     before: JobStatusJson | None = None,
     revision: int = 0,
+    on_ready: OnReady | None = None,
 ) -> None:
     """Report a service's progress on stderr, and finally print its id and one host:port per replica on stdout.
 
@@ -70,7 +74,7 @@ def until_ready(
                 text = f"job {job.name} was stopped before it was ready: {reason_sentence(status['reason'])}"
                 raise JobEnded(text, hint=f"a request starts it again; see gpulayer job logs {job.name}", state="idle")
             if is_updated and is_all_ready(status) and not any(replica["surplus"] for replica in status["replicas"]):
-                _print_ready(status, json=json)
+                (on_ready or partial(_print_ready, json=json))(status)
                 return
             gone = [replica for replica in status["replicas"] if replica["state"] == "ended"]
             others_are_ready = all(replica["state"] in ("ready", "ended") for replica in status["replicas"])

@@ -32,6 +32,7 @@ _TYPES_OF_KIND: Mapping[str, tuple[tuple[type, ...], str]] = {
     "names": ((str, list), "a name, or an array of them"),
     "volumes": ((str, list), "a name, or an array of them"),
     "secrets": ((str, list), 'a name, or an array like ["HF_TOKEN", "name=VAR"]'),
+    "weights": ((str, list), "a reference or a path, or an array of them"),
     "labels": ((str, list, dict), 'a table, or an array like ["zone=a"]'),
     "env": ((dict, list), 'a table, or an array like ["K=V"]'),
 }
@@ -58,7 +59,7 @@ _LISTS = (
     *(
         key
         for key, flag in FLAGS.items()
-        if flag.option.kind in ("patterns", "models", "names", "volumes", "secrets", "labels", "env")
+        if flag.option.kind in ("patterns", "models", "names", "volumes", "secrets", "weights", "labels", "env")
     ),
 )
 
@@ -133,6 +134,10 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
         keys[key] = [scalar_text(item, f"{path}: an item of {key}") for item in items]
     if keys.get("command"):
         keys["command"][0] = _with_home(keys["command"][0])
+    if "weights" in keys:
+        keys["weights"] = [
+            each if "://" in each else os.path.join(directory, _with_home(each)) for each in keys["weights"]
+        ]
     if "env_file" in keys:
         keys["env_file"] = [os.path.join(directory, _with_home(item)) for item in keys["env_file"]]
     for key in keys.keys() & FLAGS.keys():

@@ -54,6 +54,7 @@ _FORMS: Mapping[str, tuple[Any, str, str]] = {
     "names": (REPEATED, "NAME", " Repeatable."),
     "volumes": (REPEATED, "NAME", " Repeatable."),
     "secrets": (REPEATED, "NAME[=VAR]", " Repeatable."),
+    "weights": (REPEATED, "REF", " Repeatable."),
     "image": (str, "REF", ""),
     "labels": (REPEATED, "K=V", " Repeatable."),
     "env": (REPEATED, "K=V", " K alone takes its value from this shell. Repeatable."),

@@ -16,7 +16,7 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Literal
 
 from gpulayer.cli.daemon_choice import DaemonChoice
-from gpulayer.cli.follow import until_ended, until_ready
+from gpulayer.cli.follow import OnReady, until_ended, until_ready
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.private_node import Signals, private_node
@@ -47,7 +47,14 @@ _BAD_COMMAND_HINT = (
 )
 
 
-def run_locally(connection: DaemonChoice, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:
+def run_locally(
+    connection: DaemonChoice,
+    request: JobRequest,
+    wait_seconds: float | None,
+    *,
+    json: bool,
+    on_ready: OnReady | None = None,
+) -> int:
     """Run the job to its end. Returns a batch's own exit code, or 128+n after signal n.
 
     Raises WaitTimeout if a batch has not ended or a service is not ready after `wait_seconds`, JobEnded if a service
@@ -76,7 +83,7 @@ def run_locally(connection: DaemonChoice, request: JobRequest, wait_seconds: flo
                 _refuse_what_never_fits(
                     client, job, response.get("warning"), wants_gpus=spec.requirements.gpus_milli > 0
                 )
-                return _follow(job, request, wait_seconds, signals, json=json)
+                return _follow(job, request, wait_seconds, signals, on_ready, json=json)
         except KeyboardInterrupt:
             assert signals.first is not None
             if signals.is_urgent:
@@ -113,7 +120,15 @@ def _refuse_what_never_fits(client: Client, job: Job, warning: ReasonJson | None
         reason = next((each for each in waiting if each), None)
 
 
-def _follow(job: _LocalJob, request: JobRequest, wait_seconds: float | None, signals: Signals, *, json: bool) -> int:
+def _follow(
+    job: _LocalJob,
+    request: JobRequest,
+    wait_seconds: float | None,
+    signals: Signals,
+    on_ready: OnReady | None,
+    *,
+    json: bool,
+) -> int:
     spec, stopper = request.spec, _Stopper(job, request, wait_seconds, signals.kill)
     signals.on_first(stopper.stop)
     try:
@@ -121,7 +136,7 @@ def _follow(job: _LocalJob, request: JobRequest, wait_seconds: float | None, sig
             if request.spec.kind == "batch":
                 code = until_ended(job, None, replicas=spec.replicas, tasks=spec.completions, in_foreground=True)
             else:
-                code = _follow_service(job, request, stopper, json=json)
+                code = _follow_service(job, request, stopper, on_ready, json=json)
         finally:
             signals.on_first(signals.hurry)
             stopper.close()
@@ -139,7 +154,9 @@ def _follow(job: _LocalJob, request: JobRequest, wait_seconds: float | None, sig
     return code if signals.first is None else 128 + signals.first
 
 
-def _follow_service(job: _LocalJob, request: JobRequest, stopper: _Stopper, *, json: bool) -> int:
+def _follow_service(
+    job: _LocalJob, request: JobRequest, stopper: _Stopper, on_ready: OnReady | None, *, json: bool
+) -> int:
     """Copy a service's log to stderr, and print its endpoints on stdout once it is ready."""
     spec = request.spec
     log = _Log(job, stopper, is_prefixed=spec.replicas > 1)
@@ -147,7 +164,7 @@ def _follow_service(job: _LocalJob, request: JobRequest, stopper: _Stopper, *, j
     try:
         try:
             restarts_forever = spec.max_restarts is None and spec.restart == "always"
-            until_ready(job, None, restarts_forever=restarts_forever, json=json, in_foreground=True)
+            until_ready(job, None, restarts_forever=restarts_forever, json=json, in_foreground=True, on_ready=on_ready)
         except JobEnded as error:
             if error.state:
                 raise

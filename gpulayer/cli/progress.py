@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, reason_code, reason_sentence
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
@@ -59,9 +61,9 @@ class ProgressLine(NamedTuple):
 
 
 def waiting_line(replica: ReplicaJson | SuccessorInstance) -> ProgressLine:
-    """Describe why a replica is not placed, unless it is about to be, or that its image is being pulled."""
+    """Describe why a replica is not placed, unless it is about to be, or that its image or weights are on their way."""
     reason = replica["reason"]
-    if reason and reason["code"] == "pulling":  # the reminders show its further progress
+    if reason and reason["code"] in ("pulling", "fetching"):  # the reminders show its further progress
         return ProgressLine(reason_sentence(reason), topic=reason["code"])
     if replica["state"] != "waiting" or not reason or reason["code"] in _NORMAL_START_REASONS:
         return ProgressLine()
@@ -89,6 +91,7 @@ class _Progress(ABC):
         self._latest: JobStatusJson | None = None
         self._news_at = time.monotonic()
         self._is_late = False
+        self._bar = ProgressBar()
         self._lock = threading.Lock()
         self._has_ended = threading.Event()
 
@@ -98,11 +101,18 @@ class _Progress(ABC):
 
     def end(self) -> None:
         self._has_ended.set()
+        self._bar.clear()
 
     def report(self, status: JobStatusJson) -> None:
         with self._lock:
             self._latest = status
+            self._bar.clear()
             self._report(status)
+            reasons = (each["reason"] for each in status["replicas"])
+            if text := next((each["text"] for each in reasons if each and each["code"] == "fetching"), ""):
+                percent = re.search(r": (\d+)% of ", text)
+                if percent and self._bar.show(int(percent[1]) / 100, text):
+                    self._news_at = time.monotonic()  # no reminder is needed
 
     def mark_reported(self, status: JobStatusJson) -> None:
         """Treat this status as already reported."""

@@ -164,7 +164,7 @@ def reason_text(reason: ReasonJson | NodeRefusal | None) -> str:
     if not reason:
         return ""
     text = reason["text"]
-    if text and reason["code"] == "pulling":  # the text begins with that verb
+    if text and reason["code"] in ("pulling", "fetching"):  # the text begins with that verb
         return text
     return f"{reason['code']}: {text}" if text else reason["code"]
 

@@ -27,6 +27,7 @@ from gpulayer.model.secret import variable_of
 from gpulayer.model.units import counted, format_bytes, parse_duration
 
 if TYPE_CHECKING:
+    from gpulayer.cli.follow import OnReady
     from gpulayer.wire.api.jobs import ReasonJson
     from gpulayer.wire.api.responses.explain import DryRunJson
     from gpulayer.wire.api.responses.job_actions import SubmittedJson
@@ -80,31 +81,49 @@ def submit(
     try:
         if is_attached_batch and json:
             raise InvalidRequest("--json cannot be used with an attached batch", hint="add --detach")
-        if detach and wait is not None:
-            raise InvalidRequest("--wait and --detach cannot be combined", hint="remove one of them")
-        wait_seconds = None if wait is None else parse_duration(wait, "wait")
-        request = request_from_keys(keys)
-        if _is_local(target, connection, detach=detach):
-            return _submit_locally(request, connection, wait_seconds, dry_run=dry_run, json=json)
-        client = connection.client()
-        client.on_upload = UploadPrinter()
-        _check_workdir(request, is_local=client.is_local)
-        warn_before_submit(request, client)
-        if dry_run:
-            _check_bundle(request)
-            return _print_dry_run(client.dry_run(request), json=json)
-        response = _submitted(client, request)
-        job = Job(client, response["id"], response["name"])
-        code = _detach(job, response, json=json) if detach else _follow(job, request, wait_seconds, json=json)
-        if request.spec.is_exposed:
-            for line in url_lines(job, wait=True):
-                note(line)
-        return code
+        wait_seconds, request = wait_seconds_of(wait, detach=detach), request_from_keys(keys)
+        client = None if is_local(target, connection, detach=detach) else connection.client()
+        return submit_request(request, connection, client, wait_seconds, detach=detach, dry_run=dry_run, json=json)
     except GpulayerError as error:
         raise SubmitFailed(error, is_attached_batch=is_attached_batch) from error
 
 
-def _is_local(target: Literal["remote", "local"] | None, connection: DaemonChoice, *, detach: bool) -> bool:
+def wait_seconds_of(wait: str | None, *, detach: bool) -> float | None:
+    if detach and wait is not None:
+        raise InvalidRequest("--wait and --detach cannot be combined", hint="remove one of them")
+    return None if wait is None else parse_duration(wait, "wait")
+
+
+def submit_request(
+    request: JobRequest,
+    connection: DaemonChoice,
+    client: Client | None,
+    wait_seconds: float | None,
+    *,
+    detach: bool,
+    json: bool,
+    dry_run: bool = False,
+    on_ready: "OnReady | None" = None,
+) -> int:
+    """Without a `client`, the job runs locally. `on_ready` replaces the usual description of a ready service."""
+    if client is None:
+        return _submit_locally(request, connection, wait_seconds, dry_run=dry_run, json=json, on_ready=on_ready)
+    client.on_upload = UploadPrinter()
+    _check_workdir(request, is_local=client.is_local)
+    warn_before_submit(request, client)
+    if dry_run:
+        _check_bundle(request)
+        return _print_dry_run(client.dry_run(request), json=json)
+    response = _submitted(client, request)
+    job = Job(client, response["id"], response["name"])
+    code = _detach(job, response, json=json) if detach else _follow(job, request, wait_seconds, on_ready, json=json)
+    if request.spec.is_exposed and (detach or on_ready is None):
+        for line in url_lines(job, wait=True):
+            note(line)
+    return code
+
+
+def is_local(target: Literal["remote", "local"] | None, connection: DaemonChoice, *, detach: bool) -> bool:
     if target == "local" and connection.url:
         raise InvalidRequest("--url and --target local cannot be combined", hint="remove one of them")
     if target == "local" and detach:
@@ -132,7 +151,13 @@ def _is_local(target: Literal["remote", "local"] | None, connection: DaemonChoic
 
 
 def _submit_locally(
-    request: JobRequest, connection: DaemonChoice, wait_seconds: float | None, *, dry_run: bool, json: bool
+    request: JobRequest,
+    connection: DaemonChoice,
+    wait_seconds: float | None,
+    *,
+    dry_run: bool,
+    json: bool,
+    on_ready: "OnReady | None",
 ) -> int:
     from gpulayer.cli.local_run import local_client, run_locally
 
@@ -144,7 +169,8 @@ def _submit_locally(
         )
     _check_workdir(request, is_local=True)
     if request.spec.is_exposed:
-        note("note: a local run has no gateway, so the service is neither exposed nor autoscaled")
+        if on_ready is None:
+            note("note: a local run has no gateway, so the service is neither exposed nor autoscaled")
         request = replace(request, spec=_without_gateway(request.spec))
     if request.spec.reuse is not None:
         note("note: --reuse has no effect, because a local run deletes its sandbox; --workdir keeps files")
@@ -155,7 +181,7 @@ def _submit_locally(
         _check_bundle(request)
         with local_client(connection, needs_engine=request.spec.image is not None) as client:
             return _print_dry_run(client.dry_run(request), json=json)
-    return run_locally(connection, request, wait_seconds, json=json)
+    return run_locally(connection, request, wait_seconds, json=json, on_ready=on_ready)
 
 
 def _without_gateway(spec: JobSpec) -> JobSpec:
@@ -184,13 +210,15 @@ def _detach(job: Job, response: "SubmittedJson", *, json: bool) -> int:
     return 0
 
 
-def _follow(job: Job, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:
+def _follow(
+    job: Job, request: JobRequest, wait_seconds: float | None, on_ready: "OnReady | None", *, json: bool
+) -> int:
     try:
         from gpulayer.cli.follow import until_ended, until_ready
 
         if request.spec.kind == "batch":
             return until_ended(job, wait_seconds, replicas=request.spec.replicas, tasks=request.spec.completions)
-        until_ready(job, wait_seconds, restarts_forever=_restarts_forever(request), json=json)
+        until_ready(job, wait_seconds, restarts_forever=_restarts_forever(request), json=json, on_ready=on_ready)
         return 0
     except KeyboardInterrupt:
         # The job was accepted, but following it had not begun.

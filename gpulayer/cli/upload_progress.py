@@ -1,39 +1,43 @@
-"""Show the progress of a bundle's upload on stderr."""
+"""Show the progress of an upload on stderr."""
 
 from __future__ import annotations
 
-import sys
 import time
 
+from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note
 from gpulayer.client.bundle_source import UploadProgress
-from gpulayer.model.units import counted, format_bytes
+from gpulayer.model.units import counted, format_bytes, format_duration
+
+_WITHOUT_BYTES = {"replicating": "copying to a second node", "verifying": "verifying"}
 
 
 class UploadPrinter:
-    """Rewrites one line on a terminal, and otherwise prints a line every few seconds."""
+    """Draws a bar on a terminal, and otherwise prints a line every few seconds."""
 
     def __init__(self) -> None:
-        self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
-        self._interval_seconds = 0.2 if self._is_terminal else 5.0
+        self._bar = ProgressBar()
+        self._interval_seconds = 0.2 if self._bar.is_terminal else 5.0
         self._shown_at = time.monotonic()
+        self._stage = "", self._shown_at, 0
 
     def __call__(self, progress: UploadProgress) -> None:
-        done, total = format_bytes(progress.done_bytes), format_bytes(progress.total_bytes)
+        now, done = time.monotonic(), format_bytes(progress.done_bytes)
+        if progress.stage != self._stage[0]:
+            self._stage = progress.stage, now, progress.done_bytes
         if progress.stage == "done":
-            self._rewrite("")
+            self._bar.clear()
             if progress.script:
                 note(f"note: shipped only {progress.script}; --bundle . ships the whole directory")
             else:
-                note(f"bundle: {counted(progress.files, 'file')}, {format_bytes(progress.size_bytes)}; uploaded {done}")
-        elif time.monotonic() - self._shown_at >= self._interval_seconds:
-            self._shown_at = time.monotonic()
-            text = (
-                "copying to a second node" if progress.stage == "replicating" else f"{progress.stage} {done} of {total}"
-            )
-            (self._rewrite if self._is_terminal else note)(f"bundle: {text}")
-
-    def _rewrite(self, text: str) -> None:
-        if self._is_terminal:
-            # The cursor returns to the start of the line, so that an error message overwrites the progress.
-            print(f"\x1b[K{text}\r", end="", file=sys.stderr, flush=True)
+                files, size = counted(progress.files, "file"), format_bytes(progress.size_bytes)
+                note(f"{progress.what}: {files}, {size}; uploaded {done}")
+        elif now - self._shown_at >= self._interval_seconds:
+            self._shown_at, (_, began, before) = now, self._stage
+            text = f"{progress.stage} {done} of {format_bytes(progress.total_bytes)}"
+            if rate := (progress.done_bytes - before) / max(now - began, 1e-3):
+                left = max(1, round((progress.total_bytes - progress.done_bytes) / rate))
+                text += f", {format_bytes(int(rate))}/s, {format_duration(left)} left"
+            text = f"{progress.what}: {_WITHOUT_BYTES.get(progress.stage, text)}"
+            if not self._bar.show(progress.done_bytes / max(1, progress.total_bytes), text):
+                note(text)

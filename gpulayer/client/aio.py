@@ -25,12 +25,13 @@ import anyio
 import anyio.from_thread
 import anyio.to_thread
 
-from gpulayer.client import calls, cluster_calls, hands_on, job_calls
+from gpulayer.client import calls, cluster_calls, hands_on, job_calls, model_calls
 from gpulayer.client.aio_transport import AsyncTransport
 from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.http_common import READY_SECONDS_MAX
+from gpulayer.client.model_calls import ModelRequest
 from gpulayer.client.session import Session
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
@@ -131,6 +132,7 @@ class Client:
     check_connectivity = _method(cluster_calls.check_connectivity)
     events = _stream(cluster_calls.events)
     whoami = _method(cluster_calls.whoami)
+    ca_pem = _method(cluster_calls.ca_pem)
     overview = _method(cluster_calls.overview)
     follow_overview = _stream(cluster_calls.follow_overview)
     nodes = _method(cluster_calls.nodes)
@@ -148,6 +150,10 @@ class Client:
     create_token = _method(cluster_calls.create_token)
     create_join_token = _method(cluster_calls.create_join_token)
     revoke_token = _method(cluster_calls.revoke_token)
+    weights = _method(model_calls.weights)
+    pull_weights = _method(model_calls.pull_weights)
+    remove_weights = _method(model_calls.remove_weights)
+    plan_model = _method(model_calls.plan_model)
     policy = _method(cluster_calls.policy)
     set_policy = _method(cluster_calls.set_policy)
     quotas = _method(cluster_calls.quotas)
@@ -161,13 +167,15 @@ class Client:
     backup = _method(cluster_calls.backup)
     rotate_keys = _method(cluster_calls.rotate_keys)
 
-    async def submit(self, request: JobRequest, idempotency_key: str | None = None) -> Job:
+    async def submit(self, request: JobRequest | ModelRequest, idempotency_key: str | None = None) -> Job:
         """Submit a job, and return its handle once the cluster has committed it.
 
         A submit that gets no response is retried for six seconds. Submits with the same `idempotency_key` within 24
         hours create one job; by default each call has its own key. Raises Refused if the name is in use or the key was
         used for another job. Warns with gl.JobWaits if the job cannot start without a person's action.
         """
+        if isinstance(request, ModelRequest):
+            request = request.job(await self.plan_model(request))
         response = await self.submit_document(request, idempotency_key)
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
@@ -222,13 +230,17 @@ class Client:
         return await self._transport.call(await self._uploaded(call))
 
     async def _uploaded(self, call: Call[T]) -> Call[T]:
-        if call.bundle is None:
+        if call.bundle is None and not call.local_weights:
             return call
         from gpulayer.client.bundle_upload import with_bundle
+        from gpulayer.client.weight_upload import with_weights
 
         transport, check = self._transport.blocking(), anyio.from_thread.check_cancelled
-        return await anyio.to_thread.run_sync(
-            lambda: with_bundle(call, transport, self.on_upload, check), abandon_on_cancel=True
+        upload = with_weights if call.local_weights else with_bundle
+        return await self._uploaded(
+            await anyio.to_thread.run_sync(
+                lambda: upload(call, transport, self.on_upload, check), abandon_on_cancel=True
+            )
         )
 
     def _follow(self, feed: Feed[T]) -> AsyncGenerator[T, None]:

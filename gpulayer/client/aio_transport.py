@@ -59,7 +59,7 @@ class AsyncTransport:
         async with self.open(call, call.path) as response:
             with self._awaiting_response():
                 content = await _whole(response, RESPONSE_SECONDS_MAX)
-        document = document_in(content, self.address)
+        document: Any = content.decode(errors="replace") if call.is_text else document_in(content, self.address)
         with expecting_api_response(self.address):
             return call.read(document)
 

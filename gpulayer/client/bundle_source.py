@@ -26,16 +26,18 @@ class BundleSource(Struct, frozen=True):
 
 
 class UploadProgress(Struct, frozen=True, kw_only=True):
-    """The state of a bundle's upload, as `Client.on_upload` receives it."""
+    """The state of the upload of a bundle or of weights, as `Client.on_upload` receives it."""
 
     stage: str
-    """reading, sending, replicating or done."""
+    """reading, sending, replicating, verifying or done."""
     files: int
     size_bytes: int
     done_bytes: int
     """The bytes read so far, or in later stages the bytes sent."""
     total_bytes: int
     script: str | None = None
+    what: str = "bundle"
+    """bundle or weights."""
 
 
 def script_source(argv: Sequence[str], directory: str = os.curdir) -> BundleSource | None:

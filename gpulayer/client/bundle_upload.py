@@ -81,7 +81,7 @@ def upload(source: BundleSource, transport: Transport, report: Callable[[UploadP
     sends: dict[str, int] = {}
     deadline = time.monotonic() + _REPLICATION_SECONDS_MAX
     while time.monotonic() < deadline:
-        missing, is_durable = _retried(lambda: transport.call(store))
+        missing, is_durable = retried(lambda: transport.call(store))
         if is_durable:
             advance(0, stage="done")
             return packed.digest
@@ -104,7 +104,7 @@ def _send_chunks(
 
     def send(digest: str) -> int:
         content = packed.chunk(digest)
-        _retried(lambda: transport.post_bytes(f"/v1/chunks/{digest}", content, idle))
+        retried(lambda: transport.post_bytes(f"/v1/chunks/{digest}", content, idle))
         return len(content)
 
     pool = ThreadPoolExecutor(_CONNECTIONS)
@@ -117,7 +117,7 @@ def _send_chunks(
             connection.close()
 
 
-def _retried(request: Callable[[], T]) -> T:
+def retried(request: Callable[[], T]) -> T:
     """Send an idempotent request, also across a restart of the daemon."""
     retries = SubmitRetries()
     while True:

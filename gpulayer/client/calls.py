@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 from urllib.parse import quote, urlencode
@@ -49,8 +49,12 @@ class Call(WithSecrets, Generic[T], frozen=True, kw_only=True):
     """Converts the JSON response. The transports report its TypeError or LookupError as a malformed response."""
     body: object = None
     headers: Mapping[str, str] = {}
+    is_text: bool = False
+    """The response is not JSON."""
     bundle: BundleSource | None = None
     """Files to upload first. Their digest then goes into the specification in `body`."""
+    local_weights: tuple[str, ...] = ()
+    """The file:// references in `body`, which are uploaded first."""
 
 
 class Feed(Struct, Generic[T], frozen=True, kw_only=True):
@@ -105,7 +109,12 @@ def submit(request: JobRequest, idempotency_key: str | None) -> Call[SubmittedJs
         headers=headers,
         read=_job_document,
         bundle=files_of(request),
+        local_weights=local_among(request.spec.requirements.weights),
     )
+
+
+def local_among(references: Iterable[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(each for each in references if each.startswith("file://")))
 
 
 def files_of(request: JobRequest) -> BundleSource | None:

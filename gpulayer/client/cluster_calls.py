@@ -323,6 +323,11 @@ def create_join_token(
     return post("/v1/join-tokens", body)
 
 
+def ca_pem(self: object) -> Call[str]:
+    """Return the cluster's CA certificate, which clients of a gateway must trust unless it has its own."""
+    return Call(path="/v1/ca", read=str, is_text=True)
+
+
 def revoke_token(self: object, token_id: str) -> Call[None]:
     """Revoke a token. Raises NotFound."""
     return Call(method="DELETE", path=f"/v1/tokens/{segment(token_id, 'token')}", read=lambda response: None)

@@ -19,6 +19,7 @@ from gpulayer.client.calls import (
     find_job,
     get,
     job_path,
+    local_among,
     path_of,
     post,
 )
@@ -272,7 +273,9 @@ def update(
         body["revision"] = _whole(revision, "revision")
     bundle = files_of(request) if request else bundle_source(changes["bundle"]) if changed.get("bundle") else None
     body |= _pace(max_unavailable, min_healthy)
-    return Call(method="POST", path=f"{job_path(self.id)}/update", body=body, read=document, bundle=bundle)
+    local = local_among(request.spec.requirements.weights if request else changed.get("weights") or ())
+    path = f"{job_path(self.id)}/update"
+    return Call(method="POST", path=path, body=body, read=document, bundle=bundle, local_weights=local)
 
 
 def rollback(

@@ -48,11 +48,13 @@ from gpulayer.model.options import InvalidOption, Option, Surface, blaming
 from gpulayer.model.secret import checked_references
 from gpulayer.model.units import parse_cpus, parse_gpus
 from gpulayer.model.versions import parse_capability, parse_range
+from gpulayer.model.weights import checked_weights
 from gpulayer.wire.api.job_spec import request_json, spec_to_json
 
 if TYPE_CHECKING:
     from signal import Signals
 
+_Path: TypeAlias = str | os.PathLike[str]
 Accelerator: TypeAlias = Literal["cuda", "rocm", "mps", "cpu"]
 
 
@@ -214,6 +216,7 @@ def service(
     memory_limit: str | None = None,
     cpu_limit: int | float | str | None = None,
     pids_limit: int | None = None,
+    weights: _Path | Iterable[_Path] = (),
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -239,6 +242,7 @@ def service(
     - `setup` is a shell command line that runs once per sandbox before the command, and `pre_stop` one that runs
       before the stop signal.
     - `bundle` is a local directory that `submit` ships to the nodes as the working directory.
+    - `weights` takes one or several of "hf://ORG/NAME" and local directories. The first is in $GPULAYER_WEIGHTS.
     - A relative `workdir` or `bundle` is resolved against the current directory.
     - `after` takes one or several batch jobs, or their names. The job starts when they have succeeded.
     - A `preemptible` job returns to the queue when a job of higher `priority` needs its resources.
@@ -296,6 +300,7 @@ def batch(
     memory_limit: str | None = None,
     cpu_limit: int | float | str | None = None,
     pids_limit: int | None = None,
+    weights: _Path | Iterable[_Path] = (),
     completions: int | None = None,
     parallelism: int | None = None,
     retries: int = 0,
@@ -380,6 +385,8 @@ def _read(option: Option, key: str, value: Any) -> Any:
             if isinstance(value, Mapping):  # probably with values, which must not be quoted
                 raise InvalidRequest(f"{key}: a mapping is not accepted", hint='use names, such as ["HF_TOKEN"]')
             return checked_references(key, texts(key, value, "a name", '"HF_TOKEN"'))
+        case "weights":
+            return _weights(key, value)
         case "labels" | "env":
             return text_pairs(key, value)
         case "retry":
@@ -388,6 +395,15 @@ def _read(option: Option, key: str, value: Any) -> Any:
             return definition_of(value)
         case _:
             assert_never(option.kind)
+
+
+def _weights(key: str, value: _Path | Iterable[_Path]) -> tuple[str, ...]:
+    if value == ():
+        return ()
+    from gpulayer.files.weight_scan import reference_of
+
+    several = value if isinstance(value, Iterable) and not isinstance(value, str | bytes | Mapping) else [value]
+    return checked_weights([reference_of(path(key, each)) for each in several])
 
 
 def _retry(value: Retry) -> int:

@@ -19,11 +19,12 @@ from contextlib import closing
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
-from gpulayer.client import calls, cluster_calls, job_calls
+from gpulayer.client import calls, cluster_calls, job_calls, model_calls
 from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.http_common import READY_SECONDS_MAX
+from gpulayer.client.model_calls import ModelRequest
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.transport import Transport
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
@@ -119,6 +120,7 @@ class Client:
     check_connectivity = _method(cluster_calls.check_connectivity)
     events = _stream(cluster_calls.events)
     whoami = _method(cluster_calls.whoami)
+    ca_pem = _method(cluster_calls.ca_pem)
     overview = _method(cluster_calls.overview)
     follow_overview = _stream(cluster_calls.follow_overview)
     nodes = _method(cluster_calls.nodes)
@@ -136,6 +138,10 @@ class Client:
     create_token = _method(cluster_calls.create_token)
     create_join_token = _method(cluster_calls.create_join_token)
     revoke_token = _method(cluster_calls.revoke_token)
+    weights = _method(model_calls.weights)
+    pull_weights = _method(model_calls.pull_weights)
+    remove_weights = _method(model_calls.remove_weights)
+    plan_model = _method(model_calls.plan_model)
     policy = _method(cluster_calls.policy)
     set_policy = _method(cluster_calls.set_policy)
     quotas = _method(cluster_calls.quotas)
@@ -149,13 +155,15 @@ class Client:
     backup = _method(cluster_calls.backup)
     rotate_keys = _method(cluster_calls.rotate_keys)
 
-    def submit(self, request: JobRequest, idempotency_key: str | None = None) -> Job:
+    def submit(self, request: JobRequest | ModelRequest, idempotency_key: str | None = None) -> Job:
         """Submit a job, and return its handle once the cluster has committed it.
 
         A submit that gets no response is retried for six seconds. Submits with the same `idempotency_key` within 24
         hours create one job; by default each call has its own key. Raises Refused if the name is in use or the key was
         used for another job. Warns with gl.JobWaits if the job cannot start without a person's action.
         """
+        if isinstance(request, ModelRequest):
+            request = request.job(self.plan_model(request))
         response = self.submit_document(request, idempotency_key)
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
@@ -210,6 +218,10 @@ class Client:
         return self._transport.call(self._uploaded(call))
 
     def _uploaded(self, call: Call[T]) -> Call[T]:
+        if call.local_weights:
+            from gpulayer.client.weight_upload import with_weights
+
+            call = with_weights(call, self._transport, self.on_upload)
         if call.bundle is None:
             return call
         from gpulayer.client.bundle_upload import with_bundle

@@ -52,7 +52,7 @@ class Transport:
             raise self._no_response(error) from error
         finally:
             opened.close()
-        document = document_in(content, self.address)
+        document: Any = content.decode(errors="replace") if call.is_text else document_in(content, self.address)
         with expecting_api_response(self.address):
             return call.read(document)
 

@@ -173,6 +173,7 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(level=2, name="idle timeouts", formats=("JobSpec.idle_timeout_seconds", "ReportIdleGpus")),
     Feature(level=2, name="cluster policy", formats=("SetPolicy", "ClusterState.policy", "ClusterState.past_use")),
+    Feature(level=2, name="weights", formats=("Requirements.weights", "Capabilities.weights", "Hello.use=blobs")),
     # Add new features above this line.
 )
 

@@ -198,6 +198,19 @@ class Requirements(Struct, frozen=True, kw_only=True):
         int | None,
         option("count", "Most processes and threads that a replica may have.", least=1, most=PIDS_MAX, **_OF_LIMITS),
     ] = None
+    weights: Annotated[
+        tuple[str, ...],
+        option(
+            "weights",
+            "Files that are fetched to the node before a replica is placed there: "
+            "hf://ORG/NAME[@REVISION][#PATTERN,…]. The job finds the first in $GPULAYER_WEIGHTS.",
+            cli_help="Files that are fetched to the node before a replica is placed there: "
+            "hf://ORG/NAME[@REVISION][#PATTERN,…], or a local directory. The job finds the first in $GPULAYER_WEIGHTS.",
+            group="needs",
+            added=True,
+        ),
+    ] = ()
+    """Pinned in the log (model/weights.py)."""
     user: str | None = None
     """Not an option. The owner of a job that was submitted with the role `user`, whose account it runs as."""
 

@@ -147,6 +147,8 @@ class Capabilities(Struct, frozen=True, kw_only=True):
     """None if the node has not reported any support for jobs of the role `user`."""
     unenforced: tuple[tuple[str, str], ...] | None = None
     """The limits (`memory`, `cpu`, `pids`) that it cannot enforce, each with the reason. None until it reports."""
+    weights: tuple[str, ...] = ()
+    """The sorted keys of the sets of weights that it has."""
 
 
 class Block(Struct, frozen=True, kw_only=True):

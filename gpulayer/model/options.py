@@ -44,6 +44,7 @@ Kind: TypeAlias = Literal[
     "labels",
     "env",
     "secrets",  # each is NAME or NAME=VAR
+    "weights",  # references in the order given; for clients also local paths
     "retry",  # a count, but a gl.Retry in Python
     "check",
 ]

@@ -24,6 +24,8 @@ REASON_CODES: tuple[str, ...] = (
     "bad_workdir",
     "bundle_unavailable",
     "secret_unavailable",
+    "fetching",
+    "weights_unavailable",
     "pulling",
     "image_unavailable",
     "pull_failed",

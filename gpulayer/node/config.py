@@ -35,6 +35,7 @@ from gpulayer.runtime.accelerators.exclude import checked_exclusions
 from gpulayer.runtime.containers.settings import KEYS as CONTAINER_KEYS
 from gpulayer.runtime.containers.settings import EngineSettings, engine_settings
 from gpulayer.runtime.host.detect import ARCH
+from gpulayer.runtime.host.engines import installed_engines
 from gpulayer.runtime.pki.secret_keys import SecretKey
 from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.wire.peer.join_secret import JoinSecret
@@ -157,6 +158,9 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     snapshot_every: int = 1000
     """Log entries between two snapshots."""
     disk_free_min_mib: int = 64
+    weights_max_mib: int | None = None
+    weights_dir: Path | None = None
+    """Set for a private node, whose data directory is temporary."""
     log_format: str = "auto"
     abandon_state: bool = False
     stop_replicas: bool = False
@@ -202,7 +206,7 @@ _KNOWN: Mapping[str, Any] = {
     "resources": {"cpus": (int, float, str), "memory": str, "disk": str},
     "logs": {"max_bytes": (int, str), "keep": int},
     "supervision": {"cgroups": str, "service_ports": str, "run_as": str, "fallback_account": str, "inherit_env": list},
-    "storage": {"snapshot_every": int, "free_min": str},
+    "storage": {"snapshot_every": int, "free_min": str, "weights_max": str},
     "gateway": GATEWAY_KEYS,
     "containers": CONTAINER_KEYS,
 }
@@ -274,6 +278,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
     if voter not in VOTER_WISHES:
         raise InvalidRequest(f"voter: unknown value {voter!r}", hint="use one of " + ", ".join(VOTER_WISHES))
     labels = _checked_labels({**table.get("labels", {}), **dict(options.labels)})
+    engines = installed_engines(str(table.get("env", {}).get("PATH") or environ.get("PATH", "")))
     resources, logs = table.get("resources", {}), table.get("logs", {})
     supervision, storage = table.get("supervision", {}), table.get("storage", {})
     cgroups = supervision.get("cgroups", "auto")
@@ -318,7 +323,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         name=_node_name(str(merged.get("name") or "")),
         name_is_derived=not merged.get("name"),
         labels=labels,
-        detected_labels=(("arch", ARCH),),
+        detected_labels=(("arch", ARCH), *engines.items()),
         volumes=_checked_volumes(table.get("volumes", {}), path),
         env=_checked_env({**inherited_env(supervision.get("inherit_env", ()), environ), **table.get("env", {})}, path),
         voter=voter,
@@ -340,6 +345,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         containers=engine_settings(table.get("containers", {}), environ),
         snapshot_every=parse_count(storage.get("snapshot_every", 1000), "storage.snapshot_every", least=1),
         disk_free_min_mib=parse_size(storage.get("free_min", "64MiB"), "storage.free_min"),
+        weights_max_mib=parse_size(storage["weights_max"], "storage.weights_max") if "weights_max" in storage else None,
         log_format=log_format,
         abandon_state=options.abandon_state,
         stop_replicas=options.stop_replicas,
@@ -406,7 +412,7 @@ def _unknown_environment(environ: Mapping[str, str]) -> Iterable[str]:
     """Yield a warning for each unknown GPULAYER_ variable, because a misspelt one would be silently ignored."""
     known = {f"GPULAYER_{key.upper()}" for key in (*_ENVIRONMENT, *_OTHER_ENVIRONMENT)}
     inherited = re.compile(
-        r"GPULAYER_(JOB_ID|JOB_NAME|REPLICA|REPLICAS|RUN_ID|SESSION|NODE|SANDBOX|PYTHON|VOLUME_.*|TEST_.*|KILLS)"
+        r"GPULAYER_(JOB_ID|JOB_NAME|REPLICA|REPLICAS|RUN_ID|SESSION|NODE|SANDBOX|PYTHON|WEIGHTS.*|VOLUME_.*|TEST_.*|KILLS)"
     )
     if "GPULAYER_RUN_ID" in environ:
         # Outside a replica, GPULAYER_PORT or GPULAYER_HOST is more likely a guess at a setting.

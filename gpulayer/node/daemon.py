@@ -26,6 +26,7 @@ from gpulayer.api.http.application import make_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, serve
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.api.remote.usage_gaps import keep_filling_gaps
+from gpulayer.api.remote.weight_sets import needed_by
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
 from gpulayer.core.gateway.traffic import TrafficTotals
@@ -58,15 +59,18 @@ from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
 from gpulayer.node.rpc.peer_router import PeerRouter
 from gpulayer.node.sd_notify import ServiceNotifier
+from gpulayer.node.weight_upkeep import WeightUpkeep
 from gpulayer.node.worker.event_relay import EventRelay
 from gpulayer.node.worker.health_flags import watch_disk, watch_supervision
 from gpulayer.node.worker.leader_session import LeaderSession, SessionTransport
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.replica_host import ReplicaHost
+from gpulayer.runtime.net.blob_links import BlobLinks
 from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.net.peer_sockets import PeerSockets
 from gpulayer.runtime.observe.lag import LagMonitor
 from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.storage.data_dir import DataDir, Membership, membership
 from gpulayer.runtime.storage.event_store import EventStore
@@ -74,6 +78,9 @@ from gpulayer.runtime.storage.order_store import open_order_store
 from gpulayer.runtime.storage.peer_cache import PeerCache
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 from gpulayer.runtime.timing import gossip_profile
+from gpulayer.runtime.weights.fetcher import WeightFetcher
+from gpulayer.runtime.weights.store import WeightStore
+from gpulayer.runtime.weights.uploads import WeightUploads
 from gpulayer.wire.peer.messages import CatalogGiven
 
 log = structlog.get_logger()
@@ -105,6 +112,7 @@ class Daemon:
             data.node_id, raft, to_self=lambda frame: self._router.route_frame(self._run, frame)
         )
         self._own_events = NodeEvents(events, node=self._node, name=config.name, epoch=data.epoch)
+        self._make_stores()
         self._host = host = ReplicaHost(
             config,
             data,
@@ -112,6 +120,7 @@ class Daemon:
             self._own_events,
             nofile=nofile,
             provide_bundle=lambda digest, work: self.facade.bundles.provide(digest, work),
+            weights=self._weights,
             on_change=changes.notify,
         )
         self._peers = MeshPeers(config.name, context, host.own_record, host.agent)
@@ -134,6 +143,23 @@ class Daemon:
             send=self._send_to_member,
             send_snapshot=self._send_snapshot,
             on_members=self._members_changed,
+        )
+
+    def _make_stores(self) -> None:
+        config, path, reserve_bytes = self._config, self._data.path, self._config.disk_free_min_mib * 2**20
+        self._chunks = ChunkStore(path, reserve_bytes)
+        store = WeightStore(
+            config.weights_dir or path / "weights",
+            bytes_max=None if config.weights_max_mib is None else config.weights_max_mib * 2**20,
+            reserve_bytes=2 * reserve_bytes,  # clear of the level at which the node reports a low disk
+        )
+        self._blobs = BlobLinks(self._context.open_blob_stream, self._chunks, store)
+        self._weights = WeightFetcher(
+            store,
+            self._blobs,
+            with_user(os.environ) | dict(config.env),
+            needed=lambda: needed_by(self.facade, self._node),
+            on_change=lambda: self._host.own_record.publish(),  # the host is made later
         )
 
     def _make_lifecycle(self, usage: UsageLedger) -> NodeLifecycle:
@@ -165,7 +191,6 @@ class Daemon:
 
     def _make_facade(self, usage: UsageLedger) -> NodeFacade:
         config, host = self._config, self._host
-        chunks = ChunkStore(self._data.path, config.disk_free_min_mib * 2**20)
         return NodeFacade(
             node_id=self._node,
             node_name=config.name,
@@ -186,7 +211,11 @@ class Daemon:
             changes=self._changes,
             planner=self._planning.planner,
             placeable=self._placeable,
-            bundles=BundleFetcher(chunks, config.name, self._peers.table, partial(ask_node, self._peers)),
+            bundles=BundleFetcher(
+                self._chunks, config.name, self._peers.table, partial(ask_node, self._peers), self._blobs
+            ),
+            weights=self._weights,
+            weight_uploads=WeightUploads(self._weights),
             events=self._events,
             usage=usage,
             catalog=self._catalogs.catalog,
@@ -229,11 +258,13 @@ class Daemon:
                 self._events,
                 self._take_catalog,
                 self._monitor.reporter,
+                self._blobs,
                 nursery,
             )
             if sockets.port is not None:
                 self._host.own_record.api_address = Address(self._config.advertise, sockets.port)
             await nursery.start(self.facade.bundles.run)
+            await nursery.start(self._weights.run)
             await self._host.start_detection(nursery)
             has_all_orders = await self._start_cluster_services(nursery, peers)
             if self._is_alone and self._context.raft.missing:
@@ -261,6 +292,7 @@ class Daemon:
             nursery.start_soon(self._host.remember_devices)
             nursery.start_soon(self._placeable.run)
             await nursery.start(self._leadership.run)
+            nursery.start_soon(WeightUpkeep(self.facade).run)
             if self._is_alone:
                 # No other node could serve writes, so wait until this one can.
                 with trio.move_on_after(ALONE_SECONDS):

@@ -20,6 +20,7 @@ from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests
 from gpulayer.node.worker.event_relay import EventRelay
 from gpulayer.node.worker.leader_session import LeaderSession
+from gpulayer.runtime.net.frame_stream import FrameStream
 from gpulayer.runtime.net.tcp_probe import any_responds
 from gpulayer.wire.peer.messages import PeerFrame
 
@@ -98,6 +99,10 @@ class NodeContext:
         if node == self.own:
             return True
         return self.mesh is not None and self.mesh.reach(node)
+
+    async def open_blob_stream(self, node: NodeId) -> FrameStream:
+        assert self.mesh is not None, "a private node has no peers"
+        return await self.mesh.open_stream(node, "blobs")
 
     def member_count(self) -> int:
         return 1 if self.mesh is None else len(self.mesh.gossip.members())

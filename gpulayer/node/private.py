@@ -16,14 +16,15 @@ from __future__ import annotations
 import gpulayer.runtime.observe.lean_structlog  # noqa: F401
 
 # isort: split
+import fcntl
 import json
 import logging
 import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -72,7 +73,7 @@ def main(arguments: Sequence[str]) -> int:
 
 def _serve(config: Config) -> None:
     configure_logs(config.log_format, least=logging.WARNING)
-    with open_private_dir(config.data_dir) as data:
+    with open_private_dir(config.data_dir) as data, _shared_weights(config.data_dir) as weights_dir:
         try:
             _report({"directory": str(data.path)})
             private = replace(
@@ -83,6 +84,7 @@ def _serve(config: Config) -> None:
                 api_port=None,
                 peer_port=None,
                 shares_devices_with=_device_owner(config),
+                weights_dir=weights_dir,
                 tethered=True,
                 first_poll_seconds=FIRST_POLL_SECONDS,
                 observed_seconds=OBSERVED_SECONDS,
@@ -94,6 +96,20 @@ def _serve(config: Config) -> None:
             # Normally none is left, but an unwritable log cannot stop replicas.
             end_runs(data.path)
             remove(data.path)
+
+
+@contextmanager
+def _shared_weights(data_dir: Path) -> Iterator[Path | None]:
+    """Provide the directory in which local runs keep weights between them, unless another one is using it."""
+    with ExitStack() as stack:
+        try:
+            lock = os.open(data_dir, os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, lock)
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            found: Path | None = data_dir / "local-weights"
+        except OSError:
+            found = None
+        yield found
 
 
 def _device_owner(config: Config) -> DeviceOwner | None:

@@ -1,10 +1,11 @@
 """Switch a forked process to a job's Unix account, with a view of the data directory that holds only its own files.
 
-The data directory stays 0700. In a new mount namespace, the process covers it with an empty tmpfs and mounts two
-directories of its sandbox there (decision 0044):
+The data directory stays 0700. In a new mount namespace, the process covers it with an empty tmpfs and mounts its own
+directories there (decision 0044):
 
     DATA/sandboxes/ATTEMPT/work    the working directory, at its usual path
     DATA/tmp                       the sandbox's tmp/, at a path that leaves room for the names of sockets
+    DATA/weights/sets/KEY          each set of its weights, which only root can change
 
 No path that is used here with root's rights has a component that a job can replace.
 """
@@ -58,7 +59,7 @@ def temporary_directory(sandbox: str) -> str:
     return os.path.join(os.path.dirname(os.path.dirname(sandbox)), "tmp")
 
 
-def enter(account: Account, sandbox: str) -> None:
+def enter(account: Account, sandbox: str, shared: tuple[str, ...] = ()) -> None:
     """Become the account permanently. The process must have one thread. After an OSError, it must exit."""
     for fd in range(3):
         # Otherwise the job could not open /dev/stdout or its terminal by name.
@@ -70,7 +71,7 @@ def enter(account: Account, sandbox: str) -> None:
     os.setgroups(account.groups)
     os.setresgid(account.gid, account.gid, account.gid)
     os.setresuid(account.uid, 0, 0)  # os.access now answers for the account
-    _mount_view(sandbox)
+    _mount_view(sandbox, shared)
     os.setresuid(account.uid, account.uid, account.uid)
     # Until exec, this process has the memory of a shim, which may have served other users.
     _prctl(_PR_SET_DUMPABLE, 0)
@@ -79,11 +80,13 @@ def enter(account: Account, sandbox: str) -> None:
     _prctl(_PR_SET_NO_NEW_PRIVS, 1)
 
 
-def _mount_view(sandbox: str) -> None:
+def _mount_view(sandbox: str, shared: tuple[str, ...]) -> None:
     unshare_mounts()
     data = os.path.realpath(os.path.dirname(os.path.dirname(sandbox)))
     named, work = f"{data}/sandboxes/{os.path.basename(sandbox)}/work", os.path.realpath(f"{sandbox}/work")
     sources = {work: work, f"{data}/tmp": f"{sandbox}/tmp"}
+    named_data = os.path.dirname(os.path.dirname(sandbox))
+    sources |= {f"{data}/{os.path.relpath(path, named_data)}": path for path in shared if os.path.isdir(path)}
     fds = {target: os.open(source, os.O_RDONLY | os.O_DIRECTORY) for target, source in sources.items()}
     cover(data)
     for target, fd in fds.items():

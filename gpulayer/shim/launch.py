@@ -49,6 +49,8 @@ class Command(NamedTuple):
     """None: the shim's own."""
     sandbox: str = ""
     """The sandbox that `account` may see."""
+    shared: tuple[str, ...] = ()
+    """Further directories below the data directory that it may see."""
     limits: tuple[Group, ...] = ()
     denied_devices: tuple[DeviceRange, ...] = ()
     """With any, the command runs in its cgroup or not at all."""
@@ -276,7 +278,7 @@ def _run_child(
         limits.join(command.limits)
         if command.account is not None:
             step = "account"
-            enter(command.account, command.sandbox)
+            enter(command.account, command.sandbox, command.shared)
         step = "chdir"
         os.chdir(command.cwd)
         step = "exec"

@@ -100,7 +100,8 @@ def command(request: Json) -> launch.Command:
     except ValueError as error:
         raise BadRequest(str(error)) from None
     env_file = field(request, "env_file", str) if "env_file" in request else None
-    return launch.Command(argv, env, cwd, env_file, account, field(request, "sandbox", str) if account else "")
+    shared = tuple(map(str, field(request, "shared", list))) if "shared" in request else ()
+    return launch.Command(argv, env, cwd, env_file, account, field(request, "sandbox", str) if account else "", shared)
 
 
 def container(request: Json) -> Container | None:

@@ -13,6 +13,7 @@ import { hasRole, session, signIn, signOut } from "./session.js";
 import { clusterView } from "./views/cluster.js";
 import { jobView } from "./views/job.js";
 import { jobsView } from "./views/jobs.js";
+import { modelsView } from "./views/models.js";
 import { nodeView } from "./views/node.js";
 import { nodesView } from "./views/nodes.js";
 import { overviewView } from "./views/overview.js";
@@ -21,7 +22,7 @@ import { submitView } from "./views/submit.js";
 import { hint, tabs } from "./widgets.js";
 
 const THEME_KEY = "gpulayer.theme";
-const SECTIONS = { "": "Overview", jobs: "Jobs", nodes: "Nodes", cluster: "Cluster" };
+const SECTIONS = { "": "Overview", jobs: "Jobs", models: "Models", nodes: "Nodes", cluster: "Cluster" };
 
 let connection = null;
 let current = null;
@@ -30,6 +31,7 @@ function viewOf([section = "", name, tab], signal) {
   if (section === "") return overviewView();
   if (section === "jobs") return name ? jobView(name, tab, signal) : jobsView();
   if (section === "nodes") return name ? nodeView(name, signal) : nodesView();
+  if (section === "models") return modelsView(signal);
   if (section === "cluster") return clusterView(signal);
   if (section === "submit") return submitView();
   return () => [h("h1", "Not found"), h("p.empty", "This page does not exist.")];

@@ -22,7 +22,8 @@ RESULT_TYPES = [getattr(types, name) for name in types.__all__]
 # These handle options, request bodies, files or undecoded JSON, whose keys no type describes.
 WITH_UNTYPED_DICTS = {
     *(f"cli/{name}" for name in ("check_options", "job_file", "job_options", "plain_submit")),
-    *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "systemd", "updates")),
+    *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "serve", "systemd", "updates")),
+    *(f"client/{name}" for name in ("model_calls", "weight_upload")),
     *(f"cli/doctor/{name}" for name in ("gpu_test", "report")),
     *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),
 }
@@ -45,11 +46,14 @@ def test_only_the_listed_modules_have_untyped_dicts() -> None:
 
 
 def test_every_key_that_is_read_with_get_exists() -> None:
-    """mypy accepts any key in `get`, which is how the keys that an older daemon lacks are read."""
+    """mypy accepts any key in `get`, which is how the keys that an older daemon lacks are read.
+
+    `chat` reads a model's responses instead.
+    """
     keys = {key for each in RESULT_TYPES for key in each.__annotations__}
     unknown = {
         (name, key)
-        for name in (SOURCES.keys() - WITH_UNTYPED_DICTS) | {"client/endpoint_pool"}
+        for name in (SOURCES.keys() - WITH_UNTYPED_DICTS - {"cli/commands/chat"}) | {"client/endpoint_pool"}
         for key in re.findall(r"""(?<!keys)\.get\(["']([a-z_]+)["']""", SOURCES[name])
         if key not in keys
     }

@@ -27,6 +27,13 @@ def test_a_container_runs_as_its_owner_with_a_secret_that_is_on_no_disk(host):
     assert holding(value, files_below(daemon.home) | files_below(daemon.engine.home) | command_lines()) == []
 
 
+def test_a_container_reads_its_owners_weights(host, tmp_path):
+    (tmp_path / "part").write_text("heavy")
+    script = 'cd $GPULAYER_WEIGHTS; cat part; touch new 2>/dev/null || echo " only"'
+    done = host.alice.cli("submit", "--image", IMAGE, "--weights", str(tmp_path), "--", "sh", "-c", script)
+    assert done.stdout == "heavy only\n", done.stderr
+
+
 def test_a_service_in_a_container_is_served_entered_and_removed(host):
     daemon = host.daemon
     (endpoint,) = daemon.wait_ready(job := daemon.submit(SERVE, image=IMAGE))

@@ -9,6 +9,7 @@ from typing import Any
 
 import gpulayer as gl
 from gpulayer.api.http.application import openapi_document
+from gpulayer.client.model_calls import model
 from gpulayer.model.job import OPTIONS
 
 _CLASSES = ("Client", "Job", "Balancer", "Check", "Retry", "JobRequest", "LogLine", "ExecResult")
@@ -22,6 +23,7 @@ def sections() -> Iterator[str]:
     yield from _callable("connect", gl.connect, schemas)
     for name in ("service", "batch"):
         yield from (f"### {name}", f"`gl.{name}(command, *, …) -> JobRequest`", _docstring(getattr(gl, name)))
+    yield from ("### model", "`gl.model(source, *, engine, lora, arguments, …) -> ModelRequest`", _docstring(model))
     yield from ("### Job arguments", _job_arguments())
     for name in _CLASSES:
         kind = getattr(gl, name)

@@ -31,7 +31,7 @@ BELOW: dict[str, frozenset[str]] = {
 ROUTING_RULES = "gpulayer.core.gateway."
 # Of core: these stand on top of the machines, which do not know one another; base is under all of them.
 ON_TOP_OF_THE_MACHINES = frozenset(
-    {"replicated_state", "leader", "agent", "orders", "views", "membership", "gateway", "metrics"}
+    {"replicated_state", "leader", "agent", "orders", "views", "membership", "gateway", "metrics", "serving", "weights"}
 )
 UNDER_THE_MACHINES = frozenset({"base"})
 PURE = ("model", "core", "wire")

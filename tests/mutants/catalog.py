@@ -320,6 +320,14 @@ SERVICES = (
         fails_at="CUDA_ERROR_ECC_UNCORRECTABLE",
         times_out=True,
     ),
+    Mutant(
+        name="users-get-the-daemons-hub-token",
+        file="api/remote/weight_sets.py",
+        old='("" if is_user else None)',
+        new="None",
+        test="serving/test_weights.py::test_a_gated_model_is_only_for_owners_with_access",
+        fails_at='"is gated"',
+    ),
 )
 
 MUTANTS = {mutant.name: mutant for mutant in (*GUARDS, *JOBS, *SERVICES)}

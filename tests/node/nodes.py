@@ -110,6 +110,8 @@ class Node:
             planner=Planner(),
             placeable=self,
             bundles=None,
+            weights=None,
+            weight_uploads=None,
             events=None,
             usage=None,
             catalog=Watch(Catalog()),

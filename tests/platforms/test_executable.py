@@ -10,11 +10,13 @@ import shutil
 import subprocess
 import tempfile
 import time
+from contextlib import closing
 
 import pytest
 
 import gpulayer
 from gpulayer.api.http.page import FILES
+from tests.fakes.hub import FakeHub, chat_model
 from tests.fakes.nvml import FakeNvml, locks_of_fakes  # noqa: F401
 from tests.integration import programs
 from tests.integration.conftest import make_daemon  # noqa: F401
@@ -64,6 +66,14 @@ def test_it_tests_gpus(executable, env, make_daemon, tmp_path):  # noqa: F811
     daemon = make_daemon(command=[str(executable)], env=FakeNvml(tmp_path, gpus=1).add_runtime().env() | env).start()
     findings = daemon.cli_json("doctor", "--gpus")["findings"]
     assert {(each["check"], each["status"]) for each in findings} >= {("gpu", "ok"), ("network", "ok")}
+
+
+def test_it_fetches_weights(executable, env, make_daemon, tmp_path):  # noqa: F811
+    with closing(FakeHub()) as hub:
+        hub.add("org/model", chat_model())
+        daemon = make_daemon(command=[str(executable)], env=hub.env(tmp_path / "hf") | env).start()
+        done = daemon.cli("submit", "--weights", "hf://org/model", "--", "sh", "-c", "ls $GPULAYER_WEIGHTS")
+    assert "model.safetensors" in done.stdout, done.stderr
 
 
 def test_deleted_files_are_unpacked_again(executable, base, env):

@@ -25,8 +25,8 @@ pytestmark = pytest.mark.full
 
 ROOT = Path(__file__).parents[2]
 DOCUMENT = ROOT / "docs" / "tutorial.md"
-# About 70 s on two idle cores, most of it PyTorch being imported.
-WALK_SECONDS_MAX = 480
+# Most of the time goes to installing and importing PyTorch.
+WALK_SECONDS_MAX = 580
 MARK = "=== block "
 
 # Shell functions that replace the installation commands.
@@ -120,6 +120,7 @@ def walk(blocks: list[Block], tmp_path_factory: pytest.TempPathFactory) -> Itera
         "TEST_ENVIRONMENT": sys.prefix,
         "GPULAYER_DATA_DIR": str(daemon.data_dir),
         "GPULAYER_API_PORT": "0",
+        "GPULAYER_GATEWAY_PORT": "0",
         "GPULAYER_NAME": "myhost",
         "no_proxy": "127.0.0.1",
     }

@@ -3,10 +3,12 @@
 import json
 import re
 import shlex
+from contextlib import closing
 
 import pytest
 from playwright.sync_api import expect
 
+from tests.fakes.hub import FakeHub, chat_model
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.programs import serve, sh
@@ -27,8 +29,17 @@ count = 2
 
 
 @pytest.fixture
-def hosts(tmp_path):
-    cluster = Hosts(tmp_path, 3, config=CONFIG)
+def hub():
+    with closing(FakeHub()) as hub:
+        yield hub
+
+
+@pytest.fixture
+def hosts(tmp_path, hub):
+    # The label keeps the nodes from installing the engine.
+    cluster = Hosts(tmp_path, 3, config=CONFIG.replace("[labels]", '[labels]\nvllm = "installed"'))
+    for each in cluster.all:
+        each.env |= hub.env(each.home / "hf")
     try:
         yield cluster.start()
     finally:
@@ -192,7 +203,22 @@ def visit_nodes_and_cluster(page, node):
     expect(region(page, "Versions")).to_contain_text("n1 n2 n3")
 
 
-def test_every_view_and_action(page, hosts):
+def serve_model(page, hub):
+    hub.add("org/tiny", chat_model(2**21, architectures=[MARKUP]))
+    follow(page, "Models")
+    for name, expected in (("org/absent", "has no model org/absent"), ("org/tiny", "KV cache")):
+        page.get_by_label("Model", exact=True).fill(name)
+        page.get_by_role("button", name="Plan").click()
+        expect(region(page, "Serve a model")).to_contain_text(expected)
+    assert_shows_markup_as_text(page, region(page, "Serve a model"))
+    hub.pause_at = 2**20
+    page.get_by_role("button", name="Serve").click()
+    expect(page.get_by_role("heading", name="tiny")).to_be_visible()
+    follow(page, "Models")
+    expect(region(page, "Weights")).to_contain_text("50%")
+
+
+def test_every_view_and_action(page, hosts, hub):
     follower = next(host for host in hosts.all if host is not hosts.leader())
     with relay(follower) as opened:
         page.goto(opened["link"])
@@ -202,3 +228,4 @@ def test_every_view_and_action(page, hosts):
         visit_service(page, follower)
         visit_overview_and_batches(page, follower)
         visit_nodes_and_cluster(page, follower)
+        serve_model(page, hub)

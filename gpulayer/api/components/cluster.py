@@ -92,6 +92,10 @@ class Cluster(Protocol):
         """Encrypt a secret's value for the log. Raises Refused."""
         ...
 
+    def secret(self, owner: str, name: str) -> str | None:
+        """Return the current value of an owner's secret, or None if there is none. Raises Refused."""
+        ...
+
     def has_vote(self, node: NodeId) -> bool:
         """Return whether a node is a voter according to this node's log."""
         ...

@@ -13,6 +13,7 @@ from gpulayer.api.components.lifecycle import Lifecycle
 from gpulayer.api.components.metrics import Metrics
 from gpulayer.api.components.peers import Peers
 from gpulayer.api.components.replicas import LocalReplicas
+from gpulayer.api.components.weights import WeightDirectory
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.uploads import Uploads
 from gpulayer.model.gateway import Catalog
@@ -21,6 +22,8 @@ from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 from gpulayer.runtime.watch import Watch
+from gpulayer.runtime.weights.fetcher import WeightFetcher
+from gpulayer.runtime.weights.uploads import WeightUploads
 
 
 class PlaceableNodes(Protocol):
@@ -57,6 +60,9 @@ class NodeFacade:
     placeable: PlaceableNodes
     bundles: BundleFetcher
     uploads: Uploads = field(default_factory=Uploads)
+    weights: WeightFetcher
+    weight_uploads: WeightUploads
+    weight_directory: WeightDirectory = field(default_factory=WeightDirectory)
     events: EventStore
     usage: UsageLedger
     catalog: Watch[Catalog]

@@ -49,6 +49,7 @@ from gpulayer.api.routes import (
     liveness,
     logs,
     metrics,
+    model_plans,
     nodes,
     overview,
     policy,
@@ -63,6 +64,7 @@ from gpulayer.api.routes import (
     updates,
     urls,
     usage,
+    weights,
 )
 from gpulayer.core.shares import Shares
 from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, Unreachable
@@ -85,6 +87,8 @@ OPERATIONS = operations_in(
     sessions,
     holds,
     bundles,
+    weights,
+    model_plans,
     logs,
     events,
     usage,

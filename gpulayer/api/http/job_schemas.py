@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import assert_never
 
-from gpulayer.model import check, secret
+from gpulayer.model import check, secret, weights
 from gpulayer.model.gateway import HOLD_SECONDS, MODEL_BYTES_MAX, MODELS_MAX
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.image import REFERENCE_CHARS_MAX, REFERENCE_PATTERN, VARIABLE_PATTERN
@@ -243,6 +243,9 @@ def _accepted(option: Option) -> Json:
             return array(text(pattern=f"^{NAME_PATTERN.pattern}(?::r[ow])?$"), maxItems=VOLUMES_MAX)
         case "secrets":
             return array(text(pattern=_SECRET), maxItems=secret.PER_JOB_MAX)
+        case "weights":
+            reference = text(pattern=f"^{weights.REFERENCE_PATTERN}$", maxLength=weights.REFERENCE_CHARS_MAX)
+            return array(reference, maxItems=weights.PER_JOB_MAX)
         case "image":
             return text(pattern=f"^{REFERENCE_PATTERN}$", maxLength=REFERENCE_CHARS_MAX)
         case "labels":
@@ -285,7 +288,7 @@ def _returned(option: Option) -> Json:
             schema = number()
         case "gpus":
             schema = number(minimum=0)
-        case "command" | "patterns" | "models" | "names" | "volumes" | "secrets":
+        case "command" | "patterns" | "models" | "names" | "volumes" | "secrets" | "weights":
             schema = array(text())
         case "labels" | "env":
             schema = pairs(text())

@@ -101,7 +101,18 @@ class ClusterView:
         return self._waiting.of(self.state)
 
     def _reason_to_wait(self, job: JobId) -> Callable[[int], Reason | None]:
-        return lambda replica: self.waiting_reasons.get((job, replica))
+        return lambda replica: self._with_transfer(job, self.waiting_reasons.get((job, replica)))
+
+    def _with_transfer(self, job: JobId, reason: Reason | None) -> Reason | None:
+        """Show the progress or the failure of a transfer that the job is waiting for."""
+        if reason is None or reason.code not in ("fetching", "no_capacity"):
+            return reason
+        if not (references := self.state.jobs[job].spec.requirements.weights):
+            return reason
+        found = self.node.weight_directory.transfers.reason(references, self.node_names)
+        if found is None or reason.code == "fetching":
+            return found or reason
+        return replace(reason, text=f"{reason.text}; {found.text}")
 
 
 class WaitingReasons:

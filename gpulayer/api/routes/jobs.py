@@ -29,6 +29,7 @@ from gpulayer.api.http.request_context import (
 )
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
+from gpulayer.api.remote.weight_sets import with_pinned_weights
 from gpulayer.api.routes.explain import dry_run, resolved
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
@@ -166,8 +167,11 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
             raise Refused(in_use.message, hint=in_use.hint, code=in_use.code)
         require_level(node, spec, node.cluster.state.feature_level)
         require_secrets(node, caller.name, spec)
-        return dry_run(node, spec, caller.name)
+        local = [each for each in spec.requirements.weights if each.startswith("file://")]
+        return dry_run(node, await with_pinned_weights(node, spec, caller.name, local), caller.name)
     await check_bundle(request, spec)
+    if key not in node.cluster.state.answers:
+        spec = await with_pinned_weights(node, spec, caller.name)
     command = SubmitJob(
         job=new_job_id(),
         spec=spec,

@@ -12,6 +12,7 @@ from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.remote.bundle_copies import require_stored
+from gpulayer.api.remote.weight_sets import with_pinned_weights
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.jobs import warning_of
 from gpulayer.api.routes.secrets import require_secrets
@@ -20,6 +21,7 @@ from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
 from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.submission import BATCH_UPDATES
 from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.weights.wants import live_specs
 from gpulayer.model.cluster import Job, PastRevision
 from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.job import JobSpec
@@ -120,6 +122,8 @@ async def _updated(
     check_options(request, spec, job.spec)
     require_secrets(node, job.owner, spec)
     await check_bundle(request, spec)
+    checked = {each for earlier in live_specs(job) for each in earlier.requirements.weights}
+    spec = await with_pinned_weights(node, spec, job.owner, checked)
     if spec.expose_port != job.spec.expose_port:
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if spec.node != job.spec.node:

@@ -281,11 +281,11 @@ def _registered(
 
 
 def _with_room_of(known: Node, node: Node) -> Node:
-    """Return `known` with the new disk space, reuse keys and images, which change too often to deserve an event."""
+    """Return `known` with the new disk space, reuse keys, images and weights, which change too often for an event."""
     was, now = known.capabilities, node.capabilities
     engine = now.containers if str(was.containers) == str(now.containers) else was.containers
     has = replace(was, disk_usable_mib=now.disk_usable_mib, reuse_keys=now.reuse_keys, containers=engine)
-    return replace(known, capabilities=has)
+    return replace(known, capabilities=replace(has, weights=now.weights))
 
 
 def _capabilities_problem(capabilities: Capabilities) -> str:

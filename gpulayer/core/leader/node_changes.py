@@ -17,6 +17,8 @@ from gpulayer.model.record import NodeFacts
 from gpulayer.model.units import NEVER, Duration, Instant
 
 OBSERVED_SECONDS = Duration(10.0)
+# Jobs wait for new weights to be committed.
+WEIGHTS_SECONDS = Duration(0.2)
 
 
 class NodeChanges:
@@ -29,6 +31,8 @@ class NodeChanges:
         self._differing: dict[NodeId, Instant] = {}
         """When each difference may be proposed."""
         self._proposed: dict[NodeId, Instant] = {}
+        self._with_weights: set[NodeId] = set()
+        """The differing nodes whose weights have changed."""
         self._level = 0
 
     @property
@@ -61,6 +65,7 @@ class NodeChanges:
         for node, at in sorted(self._differing.items()):
             if at <= now:
                 self._proposed[node] = now
+                self._with_weights.discard(node)
                 self._differing[node] = Instant(now + self._interval)
                 facts = self._facts[node]
                 found.append(
@@ -78,16 +83,17 @@ class NodeChanges:
         """Assert the invariants that hold between steps."""
         assert self._differing.keys() <= self._facts.keys(), "a node without facts differs"
         for node, at in self._differing.items():
-            assert at >= self._proposed.get(node, Instant(-NEVER)) + self._interval, "the rate limit is exceeded"
+            least = min(self._interval, WEIGHTS_SECONDS) if node in self._with_weights else self._interval
+            assert at >= self._proposed.get(node, Instant(-NEVER)) + least, "the rate limit is exceeded"
 
     def _capabilities(self, facts: NodeFacts) -> Capabilities:
         """Leave out the newer capabilities while the cluster's level would reject them, and so every change."""
-        is_supported = self._level >= level_of("Capabilities.containers")
-        return (
-            facts.capabilities
-            if is_supported
-            else replace(facts.capabilities, containers=None, accounts=None, unenforced=None)
-        )
+        has = facts.capabilities
+        if self._level < level_of("Capabilities.weights"):
+            has = replace(has, weights=())
+        if self._level < level_of("Capabilities.containers"):
+            has = replace(has, containers=None, accounts=None, unenforced=None)
+        return has
 
     def _compare(self, node: NodeId, state: ClusterState, now: Instant) -> None:
         known, facts, self._level = state.nodes.get(node), self._facts.get(node), state.feature_level
@@ -99,6 +105,10 @@ class NodeChanges:
             self._capabilities(facts),
         ):
             self._differing.pop(node, None)
+        elif known.capabilities.weights != self._capabilities(facts).weights:
+            self._with_weights.add(node)
+            due = max(now, self._proposed.get(node, -NEVER) + min(self._interval, WEIGHTS_SECONDS))
+            self._differing[node] = Instant(min(due, self._differing.get(node, NEVER)))
         elif node not in self._differing:
             last = self._proposed.get(node)
             self._differing[node] = now if last is None else max(now, Instant(last + self._interval))

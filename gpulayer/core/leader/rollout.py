@@ -341,7 +341,8 @@ class Rollouts:
             return self._fits_instead(job, [replica.index])
         key = job.id, job.revision, replica.index
         wanted.add(key)
-        if _frees_room_soon(job):
+        # New weights may reach a node with room a little later than this one.
+        if _frees_room_soon(job) or (job.spec.requirements.weights and not self._fits_instead(job, [replica.index])):
             self._without_place.pop(key, None)
         since = self._without_place.setdefault(key, now)
         if now < since + ROOM_SECONDS:

@@ -42,14 +42,14 @@ def typical_demand(state: ClusterState) -> Counter[Requirements]:
     for job in state.jobs.values():
         if job.submitted_at_index < until and job.spec.requirements.gpus_milli:
             needs = job.spec.requirements
-            usual[_unconfined(needs) if is_confined(needs) else needs] += job.spec.replicas
+            usual[_unconfined(needs) if is_confined(needs) or needs.weights else needs] += job.spec.replicas
     return usual
 
 
 @lru_cache(maxsize=4096)
 def _unconfined(needs: Requirements) -> Requirements:
-    """Drop the account and the limits, which take no capacity."""
-    return replace(needs, user=None, memory_limit_mib=None, cpu_limit_milli=None, pids_limit=None)
+    """Drop the account, the limits and the weights, which take no capacity."""
+    return replace(needs, user=None, memory_limit_mib=None, cpu_limit_milli=None, pids_limit=None, weights=())
 
 
 def sample(usual: Mapping[Requirements, int]) -> tuple[Requirements, ...]:

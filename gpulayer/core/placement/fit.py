@@ -22,6 +22,7 @@ from gpulayer.core.placement.refusal import (
     LimitNotEnforced,
     MissingLabel,
     MissingVolume,
+    MissingWeights,
     NoAccelerators,
     NoAccount,
     NoContainerEngine,
@@ -44,11 +45,12 @@ from gpulayer.core.placement.refusal import (
 )
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.job import Requirements
+from gpulayer.model.job import JobSpec, Requirements
 from gpulayer.model.node import DRIVER_OF_VENDOR, Accelerator, Node, excluded_by
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.units import MILLI
 from gpulayer.model.versions import accepts, serves_cuda
+from gpulayer.model.weights import key_of, parse_reference
 
 # Drivers report slightly less than the nominal size: 24,564 MiB for 24 GiB, and 81,559 MiB for 80 GiB.
 _MEMORY_PERCENT_NEEDED = 99
@@ -151,8 +153,16 @@ def fit(needs: Requirements, node: Node, free: Free) -> Choice | Refusal:
     refusals = [found for found in (place, devices, host) if found is not None and not isinstance(found, tuple)]
     if refusals:
         return min(refusals, key=lambda refusal: not is_permanent(refusal))  # min() takes the first of equals
+    for reference in needs.weights:
+        if key_of(reference) not in node.capabilities.weights:
+            return MissingWeights(node=node.name, name=parse_reference(reference).name)
     assert isinstance(devices, tuple)
     return Choice(devices=devices)
+
+
+def without_weights(spec: JobSpec) -> JobSpec:
+    """Return a specification that fits wherever the job would once its weights have been fetched."""
+    return replace(spec, requirements=replace(spec.requirements, weights=())) if spec.requirements.weights else spec
 
 
 def count_fitting(needs: Requirements, node: Node, free: Free, most: int) -> int:

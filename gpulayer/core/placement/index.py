@@ -235,6 +235,7 @@ class Index:
             has.containers and has.containers.error,
             has.accounts,
             has.unenforced,
+            has.weights,
         )
         kinds = [kind_of(device) for device in devices]
         # Refusals name unhealthy and foreign-used devices, so each of those is unique.

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from gpulayer.core.placement.backfill import backfill
 from gpulayer.core.placement.defragmentation import Defragmentation, Moves
 from gpulayer.core.placement.draft import PLACEMENTS_MAX, Draft, Placed, ReplicaKey, own_replicas
-from gpulayer.core.placement.fit import Choice, count_fitting, fit, left_of
+from gpulayer.core.placement.fit import Choice, count_fitting, fit, left_of, without_weights
 from gpulayer.core.placement.forecast import expected_start
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.queue import class_of
@@ -50,7 +50,7 @@ from gpulayer.model.units import format_gpus
 # How many placements of earlier jobs an explanation works through.
 EXPLAINED_AHEAD_MAX = 4 * PLACEMENTS_MAX
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
-RULES = 11
+RULES = 12
 # How many jobs at the head of the queue may have replicas moved for them.
 DEFRAGMENTED_MAX = 16
 
@@ -254,7 +254,7 @@ class Planner:
         """Return whether the replica's new instance would fit beside the old one if every node were available."""
         self.index.follow(state)
         with Draft(self.index, {}, why_of=()) as draft:
-            draft.add(job, is_last=True)
+            draft.add(replace(job, spec=without_weights(job.spec)), is_last=True)
         return any(placed.replica == replica for placed in draft.placements)
 
     def fits_elsewhere(self, state: ClusterState, job: Job, copy: Assignment, placeable: Mapping[NodeId, str]) -> bool:
@@ -272,6 +272,7 @@ class Planner:
         the state is treated as just submitted (`submit --dry-run`).
         """
         if job.id not in state.jobs:
+            job = replace(job, spec=without_weights(job.spec))
             state = replace(state, jobs=state.job_table.with_jobs((job,)))
         self.index.follow(state)
         placed: dict[int, Placed] = {}
@@ -304,6 +305,7 @@ class Planner:
         Waiting jobs that would be ahead of it in the queue are placed first, and keep their reservations.
         """
         self.index.follow(state)
+        job = replace(job, spec=without_weights(job.spec))
         most = REPLICAS_MAX if job.spec.shares_nodes else 1
         found: dict[str, int | Refusal] = {}
         with Draft(self.index, placeable, why_of=(), placements_max=EXPLAINED_AHEAD_MAX) as draft:

@@ -96,6 +96,13 @@ class MissingVolume(Struct, frozen=True, kw_only=True):
     there: tuple[str, ...]
 
 
+class MissingWeights(Struct, frozen=True, kw_only=True):
+    """The replica would fit, but the node does not have these weights yet."""
+
+    node: str
+    name: str
+
+
 class NoContainerEngine(Struct, frozen=True, kw_only=True):
     """The job has an image. `error` is why the node's engine is unusable; empty if it has none."""
 
@@ -266,6 +273,7 @@ Refusal: TypeAlias = (
     | PinnedElsewhere
     | MissingLabel
     | MissingVolume
+    | MissingWeights
     | NoContainerEngine
     | NoAccount
     | NoUnprivilegedContainers
@@ -321,7 +329,7 @@ def is_permanent(refusal: Refusal) -> bool:
             return True
         case NotPlaceable() | SameJobAlreadyThere() | HeldForEarlier() | NotAllAtOnce() | Preempting() | OverQuota():
             return False
-        case UnhealthyDevices() | BlockedDevices() | DevicesInUse() | NoShareFree():
+        case UnhealthyDevices() | BlockedDevices() | DevicesInUse() | NoShareFree() | MissingWeights():
             return False
         case _:
             assert_never(refusal)
@@ -366,6 +374,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"label {key} is {there} on {where}, {needed} needed"
         case MissingVolume(needed=needed):
             return f"volume {needed} missing on {where}"
+        case MissingWeights(name=name):
+            return f"{name} has not been fetched to {where}"
         case NoContainerEngine(error=""):
             return f"no container engine on {where}"
         case NoContainerEngine(error=error):
@@ -519,6 +529,8 @@ def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
     may_pass = [refusal for refusal in refusals if not is_permanent(refusal)]
     if refusals and not may_pass:
         return Reason(code="never_fits", text=summary(refusals), hint=_never_fits_hint(refusals))
+    if lacking := next((refusal for refusal in refusals if isinstance(refusal, MissingWeights)), None):
+        return Reason(code="fetching", text=f"fetching {lacking.name}")
     pinned = _pinned_node(refusals)
     if not refusals:
         hint = "join a node to the cluster"

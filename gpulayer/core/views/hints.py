@@ -31,6 +31,8 @@ HINTS: dict[str, str] = {
     ),
     "bad_workdir": "use a --workdir that exists and is accessible on the node, or omit it to use the sandbox",
     "bundle_unavailable": "start the nodes that are down, or upload the same files again with --bundle",
+    "fetching": "wait; the replica is placed when a node has its weights",
+    "weights_unavailable": "see `gpulayer model list`; the transfer is retried automatically",
     "pulling": "wait; the replica starts when its node has the image",
     "image_unavailable": "check the reference, including its registry; for a private image, run `podman login` or "
     "`docker login` on every node as the daemon's user",

@@ -21,7 +21,7 @@ from gpulayer.node.config import Config
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.raft.proposals import error_of
 from gpulayer.node.worker.node_record import OwnRecord
-from gpulayer.runtime.pki.secret_keys import seal_value
+from gpulayer.runtime.pki.secret_keys import open_value, seal_value
 from gpulayer.runtime.storage.raft_db import LogStats
 
 
@@ -92,6 +92,9 @@ class RaftCluster:
 
     def seal(self, value: str) -> Sealed:
         return seal_value(value, self.state, self._config.secrets_keys, self._config.name)
+
+    def secret(self, owner: str, name: str) -> str | None:
+        return open_value(self.state, owner, name, self._config.secrets_keys, self._config.name)
 
     def has_vote(self, node: NodeId) -> bool:
         return node in self.state.voters | self.state.outgoing

@@ -16,6 +16,7 @@ from gpulayer.node.membership.certificates import Certificates
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.rpc.peer_http import PeerApi
 from gpulayer.node.worker.event_relay import keep_events
+from gpulayer.runtime.net.blob_links import BlobLinks
 from gpulayer.runtime.net.frame_stream import FrameStream
 from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.wire.peer.messages import (
@@ -46,11 +47,12 @@ class PeerRouter:
         events: EventStore,
         on_catalog: Callable[[CatalogGiven], None],
         activity: ActivityReporter,
+        blobs: BlobLinks,
         nursery: trio.Nursery,
     ) -> None:
         self._context, self._node, self._leadership = context, context.own, leadership
         self._certificates, self._events, self._nursery = certificates, events, nursery
-        self._on_catalog, self._activity = on_catalog, activity
+        self._on_catalog, self._activity, self._blobs = on_catalog, activity, blobs
         self._peer_api: PeerApi | None = None
         self._peers_served = trio.Event()
 
@@ -120,6 +122,9 @@ class PeerRouter:
         if stream.hello is not None and stream.hello.use == "raft":
             assert self._context.raft_peers is not None
             await self._context.raft_peers.serve(run, stream)
+            return
+        if stream.hello is not None and stream.hello.use == "blobs":
+            await self._blobs.serve(stream)
             return
         await self._peers_served.wait()
         assert self._peer_api is not None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 import structlog
@@ -76,6 +76,7 @@ class OwnRecord:
         statuses: Callable[[], Mapping[AttemptId, ReplicaStatus]],
         reuse_keys: Callable[[], tuple[tuple[str, int], ...]],
         containers: Callable[[], Containers | None],
+        weights: Callable[[], Iterable[str]],
         accounts: NodeAccounts,
         unenforced: tuple[tuple[str, str], ...],
         context: NodeContext,
@@ -89,7 +90,7 @@ class OwnRecord:
         self._host, self._cards, self._devices = host, cards, devices
         self._statuses, self._context, self._on_published = statuses, context, on_published
         self._reuse_keys, self._containers, self._accounts = reuse_keys, containers, accounts
-        self._unenforced = unenforced
+        self._unenforced, self._weights = unenforced, weights
         self._load: Load | None = None
         self._gpu_load = GpuLoadMeter()
         self._room = DiskBudget(host.disk_free_mib)
@@ -150,6 +151,7 @@ class OwnRecord:
             containers=self._containers(),
             accounts=self._accounts.state,
             unenforced=self._unenforced,
+            weights=tuple(sorted(self._weights())),
         )
 
     def facts(self) -> NodeFacts:

@@ -39,6 +39,7 @@ from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.data_dir import DataDir
 from gpulayer.runtime.storage.known_devices import KnownDevices
+from gpulayer.runtime.weights.fetcher import WeightFetcher
 
 log = structlog.get_logger()
 
@@ -53,10 +54,12 @@ class ReplicaHost:
         *,
         nofile: tuple[int, int],
         provide_bundle: Callable[[str, Path | None], Awaitable[None]],
+        weights: WeightFetcher,
         on_change: Callable[[], None],
     ) -> None:
         """`nofile` is the open-files limit for replicas."""
         self._config, self._data, self._context, self._own_events = config, data, context, own_events
+        self._weights = weights
         self._nursery: trio.Nursery | None = None
         self._reports: list[LogReport] = []
         self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
@@ -80,6 +83,7 @@ class ReplicaHost:
             statuses=self.agent.statuses,
             reuse_keys=self.supervisor.reuse_keys,
             containers=lambda: self.supervisor.images.state,
+            weights=lambda: weights.store.sets,
             accounts=self.supervisor.accounts,
             unenforced=self.supervisor.limit_groups.unenforced,
             context=context,
@@ -133,6 +137,7 @@ class ReplicaHost:
             is_withdrawn=self._context.is_withdrawn,
             tethered=config.tethered,
             provide_bundle=provide_bundle,
+            weights=self._weights,
             engine=config.containers,
             engine_changed=self._publish,
             # A local run is its user's own process.

@@ -1,4 +1,4 @@
-"""Fetch the chunks that this node lacks from its peers, over bulk links, and unpack bundles.
+"""Fetch the chunks that this node lacks from its peers (blob_links.py), and unpack bundles.
 
 Concurrent callers share one transfer per bundle. Chunks are stored as they arrive, so an interrupted transfer resumes.
 """
@@ -8,7 +8,9 @@ from __future__ import annotations
 import errno
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,9 +18,11 @@ import structlog
 import trio
 
 from gpulayer.core.bundle_holders import ranked_nodes
-from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, Unreachable
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, StorageFailed, Unreachable
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import Table
+from gpulayer.runtime.net.blob_links import BlobLink, BlobLinks, LinkBroken
 from gpulayer.runtime.storage.bundle_unpack import unpack
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
 from gpulayer.wire.peer.messages import RequestHead
@@ -28,6 +32,7 @@ log = structlog.get_logger()
 
 CHUNK_PATH = "/v1/local/chunks/{digest}"
 REQUESTS_PER_TRANSFER = 4
+CHUNKS_PER_REQUEST = 8
 TRANSFERS_MAX = 4
 # The root, the pages and the data take three rounds. More are needed only if chunks are found corrupt.
 ROUNDS_MAX = 8
@@ -49,8 +54,10 @@ class BundleFetcher:
         node_name: str,
         table: Callable[[], Table],
         ask: Callable[[NodeId, RequestHead], Awaitable[bytes]],
+        links: BlobLinks | None = None,
     ) -> None:
-        self.store, self._name, self._table, self._ask = store, node_name, table, ask
+        """`ask` sends an HTTP request, which is how nodes of release 0.2.0 serve chunks."""
+        self.store, self._name, self._table, self._ask, self._links = store, node_name, table, ask, links
         self._transfers: dict[str, _Transfer] = {}
         self._slots = trio.CapacityLimiter(TRANSFERS_MAX)
         self._threads, self._unpackers = trio.CapacityLimiter(4), trio.CapacityLimiter(2)
@@ -121,8 +128,16 @@ class BundleFetcher:
 
         async def work(wanted: list[str], order: list[NodeId]) -> None:
             try:
-                while wanted and not errors:
-                    await self._fetch_chunk(digest, wanted.pop(), order)
+                held: list[str] = []
+                failures = 0
+                while (held or wanted) and not errors:
+                    if failures >= len(order):
+                        raise self._unavailable(digest)
+                    before = held[:1]
+                    await self._fetch_from(order[0], held, wanted)
+                    # Count the peers that lack one and the same chunk.
+                    failures = failures + 1 if held[:1] == before else 1 if held else 0
+                    order.append(order.pop(0))
             except GpulayerError as error:
                 errors.append(error)
 
@@ -136,21 +151,51 @@ class BundleFetcher:
                 raise errors[0]
         raise self._unavailable(digest)
 
-    async def _fetch_chunk(self, bundle: str, digest: str, order: list[NodeId]) -> None:
-        """Try each peer in turn. One that fails moves to the end of `order`."""
-        head = RequestHead(method="GET", path=CHUNK_PATH.format(digest=digest), query="", headers=(), role="node")
-        for _ in range(len(order)):
+    async def _fetch_from(self, peer: NodeId, held: list[str], wanted: list[str]) -> None:
+        """Fetch the chunks in `held`, and further ones, until the peer fails. Those that it lacks stay in `held`."""
+        seen = self._table().nodes.get(peer)
+        is_new = (
+            seen is not None and seen.facts is not None and seen.facts.supported_level >= level_of("Hello.use=blobs")
+        )
+
+        def take(digest: str, content: bytes | None) -> None:
             try:
-                content = await self._ask(order[0], head)
-            except GpulayerError as error:
-                log.debug("chunk.not_served", digest=digest, node=order[0], reason=error.message)
-            else:
-                try:
-                    return await self.in_thread(self.store.write, digest, content)
-                except InvalidRequest:
-                    log.warning("chunk.corrupt", digest=digest, node=order[0])
-            order.append(order.pop(0))
-        raise self._unavailable(bundle)
+                if content is not None:
+                    self.store.write(digest, content)
+                    held.remove(digest)
+            except InvalidRequest:
+                log.warning("chunk.corrupt", digest=digest, node=peer)
+
+        async def fetch_all(count: int, fetch: Callable[[], Awaitable[object]]) -> None:
+            while held or wanted:
+                held.extend(wanted.pop() for _ in range(min(len(wanted), count - len(held))))
+                await fetch()
+                if held:
+                    return
+
+        def by_link(link: BlobLink) -> None:
+            for digest, content in link.chunks(list(held)):
+                take(digest, content)
+
+        async def by_http() -> None:
+            for digest in list(held):
+                head = RequestHead(
+                    method="GET", path=CHUNK_PATH.format(digest=digest), query="", headers=(), role="node"
+                )
+                with suppress(NotFound):
+                    await self.in_thread(take, digest, await self._ask(peer, head))
+
+        try:
+            if self._links is None or not is_new:
+                return await fetch_all(1, by_http)
+            async with self._links.to(peer) as link:
+                await fetch_all(CHUNKS_PER_REQUEST, partial(link.run, partial(by_link, link)))
+        except StorageFailed:
+            raise
+        except (GpulayerError, LinkBroken) as error:
+            log.debug("chunk.not_served", node=peer, reason=str(error))
+        except OSError as error:
+            raise self._storage_error(error) from error
 
     def _unavailable(self, digest: str) -> Unreachable:
         return Unreachable(

@@ -19,7 +19,7 @@ from msgspec import Struct
 from gpulayer.core.orders.messages import BEFORE_ALL
 from gpulayer.model.address import Address
 from gpulayer.model.errors import PermissionDenied, Unreachable
-from gpulayer.runtime.net.tls import Tls
+from gpulayer.runtime.net.tls import BlockingTls, Tls
 from gpulayer.runtime.pki.x509 import Identity, identity_of, member_as_of
 from gpulayer.shim import linux
 from gpulayer.wire.codec import DecodeError
@@ -211,6 +211,12 @@ class FrameStream:
             pass
         finally:
             self.close()
+
+    def blocking(self, timeout_seconds: float) -> BlockingTls:
+        """Hand the connection to a thread, right after the hellos. It carries no more frames."""
+        self.set_write_timeout(timeout_seconds)
+        self._is_broken = True
+        return self._tls.blocking(timeout_seconds)
 
     def close(self) -> None:
         """Close immediately, without a goodbye."""

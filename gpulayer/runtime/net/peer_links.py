@@ -92,7 +92,7 @@ class PeerLinks:
     `contact`
     on_frame(run, frame)            receives every frame except hello and goodbye
     on_join(request, observed)      returns the response to a join request from address `observed`
-    on_bulk(run, stream)            serves an inbound stream of use "bulk" or "raft"
+    on_bulk(run, stream)            serves an inbound stream of use "bulk", "raft" or "blobs"
     on_refused(refusal)             a connection was rejected; rate-limited
     doubts(hello, source)           returns a goodbye to reject an otherwise valid member, or None
     """
@@ -375,9 +375,9 @@ class PeerLinks:
                 case "peer":
                     self.counts["accepted"] += 1
                     await self._serve(stream, stream.hello.run.node)
-                case "bulk" | "raft" if (goodbye := self._unwelcome(stream.hello, stream)) is not None:
+                case "bulk" | "raft" | "blobs" if (goodbye := self._unwelcome(stream.hello, stream)) is not None:
                     await stream.aclose(goodbye)
-                case "bulk" | "raft":
+                case "bulk" | "raft" | "blobs":
                     await self._inbound.serve_bulk(stream, stream.hello.run)
                 case "join":
                     await self._inbound.serve_join(stream)

@@ -7,7 +7,10 @@ sent when `write` returns. One task may send while another receives.
 from __future__ import annotations
 
 import os
+import socket
 import ssl
+from contextlib import suppress
+from typing import cast
 
 import trio
 
@@ -136,3 +139,43 @@ class Tls:
         if found < 0:
             raise trio.ClosedResourceError
         return found
+
+    def blocking(self, timeout_seconds: float) -> BlockingTls:
+        """Move the session and its socket to a thread. Nothing may be unsent, and this object becomes unusable."""
+        plain = socket.socket(fileno=self.plain.socket.detach())
+        plain.settimeout(timeout_seconds)
+        return BlockingTls(plain, self._machine, self._incoming, self._outgoing)
+
+
+class BlockingTls:
+    """A TLS session for one thread, which holds the GIL only between records. Raises OSError on any failure."""
+
+    def __init__(
+        self, plain: socket.socket, machine: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
+    ) -> None:
+        self._plain, self._machine, self._incoming, self._outgoing = plain, machine, incoming, outgoing
+        self._buffer = memoryview(bytearray(4 * _SOCKET_BYTES))
+
+    def send_all(self, data: bytes) -> None:
+        left = memoryview(data)
+        while left:
+            left = left[self._machine.write(left) :]
+        self._plain.sendall(self._outgoing.read())
+
+    def receive_exactly(self, into: memoryview) -> None:
+        while into:
+            try:
+                count = cast(int, self._machine.read(len(into), into))
+                into = into[count:]
+            except ssl.SSLWantReadError:
+                self._incoming.write(self._buffer[: (count := self._plain.recv_into(self._buffer))])
+            if not count:
+                raise ConnectionResetError("the peer has closed the link")
+
+    def abort(self) -> None:
+        """Make the thread's calls fail. Any thread may call this."""
+        with suppress(OSError):
+            self._plain.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self._plain.close()

@@ -5,7 +5,7 @@
     cluster key  log replicas, derived from the CA's key   values in the log, if there is no file key
     node key     one node, in trust/; sent to the leader   those values in that node's assignments
 
-Plaintext leaves this module only through `SecretKeys.open`.
+Plaintext leaves this module only through `SecretKeys.open` and `open_value`.
 """
 
 from __future__ import annotations
@@ -81,6 +81,17 @@ def seal_value(value: str, state: ClusterState, file_keys: Sequence[SecretKey], 
         key = _cluster_key(state.authority)
     data = value.encode()
     return key.seal(data + bytes(-len(data) % _BLOCK_BYTES), os.urandom(12))
+
+
+def open_value(state: ClusterState, owner: str, name: str, file_keys: Sequence[SecretKey], node: str) -> str | None:
+    """Decrypt the current value of a secret, on the leader. Return None if there is no such secret. Raises Refused."""
+    if (secret := state.secrets.get(owner, {}).get(name)) is None:
+        return None
+    value, keys = secret.versions[-1].value, (*file_keys, *([_cluster_key(state.authority)] if state.authority else []))
+    if (padded := next((key.open(value) for key in keys if key.id == value.key_id), None)) is None:
+        text = f"the leader {node} cannot decrypt secret {name}, because it lacks key {value.key_id}"
+        raise Refused(text, hint=f"give {node} the same secrets_key_file as the other nodes, and restart its daemon")
+    return padded.rstrip(b"\0").decode()
 
 
 def sealed_for_node(secret: AssignedSecret, authority: Authority | None, node_key: bytes) -> AssignedSecret:

@@ -17,6 +17,7 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.job import GpuIds
 from gpulayer.model.replica import DeviceShare, Reason
+from gpulayer.model.weights import key_of
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.containers.images import Images
@@ -28,6 +29,7 @@ from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.run_account import RunAccount
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import Json, Spawner
+from gpulayer.runtime.weights.fetcher import WeightFetcher
 
 STOP_POLL_SECONDS = 0.1
 
@@ -69,6 +71,7 @@ class Services:
     report: Callable[[ImagePulled], None]
     count_check: Callable[[AttemptId, CheckOutcome], None]
     secret_keys: SecretKeys = field(default_factory=SecretKeys)
+    weights: WeightFetcher | None = None
     isolates_gpus: bool = False
     cgroup_base: CgroupBase | None = None
     limit_groups: LimitGroups = field(default_factory=LimitGroups)
@@ -90,6 +93,11 @@ class AttemptContext:
         self.shares: tuple[DeviceShare, ...] = ()  # from the assignment or, until that is known, from the sandbox
         self.nursery: trio.Nursery | None = None
         self.stopped_run = 0  # the latest run for which a stop has been queued
+
+    def weight_directories(self, order: Order | None) -> list[str]:
+        if order is None or (weights := self.services.weights) is None:
+            return []
+        return [str(weights.store.directory(key_of(each))) for each in order.spec.requirements.weights]
 
     def emit(self, event: ReplicaEvent) -> None:
         self.services.emit(self.id, event)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import pwd
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from types import MappingProxyType
 
@@ -16,6 +16,7 @@ from gpulayer.core.replica.gpu_ids import GpuNames, cuda_uuid
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.replica import Gang
 from gpulayer.model.units import MILLI
+from gpulayer.model.weights import variables_of
 from gpulayer.runtime.net.interfaces import GangInterface
 from gpulayer.shim.account import Account, temporary_directory
 
@@ -56,6 +57,7 @@ def run_environment(
     node_env: Mapping[str, str] = MappingProxyType({}),
     secrets: Mapping[str, str] = MappingProxyType({}),
     volumes: Mapping[str, str] = MappingProxyType({}),
+    weights: Sequence[str] = (),
     gpus: GpuNames = _UUIDS_ONLY,
     interface: GangInterface | None = None,
     has_own_user: bool = False,
@@ -122,6 +124,7 @@ def run_environment(
     for name in spec.requirements.volume_names:
         if name in volumes:
             fixed[f"GPULAYER_VOLUME_{name.upper().replace('-', '_')}"] = volumes[name]
+    fixed |= variables_of(weights)
     if port is not None:
         convenient["HOST"] = host
         fixed["PORT"] = str(port)

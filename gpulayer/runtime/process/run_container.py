@@ -128,6 +128,10 @@ class RunContainer:
                     hint = "run the job without --image, or ask an administrator to fix that (docs/accounts.md)"
                     raise Refused(f"cannot mount the volume {name} for {account.name}: {problem}", hint=hint)
                 mounts[path] = Mount(path, path, is_read_only=volume.endswith(READ_ONLY))
+        mounts |= {
+            path: Mount(os.path.realpath(path), path, is_read_only=True)
+            for path in context.weight_directories(self._order)
+        }
         nvidia, files = [], dict[str, None]()
         for share in context.shares:
             if (device := inventory.device(share.uuid)) is not None and device.kind == "cuda":

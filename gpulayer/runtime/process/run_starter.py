@@ -20,6 +20,7 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.image import IMAGE_FAILURES
 from gpulayer.model.replica import Reason
+from gpulayer.model.weights import key_of, parse_reference
 from gpulayer.runtime.net.interfaces import gang_interface
 from gpulayer.runtime.process.adoption import START_HINTS, boottime, run_id_of
 from gpulayer.runtime.process.attempt_context import AttemptContext
@@ -72,6 +73,9 @@ class RunStarter:
             context.emit(StartRefused(run=effect.run, reason=failure))
             return None
         if failure := self._services.limit_groups.obstacle(order.spec.requirements, node):
+            context.emit(StartRefused(run=effect.run, reason=failure))
+            return None
+        if failure := await self._check_weights(order):
             context.emit(StartRefused(run=effect.run, reason=failure))
             return None
         if failure := self._services.secret_keys.open(order.spec.secrets, order.secrets).failure:
@@ -131,6 +135,20 @@ class RunStarter:
         await context.nursery.start(self._launch, link, run, effect, order, command)
         return None
 
+    async def _check_weights(self, order: Order) -> Reason | None:
+        """Return why the replica must wait for its weights again."""
+        weights, node = self._services.weights, self._services.node_name
+        for reference in order.spec.requirements.weights:
+            problem = "they were removed or changed"
+            try:
+                if weights is not None and await weights.in_thread(weights.store.use, key_of(reference)):
+                    continue
+            except GpulayerError as error:
+                problem = error.message
+            text = f"{node} no longer has the weights of {parse_reference(reference).name}: {problem}"
+            return Reason(code="weights_unavailable", text=text, hint="no action needed: they are fetched again")
+        return None
+
     async def _choose_account(self, run: int, order: Order) -> Reason | None:
         """Return why the attempt has no account, or None. An attempt with a sandbox keeps the account that it had."""
         context, services, user = self._context, self._services, order.spec.requirements.user
@@ -167,8 +185,11 @@ class RunStarter:
 
     def switch(self) -> Json:
         """Return the fields that make the shim or a keeper switch to the attempt's account."""
-        account = self._context.runs_as.account
-        return {} if account is None else {"account": account._asdict(), "sandbox": str(self._context.directory)}
+        context = self._context
+        if (account := context.runs_as.account) is None:
+            return {}
+        shared = {"shared": context.content["weights"]} if "weights" in context.content else {}
+        return {"account": account._asdict(), "sandbox": str(context.directory), **shared}
 
     def container(self, run: Run, order: Order, shim_pid: int) -> RunContainer | None:
         if (image := order.spec.image) is None:
@@ -255,6 +276,7 @@ class RunStarter:
             "nofile": list(services.nofile) if services.nofile is not None else None,
             # Lets the next daemon relock the devices if both this daemon and the shim die.
             "devices": [{"uuid": share.uuid, "milli": share.milli} for share in context.shares],
+            **({"weights": context.weight_directories(order)} if spec.requirements.weights else {}),
             **context.runs_as.recorded,
             **confinement(context, order),
         }
@@ -377,6 +399,7 @@ class RunStarter:
             sandbox=str(self._context.directory),
             secrets=self.secrets(order),
             volumes=self._services.volumes,
+            weights=self._context.weight_directories(order),
             gpus=run.gpus or self._gpu_names(order),
             interface=None if order.assignment.gang is None else gang_interface(self._services.advertise),
         )

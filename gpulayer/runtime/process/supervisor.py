@@ -66,6 +66,7 @@ from gpulayer.runtime.process.shim_link import (
     living_shim,
     lock_holders,
 )
+from gpulayer.runtime.weights.fetcher import WeightFetcher
 from gpulayer.shim import linux, notes, tree
 
 Json: TypeAlias = dict[str, Any]
@@ -119,6 +120,7 @@ class Supervisor:
         is_withdrawn: Callable[[AttemptId], bool] = lambda _: False,
         tethered: bool = False,
         provide_bundle: ProvideBundle = no_bundles,
+        weights: WeightFetcher | None = None,
         engine: EngineSettings = NO_ENGINE,
         engine_changed: Callable[[], None] = lambda: None,
         accounts: AccountSettings = NO_ACCOUNT_SETTINGS,
@@ -181,6 +183,7 @@ class Supervisor:
             nofile=nofile,
             boot_id=linux.boot_id(),
             provide_bundle=provide_bundle,
+            weights=weights,
             images=self.images,
             accounts=self.accounts,
             limit_groups=self.limit_groups,

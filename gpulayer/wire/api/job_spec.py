@@ -24,6 +24,7 @@ from gpulayer.model.options import InvalidOption, Option, blaming
 from gpulayer.model.secret import checked_references
 from gpulayer.model.units import MILLI, parse_cpus, parse_gpus
 from gpulayer.model.versions import parse_capability, parse_range
+from gpulayer.model.weights import checked_weights
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Fields, Json, invalid, parse_json, shown
 
 SPEC_KEYS: tuple[str, ...] = ("kind", *(each.json for each in OPTIONS.values()))
@@ -115,6 +116,8 @@ def _read(fields: Fields, option: Option) -> Any:
             return checked_volumes(key, fields.texts(key))
         case "secrets":
             return checked_references(key, fields.texts(key))
+        case "weights":
+            return checked_weights(fields.texts(key))
         case "labels" | "env":
             return fields.text_pairs(key)
         case "check":
@@ -141,7 +144,7 @@ def _written(option: Option, value: Any) -> Any:
             return share(value)
         case "version" | "capability":
             return value or None
-        case "command" | "patterns" | "models" | "names" | "volumes" | "secrets":
+        case "command" | "patterns" | "models" | "names" | "volumes" | "secrets" | "weights":
             return list(value)
         case "labels" | "env":
             return dict(value)

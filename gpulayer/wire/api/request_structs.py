@@ -113,6 +113,8 @@ def _read(fields: Fields, key: str, info: inspect.Type) -> Any:
             return text
         case inspect.DictType():
             return fields.mapping(key)
+        case inspect.StructType():
+            return _build(info.cls, fields.mapping(key))
         case inspect.VarTupleType(min_length=int(least), max_length=int(most)):
             items = fields.array(key)
             if not least <= len(items) <= most:

@@ -22,7 +22,7 @@ from gpulayer.model.trust import KeyRing
 PROTOCOL = (1, 1)
 """The lowest and highest peer protocol version that this release supports."""
 
-Use: TypeAlias = Literal["peer", "raft", "bulk", "join"]
+Use: TypeAlias = Literal["peer", "raft", "bulk", "join", "blobs"]
 
 
 # --- handshake ---

@@ -54,6 +54,12 @@ EXPECTED = {
     "submit": change(SUBMITTERS, 201, SERVICE),
     "store_bundle": Row(SUBMITTERS, body={}),
     "store_chunk": Row(SUBMITTERS, body=CHUNK),
+    "weights": Row(CLUSTER),
+    # An allowed caller learns that the request is invalid, or that nothing has that name.
+    "plan_model": Row(SUBMITTERS, 400, INVALID),
+    **dict.fromkeys(("pull_weights", "upload_weights"), Row(SUBMITTERS, 400, INVALID)),
+    "upload_weight_bytes": Row(SUBMITTERS, 404, CHUNK),
+    "remove_weights": Row(("submit", "admin"), 404, {"name": "org/none"}),
     "logs": Row((*OWNERS, "read")),
     "spec": Row(OWNERS),
     "history": Row(OWNERS),
@@ -137,6 +143,7 @@ def test_each_role_gets_the_expected_answer(daemon, names, operation):
     for caller in CALLERS:
         role = "" if caller == "nobody" else caller
         values = {"node": node, "owner": "dave", "secret": "KEY", "token_id": "t-0", "job": "none", "digest": DIGEST}
+        values["key"] = "0" * 32
         if operation.id == "store_bundle":
             values["digest"] = "0" * 64
         if "{job}" in operation.path or operation.id == "prune":

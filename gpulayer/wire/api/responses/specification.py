@@ -100,3 +100,4 @@ class Specification(TypedDict):
     shm_size_mib: int | None
     pull: str
     secrets: list[str]
+    weights: list[str]

@@ -1,0 +1,94 @@
+"""What the leader knows outside the log: manifests, pulls, wants and transfers. A new leader has none."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import trio
+
+from gpulayer.core.placement.plan import Planner
+from gpulayer.core.weights.eviction import Needed
+from gpulayer.core.weights.transfers import Transfers
+from gpulayer.core.weights.wants import Want, Wants, live_specs
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.shared_map import differences
+from gpulayer.model.weights import Manifest, key_of
+from gpulayer.runtime.drive import now
+from gpulayer.runtime.weights.hub import Listing
+from gpulayer.wire.peer.weights import HeldSet
+
+MANIFESTS_MAX = 256
+PULLS_MAX = 64
+PULL_SECONDS_MAX = 86400.0
+
+
+class Pull(NamedTuple):
+    owner: str
+    is_user: bool
+    nodes: frozenset[NodeId]
+    until: float
+
+
+class WeightDirectory:
+    def __init__(self) -> None:
+        self.transfers = Transfers()
+        self.pulls: dict[str, Pull] = {}
+        self.manifests: dict[str, Manifest] = {}
+        self.listings: dict[object, tuple[float, Listing]] = {}
+        """Recent responses of the hub, with their expiry."""
+        self.described: dict[str, HeldSet] = {}
+        """By key, the sets that nodes hold."""
+        self.finding = trio.Lock()
+        self.jobs: dict[JobId, Job] = {}
+        """The live jobs that have weights in some revision."""
+        self._state = ClusterState()
+        self._computed: tuple[object, list[Want]] = None, []
+
+    def remember(self, manifest: Manifest) -> Manifest:
+        self.manifests.pop(manifest.reference, None)
+        self.manifests[manifest.reference] = manifest
+        if len(self.manifests) > MANIFESTS_MAX:
+            del self.manifests[next(iter(self.manifests))]
+        return manifest
+
+    def follow(self, state: ClusterState) -> None:
+        for old, new in differences(self._state.jobs, state.jobs):
+            if new is not None and new.is_live and any(spec.requirements.weights for spec in live_specs(new)):
+                self.jobs[new.id] = new
+            elif (gone := new or old) is not None:
+                self.jobs.pop(gone.id, None)
+        self._state = state
+
+    def wants(self, planner: Planner, state: ClusterState, placeable: Mapping[NodeId, str]) -> list[Want]:
+        self.follow(state)
+        failed = self.transfers.failed(now())
+        inputs = (state.index, dict(placeable), failed) if self.jobs else None
+        if inputs != self._computed[0]:
+            found = Wants(planner, state, placeable, under_way=self.transfers.under_way(), failed=failed)
+            self._computed = inputs, found.of(self.jobs.values())
+        of_jobs, pulled = self._computed[1], []
+        for reference, pull in list(self.pulls.items()):
+            left = [id for id in sorted(pull.nodes & state.nodes.keys()) if not holds(state, id, reference)]
+            if not left or now() > pull.until:
+                del self.pulls[reference]
+            pulled += [Want(reference, id, pull.owner, pull.is_user, is_required=False) for id in left]
+        known = {want[:2] for want in of_jobs}
+        return [*of_jobs, *(want for want in pulled if want[:2] not in known)]
+
+    def users_of(self) -> dict[str, list[Job]]:
+        """Return the live jobs by the references in their revisions."""
+        found: dict[str, list[Job]] = {}
+        for job in self.jobs.values():
+            for reference in {each for spec in live_specs(job) for each in spec.requirements.weights}:
+                found.setdefault(reference, []).append(job)
+        return found
+
+    def needed(self, wants: list[Want], node: NodeId) -> Needed:
+        required = frozenset(key_of(want.reference) for want in wants if want.node == node and want.is_required)
+        return Needed(required=required, wanted=frozenset(map(key_of, (*self.users_of(), *self.pulls))))
+
+
+def holds(state: ClusterState, node: NodeId, reference: str) -> bool:
+    return key_of(reference) in state.nodes[node].capabilities.weights

@@ -1,0 +1,146 @@
+"""On the leader: pin references to weights, check the owner's access, and find manifests on the nodes or the hub."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import TypeVar
+from urllib.parse import unquote
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.feature_gate import require_level
+from gpulayer.api.http.to_leader import ask_leader, ask_node
+from gpulayer.core.serving.engines import BUILT_IN
+from gpulayer.core.weights.eviction import Needed
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
+from gpulayer.model.ids import NodeId
+from gpulayer.model.job import JobSpec, Requirements
+from gpulayer.model.weights import TOKEN_SECRET, Manifest, Reference, key_of, parse_reference
+from gpulayer.runtime.drive import now
+from gpulayer.runtime.weights.hub import Listing, Token
+from gpulayer.wire.peer.messages import RequestHead
+from gpulayer.wire.peer.weights import NEEDED_PATH, SETS_PATH
+
+T = TypeVar("T")
+
+PEER_SECONDS_MAX = 8.0
+HOLDERS_ASKED_MAX = 3
+# The jobs of a sweep share one request to the hub.
+LISTING_SECONDS = 10.0
+LISTINGS_MAX = 16
+# A node's record reaches the leader within this time of its upload's end.
+UPLOAD_KNOWN_SECONDS = 3.0
+
+
+async def ask(node: NodeFacade, peer: NodeId, method: str, path: str, kind: type[T], body: object = None) -> T:
+    """Send another node a request about weights. Raises GpulayerError."""
+    content = b"" if body is None else msgspec.json.encode(body)
+    headers = (("content-type", "application/octet-stream"),) if content else ()
+    head = RequestHead(method=method, path=path, query="", headers=headers, role="node", body=content)
+    with trio.move_on_after(PEER_SECONDS_MAX):
+        return msgspec.json.decode(await ask_node(node.peers, peer, head), type=kind)
+    raise Unreachable(f"no response within {PEER_SECONDS_MAX:g}s", hint="see gpulayer node list")
+
+
+def holders_of(node: NodeFacade, reference: str) -> list[NodeId]:
+    """Return the reachable nodes whose records list the set. A record is ahead of the log."""
+    key = key_of(reference)
+    return [
+        each.id
+        for each in node.peers.table().nodes.values()
+        if each.state in ("alive", "suspect") and each.facts is not None and key in each.facts.capabilities.weights
+    ]
+
+
+async def needed_by(node: NodeFacade, asker: NodeId) -> Needed:
+    """Return what a node should keep. Only the leader knows."""
+    if not node.cluster.leads:
+        head = RequestHead(method="GET", path=NEEDED_PATH, query="", headers=(), role="node")
+        return msgspec.json.decode(await ask_leader(node, head), type=Needed)
+    directory = node.weight_directory
+    return directory.needed(directory.wants(node.planner, node.cluster.state, node.placeable.now()), asker)
+
+
+def token_of(node: NodeFacade, owner: str, *, is_user: bool) -> Token:
+    return node.cluster.secret(owner, TOKEN_SECRET) or ("" if is_user else None)
+
+
+async def stored_manifest(node: NodeFacade, reference: str) -> Manifest | None:
+    """Return the manifest of a pinned reference without asking the hub, if that is possible."""
+    directory, key = node.weight_directory, key_of(reference)
+    if reference.startswith("env://"):
+        return Manifest(reference=reference)
+    if reference in directory.manifests:
+        return directory.manifests[reference]
+    if (stored := node.weights.store.sets.get(key)) is not None:
+        return stored.manifest
+    for holder in holders_of(node, reference)[:HOLDERS_ASKED_MAX]:
+        with suppress(GpulayerError):
+            return directory.remember(await ask(node, holder, "GET", f"{SETS_PATH}/{key}", Manifest))
+    return None
+
+
+async def manifest_of(node: NodeFacade, reference: str, token: Token) -> Manifest:
+    """Return the manifest of a pinned reference. Raises GpulayerError."""
+    async with node.weight_directory.finding:
+        if (found := await stored_manifest(node, reference)) is not None:
+            return found
+    if (parsed := parse_reference(reference)).scheme != "hf":
+        raise not_uploaded()
+    return node.weight_directory.remember((await listing_of(node, parsed, token)).manifest(parsed))
+
+
+def not_uploaded() -> Refused:
+    hint = "start the nodes that are down, or upload the same files again with gpulayer model pull DIRECTORY"
+    return Refused("no reachable node has the uploaded files", hint=hint, code="weights_unavailable")
+
+
+async def listing_of(node: NodeFacade, reference: Reference, token: Token, describe: str | None = None) -> Listing:
+    listings, key = node.weight_directory.listings, (reference, token, describe)
+    for old in [each for each, (until, _) in listings.items() if until < now()] or list(listings)[:-LISTINGS_MAX]:
+        del listings[old]
+    if key not in listings:
+        found = await node.weights.hub.list(reference, token, describe=describe)
+        listings[key] = now() + LISTING_SECONDS, found
+    return listings[key][1]
+
+
+async def pinned_reference(node: NodeFacade, text: str, owner: str, *, is_user: bool) -> str:
+    """Return a pinned reference to weights that the owner may use. Raises GpulayerError."""
+    require_level(node, Requirements(weights=(text,)), node.cluster.state.feature_level)
+    match (reference := parse_reference(text)).scheme:
+        case "file":
+            hint = "upload it first, as the CLI and the Python client do"
+            raise InvalidRequest(f"weights: {text:.200} is a client's directory", hint=hint, field="weights")
+        case "env" if is_user and all(reference.name != each.packages for each in BUILT_IN.values()):
+            text = f"weights: the role user cannot install {reference.name:.200} on the nodes"
+            raise PermissionDenied(text, hint="install it with --setup, or use an image", field="weights")
+        case "upload" if is_user and unquote(reference.name.partition("/")[0]) != owner:
+            raise NotFound(f"weights: {owner} has no upload {reference.name}", hint="upload the directory yourself")
+        case "upload":
+            with trio.move_on_after(UPLOAD_KNOWN_SECONDS) as waited:
+                while not holders_of(node, text):  # noqa: ASYNC110
+                    await trio.sleep(0.02)
+            if waited.cancelled_caught:
+                raise not_uploaded()
+        case "hf":
+            known = await stored_manifest(node, text) if reference.is_pinned else None
+            if known is None or known.is_private:
+                listing = await listing_of(node, reference, token_of(node, owner, is_user=is_user))
+                return node.weight_directory.remember(listing.manifest(reference)).reference
+    return text
+
+
+async def with_pinned_weights(node: NodeFacade, spec: JobSpec, owner: str, kept: Collection[str] = ()) -> JobSpec:
+    """`kept` are the references of the job's earlier revisions, which were checked then."""
+    if not (needs := spec.requirements).weights:
+        return spec
+    is_user = needs.user is not None
+    found = [
+        each if each in kept else await pinned_reference(node, each, owner, is_user=is_user) for each in needs.weights
+    ]
+    return replace(spec, requirements=replace(needs, weights=tuple(found)))

@@ -1,0 +1,246 @@
+"""List, pull, remove and upload weights, and serve the requests with which the leader directs their transfers."""
+
+from contextlib import suppress
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.components.weights import PULL_SECONDS_MAX, PULLS_MAX, Pull
+from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.feature_gate import require_level
+from gpulayer.api.http.operations import BINARY, operation
+from gpulayer.api.http.problems import JSON
+from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.remote.weight_sets import ask, holders_of, needed_by, pinned_reference
+from gpulayer.model.errors import GpulayerError, NotFound, Refused
+from gpulayer.model.features import SUPPORTED_LEVEL
+from gpulayer.model.ids import NodeId
+from gpulayer.model.job import Requirements
+from gpulayer.model.weights import FILES_MAX, REFERENCE_CHARS_MAX, File, key_of, parse_reference
+from gpulayer.runtime.drive import now
+from gpulayer.runtime.weights.uploads import manifest_of_upload
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.jobs import reason_to_json
+from gpulayer.wire.api.responses.bundles import ChunkJson
+from gpulayer.wire.api.responses.models import (
+    PulledJson,
+    RemovedWeightsJson,
+    WeightListJson,
+    WeightsJson,
+    WeightUploadJson,
+)
+from gpulayer.wire.api.schema import doc
+from gpulayer.wire.peer.weights import FETCH_PATH, NEEDED_PATH, SETS_PATH, FetchOrder, HeldSet
+
+_Reference = Annotated[str, Meta(min_length=1, max_length=REFERENCE_CHARS_MAX)]
+
+
+class PullBody(Struct, frozen=True):
+    reference: Annotated[_Reference, doc("Such as hf://ORG/NAME.")]
+    nodes: Annotated[
+        tuple[str, ...], Meta(min_length=0, max_length=4096), doc("Names. Default: every schedulable node.")
+    ] = ()
+
+
+class RemoveWeightsBody(Struct, frozen=True):
+    name: Annotated[_Reference, doc("A name such as ORG/NAME, which means all its revisions, or a whole reference.")]
+
+
+class UploadedFile(Struct, frozen=True):
+    path: str
+    size: Annotated[int, Meta(ge=0, le=2**50)]
+    sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
+
+
+class WeightUploadBody(Struct, frozen=True):
+    name: Annotated[str, Meta(pattern="^[A-Za-z0-9_.-]{1,96}$")]
+    files: Annotated[tuple[UploadedFile, ...], Meta(min_length=1, max_length=FILES_MAX)]
+
+
+class _OffsetQuery(Struct, frozen=True):
+    offset: Annotated[int, Meta(ge=0, le=2**50), doc("The position of these bytes in the file.")] = 0
+
+
+@operation("GET", "/v1/weights", role="read", users="all")
+async def weights(request: Request) -> WeightListJson:
+    """List the weights that nodes hold or are fetching, and the jobs that use them."""
+    return {"weights": await _listed(node_of(request), caller_of_request(request))}
+
+
+async def _listed(node: NodeFacade, caller: Caller) -> list[WeightsJson]:
+    directory, state = node.weight_directory, node.cluster.state
+    directory.follow(state)
+    held: dict[str, list[NodeId]] = {}
+    for each in state.nodes.values():
+        for key in each.capabilities.weights:
+            held.setdefault(key, []).append(each.id)
+    described = directory.described = {key: each for key, each in directory.described.items() if key in held}
+    for id, seen in node.peers.table().nodes.items():
+        if seen.state == "alive" and any(id in nodes and key not in described for key, nodes in held.items()):
+            with suppress(GpulayerError):
+                found = _held(node) if seen.is_self else await ask(node, id, "GET", SETS_PATH, list[HeldSet])
+                described |= {key_of(each.reference): each for each in found}
+    users, listed = directory.users_of(), list[WeightsJson]()
+    references = {each.reference for key, each in described.items() if key in held}
+    for reference in sorted({*references, *users, *directory.pulls}):
+        known, manifest = described.get(key_of(reference)), directory.manifests.get(reference)
+        is_private = known.is_private if known else manifest is None or manifest.is_private
+        jobs, pull = users.get(reference, []), directory.pulls.get(reference)
+        owners = {*(job.owner for job in jobs), *([pull.owner] if pull else [])}
+        is_own = caller.name in owners or reference.startswith(f"upload://{caller.name}/")
+        if is_private and caller.user is not None and not is_own:
+            continue
+        transfers = [(id, each) for (of, id), each in directory.transfers.progress.items() if of == reference]
+        listed.append(
+            {
+                "reference": reference,
+                "name": parse_reference(reference).name,
+                "size_bytes": known.size_bytes if known else sum(manifest.blobs.values()) if manifest else 0,
+                "private": is_private,
+                "nodes": sorted(state.nodes[id].name for id in held.get(key_of(reference), ())),
+                "jobs": sorted(job.name for job in jobs),
+                "transfers": [
+                    {
+                        "node": state.nodes[id].name,
+                        "done_bytes": each.done_bytes,
+                        "total_bytes": each.total_bytes,
+                        "bytes_per_second": round(each.bytes_per_second),
+                        "seconds_left": each.seconds_left,
+                        "failure": reason_to_json(each.failure),
+                    }
+                    for id, each in transfers
+                    if id in state.nodes
+                ],
+            }
+        )
+    return listed
+
+
+@operation("POST", "/v1/weights/pull", role="submit", users="all", status=202, errors=(404, 409))
+async def pull_weights(request: Request, body: PullBody) -> PulledJson:
+    """Begin to fetch weights to nodes. A change of the leader ends the pull, and repeating it resumes it."""
+    node, caller = node_of(request), caller_of_request(request)
+    nodes, placeable = {each.name: each for each in node.cluster.state.nodes.values()}, node.placeable.now()
+    if unknown := sorted(set(body.nodes) - nodes.keys()):
+        raise NotFound(f"no node is named {unknown[0]!r:.80}", hint="see gpulayer node list")
+    names = sorted(
+        set(body.nodes) or (name for name, each in nodes.items() if not (placeable.get(each.id) or each.closed))
+    )
+    if not names:
+        raise Refused("no node is schedulable", hint="name a node; see gpulayer node list")
+    pulls, is_user = node.weight_directory.pulls, caller.user is not None
+    reference = await pinned_reference(node, body.reference, caller.name, is_user=is_user)
+    if reference not in pulls and len(pulls) >= PULLS_MAX:
+        raise Refused(f"{PULLS_MAX} pulls are in progress, which is the limit", hint="see gpulayer model list")
+    ids = frozenset(nodes[name].id for name in names) | (pulls[reference].nodes if reference in pulls else frozenset())
+    pulls[reference] = Pull(caller.name, is_user, ids, now() + PULL_SECONDS_MAX)
+    node.changes.notify()
+    return {"reference": reference, "nodes": names}
+
+
+@operation("POST", "/v1/weights/remove", role="submit", errors=(404, 409))
+async def remove_weights(request: Request, body: RemoveWeightsBody) -> RemovedWeightsJson:
+    """Delete weights that no live job uses from every reachable node, and end their pull."""
+    node, listed = node_of(request), await _listed(node_of(request), caller_of_request(request))
+    found = [each for each in listed if body.name in (each["reference"], each["name"], f"hf://{each['name']}")]
+    if not found:
+        raise NotFound(f"no node has weights named {body.name!r:.120}", hint="see gpulayer model list")
+    if jobs := sorted({job for each in found for job in each["jobs"]}):
+        hint = "cancel those jobs first; their earlier revisions count too"
+        raise Refused(f"{body.name} is in use by {', '.join(jobs[:5])}", hint=hint)
+    unreachable: set[str] = set()
+    for each in found:
+        key, names = key_of(each["reference"]), set(each["nodes"])
+        node.weight_directory.pulls.pop(each["reference"], None)
+        for id in holders_of(node, each["reference"]):
+            with suppress(GpulayerError):
+                if id == node.node_id:
+                    await node.weights.in_thread(node.weights.store.remove, key)
+                else:
+                    await ask(node, id, "DELETE", f"{SETS_PATH}/{key}", dict)
+                names.discard(node.peers.table().nodes[id].name)
+        unreachable |= names
+    node.changes.notify()
+    return {"removed": [each["reference"] for each in found], "unreachable": sorted(unreachable)}
+
+
+@operation("POST", "/v1/weight-uploads", role="submit", users="all", served_by="any_node", errors=(409, 507))
+async def upload_weights(request: Request, body: WeightUploadBody) -> WeightUploadJson:
+    """Begin or continue to upload a directory to this node, and list how much of each missing file it has."""
+    node, caller = node_of(request), caller_of_request(request)
+    files = tuple(File(each.path, each.size, each.sha256) for each in body.files)
+    manifest = manifest_of_upload(caller.name, body.name, files)
+    levels = (each.facts.supported_level for each in node.peers.table().nodes.values() if each.facts)
+    require_level(node, Requirements(weights=(manifest.reference,)), min(levels, default=SUPPORTED_LEVEL))
+    offsets = None
+    if not holders_of(node, manifest.reference):
+        offsets = await node.weight_uploads.state(manifest, caller.name, is_user=caller.user is not None)
+    return {"reference": manifest.reference, "key": manifest.key, "stored": offsets is None, "offsets": offsets or {}}
+
+
+@operation(
+    "POST",
+    "/v1/weight-uploads/{key}/{digest}",
+    role="submit",
+    users="all",
+    served_by="any_node",
+    raw_body=BINARY,
+    errors=(404, 409, 507),
+)
+async def upload_weight_bytes(request: Request, query: _OffsetQuery) -> ChunkJson:
+    """Append bytes to a file of an upload."""
+    key, digest, content = request.path_params["key"], request.path_params["digest"], body_of(request)
+    await node_of(request).weight_uploads.append(key, caller_of_request(request).name, digest, query.offset, content)
+    return {"bytes": len(content)}
+
+
+def _held(node: NodeFacade) -> list[HeldSet]:
+    return [
+        HeldSet(
+            reference=each.manifest.reference, size_bytes=sum(each.blobs.values()), is_private=each.manifest.is_private
+        )
+        for each in node.weights.store.sets.values()
+    ]
+
+
+def _encoded(value: object) -> Response:
+    return Response(msgspec.json.encode(value), media_type=JSON)
+
+
+@operation("POST", FETCH_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_fetch_weights(request: Request) -> Response:
+    """Take the leader's orders to fetch weights, and report on each."""
+    return _encoded(await node_of(request).weights.follow(msgspec.json.decode(body_of(request), type=list[FetchOrder])))
+
+
+@operation("GET", SETS_PATH, role="peer", served_by="any_node")
+async def peer_weights(request: Request) -> Response:
+    """List this node's sets."""
+    return _encoded(_held(node_of(request)))
+
+
+@operation("GET", SETS_PATH + "/{key}", role="peer", served_by="any_node")
+async def peer_manifest(request: Request) -> Response:
+    """Return the manifest of one of this node's sets."""
+    if (stored := node_of(request).weights.store.sets.get(request.path_params["key"])) is None:
+        raise NotFound("this node does not have those weights", hint="ask another node")
+    return _encoded(stored.manifest)
+
+
+@operation("DELETE", SETS_PATH + "/{key}", role="peer", served_by="any_node")
+async def peer_remove_weights(request: Request) -> Json:
+    """Delete one of this node's sets."""
+    fetcher, key = node_of(request).weights, request.path_params["key"]
+    if key in fetcher.store.sets:
+        await fetcher.in_thread(fetcher.store.remove, key)
+    return {}
+
+
+@operation("GET", NEEDED_PATH, role="peer")
+async def peer_needed_weights(request: Request) -> Response:
+    """List the sets that the asking node should keep."""
+    return _encoded(await needed_by(node_of(request), NodeId(request.scope["client"][0])))

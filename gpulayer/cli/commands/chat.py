@@ -1,0 +1,128 @@
+"""gpulayer chat: a conversation with a served model, through the gateway."""
+
+from __future__ import annotations
+
+import json
+import os
+import ssl
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+
+import httpx
+
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.model_access import access_to
+from gpulayer.cli.render import note
+from gpulayer.client.sync import Client
+from gpulayer.core.serving.model_job import name_for
+from gpulayer.model.errors import GpulayerError, NotFound, PermissionDenied, Unreachable, escaped
+
+KEY_VARIABLE = "GPULAYER_KEY"
+# A request is held while its model starts.
+_SILENCE_SECONDS_MAX = 3600.0
+_ERROR_BYTES_MAX = 2**16
+
+
+def chat(model: str, /, *message: str, system: str | None = None, connection: Connection = LOCAL) -> None:
+    """Talk to a served model. Each line is a message, and Ctrl-D ends the conversation.
+
+    It uses the key in $GPULAYER_KEY. Without one, an admin gets a key that is revoked afterwards.
+
+    Parameters
+    ----------
+    model
+        The name of a model, or of its job.
+    message
+        Send only this message.
+    system
+        The system prompt.
+    """
+    client = connection.client()
+    job, name = _find(client, model)
+    access = access_to(client, job, label="gpulayer chat", key=os.environ.get(KEY_VARIABLE) or None)
+    if access.problem:
+        raise PermissionDenied(access.problem, hint=f"put it in ${KEY_VARIABLE}")
+    history = [{"role": "system", "content": system}] if system else []
+    try:
+        with httpx.Client(
+            base_url=access.base_url,
+            headers={"Authorization": f"Bearer {access.key}"} if access.key else {},
+            verify=ssl.create_default_context(cadata=access.authority or None),
+            timeout=httpx.Timeout(_SILENCE_SECONDS_MAX, connect=10.0),
+            trust_env=False,
+        ) as gateway:
+            for line in [" ".join(message)] if message else _lines():
+                history.append({"role": "user", "content": line})
+                history.append({"role": "assistant", "content": _answer(gateway, name, history)})
+    finally:
+        if access.key_id:
+            with suppress(GpulayerError):
+                client.revoke_token(access.key_id)
+
+
+def _find(client: Client, wanted: str) -> tuple[str, str]:
+    """Return the job and the model's name."""
+    services = [each["name"] for each in client.jobs() if each["kind"] == "service"]
+    for name in sorted(services, key=lambda each: each not in (wanted, name_for(wanted))):
+        status = client.job(name).status()
+        models = gateway["models"] if (gateway := status.get("gateway")) else []
+        if wanted in models or (models and name == wanted):
+            if not any(each["state"] == "ready" for each in status["replicas"]):
+                note(f"{name} has no ready replica, so the first answer waits for one")
+            return name, wanted if wanted in models else models[0]
+    raise NotFound(f"no service has the model {wanted!r:.120}", hint=f"serve it with: gpulayer serve {wanted:.120}")
+
+
+def _lines() -> Iterator[str]:
+    is_terminal = sys.stdin.isatty()
+    if is_terminal:
+        with suppress(ImportError):
+            import readline  # noqa: F401  # for editing and history
+    with suppress(EOFError):
+        while True:
+            if line := input("> " if is_terminal else "").strip():
+                yield line
+
+
+def _answer(gateway: httpx.Client, model: str, history: list[dict[str, str]]) -> str:
+    """Print the answer as it arrives. On a terminal, Ctrl-C ends only the answer."""
+    pieces: list[str] = []
+    body = json.dumps({"model": model, "messages": history, "stream": True})
+    try:
+        with gateway.stream(
+            "POST", "chat/completions", content=body, headers={"Content-Type": "application/json"}
+        ) as response:
+            if not response.is_success:
+                raise _refusal(next(response.iter_bytes(_ERROR_BYTES_MAX), b""), response.status_code)
+            for line in response.iter_lines():
+                if line.startswith("data:") and (data := line[5:].strip()) != "[DONE]":
+                    pieces.append(_print_delta(data))
+    except httpx.HTTPError as error:
+        raise Unreachable(f"the request to {gateway.base_url} failed: {error}", hint="see gpulayer status") from error
+    except KeyboardInterrupt:
+        if not sys.stdin.isatty() or not pieces:
+            raise
+    finally:
+        if pieces:
+            print(flush=True)
+    return "".join(pieces)
+
+
+def _print_delta(data: str) -> str:
+    try:
+        delta = (json.loads(data)["choices"] or [{}])[0].get("delta") or {}
+        content, thought = delta.get("content") or "", delta.get("reasoning_content") or delta.get("reasoning") or ""
+        # A model's output must not control the terminal.
+        for text, file in ((thought, sys.stderr), (content, sys.stdout)):
+            print("\n".join(escaped(each.expandtabs()) for each in text.split("\n")), end="", file=file, flush=True)
+    except (ValueError, LookupError, TypeError, AttributeError):
+        raise _refusal(data.encode(), 200) from None
+    return str(content)
+
+
+def _refusal(content: bytes, status: int) -> GpulayerError:
+    text = content.decode(errors="replace")
+    with suppress(ValueError, LookupError, TypeError):
+        text = str(json.loads(text)["error"]["message"])
+    return GpulayerError(f"the model did not answer (status {status}): {text:.500}", hint="see gpulayer job list")

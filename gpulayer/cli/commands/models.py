@@ -1,0 +1,149 @@
+"""gpulayer model list, pull and remove."""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import TYPE_CHECKING
+
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.errors import Interrupted
+from gpulayer.cli.options import Json
+from gpulayer.cli.progress_bar import ProgressBar
+from gpulayer.cli.render import Row, note, print_json, print_line, print_table
+from gpulayer.cli.upload_progress import UploadPrinter
+from gpulayer.client.model_calls import model
+from gpulayer.client.sync import Client
+from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.units import counted, format_bytes, format_duration
+from gpulayer.model.weights import parse_reference
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.models import WeightsJson, WeightTransfer
+
+_POLL_SECONDS = 0.25
+_LINE_SECONDS = 10.0
+
+
+def model_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
+    """List the weights that nodes hold or are fetching, and the jobs that use them."""
+    found = connection.client().weights()
+    if json:
+        print_json({"weights": found})
+        return
+    rows = [
+        Row(
+            (
+                each["name"],
+                parse_reference(each["reference"]).revision[:8] or "-",
+                format_bytes(each["size_bytes"]),
+                ",".join(each["nodes"]) or "-",
+                ",".join(each["jobs"]) or "-",
+                _progress(each)[1] if each["transfers"] else "-",
+            )
+        )
+        for each in found
+    ]
+    print_table(
+        ("NAME", "REVISION", "SIZE", "NODES", "JOBS", "FETCHING"),
+        rows,
+        names=("NAME",),
+        optional=("REVISION",),
+        is_whole_elsewhere=True,
+    )
+
+
+def model_pull(
+    source: str,
+    /,
+    *,
+    node: tuple[str, ...] = (),
+    detach: bool = False,
+    json: Json = False,
+    connection: Connection = LOCAL,
+) -> None:
+    """Fetch weights to nodes ahead of time.
+
+    Parameters
+    ----------
+    source
+        A model's name, for the files that serve would use; or a reference or a directory, as for --weights.
+    node
+        A node to fetch them to. Repeatable. Default: every schedulable node.
+    detach
+        Return at once; gpulayer model list shows the progress.
+    """
+    client = connection.client()
+    client.on_upload = UploadPrinter()
+    if "://" not in source and not source.startswith(("/", ".", "~")) and not os.path.exists(source):
+        source = client.plan_model(model(source))["spec"]["weights"][0]
+    pulled = client.pull_weights(source, node)
+    try:
+        if not detach:
+            _until_fetched(client, pulled["reference"], set(pulled["nodes"]))
+    except KeyboardInterrupt:
+        raise Interrupted("the pull continues", hint="see gpulayer model list; gpulayer model remove ends it") from None
+    if json:
+        print_json(pulled)
+    else:
+        print_line(pulled["reference"])
+
+
+def _until_fetched(client: Client, reference: str, nodes: set[str]) -> None:
+    bar, noted_at = ProgressBar(), time.monotonic()
+    try:
+        while True:
+            found = next((each for each in client.weights() if each["reference"] == reference), None)
+            if found is not None and nodes <= set(found["nodes"]):
+                return
+            if found is None or not found["transfers"]:
+                # The pull has ended with its leader, or some of its nodes are down.
+                if found is None:
+                    raise Refused("the pull has ended, because it was removed or the leader changed", hint="repeat it")
+                if time.monotonic() - noted_at >= _LINE_SECONDS:
+                    noted_at, left = time.monotonic(), sorted(nodes - set(found["nodes"]))
+                    note(f"waiting for {', '.join(left[:8])}")
+                    client.pull_weights(reference, left)
+            else:
+                for transfer in found["transfers"]:
+                    if failure := transfer["failure"]:
+                        hint = f"{failure['hint']}; it is retried until gpulayer model remove {found['name']}"
+                        raise GpulayerError(failure["text"], hint=hint, code=failure["code"])
+                fraction, text = _progress(found)
+                if not bar.show(fraction, text) and time.monotonic() - noted_at >= _LINE_SECONDS:
+                    noted_at = time.monotonic()
+                    note(text)
+            time.sleep(_POLL_SECONDS)
+    finally:
+        bar.clear()
+
+
+def _progress(weights: WeightsJson) -> tuple[float, str]:
+    """Describe the transfer that is furthest behind."""
+
+    def fraction(transfer: WeightTransfer) -> float:
+        return transfer["done_bytes"] / max(1, transfer["total_bytes"])
+
+    last = min(weights["transfers"], key=lambda each: (not each["failure"], fraction(each)))
+    if last["failure"]:
+        return fraction(last), last["failure"]["text"]
+    where = last["node"] if len(weights["transfers"]) == 1 else counted(len(weights["transfers"]), "node")
+    left = "" if last["seconds_left"] is None else f", {format_duration(max(1, round(last['seconds_left'])))} left"
+    return fraction(last), f"{fraction(last):.0%} to {where}, {format_bytes(int(last['bytes_per_second']))}/s{left}"
+
+
+def model_remove(name: str, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Delete weights that no live job uses from every node.
+
+    Parameters
+    ----------
+    name
+        A name from gpulayer model list, which means all its revisions, or a whole reference.
+    """
+    found = connection.client().remove_weights(name)
+    if json:
+        print_json(found)
+    for reference in () if json else found["removed"]:
+        print_line(f"removed {reference}")
+    if found["unreachable"]:
+        note(f"warning: {', '.join(found['unreachable'])} could not be reached; repeat this later")

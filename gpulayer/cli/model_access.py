@@ -1,0 +1,72 @@
+"""Find what a client needs to call a served model: its URL, a key, and the certificate authority."""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+from contextlib import suppress
+from typing import ClassVar
+from urllib.parse import urlsplit
+
+from gpulayer.client.logins import fingerprint, logins_directory
+from gpulayer.client.sync import Client
+from gpulayer.model.errors import GpulayerError, StorageFailed
+from gpulayer.model.redaction import WithSecrets
+
+_HANDSHAKE_SECONDS_MAX = 5.0
+
+
+class ModelAccess(WithSecrets, frozen=True):
+    secrets: ClassVar = ("key",)
+
+    base_url: str
+    key: str | None = None
+    key_id: str = ""
+    problem: str = ""
+    """Why there is no key, although one is needed."""
+    authority: str = ""
+    """The cluster's CA, if the gateway's certificate is from it."""
+
+    def save_authority(self) -> str:
+        """Return the path of a file with the CA."""
+        directory = os.path.dirname(logins_directory(os.environ))
+        path = os.path.join(directory, f"ca-{fingerprint(self.authority)[-12:].replace(':', '')}.pem")
+        try:
+            os.makedirs(directory, exist_ok=True)
+            with open(path, "w") as file:
+                file.write(self.authority)
+        except OSError as error:
+            raise StorageFailed(f"cannot write {path}: {error.strerror}", hint="check $XDG_CONFIG_HOME") from error
+        return path
+
+
+def access_to(client: Client, job: str, *, label: str, key: str | None = None) -> ModelAccess:
+    """Unless there is a `key` or the service is public, create one that only this service accepts."""
+    found = client.job(job).url_document()
+    url, key_id, problem = found["base_url"] or found["url"].rstrip("/") + "/v1", "", ""
+    if key is None and not found["public"]:
+        try:
+            created = client.create_token("invoke", label, job=found["name"])
+            key, key_id = created["token"], created["id"]
+        except GpulayerError:
+            problem = f"requests need a key from an admin: gpulayer token create --role invoke --job {found['name']}"
+    return ModelAccess(url, key, key_id, problem, _authority_of(client, url))
+
+
+def _authority_of(client: Client, url: str) -> str:
+    parts = urlsplit(url)
+    if parts.scheme != "https":
+        return ""
+    authority = client.ca_pem()
+    with (
+        suppress(OSError),
+        socket.create_connection((parts.hostname, parts.port or 443), _HANDSHAKE_SECONDS_MAX) as plain,
+    ):
+        context = ssl.create_default_context(cadata=authority)
+        context.check_hostname = False
+        try:
+            context.wrap_socket(plain).close()
+        except ssl.SSLCertVerificationError:
+            return ""
+    return authority

@@ -1,0 +1,159 @@
+"""Describe a model to serve with `model(…)`, and the calls about models and weights.
+
+Every client imports this module, so it loads the job model only when that is needed.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct, to_builtins
+
+from gpulayer.client.calls import Call, document, local_among, post
+from gpulayer.model.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from gpulayer.client.requests import JobRequest
+    from gpulayer.model.options import Surface
+    from gpulayer.wire.api.responses.models import ModelPlanJson, PulledJson, RemovedWeightsJson, WeightsJson
+
+_Path = str | os.PathLike[str]
+
+
+class ModelRequest(Struct, frozen=True, kw_only=True):
+    """A model to serve, from `model(…)`. The cluster turns it into a job."""
+
+    body: Mapping[str, Any]
+    """Of POST /v1/model-plans."""
+    bundle: str | None = None
+    """The absolute path of the directory to ship."""
+
+    def __repr__(self) -> str:
+        # Omit the options, whose environment may hold secrets.
+        return f"<ModelRequest {self.body['model']}>"
+
+    def job(self, plan: ModelPlanJson) -> JobRequest:
+        """Return the job that `client.plan_model` has planned for this request."""
+        from gpulayer.client.requests import JobRequest, bundle_source
+        from gpulayer.wire.api.job_spec import spec_from_json
+
+        bundle = None if self.bundle is None else bundle_source(self.bundle)
+        return JobRequest(spec=spec_from_json(plan["spec"]), is_named=True, bundle=bundle)
+
+
+def model(
+    source: _Path,
+    /,
+    *,
+    engine: _Path | None = None,
+    lora: Mapping[str, _Path] | Iterable[_Path] = (),
+    arguments: Sequence[str] = (),
+    **options: Any,
+) -> ModelRequest:
+    """Describe a model to serve. `client.submit` chooses its engine, GPUs and context, as `gpulayer serve` does.
+
+    - `source` is "ORG/NAME[@REVISION][:QUANTIZATION]" on the hub, or the path of a directory or a GGUF file.
+    - `engine` is the name of an engine, or a .toml file that declares one. `arguments` are passed to it.
+    - `lora` lists adapters, or maps the names under which they are served to them.
+    - Any argument of `service(…)` overrides the plan.
+    """
+    from gpulayer.model.job import OPTIONS
+
+    known = {each.python for each in OPTIONS.values()}
+    for key in options.keys() - known:
+        raise TypeError(f"model() got an unexpected keyword argument {key!r}")
+    several = [lora] if isinstance(lora, str | os.PathLike) else lora
+    adapters = list(lora.items()) if isinstance(lora, Mapping) else [(None, each) for each in several]
+    return model_request(source, engine, adapters, arguments, options)
+
+
+def model_request(
+    source: _Path,
+    engine: _Path | None,
+    adapters: Iterable[tuple[str | None, _Path]],
+    arguments: Sequence[str],
+    options: Mapping[str, Any],
+    surface: Surface = "python",
+) -> ModelRequest:
+    from gpulayer.client.requests import bundle_source, changes_of
+    from gpulayer.client.validation import path, texts
+
+    body = {
+        **_source("model", source),
+        **({} if engine is None else _engine(path("engine", engine))),
+        "lora": [_source("lora", each) | {"name": name} for name, each in adapters],
+        "arguments": list(texts("arguments", arguments, "an argument", '["--dtype", "half"]')),
+        "options": changes_of(options, surface),
+    }
+    return ModelRequest(body=body, bundle=bundle_source(options["bundle"]).directory if options.get("bundle") else None)
+
+
+def _is_path(source: _Path) -> bool:
+    return not isinstance(source, str) or source.startswith(("/", ".", "~", "file://")) or os.path.exists(source)
+
+
+def _source(key: str, source: _Path) -> dict[str, Any]:
+    """Describe a local model here, because the cluster cannot read it."""
+    from gpulayer.client.validation import path, text
+    from gpulayer.model.weights import parse_reference
+
+    if not _is_path(source):
+        return {"model": text(key, source)}
+    from gpulayer.files.model_files import describe
+    from gpulayer.files.weight_scan import opened, reference_of, sizes_in
+
+    given = path(key, source)
+    directory, _, quantization = (given, "", "") if os.path.exists(given) or "://" in given else given.partition(":")
+    reference = parse_reference(reference_of(directory))
+    if os.path.isfile(directory) and "-00001-of-" in directory:
+        reference = reference._replace(patterns=(reference.patterns[0].replace("-00001-of-", "-?????-of-"),))
+
+    def read(name: str, start: int, end: int) -> bytes:
+        with opened(reference, name, start) as file:
+            return file.read(end - start)
+
+    try:
+        sizes = sizes_in(reference)
+        facts = describe(sizes, read, quantization, is_filtered=bool(reference.patterns))
+    except InvalidRequest as error:
+        raise InvalidRequest(
+            f"{given}: {error.message.removeprefix('weights: ')}", hint=error.hint, field=key
+        ) from None
+    return {"model": str(reference), "facts": to_builtins(facts)}
+
+
+def _engine(name: str) -> dict[str, Any]:
+    if not name.endswith(".toml"):
+        return {"engine": name}
+    from gpulayer.files.toml import read_toml
+
+    return {"declaration": {"name": "custom", **to_builtins(dict(read_toml(name, "engine").table), enc_hook=float)}}
+
+
+def plan_model(self: object, request: ModelRequest) -> Call[ModelPlanJson]:
+    """Return the `spec` of the job that would serve a model, with an `explanation` and `notes`. Nothing is changed."""
+    return post("/v1/model-plans", request.body)
+
+
+def weights(self: object) -> Call[list[WeightsJson]]:
+    """List the weights that nodes hold or are fetching, with their `nodes`, `jobs` and `transfers`."""
+    return Call(path="/v1/weights", read=lambda response: response["weights"])
+
+
+def pull_weights(self: object, source: _Path, nodes: str | Iterable[str] = ()) -> Call[PulledJson]:
+    """Begin to fetch "hf://ORG/NAME" or a local directory to these nodes, or to all. `weights()` shows the progress."""
+    from gpulayer.client.validation import path, texts
+    from gpulayer.files.weight_scan import reference_of
+
+    reference = reference_of(path("source", source))
+    body = {"reference": reference, "nodes": texts("nodes", nodes, "a name", '"gpu1"')}
+    return Call(
+        method="POST", path="/v1/weights/pull", body=body, read=document, local_weights=local_among([reference])
+    )
+
+
+def remove_weights(self: object, name: str) -> Call[RemovedWeightsJson]:
+    """Delete the weights with this name or reference from every node. Raises Refused if a live job uses them."""
+    return post("/v1/weights/remove", {"name": name})

@@ -1,0 +1,139 @@
+"""Upload the local directories among a request's weights. Blocks."""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from msgspec.structs import replace
+
+from gpulayer.client.bundle_source import UploadProgress
+from gpulayer.client.bundle_upload import retried
+from gpulayer.client.calls import Call, post
+from gpulayer.client.transport import IdleConnections, Transport
+from gpulayer.files.weight_scan import directory_of, hashed, opened, sizes_in
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, Unreachable
+from gpulayer.model.weights import File, Reference, parse_reference
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.models import WeightUploadJson
+
+T = TypeVar("T")
+
+_FILES_AT_ONCE = 4
+_REQUEST_BYTES = 2**20
+# Rounds in which the node wanted bytes, but had no more of them than before.
+_FUTILE_ROUNDS_MAX = 5
+
+
+def with_weights(
+    call: Call[T],
+    transport: Transport,
+    report: Callable[[UploadProgress], None] | None,
+    check_cancelled: Callable[[], None] = lambda: None,
+) -> Call[T]:
+    """Upload `call.local_weights`, and return the call with the references that the cluster has given them."""
+    uploaded = {
+        each: _Upload(parse_reference(each), transport, report, check_cancelled).run() for each in call.local_weights
+    }
+
+    def rewritten(part: dict[str, Any]) -> dict[str, Any]:
+        changed: dict[str, Any] = {key: rewritten(part[key]) for key in ("spec", "changes") if key in part}
+        if part.get("weights"):
+            changed["weights"] = [uploaded.get(each, each) for each in part["weights"]]
+        return part | changed | ({"reference": uploaded[part["reference"]]} if "reference" in part else {})
+
+    return replace(call, body=rewritten(cast(dict[str, Any], call.body)), local_weights=())
+
+
+class _Upload:
+    def __init__(
+        self,
+        reference: Reference,
+        transport: Transport,
+        report: Callable[[UploadProgress], None] | None,
+        check_cancelled: Callable[[], None],
+    ) -> None:
+        self._reference, self._transport, self._report, self._check = reference, transport, report, check_cancelled
+        self._sizes = sizes_in(reference)
+        size = sum(self._sizes.values())
+        self._progress = UploadProgress(
+            stage="reading", files=len(self._sizes), size_bytes=size, done_bytes=0, total_bytes=size, what="weights"
+        )
+        self._done_bytes, self._lock, self._has_ended = 0, threading.Lock(), threading.Event()
+
+    def run(self) -> str:
+        files = self._in_parallel([partial(hashed, self._reference, path, self._count) for path in self._sizes])
+        name = re.sub("[^A-Za-z0-9_.-]", "-", os.path.basename(directory_of(self._reference)))[:96] or "weights"
+        listed = [{"path": each.path, "size": each.size, "sha256": each.digest} for each in files]
+        state: Call[WeightUploadJson] = post("/v1/weight-uploads", {"name": name, "files": listed})
+        by_digest, rounds = {each.digest: each for each in files}, list[int]()
+        self._done_bytes = 0
+        while not (found := self._ask(state))["stored"]:
+            left = sum(by_digest[digest].size - offset for digest, offset in found["offsets"].items())
+            rounds += [left] if left else []
+            if left and rounds.count(left) > _FUTILE_ROUNDS_MAX:
+                raise GpulayerError("the node keeps losing the uploaded weights", hint="check its disk and its log")
+            self._show(stage="sending" if left else "verifying", total_bytes=self._done_bytes + left)
+            self._in_parallel(
+                [partial(self._send, found["key"], by_digest[each], at) for each, at in found["offsets"].items()]
+            )
+        self._show(stage="done")
+        return found["reference"]
+
+    def _ask(self, state: Call[WeightUploadJson]) -> WeightUploadJson:
+        try:
+            return retried(lambda: self._transport.call(state))
+        except NotFound as error:
+            text = f"the daemon at {self._transport.address} does not support weights"
+            raise Refused(text, hint="upgrade it") from error
+
+    def _send(self, key: str, file: File, offset: int) -> None:
+        idle: IdleConnections = []
+        try:
+            # The next round finds out how much has arrived, and reports any lasting problem.
+            with suppress(Unreachable, NotFound, Refused), opened(self._reference, file.path, offset) as source:
+                while offset < file.size:
+                    if not (content := source.read(min(_REQUEST_BYTES, file.size - offset))):
+                        raise InvalidRequest(f"weights: {file.path} changed during the upload", hint="retry")
+                    self._transport.post_bytes(f"/v1/weight-uploads/{key}/{file.digest}?offset={offset}", content, idle)
+                    offset += len(content)
+                    self._count(len(content))
+        finally:
+            for connection, _ in idle:
+                connection.close()
+
+    def _count(self, count: int) -> None:
+        if self._has_ended.is_set():
+            raise GpulayerError("the upload was interrupted")
+        with self._lock:
+            self._done_bytes += count
+
+    def _in_parallel(self, works: list[Callable[[], T]]) -> list[T]:
+        """Run the functions in threads, while this one reports the progress."""
+        pool, results = ThreadPoolExecutor(_FILES_AT_ONCE), []
+        try:
+            for future in [pool.submit(each) for each in works]:
+                while not future.done():
+                    with suppress(TimeoutError):
+                        future.exception(0.1)
+                    self._show()
+                results.append(future.result())
+        except BaseException:
+            self._has_ended.set()
+            raise
+        finally:
+            pool.shutdown(cancel_futures=True)
+        return results
+
+    def _show(self, **changes: Any) -> None:
+        self._check()
+        self._progress = replace(self._progress, done_bytes=self._done_bytes, **changes)
+        if self._report is not None:
+            self._report(self._progress)

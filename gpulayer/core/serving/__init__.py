@@ -1,0 +1,1 @@
+"""Turn a model into a job: the engines, the memory that they need, and the choice of GPUs."""

@@ -1,0 +1,166 @@
+"""Choose an engine, where it comes from, and a size, for the nodes that a cluster has. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from gpulayer.core.placement.fit import Choice, fit, gpus_of, left_of
+from gpulayer.core.serving.engines import BUILT_IN, INSTALLED, Engine
+from gpulayer.core.serving.memory import can_split, need_of
+from gpulayer.core.serving.sizing import FRACTION, MIB, SHORTEST_CONTEXT, Hardware, Size, Wishes, cost_of, sizes_on
+from gpulayer.model.errors import Refused
+from gpulayer.model.image import image_key
+from gpulayer.model.job import Requirements
+from gpulayer.model.model_facts import ModelFacts
+from gpulayer.model.node import Node
+from gpulayer.model.units import MILLI, counted, format_bytes, format_gpus, format_size
+
+Source = Literal["given", "installed", "image", "environment"]
+"""`given`: the job's own options provide the engine."""
+_SOURCES: tuple[Source, ...] = ("given", "installed", "image", "environment")
+
+
+class Asked(NamedTuple):
+    name: str
+    facts: ModelFacts
+    engine: Engine | None
+    has_adapters: bool
+    wishes: Wishes
+    needs: Requirements
+    """From the user's options. They restrict the nodes and the GPUs."""
+    brings_engine: bool
+    """The options have an image or a setup command."""
+
+
+class Chosen(NamedTuple):
+    engine: Engine
+    source: Source
+    size: Size
+
+
+def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
+    """Prefer GPUs to CPUs, then the source that starts soonest, then the engines in their order. Raises Refused."""
+    engines = _engines_for(asked)
+    hardware = [(node, each) for node in nodes for each in _hardware_of(node, asked)]
+    for on_gpus in (True, False):
+        tried: list[tuple[Engine, Hardware]] = []
+        for source, engine in ((source, engine) for source in _SOURCES for engine in engines):
+            usable = {
+                each
+                for node, each in hardware
+                if (each.kind != "cpu") == on_gpus and _provides(node, each.kind, engine, source, asked)
+            }
+            sizes = [size for each in sorted(usable) for size in sizes_on(each, asked.facts, engine, asked.wishes)]
+            if sizes:
+                return Chosen(engine, source, min(sizes, key=cost_of))
+            tried += [(engine, each) for each in usable]
+        # A model that is too large for the GPUs would be unusably slow on the CPUs.
+        if tried:
+            raise _too_large(asked, *max(tried, key=lambda each: each[1].count * each[1].memory_mib))
+    if not hardware:
+        hint = "see gpulayer resources, and check the options that select nodes and GPUs"
+        raise Refused(
+            f"no node has the GPUs or the other requirements that {asked.name} was given", hint=hint, code="never_fits"
+        )
+    engine = engines[0]
+    hint = f"install {engine.program or engine.name} on a node and restart its daemon, or name an --image that has it"
+    raise Refused(f"no node can run {engine.name}, which {asked.name} needs", hint=hint, code="no_engine")
+
+
+def _engines_for(asked: Asked) -> list[Engine]:
+    facts = asked.facts
+    found = [
+        each
+        for each in (BUILT_IN.values() if asked.engine is None else [asked.engine])
+        if facts.format in each.formats and (facts.task in each.tasks or not each.tasks)
+        if each.lora_arguments or not asked.has_adapters
+    ]
+    if not found:
+        what = f"{facts.task} models in the format {facts.format}" + " with LoRA adapters" * asked.has_adapters
+        if asked.engine is None:
+            raise Refused(f"no engine serves {what}", hint="merge the adapters into the model", code="no_engine")
+        raise Refused(f"{asked.engine.name} does not serve {what}", hint="remove --engine", code="no_engine")
+    return found
+
+
+def _hardware_of(node: Node, asked: Asked) -> Iterator[Hardware]:
+    """Yield what the node offers a job with the user's requirements, whoever is using it now."""
+    needs, has = asked.needs, node.capabilities
+    devices = [replace(each, foreign="", foreign_milli=0) for each in gpus_of(node) if not each.unhealthy]
+    kinds = Counter((each.kind, each.model, each.memory_mib) for each in devices)
+    for device in {(each.kind, each.model, each.memory_mib): each for each in devices}.values():
+        alone = replace(node, capabilities=replace(has, accelerators=(device,)), blocks=())
+        if asked.wishes.gpus_milli != 0 and isinstance(
+            fit(replace(needs, gpus_milli=MILLI), alone, left_of(alone)), Choice
+        ):
+            key = device.kind, device.model, device.memory_mib
+            yield Hardware(*key, 1 if device.is_instance else kinds[key])
+    wants_gpus = asked.wishes.gpus_milli or needs.gpu_models or needs.gpu_memory_mib or needs.vendor or needs.versions
+    if (
+        not wants_gpus
+        and needs.accelerator is None
+        and isinstance(fit(replace(needs, gpus_milli=0), node, left_of(node)), Choice)
+    ):
+        yield Hardware("cpu", "host memory", has.memory_mib, 1)
+
+
+def _provides(node: Node, kind: str, engine: Engine, source: Source, asked: Asked) -> bool:
+    has, is_usual = node.capabilities, kind in engine.accelerators
+    is_given = asked.brings_engine or not (engine.program or engine.images or engine.packages)
+    if (is_given != (source == "given")) or not (is_usual or asked.engine is not None):
+        return False
+    if source == "installed":
+        return dict(has.labels).get(engine.name) == INSTALLED
+    if source == "image":
+        image, containers = {str(key): name for key, name in engine.images.items()}.get(kind), has.containers
+        if (
+            image is None
+            or containers is None
+            or not isinstance(fit(_with_image(asked, image), node, left_of(node)), Choice)
+        ):
+            return False
+        # podman needs to be told where a name without a registry is.
+        return containers.engine == "docker" or image_key(image) in containers.images or "." in image.partition("/")[0]
+    return source == "given" or (bool(engine.packages) and (kind == "cuda" or (kind == "cpu" and is_usual)))
+
+
+def _with_image(asked: Asked, image: str) -> Requirements:
+    return Requirements(image=image, user=asked.needs.user)
+
+
+def _too_large(asked: Asked, engine: Engine, largest: Hardware) -> Refused:
+    facts, wishes, shape = asked.facts, asked.wishes, asked.facts.shape
+    milli = 0 if largest.kind == "cpu" else wishes.gpus_milli or largest.count * MILLI
+    gpus, free = -(-milli // MILLI), Wishes(element_bytes=wishes.element_bytes)
+    where = f"{format_gpus(milli)} x {largest.model}" if milli else largest.model
+    hints = []
+    if (size := min(sizes_on(largest, facts, engine, free), key=cost_of, default=None)) and shape is not None:
+        hints += [f"it fits with --gpus {format_gpus(size.gpus_milli)} and a context of {size.context}"]
+    if gpus > largest.count:
+        problem = f"no node has more than {counted(largest.count, 'such GPU')}"
+    elif wishes.gpus_milli and shape is not None and not can_split(shape, engine, gpus):
+        problem = (
+            f"{gpus} does not divide its {shape.heads} heads, {shape.kv_heads} KV heads and {shape.vocabulary} tokens"
+        )
+    else:
+        while gpus > 1 and not can_split(shape, engine, gpus):
+            gpus -= 1
+        need = need_of(facts, engine, gpus, element_bytes=wishes.element_bytes)
+        context = wishes.context or SHORTEST_CONTEXT
+        usable = int(largest.memory_mib * MIB * FRACTION * (min(milli, MILLI) or MILLI) / MILLI)
+        where = f"{gpus} x {largest.model}" if gpus > 1 else where
+        problem = (
+            f"with {format_bytes(facts.weight_bytes)} of weights and a context of {context}, it needs "
+            f"{format_bytes(need.total(context))}{' on each' * (gpus > 1)}, and {format_bytes(usable)} are usable"
+        )
+        if not hints:
+            if (room := (usable - need.total(context) + need.weights) * max(1, gpus)) > 0:
+                hints += [f"use a smaller or quantized model, with at most {format_bytes(int(room / 1.01))} of weights"]
+            larger = format_size(-(-int(need.total(context) / FRACTION) // 2**30) * 1024)
+            hints += [f"add a node with {counted(gpus, 'GPU')} of {larger}" if gpus else f"add a node with {larger}"]
+    hint = "; or ".join(hints) or "use fewer GPUs"
+    return Refused(f"{asked.name} does not fit on {where}: {problem}", hint=hint, code="never_fits")

@@ -1,0 +1,147 @@
+"""Tell each node what to fetch and from where, and keep the progress. Pure; runs on the leader.
+
+The nodes that fetch one set form a chain. Each copies from the one before it, even while that one is still receiving,
+so no node sends more than one copy. Only the first asks the hub, and only while no node has the whole set.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from gpulayer.core.weights.wants import Want
+from gpulayer.model.ids import NodeId
+from gpulayer.model.replica import Reason
+from gpulayer.model.units import NEVER, Instant, format_bytes, format_duration
+from gpulayer.model.weights import parse_reference
+
+PER_NODE_MAX = 2
+SOURCES_MAX = 3
+# By the number of failures in a row.
+RETRY_SECONDS = (2.0, 10.0, 60.0, 300.0)
+# The node cannot store the set, so another node should take its place.
+NODE_FAILURES = ("disk_full", "storage_failed")
+# The weight of the latest second in the rate.
+_RATE_SHARE = 0.3
+
+
+class Task(NamedTuple):
+    want: Want
+    sources: tuple[NodeId, ...]
+    may_download: bool
+
+
+@dataclass(slots=True)
+class Progress:
+    done_bytes: int = 0
+    total_bytes: int = 0
+    bytes_per_second: float = 0.0
+    at: Instant = NEVER
+    failure: Reason | None = None
+    """The last failure, until the transfer advances again."""
+    failures: int = 0
+    retry_at: float = 0.0
+
+    @property
+    def seconds_left(self) -> float | None:
+        return (self.total_bytes - self.done_bytes) / self.bytes_per_second if self.bytes_per_second > 1 else None
+
+    def __str__(self) -> str:
+        if not self.total_bytes:
+            return "starting"
+        text = f"{100 * self.done_bytes // self.total_bytes}% of {format_bytes(self.total_bytes)}"
+        if (left := self.seconds_left) is None:
+            return text
+        return f"{text}, {format_bytes(int(self.bytes_per_second))}/s, {format_duration(max(1, round(left)))} left"
+
+
+class Transfers:
+    def __init__(self) -> None:
+        self.progress: dict[tuple[str, NodeId], Progress] = {}
+        """By reference and node, in the order in which they began, which is that of the chains."""
+
+    def failed(self, now: Instant) -> set[tuple[str, NodeId]]:
+        """Return what nodes could not store, and will not try again yet."""
+        return {
+            key
+            for key, each in self.progress.items()
+            if each.failure is not None and each.failure.code in NODE_FAILURES and now < each.retry_at
+        }
+
+    def under_way(self) -> set[tuple[str, NodeId]]:
+        return {key for key, each in self.progress.items() if each.failure is None}
+
+    def tasks(
+        self, wants: Iterable[Want], holders: Mapping[str, Collection[NodeId]], leader: NodeId, now: Instant
+    ) -> dict[NodeId, list[Task]]:
+        """Return each node's tasks. `wants` has only live nodes, and `holders` those that have each reference."""
+        missing = {(want.reference, want.node): want for want in wants if want.node not in holders[want.reference]}
+        for (reference, _), want in list(missing.items()):
+            # The leader has reached the hub at the submit, so it downloads for nodes that cannot.
+            if not holders[reference] and all(self._is_offline(key) for key in missing if key[0] == reference):
+                missing.setdefault((reference, leader), want._replace(node=leader))
+        self.progress = {
+            key: each
+            for key, each in self.progress.items()
+            if key in missing or (now < each.retry_at and key[1] not in holders.get(key[0], ()))
+        }
+        counts, active = Counter[NodeId](), set()
+        for key in sorted(missing, key=lambda key: (not missing[key].is_required, key not in self.progress)):
+            is_due = key not in self.progress or now >= self.progress[key].retry_at
+            if is_due and counts[key[1]] < PER_NODE_MAX:
+                counts[key[1]] += 1
+                active.add(key)
+                self.progress.setdefault(key, Progress())
+        chains: dict[str, list[NodeId]] = {}
+        found: dict[NodeId, list[Task]] = {}
+        for key in sorted((key for key in self.progress if key in active), key=self._is_offline):
+            reference, node = key
+            chain = chains.setdefault(reference, [])
+            sources = (*reversed(chain[-SOURCES_MAX:]), *sorted(holders[reference])[:SOURCES_MAX])
+            found.setdefault(node, []).append(Task(missing[key], sources, may_download=not sources))
+            chain.append(node)
+        return found
+
+    def _is_offline(self, key: tuple[str, NodeId]) -> bool:
+        failure = self.progress[key].failure if key in self.progress else None
+        return failure is not None and failure.code == "hub_unreachable"
+
+    def reported(self, reference: str, node: NodeId, done: int, total: int, now: Instant) -> None:
+        if (progress := self.progress.get((reference, node))) is None:
+            return
+        if progress.at != NEVER and now > progress.at:
+            seconds = now - progress.at
+            rate, share = max(0, done - progress.done_bytes) / seconds, min(1.0, _RATE_SHARE * seconds)
+            progress.bytes_per_second += (rate - progress.bytes_per_second) * (
+                share if progress.bytes_per_second else 1
+            )
+            if rate and progress.failure is not None and progress.failure.code != "wrong_checksum":
+                progress.failure, progress.failures = None, 0
+        progress.done_bytes, progress.total_bytes, progress.at = done, total, now
+
+    def fail(self, reference: str, node: NodeId, failure: Reason, now: Instant) -> None:
+        if (progress := self.progress.pop((reference, node), None)) is None:
+            return
+        failures = progress.failures + 1
+        # A full disk stays full, and meanwhile the job should get its weights elsewhere.
+        step = max(failures, 3 if failure.code in NODE_FAILURES else 1)
+        retry_at = now + RETRY_SECONDS[min(step, len(RETRY_SECONDS)) - 1]
+        self.progress[reference, node] = Progress(
+            total_bytes=progress.total_bytes, failure=failure, failures=failures, retry_at=retry_at
+        )
+
+    def reason(self, references: Collection[str], names: Mapping[NodeId, str]) -> Reason | None:
+        """Return how the transfer that is furthest is doing, or else why the last one failed."""
+        own = [(key, each) for key, each in self.progress.items() if key[0] in references]
+        if not own:
+            return None
+        (reference, node), progress = min(own, key=lambda each: (each[1].failure is not None, -each[1].done_bytes))
+        what, where = parse_reference(reference).name, names.get(node, node)
+        if (failure := progress.failure) is not None:
+            text = f"cannot fetch {what} to {where}: {failure.text}"
+            return Reason(code="weights_unavailable", text=text, hint=f"{failure.hint}; it is retried automatically")
+        if reference.startswith("env://"):
+            return Reason(code="fetching", text=f"installing {what} on {where}")
+        return Reason(code="fetching", text=f"fetching {what} to {where}: {progress}")

@@ -1,0 +1,196 @@
+"""Decide which nodes should have which weights. Pure; runs on the leader.
+
+A replica is placed only on a node that already has its weights, so no GPU waits for a download. These rules bring the
+weights to where a job will run (docs/weights.md):
+
+- A waiting job gets them on nodes that have room now. If there are too few, it also gets them on nodes where it could
+  displace other work, and on nodes where other work ends by itself.
+- An update gets them on the nodes of its old replicas.
+- A service gets a second copy, and an autoscaled one further copies, where there is space.
+- An upload exists nowhere else, so it needs two copies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from gpulayer.core.placement.fit import Choice, count_fitting, fit, left_of
+from gpulayer.core.placement.plan import Planner
+from gpulayer.core.placement.refusal import MissingWeights, NotAllAtOnce, Refusal
+from gpulayer.core.placement.score import Score
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.ids import NodeId
+from gpulayer.model.job import JobSpec
+from gpulayer.model.weights import key_of
+
+COPIES = 2
+# An autoscaled service may wake on any node. This many get its weights in advance, or twice its --max-replicas.
+WAKING_COPIES = 8
+# How many waiting jobs, unlike each other, may displace other jobs' spare copies. More would evict one another's.
+WAITING_REQUIRED_MAX = 8
+WAITING_MAX = 64
+
+
+class Want(NamedTuple):
+    reference: str
+    node: NodeId
+    owner: str
+    is_user: bool
+    """The owner has the role `user`, and so cannot use the daemon's own token."""
+    is_required: bool
+
+
+def live_specs(job: Job) -> Iterator[JobSpec]:
+    """Yield the revisions of a live job that run, or that it may be rolled back to."""
+    yield job.spec
+    yield from (past.spec for past in job.past)
+
+
+class Wants:
+    """One computation. The result also names the nodes that already have the weights, so that they keep them."""
+
+    def __init__(
+        self,
+        planner: Planner,
+        state: ClusterState,
+        placeable: Mapping[NodeId, str],
+        *,
+        under_way: Collection[tuple[str, NodeId]],
+        failed: Collection[tuple[str, NodeId]],
+    ) -> None:
+        """`under_way` and `failed` have the references that nodes are fetching, and could not store just now."""
+        self._planner, self._state, self._placeable = planner, state, placeable
+        self._under_way, self._failed = set(under_way), failed
+        self._open = [
+            node for node in state.nodes.values() if not (placeable.get(node.id) or node.closed or node.lost_at_utc)
+        ]
+        self._able_by_needs: dict[Hashable, list[NodeId]] = {}
+        self._found: dict[tuple[str, NodeId], Want] = {}
+
+    def of(self, jobs: Iterable[Job]) -> list[Want]:
+        """Return the wants of these live jobs, the most urgent first."""
+        jobs = sorted(jobs, key=lambda job: (-job.spec.priority, job.submitted_at_index))
+        self._for_waiting([job for job in jobs if job.spec.requirements.weights and job.waiting_replicas()])
+        for job in jobs:
+            self._for_instances(job)
+            self._spare_copies(job)
+        return sorted(self._found.values(), key=lambda want: not want.is_required)
+
+    def _for_waiting(self, jobs: Sequence[Job]) -> None:
+        alike: dict[Hashable, list[Job]] = {}
+        for job in jobs:
+            alike.setdefault((job.spec.requirements, job.spec.node, job.spec.nodes), []).append(job)
+        groups = list(alike.values())[:WAITING_MAX]
+        if not groups:
+            return
+        plan = self._planner.plan(self._state, self._placeable, why_of={group[-1].id for group in groups})
+        placed = {(each.job, each.replica): each.node for each in plan.placements}
+        for position, group in enumerate(groups):
+            job, waiting = group[-1], [(each.id, index) for each in group for index in each.waiting_replicas()]
+            self._want(job, [placed[each] for each in waiting if each in placed], is_required=True)
+            refusals = next(filter(None, map(plan.refusals.get, reversed(waiting))), ())
+            if count := self._where_room_is(job, refusals, sum(each not in placed for each in waiting), len(group)):
+                want = partial(self._want, job, is_required=position < WAITING_REQUIRED_MAX)
+                want(self._best(job, self._after(job, partial(_may_displace, job)), count))
+                turning = self._after(job, lambda other: other.spec.kind == "batch" or _may_yield(other))
+                want(self._best(job, turning, count + 1) or self._best(job, self._able(job), 1))
+
+    def _where_room_is(self, job: Job, refusals: Sequence[Refusal], count: int, jobs: int) -> int:
+        """Want the weights on nodes that lack nothing else, and return how many replicas remain without room."""
+        index, needs = self._planner.index, replace(job.spec.requirements, weights=())
+        count -= sum(isinstance(each, NotAllAtOnce) for each in refusals)
+        lacking = {index.by_name[each.node] for each in refusals if isinstance(each, MissingWeights)}
+
+        def merit(node: NodeId) -> tuple[object, ...]:
+            score = index.answer(needs, node)
+            return self._distance(job, node), score if isinstance(score, Score) else (), self._state.nodes[node].name
+
+        for node in sorted(lacking.intersection(self._able(job)), key=merit):
+            if count <= 0:
+                break
+            self._want(job, [node], is_required=True)
+            most = count if job.spec.shares_nodes and job.spec.kind == "batch" else jobs
+            count -= max(1, count_fitting(needs, self._state.nodes[node], index.free[node], most))
+        return max(0, count)
+
+    def _for_instances(self, job: Job) -> None:
+        able = self._able(job) if job.rollout is not None and job.spec.requirements.weights else ()
+        for copy in (copy for replica in job.replicas for copy in replica.copies):
+            self._want(job, [copy.node], is_required=True, references=job.spec_of(copy.revision).requirements.weights)
+            if copy.node in able:
+                self._want(job, [copy.node], is_required=True)
+
+    def _spare_copies(self, job: Job) -> None:
+        references = dict.fromkeys(each for spec in live_specs(job) for each in spec.requirements.weights)
+        for upload in (each for each in references if each.startswith("upload://")):
+            nodes = [node.id for node in self._open if (upload, node.id) not in self._failed]
+            # Closed nodes keep their copies, but do not count: they may be about to leave.
+            holders = [id for id, node in self._state.nodes.items() if key_of(upload) in node.capabilities.weights]
+            chosen = self._best(job, nodes, COPIES, [upload])
+            is_safe = sum(node in holders for node in chosen) >= COPIES
+            self._want(job, chosen if is_safe else [*chosen, *holders], is_required=True, references=[upload])
+        if job.spec.kind == "service" and not (job.is_parked or job.stopping) and job.spec.requirements.weights:
+            count = max(WAKING_COPIES, 2 * (job.spec.max_replicas or 0)) if job.spec.is_autoscaled else COPIES
+            self._want(job, self._best(job, self._able(job), count), is_required=False)
+
+    def _able(self, job: Job) -> list[NodeId]:
+        """Return the open nodes that could run a replica if they were empty and had the weights."""
+        needs, key = job.spec.requirements, (job.spec.requirements, job.spec.node)
+        if key not in self._able_by_needs:
+            plain = replace(needs, weights=())
+            self._able_by_needs[key] = [
+                node.id
+                for node in self._open
+                if job.spec.node in (None, node.name)
+                and not any((each, node.id) in self._failed for each in needs.weights)
+                and isinstance(fit(plain, node, left_of(node)), Choice)
+            ]
+        return self._able_by_needs[key]
+
+    def _after(self, job: Job, may_go: Callable[[Job], bool]) -> list[NodeId]:
+        """Return the nodes on which a replica would fit without the work that may go."""
+        needs, jobs, found = replace(job.spec.requirements, weights=()), self._state.jobs, []
+        for id in self._able(job):
+            held = self._planner.index.held_on(id)
+            staying = [copy for copy in held if copy.replica.job == job.id or not may_go(jobs[copy.replica.job])]
+            is_taken = not job.spec.shares_nodes and any(copy.replica.job == job.id for copy in staying)
+            node = self._state.nodes[id]
+            if not is_taken and isinstance(fit(needs, node, left_of(node, staying)), Choice):
+                found.append(id)
+        return found
+
+    def _best(self, job: Job, nodes: Iterable[NodeId], count: int, references: Sequence[str] = ()) -> list[NodeId]:
+        """Prefer the nodes that are closest to having the weights. Ties differ by model, which spreads the bytes."""
+        first = (references or job.spec.requirements.weights)[0]
+        return sorted(nodes, key=lambda node: (self._distance(job, node, references), key_of(first + node)))[:count]
+
+    def _distance(self, job: Job, node: NodeId, references: Sequence[str] = ()) -> int:
+        held = self._state.nodes[node].capabilities.weights
+        return sum(
+            0 if key_of(each) in held else 1 if (each, node) in self._under_way else 2
+            for each in references or job.spec.requirements.weights
+        )
+
+    def _want(
+        self, job: Job, nodes: Iterable[NodeId], *, is_required: bool, references: Sequence[str] | None = None
+    ) -> None:
+        needs = job.spec.requirements
+        for node in nodes:
+            for reference in needs.weights if references is None else references:
+                self._under_way.add((reference, node))
+                known = self._found.get((reference, node))
+                if known is None or (is_required and not known.is_required):
+                    self._found[reference, node] = Want(reference, node, job.owner, needs.user is not None, is_required)
+
+
+def _may_yield(job: Job) -> bool:
+    return job.spec.preemptible or (job.spec.is_autoscaled and job.size > (job.spec.min_replicas or 0))
+
+
+def _may_displace(job: Job, other: Job) -> bool:
+    is_ahead = other.spec.priority < job.spec.priority + (job.spec.kind == "service")
+    return _may_yield(other) and (is_ahead or bool(other.spare))

@@ -1,0 +1,84 @@
+"""List and hash the files of a local directory of weights. Blocks, and raises InvalidRequest."""
+
+from __future__ import annotations
+
+import glob
+import os
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import BinaryIO
+from urllib.parse import quote, unquote
+
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.weights import FILES_MAX, File, Reference, parse_reference, validate_files
+
+# Their contents are no part of a model, and .git would double its size.
+_SKIPPED = (".git", ".cache")
+_READ_BYTES = 2**20
+
+
+def reference_of(text: str, base: str = "") -> str:
+    """Return a reference as it is, and a path, which may end with #PATTERN,…, as a file:// reference."""
+    if "://" in text or not text:
+        return str(parse_reference(text))
+    is_whole = "#" not in text or "\0" in text or os.path.exists(os.path.join(base, os.path.expanduser(text)))
+    given, _, patterns = (text, "", "") if is_whole else text.rpartition("#")
+    path = os.path.abspath(os.path.join(base, given if "\0" in given else os.path.expanduser(given)))
+    if os.path.isfile(path):
+        path, patterns = os.path.dirname(path), glob.escape(os.path.basename(path)).replace(",", "?")
+    return str(parse_reference(f"file://{quote(os.fsencode(path))}{patterns and f'#{patterns}'}"))
+
+
+def directory_of(reference: Reference) -> str:
+    return unquote(reference.name, errors="surrogateescape")
+
+
+def sizes_in(reference: Reference) -> dict[str, int]:
+    """Return the size of each selected file. Links to files are followed, as a snapshot of a hub's cache has them."""
+    root, sizes = directory_of(reference), dict[str, int]()
+    if "\0" in root or not os.path.isdir(root):
+        hint = "check the path, or name a model of a hub as hf://ORG/NAME"
+        raise InvalidRequest(f"weights: {root!r:.200} is not a directory", hint=hint, field="weights")
+
+    def fail(error: OSError) -> None:
+        raise error
+
+    with _readable():
+        for parent, directories, names in os.walk(root, onerror=fail):
+            directories[:] = sorted(name for name in directories if name not in _SKIPPED)
+            for path in (os.path.relpath(os.path.join(parent, name), root) for name in sorted(names)):
+                if reference.selects(path) and stat.S_ISREG((found := os.stat(os.path.join(root, path))).st_mode):
+                    sizes[path] = found.st_size
+            if len(sizes) > FILES_MAX:
+                break
+    validate_files((File(path, 0, "0" * 64) for path in sizes), root)
+    return sizes
+
+
+@contextmanager
+def opened(reference: Reference, path: str, offset: int = 0) -> Iterator[BinaryIO]:
+    with _readable(), open(os.path.join(directory_of(reference), path), "rb") as file:
+        file.seek(offset)
+        yield file
+
+
+def hashed(reference: Reference, path: str, on_read: Callable[[int], None]) -> File:
+    import hashlib  # a submit without local weights starts faster without it
+
+    hasher, size = hashlib.sha256(), 0
+    with opened(reference, path) as file:
+        while content := file.read(_READ_BYTES):
+            hasher.update(content)
+            size += len(content)
+            on_read(len(content))
+    return File(path, size, hasher.hexdigest())
+
+
+@contextmanager
+def _readable() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        hint = "fix its permissions, or leave it out with #!PATTERN"
+        raise InvalidRequest(f"weights: cannot read {error.filename}: {error.strerror}", hint=hint) from error

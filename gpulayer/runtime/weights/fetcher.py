@@ -1,0 +1,259 @@
+"""Carry out the leader's orders to fetch weights: from this node's own disk, from peers, or from the hub."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+import structlog
+import trio
+
+from gpulayer.core.weights.eviction import Needed
+from gpulayer.model.errors import GpulayerError, Refused, StorageFailed, Unreachable
+from gpulayer.model.ids import NodeId
+from gpulayer.model.replica import Reason
+from gpulayer.model.weights import File, Manifest, key_of, parse_reference
+from gpulayer.runtime.net.blob_links import BlobLink, BlobLinks, LinkBroken
+from gpulayer.runtime.weights import environments
+from gpulayer.runtime.weights.hub import Hub
+from gpulayer.runtime.weights.store import WeightStore, hash_file
+from gpulayer.wire.peer.weights import FetchOrder, FetchReport
+
+T = TypeVar("T")
+log = structlog.get_logger()
+
+FILES_AT_ONCE = 4
+# A transfer stops when no leader has repeated its order for this long. What has arrived is kept.
+ORDER_SECONDS = 60.0
+# A source that has had nothing new for this many requests, of a second each, loses its turn.
+EMPTY_RESPONSES_MAX = 5
+SOURCES_PAUSE_SECONDS = 0.2
+WRONG_CHECKSUMS_MAX = 3
+# Unwritten data delays the next fsync of the Raft log on the same disk.
+SYNC_BYTES = 32 * 2**20
+_check = trio.from_thread.check_cancelled
+
+
+@dataclass(slots=True)
+class _Fetch:
+    manifest: Manifest
+    order: FetchOrder
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    phase: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """Cancelled when the node starts or stops being the one that downloads."""
+    ended: trio.Event = field(default_factory=trio.Event)
+    missing: dict[str, File] = field(default_factory=dict)
+    wrong_checksums: int = 0
+    failure: Reason | None = None
+
+
+class WeightFetcher:
+    """This node's weights, as asynchronous code uses them. Every failure is a GpulayerError."""
+
+    def __init__(
+        self,
+        store: WeightStore,
+        links: BlobLinks,
+        env: Mapping[str, str],
+        *,
+        needed: Callable[[], Awaitable[Needed]],
+        on_change: Callable[[], None],
+    ) -> None:
+        self.store, self.hub = store, Hub(env)
+        self._links, self._env, self._needed, self._on_change = links, env, needed, on_change
+        self._fetches: dict[str, _Fetch] = {}
+        self._running: list[_Fetch] = []
+        self._threads = trio.CapacityLimiter(16)
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as self._nursery:
+            task_status.started()
+            await trio.sleep_forever()
+
+    def start_soon(self, task: Callable[..., Awaitable[None]], *args: object) -> None:
+        assert self._nursery is not None
+        self._nursery.start_soon(task, *args)
+
+    async def in_thread(self, work: Callable[..., T], *args: Any) -> T:
+        """Call a method of the store, and publish any change of its sets."""
+        before = self.store.sets
+        try:
+            with _storage_errors():
+                return await trio.to_thread.run_sync(work, *args, limiter=self._threads)
+        finally:
+            if self.store.sets is not before:
+                self._on_change()
+
+    async def make_room(self, *, is_required: bool, extra_bytes: int = 0) -> None:
+        needed = await self._needed()
+        await self.in_thread(partial(self.store.make_room, needed, is_required=is_required, extra_bytes=extra_bytes))
+
+    async def follow(self, orders: Sequence[FetchOrder]) -> list[FetchReport]:
+        """Make these the only transfers, and report on each. A failure is reported once; the next order retries."""
+        for reference in self._fetches.keys() - {order.reference for order in orders}:
+            self._fetches.pop(reference).scope.cancel()
+        for order in orders:
+            fetch = self._fetches.get(order.reference)
+            if fetch is not None and fetch.ended.is_set() and fetch.failure is None:
+                fetch = None
+                del self._fetches[order.reference]
+            if fetch is None and order.manifest is not None and key_of(order.reference) not in self.store.sets:
+                fetch = self._fetches[order.reference] = _Fetch(order.manifest, order)
+                self.start_soon(self._run, fetch)
+            if fetch is not None:
+                if order.may_download != fetch.order.may_download:
+                    fetch.phase.cancel()
+                fetch.order, fetch.scope.deadline = order, trio.current_time() + ORDER_SECONDS
+        return [await self._report(order.reference) for order in orders]
+
+    async def _report(self, reference: str) -> FetchReport:
+        if (fetch := self._fetches.get(reference)) is None:
+            return FetchReport(needs_manifest=key_of(reference) not in self.store.sets)
+        if fetch.failure is not None:
+            return FetchReport(failure=self._fetches.pop(reference).failure)
+        return FetchReport(done_bytes=await self.in_thread(self.store.bytes_of, fetch.manifest))
+
+    async def _run(self, fetch: _Fetch) -> None:
+        manifest = fetch.manifest
+        # Only one task writes a blob.
+        earlier = [
+            each
+            for each in self._running
+            if each.manifest.key == manifest.key or each.manifest.blobs.keys() & manifest.blobs.keys()
+        ]
+        self._running.append(fetch)
+        try:
+            with fetch.scope, self.store.arriving(manifest):
+                for each in earlier:
+                    await each.ended.wait()
+                if manifest.key not in self.store.sets:
+                    await (self._fetch(fetch) if manifest.files else self._install(fetch))
+                    await self.in_thread(self.store.commit, manifest)
+                    log.info("weights.fetched", weights=manifest.reference)
+        except GpulayerError as error:
+            log.warning("weights.not_fetched", weights=manifest.reference, reason=error.message)
+            fetch.failure = Reason(code=error.code, text=error.message, hint=error.hint)
+        finally:
+            self._running.remove(fetch)
+            fetch.ended.set()
+
+    async def _install(self, fetch: _Fetch) -> None:
+        await self.make_room(is_required=fetch.order.is_required, extra_bytes=environments.EXPECTED_BYTES)
+        with _storage_errors():
+            packages = parse_reference(fetch.manifest.reference).name
+            await environments.install(packages, self.store.directory(fetch.manifest.key), self._env)
+
+    async def _fetch(self, fetch: _Fetch) -> None:
+        await self.make_room(is_required=fetch.order.is_required)
+        # The largest first, so that the parallel transfers end together.
+        for file in sorted({each.digest: each for each in fetch.manifest.files}.values(), key=lambda each: -each.size):
+            if not await self.in_thread(self.store.adopt, file, fetch.manifest, self.hub.cache, _check):
+                fetch.missing[file.digest] = file
+        while fetch.missing:
+            with trio.CancelScope() as fetch.phase:
+                await (self._download(fetch) if fetch.order.may_download else self._copy_all(fetch))
+
+    async def _download(self, fetch: _Fetch) -> None:
+        reference = parse_reference(fetch.manifest.reference)
+        if reference.scheme != "hf":
+            hint = "start the nodes that are down, or upload the same files again with gpulayer model pull DIRECTORY"
+            raise Refused("no reachable node has the uploaded files", hint=hint)
+
+        async def on_done(file: File) -> None:
+            is_good = await self.in_thread(self.store.accept, file, self.store.partial(file.digest), _check)
+            self._count(fetch, file, is_good=is_good, source="the hub")
+
+        targets = [(file, self.store.partial(file.digest)) for file in fetch.missing.values()]
+        await self.hub.download(reference, fetch.order.token, targets, on_done)
+
+    def _count(self, fetch: _Fetch, file: File, *, is_good: bool, source: str) -> None:
+        if is_good:
+            del fetch.missing[file.digest]
+            return
+        log.warning("weights.wrong_checksum", weights=fetch.manifest.reference, path=file.path, source=source)
+        fetch.wrong_checksums += 1
+        # A second download from the hub would cost as much as the first, so that waits for the leader's retry.
+        if source == "the hub" or fetch.wrong_checksums >= WRONG_CHECKSUMS_MAX:
+            hint = "check any mirror or proxy before the hub, and the nodes' disks"
+            raise Refused(f"{file.path} from {source} has the wrong checksum", hint=hint, code="wrong_checksum")
+
+    async def _copy_all(self, fetch: _Fetch) -> None:
+        queue, errors = list(fetch.missing.values()), list[GpulayerError]()
+
+        async def work() -> None:
+            held: list[File] = []
+            try:
+                while held or queue:
+                    for source in fetch.order.sources:
+                        with suppress(Unreachable, LinkBroken):
+                            if await self._copy_from(fetch, source, held, queue):
+                                break
+                    else:
+                        await trio.sleep(SOURCES_PAUSE_SECONDS)
+            except GpulayerError as error:
+                errors.append(error)
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(FILES_AT_ONCE, len(queue))):
+                nursery.start_soon(work)
+        if errors:
+            raise errors[0]
+
+    async def _copy_from(self, fetch: _Fetch, source: NodeId, held: list[File], queue: list[File]) -> bool:
+        """Copy the file in `held` and further ones until the source fails. Return whether none is left."""
+        async with self._links.to(source) as link:
+            while held or queue:
+                held[:] = held or [queue.pop(0)]
+                with _storage_errors():
+                    is_good = await link.run(partial(self._copy, link, held[0]))
+                if is_good is None:
+                    return False
+                self._count(fetch, held[0], is_good=is_good, source="another node")
+                if not is_good:
+                    await link.run(partial(link.report_corrupt, held[0].digest))
+                    return False
+                held.clear()
+        return True
+
+    def _copy(self, link: BlobLink, file: File) -> bool | None:
+        """Return whether the complete file is right, or None if the source has no more of it. Blocks."""
+        path = self.store.partial(file.digest)
+        with open(path, "ab") as partial_file:
+            # Hashing what is already there would be wasted on a source that has nothing to add.
+            hasher = None
+            synced, empty = partial_file.tell(), 0
+
+            def take(piece: memoryview) -> None:
+                nonlocal hasher, synced
+                hasher = hasher or hash_file(path, file.digest, file.size, _check)
+                hasher.update(piece)
+                partial_file.write(piece)
+                partial_file.flush()
+                if partial_file.tell() - synced >= SYNC_BYTES:
+                    os.fdatasync(partial_file.fileno())
+                    synced = partial_file.tell()
+
+            while (at := partial_file.tell()) < file.size:
+                length = link.read(file.digest, at, file.size - at, take)
+                empty = 0 if length else empty + 1
+                if length < 0 or empty >= EMPTY_RESPONSES_MAX:
+                    return None
+        return self.store.accept(file, path, _check, hasher.hexdigest() if hasher else None)
+
+
+@contextmanager
+def _storage_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            hint = "free space on the node, raise storage.weights_max, or see gpulayer model list"
+            raise StorageFailed(f"too little disk space: {error.strerror}", hint=hint, code="disk_full") from error
+        raise StorageFailed(f"cannot store the weights: {error.strerror or error}", hint="check the disk") from error

@@ -1,0 +1,139 @@
+"""Ask a Hugging Face hub through hub_child.py, and explain its failures. Every failure is a GpulayerError."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import msgspec
+import trio
+from msgspec import Struct
+
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Refused, StorageFailed
+from gpulayer.model.model_facts import ModelFacts
+from gpulayer.model.weights import TOKEN_SECRET, File, Manifest, Reference, validate_files
+from gpulayer.shim.tree import printable
+
+Token: TypeAlias = str | None
+"""An owner's token; "" for none at all; None for the daemon's own, if it has one."""
+
+# Below a client's timeout of 30 s.
+RESOLVE_SECONDS_MAX = 25.0
+RESOLVES_AT_ONCE = 4
+RESPONSE_BYTES_MAX = 32 * 2**20
+_GIVE_TOKEN = f"store a token that has access with: gpulayer secret set {TOKEN_SECRET}"
+
+
+class Listing(Struct, frozen=True, kw_only=True):
+    commit: str
+    files: tuple[File, ...]
+    is_private: bool
+    facts: ModelFacts | None = None
+    """If they were asked for."""
+
+    def manifest(self, reference: Reference) -> Manifest:
+        """Raises InvalidRequest."""
+        files = tuple(file for file in self.files if reference.selects(file.path))
+        validate_files(files, reference.name)
+        if not (pinned := reference._replace(revision=self.commit)).is_pinned:
+            raise _failure({"error": "malformed", "text": "it names no commit"}, reference, "")
+        return Manifest(reference=str(pinned), files=files, is_private=self.is_private)
+
+
+class Hub:
+    def __init__(self, env: Mapping[str, str]) -> None:
+        """`env` has the node's settings: HF_ENDPOINT, proxies and the cache's location."""
+        quiet = {"HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
+        self._env, self._resolves = {**env, **quiet}, trio.CapacityLimiter(RESOLVES_AT_ONCE)
+        # Without a user name and a password.
+        self._endpoint = re.sub("//[^/]*@", "//", env.get("HF_ENDPOINT") or "https://huggingface.co")
+        cache = env.get("XDG_CACHE_HOME") or f"{env.get('HOME', '/nonexistent')}/.cache"
+        self.cache = Path(env.get("HF_HUB_CACHE") or f"{env.get('HF_HOME') or f'{cache}/huggingface'}/hub")
+
+    async def list(self, reference: Reference, token: Token, *, describe: str | None = None) -> Listing:
+        """`describe` asks for the model's facts too, and names a quantization or is empty."""
+        with trio.move_on_after(RESOLVE_SECONDS_MAX):
+            async with self._resolves, aclosing(self._ask(reference, token, describe=describe)) as responses:
+                async for response in responses:
+                    try:
+                        return msgspec.convert(response, Listing)
+                    except msgspec.ValidationError as error:
+                        raise _failure({"error": "malformed", "text": str(error)}, reference, self._endpoint) from None
+        problem = {"error": "hub_unreachable", "text": f"no response within {RESOLVE_SECONDS_MAX:g}s"}
+        raise _failure(problem, reference, self._endpoint)
+
+    async def download(
+        self,
+        reference: Reference,
+        token: Token,
+        targets: Sequence[tuple[File, Path]],
+        on_done: Callable[[File], Awaitable[None]],
+    ) -> None:
+        left = {file.path: file for file, _ in targets}
+        wanted = [(file.path, file.size, str(path)) for file, path in targets]
+        async with aclosing(self._ask(reference, token, download=wanted)) as responses:
+            async for response in responses:
+                await on_done(left.pop(response["done"]))
+                if not left:
+                    return
+
+    async def _ask(self, reference: Reference, token: Token, **request: object) -> AsyncGenerator[dict[str, Any], None]:
+        """Yield the child's responses. Its exit is an error, because the caller stops before that."""
+        command = [sys.executable, "-P", "-m", "gpulayer.runtime.weights.hub_child"]
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+        request |= {"reference": str(reference), "token": False if token == "" else token}
+        try:
+            child = await trio.lowlevel.open_process(command, env=self._env, cwd="/", **pipes)
+        except OSError as error:
+            raise GpulayerError(f"cannot start the download: {error.strerror}", hint="check the node's load") from error
+        assert child.stdin is not None
+        assert child.stdout is not None
+        try:
+            with suppress(trio.BrokenResourceError):
+                await child.stdin.send_all(json.dumps(request).encode() + b"\n")
+            pending = b""
+            async for data in child.stdout:
+                *lines, pending = (pending + data).split(b"\n")
+                if len(pending) > RESPONSE_BYTES_MAX:
+                    break
+                for response in map(json.loads, lines):
+                    if "error" in response:
+                        response["text"] = response["text"].replace(token or "\0", "…")
+                        raise _failure(response, reference, self._endpoint)
+                    yield response
+            raise GpulayerError("the process that asks the hub has failed", hint="check the node's free memory")
+        finally:
+            child.kill()
+            with trio.CancelScope(shield=True):
+                await child.wait()
+                await child.stdin.aclose()
+                await child.stdout.aclose()
+
+
+def _failure(response: Mapping[str, str], reference: Reference, endpoint: str) -> GpulayerError:
+    name, text = reference.name, printable(response["text"][:200])
+    match response["error"]:
+        case "invalid":
+            return InvalidRequest(f"{name}: {response['text']}", hint=response["hint"])
+        case "gated":
+            hint = f"accept its terms at {endpoint}/{name}, and {_GIVE_TOKEN}"
+            return PermissionDenied(f"{name} is gated, and you have no access to it", hint=hint, code="gated_model")
+        case "no_revision":
+            hint = "use a branch, a tag or a commit"
+            return NotFound(f"{name} has no revision {reference.revision}", hint=hint, code="unknown_model")
+        case "no_model":
+            hint = f"check the name; if it is private, {_GIVE_TOKEN}"
+            return NotFound(f"{endpoint} has no model {name} that you can see", hint=hint, code="unknown_model")
+        case "storage_failed":
+            return StorageFailed(text, hint="check the node's disk")
+        case "malformed":
+            return Refused(f"the hub's description of {name} is malformed: {text}", hint="check HF_ENDPOINT")
+        case _:
+            hint = "check the node's network, or set HF_ENDPOINT or HTTPS_PROXY under [env] in its configuration"
+            return Refused(f"cannot reach the hub at {endpoint}: {text}", hint=hint, code="hub_unreachable")

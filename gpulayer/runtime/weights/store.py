@@ -1,0 +1,289 @@
+"""Store a node's weights. All methods block and may raise OSError, and threads may share the store.
+
+weights/blobs/DIGEST      each content once, verified
+weights/partial/DIGEST    the beginning of a content that is being fetched
+weights/sets/KEY/         what a job sees: hard links to blobs
+weights/sets/KEY.json     the manifest, written last. Its modification time is that of the last use.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import shutil
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import msgspec
+import structlog
+from msgspec import Struct
+
+from gpulayer.core.weights.eviction import Needed, victims
+from gpulayer.files.atomic import atomic_write, sync_directory
+from gpulayer.model.units import format_bytes
+from gpulayer.model.weights import SETS_PER_NODE_MAX, File, Manifest, parse_reference
+from gpulayer.runtime.storage.removal import remove_tree
+
+log = structlog.get_logger()
+
+# Without storage.weights_max, weights may take this part of their disk.
+DISK_SHARE = 0.8
+# A copy that is made in advance leaves this part of the disk free.
+SPARE_FREE_SHARE = 0.1
+# Protects an upload whose job has not been submitted yet.
+RECENT_SECONDS = 900.0
+# What an interrupted transfer left is kept this long, unless its space is needed.
+LEFTOVER_SECONDS = 86400.0
+_READ_BYTES = 2**20
+
+
+class Stored(Struct, frozen=True, kw_only=True):
+    manifest: Manifest
+    modified_ns: tuple[int, ...] = ()
+    """For each file, when it was verified. A job that runs as the daemon's user could write to it."""
+    environment_bytes: int = 0
+
+    @property
+    def blobs(self) -> Mapping[str, int]:
+        return self.manifest.blobs or {self.manifest.key: self.environment_bytes}
+
+
+def hasher_of(digest: str, size: int) -> hashlib._Hash:
+    return hashlib.sha256() if len(digest) == 64 else hashlib.sha1(b"blob %d\0" % size)
+
+
+def hash_file(path: Path, digest: str, size: int, check_cancelled: Callable[[], None]) -> hashlib._Hash:
+    hasher, buffer = hasher_of(digest, size), memoryview(bytearray(_READ_BYTES))
+    with open(path, "rb", buffering=0) as file:
+        while count := file.readinto(buffer):
+            check_cancelled()
+            hasher.update(buffer[:count])
+    return hasher
+
+
+class WeightStore:
+    def __init__(self, root: Path, *, bytes_max: int | None = None, reserve_bytes: int = 0) -> None:
+        """`reserve_bytes` of the disk stay free for the Raft log and the replicas' output."""
+        self.root, self._bytes_max, self._reserve_bytes = root, bytes_max, reserve_bytes
+        self.sets: Mapping[str, Stored] = dict(self._read_sets())
+        """Replaced as a whole, so that the event loop reads it without the lock."""
+        self._arriving: dict[object, Manifest] = {}
+        self._lock = threading.RLock()
+
+    def _read_sets(self) -> Iterator[tuple[str, Stored]]:
+        for path in self.root.glob("sets/*.json"):
+            try:
+                yield path.stem, msgspec.json.decode(path.read_bytes(), type=Stored)
+            except (OSError, ValueError) as error:
+                log.warning("weights.unreadable", path=str(path), reason=str(error))
+
+    def directory(self, key: str) -> Path:
+        return self.root / "sets" / key
+
+    def blob(self, digest: str) -> Path:
+        return self.root / "blobs" / digest
+
+    def partial(self, name: str) -> Path:
+        return self.root / "partial" / name
+
+    def is_arriving(self, digest: str) -> bool:
+        return any(file.digest == digest for each in list(self._arriving.values()) for file in each.files)
+
+    def bytes_of(self, manifest: Manifest) -> int:
+        """Return how much of a set is here."""
+        return sum(_size(self.blob(digest)) or _size(self.partial(digest)) for digest in manifest.blobs)
+
+    def used_at_utc(self, key: str) -> float:
+        with suppress(OSError):
+            return os.stat(f"{self.directory(key)}.json").st_mtime
+        return 0.0
+
+    # --- adding -----------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def arriving(self, manifest: Manifest) -> Iterator[None]:
+        """Keep a set's blobs, and count its missing bytes as used, while it is fetched. This does not block."""
+        self._arriving[token := object()] = manifest
+        try:
+            yield
+        finally:
+            del self._arriving[token]
+
+    def adopt(self, file: File, manifest: Manifest, hub_cache: Path | None, check: Callable[[], None]) -> bool:
+        """Return whether a verified blob is here, after trying another set's and the Hugging Face cache."""
+        blob, reference = self.blob(file.digest), parse_reference(manifest.reference)
+        if blob.exists():
+            if self._is_known_good(file.digest) or self._has_digest(blob, file, check):
+                return True
+            self.discard(file.digest)
+        if hub_cache is None or reference.scheme != "hf":
+            return False
+        cached = hub_cache / f"models--{reference.name.replace('/', '--')}" / "blobs" / file.digest
+        if _size(cached) != file.size or not os.access(cached, os.R_OK) or not self._has_digest(cached, file, check):
+            return False
+        found = cached.stat()
+        # A link shares the owner and the mode, and must be safe for jobs of any account.
+        if found.st_uid == os.geteuid() and found.st_mode & 0o026 == 0o004:
+            with suppress(OSError):
+                os.link(cached.resolve(), blob)
+                return True
+        shutil.copyfile(cached, self.partial(file.digest))
+        return self.accept(file, self.partial(file.digest), check)
+
+    def accept(self, file: File, path: Path, check: Callable[[], None], digest: str | None = None) -> bool:
+        """Make `path` a blob if it has the right content, and otherwise delete it. `digest` saves reading it."""
+        if not (digest == file.digest if digest else self._has_digest(path, file, check)):
+            path.unlink()
+            return False
+        with open(path, "rb") as content:
+            os.fchmod(content.fileno(), 0o444)
+            os.fsync(content.fileno())
+        if self._is_known_good(file.digest):
+            path.unlink()  # other sets link to the existing one
+        else:
+            path.replace(self.blob(file.digest))
+        return True
+
+    def _has_digest(self, path: Path, file: File, check: Callable[[], None]) -> bool:
+        return _size(path) == file.size and hash_file(path, file.digest, file.size, check).hexdigest() == file.digest
+
+    def _is_known_good(self, digest: str) -> bool:
+        with suppress(OSError):
+            found = self.blob(digest).stat()
+            return any(
+                (file.digest, file.size, at) == (digest, found.st_size, found.st_mtime_ns)
+                for each in self.sets.values()
+                for file, at in zip(each.manifest.files, each.modified_ns, strict=True)
+            )
+        return False
+
+    def commit(self, manifest: Manifest) -> None:
+        """Add a set whose blobs are verified, or whose environment has been installed into its directory."""
+        directory = self.directory(manifest.key)
+        with self._lock:
+            if manifest.key in self.sets:
+                return
+            if manifest.files:
+                remove_tree(directory)
+            for file in manifest.files:
+                (directory / file.path).parent.mkdir(parents=True, exist_ok=True)
+                os.link(self.blob(file.digest), directory / file.path)
+            size = 0
+            for parent, _, names in os.walk(directory):
+                size += 0 if manifest.files else sum(os.lstat(f"{parent}/{name}").st_size for name in names)
+                os.chmod(parent, 0o555)
+                if manifest.files:
+                    sync_directory(Path(parent))
+            times = tuple(self.blob(file.digest).stat().st_mtime_ns for file in manifest.files)
+            stored = Stored(manifest=manifest, modified_ns=times, environment_bytes=size)
+            sync_directory(self.root / "blobs")
+            atomic_write(Path(f"{directory}.json"), msgspec.json.encode(stored))
+            self.sets = {**self.sets, manifest.key: stored}
+
+    # --- using and removing -----------------------------------------------------------------------------------------
+
+    def use(self, key: str) -> bool:
+        """Mark a set as used, and return whether it is intact. One whose files have changed is removed."""
+        if (stored := self.sets.get(key)) is None:
+            return False
+        is_intact = self.directory(key).is_dir()
+        for file, modified_ns in zip(stored.manifest.files, stored.modified_ns, strict=True):
+            try:
+                found = os.stat(self.directory(key) / file.path)
+                is_intact &= (found.st_size, found.st_mtime_ns) == (file.size, modified_ns)
+            except (FileNotFoundError, NotADirectoryError):
+                is_intact = False
+        if is_intact:
+            with suppress(OSError):
+                os.utime(f"{self.directory(key)}.json")
+        else:
+            log.warning("weights.changed", weights=stored.manifest.reference)
+            self._forget(key)  # its intact blobs are used again
+        return is_intact
+
+    def verify(self, digest: str) -> None:
+        """Read a blob that a peer found corrupt, and discard it if that is so."""
+        files = (file for each in self.sets.values() for file in each.manifest.files if file.digest == digest)
+        if (file := next(files, None)) is not None and not self._has_digest(self.blob(digest), file, lambda: None):
+            self.discard(digest)
+
+    def discard(self, digest: str) -> None:
+        log.warning("weights.corrupt", digest=digest)
+        with self._lock:
+            for key in [key for key, each in self.sets.items() if digest in each.blobs]:
+                self._forget(key)
+            self.blob(digest).unlink(missing_ok=True)
+
+    def _forget(self, key: str) -> None:
+        """Stop offering a set. Its directory stays for the replicas that are using it."""
+        with self._lock:
+            self.sets = {other: each for other, each in self.sets.items() if other != key}
+            Path(f"{self.directory(key)}.json").unlink(missing_ok=True)
+
+    def remove(self, key: str) -> None:
+        with self._lock:
+            blobs = self.sets[key].blobs if key in self.sets else ()
+            self._forget(key)
+            remove_tree(self.directory(key))
+            for digest in set(blobs) - self._live_blobs():
+                self.blob(digest).unlink(missing_ok=True)
+
+    def _live_blobs(self) -> set[str]:
+        manifests = (*(each.manifest for each in self.sets.values()), *self._arriving.values())
+        return {file.digest for each in manifests for file in each.files}
+
+    def make_room(self, needed: Needed, *, is_required: bool, extra_bytes: int = 0) -> None:
+        """Delete what is necessary for the arriving sets to fit. Raises OSError with ENOSPC if they cannot."""
+        with self._lock:
+            for directory in (self.root, *(self.root / name for name in ("blobs", "partial", "sets"))):
+                directory.resolve().mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._remove_leftovers(time.time() - LEFTOVER_SECONDS, needed.required)
+            if self._shortage(is_required, extra_bytes)[0] > 0:
+                self._remove_leftovers(time.time(), needed.required)
+            short, text = self._shortage(is_required, extra_bytes)
+            used_at = {key: self.used_at_utc(key) for key in self.sets}
+            uploads = (key for key, each in self.sets.items() if each.manifest.reference.startswith("upload://"))
+            recent = {key for key in uploads if time.time() - used_at[key] < RECENT_SECONDS}
+            keys = victims(
+                [(key, self.sets[key].blobs) for key in sorted(used_at, key=used_at.__getitem__)],
+                spared_blobs={digest for each in list(self._arriving.values()) for digest in each.blobs},
+                bytes_short=short,
+                sets_short=len(self.sets) + len(self._arriving) - SETS_PER_NODE_MAX,
+                needed=Needed(required=needed.required | recent, wanted=needed.wanted),
+                is_required=is_required,
+            )
+            if keys is None:
+                raise OSError(errno.ENOSPC, text if short > 0 else f"jobs need all its {SETS_PER_NODE_MAX} sets")
+            for key in keys:
+                log.info("weights.evicted", weights=self.sets[key].manifest.reference)
+                self.remove(key)
+
+    def _shortage(self, is_required: bool, extra_bytes: int) -> tuple[int, str]:
+        """Return how many bytes must be freed, and a description."""
+        sizes = {digest: size for each in list(self._arriving.values()) for digest, size in each.blobs.items()}
+        here = sum(_size(self.blob(digest)) or _size(self.partial(digest)) for digest in sizes)
+        missing, disk = sum(sizes.values()) - here + extra_bytes, shutil.disk_usage(self.root)
+        used = sum(_size(path) for name in ("blobs", "partial") for path in (self.root / name).iterdir())
+        used += sum(each.environment_bytes for each in self.sets.values())
+        most = int(disk.total * DISK_SHARE) if self._bytes_max is None else self._bytes_max
+        free = disk.free - max(self._reserve_bytes, 0 if is_required else int(disk.total * SPARE_FREE_SHARE))
+        room, limit = min((most - used, "storage.weights_max"), (free, "its disk"))
+        return missing - room, f"it needs {format_bytes(missing)}, and {limit} leaves {format_bytes(max(0, room))}"
+
+    def _remove_leftovers(self, before_utc: float, in_use: Collection[str]) -> None:
+        live = self._live_blobs() | {*self.sets, *in_use, *(each.key for each in list(self._arriving.values()))}
+        for path in (path for name in ("blobs", "partial", "sets") for path in (self.root / name).iterdir()):
+            with suppress(FileNotFoundError):
+                if path.name.partition(".")[0] not in live and path.lstat().st_ctime < before_utc:
+                    remove_tree(path) if path.is_dir() else path.unlink()
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except OSError:
+        return 0

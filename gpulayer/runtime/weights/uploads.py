@@ -1,0 +1,138 @@
+"""Receive a client's directory of weights. An upload can be resumed, also after a restart of the daemon."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, field
+from hashlib import sha256
+from pathlib import Path
+from urllib.parse import quote
+
+import msgspec
+import trio
+
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused
+from gpulayer.model.weights import File, Manifest, Reference, validate_files
+from gpulayer.runtime.weights.fetcher import SYNC_BYTES, WeightFetcher
+
+UPLOADS_MAX, PER_OWNER_MAX = 32, 4
+IDLE_SECONDS_MAX = 120.0
+# A request for the state waits this long for the node to finish what it is doing.
+WAIT_SECONDS = 3.0
+_check = trio.from_thread.check_cancelled
+
+
+def manifest_of_upload(owner: str, name: str, files: tuple[File, ...]) -> Manifest:
+    """The reference names the owner, so that knowing the digests of another owner's files gives no access to them."""
+    validate_files(files, name)
+    files = tuple(sorted(files, key=lambda file: file.path))
+    digest = sha256(msgspec.json.encode(files)).hexdigest()
+    reference = Reference("upload", f"{quote(owner, safe='')}/{name}", digest)
+    return Manifest(reference=str(reference), files=files, is_private=True)
+
+
+@dataclass(slots=True)
+class _Upload:
+    manifest: Manifest
+    owner: str
+    missing: dict[str, File] = field(default_factory=dict)
+    received: dict[str, int] = field(default_factory=dict)
+    writing: set[str] = field(default_factory=set)
+    is_busy: bool = True
+    """The node is preparing or verifying, and takes no bytes."""
+    changed: trio.Event = field(default_factory=trio.Event)
+    error: GpulayerError | None = None
+
+
+class WeightUploads:
+    def __init__(self, fetcher: WeightFetcher) -> None:
+        self._fetcher, self._store = fetcher, fetcher.store
+        self._uploads: dict[str, _Upload] = {}
+
+    async def state(self, manifest: Manifest, owner: str, *, is_user: bool) -> dict[str, int] | None:
+        """Begin or continue an upload. Return how much of each incomplete blob is here, or None once all is stored."""
+        if manifest.key not in self._uploads and manifest.key not in self._store.sets:
+            own = sum(each.owner == owner for each in self._uploads.values())
+            if len(self._uploads) >= UPLOADS_MAX or own >= PER_OWNER_MAX:
+                raise Refused("too many uploads of weights are in progress", hint="retry when one has ended")
+            self._uploads[manifest.key] = _Upload(manifest, owner)
+            self._fetcher.start_soon(self._run, self._uploads[manifest.key], is_user)
+        with trio.move_on_after(WAIT_SECONDS):
+            while (upload := self._uploads.get(manifest.key)) is not None:
+                upload.changed.set()
+                if upload.error is not None:
+                    raise self._uploads.pop(manifest.key).error or upload.error
+                incomplete = {each: at for each, at in upload.received.items() if at < upload.missing[each].size}
+                if incomplete and not upload.is_busy:
+                    return incomplete
+                await trio.sleep(0.01)
+        return None if manifest.key in self._store.sets else {}
+
+    async def append(self, key: str, owner: str, digest: str, offset: int, content: bytes) -> None:
+        upload = self._uploads.get(key)
+        if upload is None or upload.owner != owner or digest not in upload.received:
+            raise NotFound("this node is not receiving that file", hint="begin the upload again")
+        if digest in upload.writing or offset != upload.received[digest]:
+            raise Refused(f"the upload of that file is at byte {upload.received[digest]}", hint="ask for its state")
+        if offset + len(content) > upload.missing[digest].size:
+            raise InvalidRequest("the file is larger than it was announced", hint="begin the upload again")
+        upload.writing.add(digest)
+        try:
+            await self._fetcher.in_thread(_write, self._path(upload, digest), offset, content)
+            upload.received[digest] += len(content)
+        finally:
+            upload.writing.discard(digest)
+        upload.changed.set()
+
+    def _path(self, upload: _Upload, digest: str) -> Path:
+        return self._store.partial(f"{upload.manifest.key}.{digest}")  # not served to peers
+
+    async def _run(self, upload: _Upload, is_user: bool) -> None:
+        manifest, in_thread = upload.manifest, self._fetcher.in_thread
+        try:
+            with self._store.arriving(manifest):
+                await self._fetcher.make_room(is_required=True)
+                for file in {each.digest: each for each in manifest.files}.values():
+                    # A user sends every byte, which proves that they have it.
+                    if is_user or not await in_thread(self._store.adopt, file, manifest, None, _check):
+                        upload.missing[file.digest] = file
+                        upload.received[file.digest] = await in_thread(_size, self._path(upload, file.digest))
+                upload.is_busy = False
+                if await self._verify_all(upload):
+                    await in_thread(self._store.commit, manifest)
+        except GpulayerError as error:
+            upload.error = error
+            await trio.sleep(IDLE_SECONDS_MAX)
+        finally:
+            if self._uploads.get(manifest.key) is upload:
+                del self._uploads[manifest.key]
+
+    async def _verify_all(self, upload: _Upload) -> bool:
+        """Verify each file once it is complete. Return False if the client has gone."""
+        while upload.missing:
+            upload.changed = trio.Event()
+            complete = [file for digest, file in upload.missing.items() if upload.received[digest] >= file.size]
+            for file in complete:
+                if not await self._fetcher.in_thread(self._store.accept, file, self._path(upload, file.digest), _check):
+                    hint = "check that nothing is writing to it, and retry"
+                    raise Refused(f"{file.path} arrived with the wrong checksum", hint=hint, code="wrong_checksum")
+                del upload.missing[file.digest], upload.received[file.digest]
+            if not complete:
+                with trio.move_on_after(IDLE_SECONDS_MAX) as waited:
+                    await upload.changed.wait()
+                if waited.cancelled_caught:
+                    return False
+        return True
+
+
+def _size(path: Path) -> int:
+    with open(path, "ab") as file:
+        return file.tell()
+
+
+def _write(path: Path, offset: int, content: bytes) -> None:
+    with open(path, "r+b") as file:
+        file.seek(offset)
+        file.write(content)
+        if offset // SYNC_BYTES != file.tell() // SYNC_BYTES:
+            os.fdatasync(file.fileno())

@@ -1,0 +1,109 @@
+"""The engine, the GPUs and the context that `serve` chooses."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.serving.choice import Asked, choose
+from gpulayer.core.serving.memory import GIB
+from gpulayer.core.serving.model_job import Part, job_for, notes_on, wishes_of
+from gpulayer.core.serving.sizing import Wishes
+from gpulayer.model.errors import Refused
+from gpulayer.model.image import Containers
+from gpulayer.model.job import Requirements
+from gpulayer.model.model_facts import ModelFacts, Shape
+from gpulayer.model.node import Accelerator, Capabilities, Node
+from gpulayer.wire.api.job_spec import spec_from_json
+
+SHAPE = Shape(layers=36, heads=32, kv_heads=8, head_dim=128, vocabulary=151936, context=40960)
+INSTALLED = (("vllm", "installed"),)
+
+
+def node(count, gib, *, kind="cuda", **more):
+    gpus = [
+        Accelerator(uuid=f"g{n}", kind=kind, vendor="v", model=f"G{gib}", memory_mib=gib * 1024) for n in range(count)
+    ]
+    has = Capabilities(accelerators=tuple(gpus), cpus_milli=8000, memory_mib=65536, **more)
+    return Node(id="n", name="n", capabilities=has, advertise="", admitted_at_utc=0)
+
+
+def asked(gib=15.3, shape=SHAPE, wishes=Wishes(), needs=Requirements(), **more):  # noqa: B008
+    facts = ModelFacts(
+        **{"format": "safetensors", "task": "chat"} | more, shape=shape, weight_bytes=int(gib * GIB), patterns=()
+    )
+    return Asked("org/m", facts, None, False, wishes, needs, False)
+
+
+@pytest.mark.parametrize(
+    ("gib", "nodes", "gpus_milli", "model", "context"),
+    [
+        (15.3, [node(8, 80)], 500, "G80", 40960),
+        (15.3, [node(4, 24)], 1000, "G24", 17408),
+        (15.3, [node(4, 16)], 4000, "G16", 40960),
+        (61, [node(8, 24), node(1, 80)], 1000, "G80", 40960),
+        (135, [node(8, 80)], 4000, "G80", 40960),
+    ],
+)
+def test_the_smallest_allocation_that_serves_well_is_chosen(gib, nodes, gpus_milli, model, context):
+    chosen = choose(asked(gib), nodes)
+    assert (chosen.size.gpus_milli, chosen.size.hardware.model, chosen.size.context) == (gpus_milli, model, context)
+    needs = spec_from_json(job_for([Part("m", "hf://org/m", asked().facts)], ["m"], chosen, (), nodes)).requirements
+    smallest = needs.gpu_memory_mib * 0.99 * 2**20 * chosen.size.fraction / min(1, gpus_milli / 1000)
+    assert chosen.size.need.tokens_in(smallest + 2**20) >= chosen.size.tokens >= context
+
+
+def test_a_context_that_does_not_fit_is_cut_and_the_user_is_told():
+    """Case M1."""
+    assert "cut from 40960 to 17408" in notes_on(asked(), choose(asked(), [node(1, 24)]), ())[0]
+    assert choose(asked(wishes=Wishes(context=40960)), [node(2, 24)]).size.gpus_milli == 2000
+    with pytest.raises(Refused) as raised:
+        choose(asked(wishes=Wishes(context=40960)), [node(1, 24)])
+    assert raised.value.hint == "it fits with --gpus 1 and a context of 17408"
+
+
+def test_the_split_divides_the_heads_and_the_vocabulary():
+    """Case M2."""
+    shape = replace(SHAPE, heads=40, kv_heads=10, vocabulary=100352)
+    with pytest.raises(Refused, match="does not fit on 2 x G24") as raised:
+        choose(asked(50, shape), [node(5, 24)])
+    assert "with at most 3" in raised.value.hint
+    assert choose(asked(50, replace(shape, vocabulary=32000)), [node(5, 24)]).size.gpus_milli == 5000
+    with pytest.raises(Refused, match="5 does not divide"):
+        choose(asked(5, shape, Wishes(gpus_milli=5000)), [node(5, 24)])
+
+
+def test_a_share_that_is_smaller_than_the_weights_is_refused():
+    """Case M3."""
+    with pytest.raises(Refused, match=r"does not fit on 0\.1 x G80"):
+        choose(asked(wishes=Wishes(gpus_milli=100)), [node(1, 80)])
+
+
+@pytest.mark.parametrize(
+    ("nodes", "model", "engine", "source"),
+    [
+        ([node(1, 80, labels=INSTALLED, containers=Containers(engine="docker"))], {}, "vllm", "installed"),
+        ([node(1, 80, labels=(("sglang", "installed"),))], {}, "sglang", "installed"),
+        ([node(1, 80, kind="rocm", containers=Containers(engine="docker"))], {}, "vllm", "image"),
+        ([node(1, 80, containers=Containers(engine="docker", error="hangs"))], {}, "vllm", "environment"),
+        ([node(1, 80, containers=Containers(engine="podman"))], {}, "vllm", "environment"),
+        ([node(1, 8, labels=INSTALLED), node(1, 80)], {}, "vllm", "environment"),
+        ([node(0, 0, labels=INSTALLED)], {}, "transformers", "environment"),
+        ([node(0, 0)], {"task": "rerank"}, "sentence-transformers", "environment"),
+        ([node(1, 80, labels=(("llama.cpp", "installed"),))], {"format": "gguf"}, "llama.cpp", "installed"),
+    ],
+)
+def test_the_engine_is_installed_or_else_an_image_or_else_an_environment(nodes, model, engine, source):
+    chosen = choose(asked(**model), nodes)
+    assert (chosen.engine.name, chosen.source) == (engine, source)
+
+
+def test_options_select_the_gpus_and_a_missing_engine_is_named():
+    needs = Requirements(gpus_milli=1000, gpu_models=("G24",))
+    assert choose(asked(needs=needs), [node(1, 80), node(1, 24)]).size.hardware.model == "G24"
+    with pytest.raises(Refused, match=r"no node can run llama\.cpp"):
+        choose(asked(format="gguf"), [node(1, 80)])
+
+
+def test_the_engines_arguments_count():
+    arguments = ["--max_model_len", "32K", "-tp", "2", "--kv-cache-dtype=fp8_e4m3"]
+    assert wishes_of(arguments, None, None) == Wishes(2000, 32768, 1)
+    assert wishes_of(["--max-model-len", "auto"], 500, None) == Wishes(500)

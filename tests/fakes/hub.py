@@ -1,0 +1,138 @@
+"""A Hugging Face hub on loopback that counts its bytes, and model files that have the real formats."""
+
+import hashlib
+import json
+import os
+import re
+import struct
+import threading
+from contextlib import suppress
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import unquote, urlsplit
+
+PIECE = 2**16
+LLAMA = {
+    "architectures": ["LlamaForCausalLM"],
+    "num_hidden_layers": 4,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 2,
+    "hidden_size": 512,
+    "vocab_size": 32000,
+    "max_position_embeddings": 4096,
+}
+
+
+def safetensors(size=1024):
+    header = json.dumps({"w": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]}}).encode()
+    return struct.pack("<Q", len(header)) + header + os.urandom(size)
+
+
+def gguf(architecture="llama", **more):
+    def text(value):
+        return struct.pack("<Q", len(value)) + value.encode()
+
+    keys = {"block_count": 4, "context_length": 4096, "embedding_length": 512, "attention.head_count": 8} | more
+    entries = [text("general.architecture") + struct.pack("<I", 8) + text(architecture)]
+    entries += [text(f"{architecture}.{key}") + struct.pack("<II", 4, value) for key, value in keys.items()]
+    entries += [text("tokenizer.ggml.tokens") + struct.pack("<IIQ", 9, 8, 64) + text("a") * 64]
+    return b"GGUF" + struct.pack("<IQQ", 3, 0, len(entries)) + b"".join(entries) + os.urandom(64)
+
+
+def chat_model(size=1024, **config):
+    return {
+        "config.json": json.dumps(LLAMA | config).encode(),
+        "tokenizer_config.json": b'{"chat_template": "x"}',
+        "model.safetensors": safetensors(size),
+    }
+
+
+@dataclass
+class Repository:
+    files: dict
+    commit: str
+    entries: list
+    token: str | None
+    """It is gated, and this token has access."""
+
+
+class FakeHub(ThreadingHTTPServer):
+    daemon_threads = True
+
+    def __init__(self, address="127.0.0.1"):
+        super().__init__((address, 0), _Handler)
+        self.url = f"http://{address}:{self.server_port}"
+        self.repositories, self.sent, self.requests = {}, {}, 0
+        self.pause_at, self.paused, self.resumed = None, threading.Event(), threading.Event()
+        """A response stops at this offset of its file, until `resumed` is set."""
+        self.lock = threading.Lock()
+        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+
+    def add(self, name, files, token=None):
+        entries = []
+        for path, content in files.items():
+            entry = {"type": "file", "path": path, "size": len(content)}
+            entry["oid"] = hashlib.sha1(b"blob %d\0" % len(content) + content).hexdigest()
+            if len(content) > 1000:
+                entry["lfs"] = {"oid": hashlib.sha256(content).hexdigest(), "size": len(content), "pointerSize": 130}
+            entries.append(entry)
+        commit = hashlib.sha1(json.dumps([name, entries]).encode()).hexdigest()
+        self.repositories[name] = self.repositories[name, commit] = Repository(dict(files), commit, entries, token)
+        return self.repositories[name]
+
+    def bytes_of(self, name):
+        return sum(count for (of, _), count in self.sent.items() if of == name)
+
+    def env(self, home):
+        return {"HF_ENDPOINT": self.url, "HF_HOME": str(home), "HF_TOKEN": "", "no_proxy": "*"}
+
+    def close(self):
+        self.resumed.set()
+        self.shutdown()
+        self.server_close()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        hub, path = self.server, unquote(urlsplit(self.path).path)
+        hub.requests += 1
+        found = re.fullmatch(r"(?:/api/models)?/([^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)(?:/(.*))?)?", path)
+        name, kind, revision, file = found.groups()
+        if name not in hub.repositories:
+            return self._json({}, 401, "RepoNotFound")
+        if (repository := hub.repositories.get(name if revision in (None, "main") else (name, revision))) is None:
+            return self._json({}, 404, "RevisionNotFound")
+        if kind == "tree":
+            return self._json(repository.entries)
+        if kind != "resolve":
+            return self._json({"id": name, "sha": repository.commit, "gated": repository.token and "auto"})
+        if repository.token and self.headers.get("Authorization") != f"Bearer {repository.token}":
+            return self._json({}, 401, "GatedRepo")
+        content = memoryview(repository.files[file])
+        part = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
+        start, end = (int(part[1]), min(len(content), int(part[2]) + 1)) if part else (0, len(content))
+        self.send_response(206 if part else 200)
+        for key, value in {"Content-Length": end - start, "ETag": '"1"', "X-Repo-Commit": repository.commit}.items():
+            self.send_header(key, str(value))
+        self.end_headers()
+        with suppress(ConnectionError):
+            for at in range(start, end, PIECE) if self.command == "GET" else ():
+                if hub.pause_at is not None and at >= hub.pause_at and not hub.resumed.is_set():
+                    hub.paused.set()
+                    hub.resumed.wait()
+                self.wfile.write(piece := content[at : min(end, at + PIECE)])
+                with hub.lock:
+                    hub.sent[name, file] = hub.sent.get((name, file), 0) + len(piece)
+
+    do_HEAD = do_GET
+
+    def _json(self, document, status=200, code=""):
+        content = json.dumps(document).encode()
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(content)))
+        self.send_header("X-Error-Code", code)
+        self.end_headers()
+        self.wfile.write(content if self.command == "GET" else b"")
+
+    def log_message(self, *_):
+        pass
