@@ -163,7 +163,7 @@ class Consensus:
             case msg.Vouched():
                 self._is_vouched = True
             case msg.Strained(factor=factor):
-                self._timer.patience = min(factor, self._profile.patience_max)
+                self._timer.timeout_factor = min(factor, self._profile.timeout_factor_max)
             case Tick():
                 self._tick()
             case _:
@@ -194,10 +194,10 @@ class Consensus:
 
     def _tick(self) -> None:
         if self._leading is not None:
-            patience = self._profile.election_min * self._timer.patience
+            timeout = self._profile.election_min * self._timer.timeout_factor
             if self._resigns_at <= self._now:
                 self._resign("the leader's disk has stalled")
-            elif self._leading.quorum_age(self._now) >= patience and not self.config.is_alone:
+            elif self._leading.quorum_age(self._now) >= timeout and not self.config.is_alone:
                 self._follow(self.term, None, "lost contact with the quorum")
             else:
                 self._leading.tick(self._now, is_quiet=self._is_quiet)
@@ -346,7 +346,7 @@ class Consensus:
         """Return whether a working leader makes an election unnecessary. The former leader itself may always ask."""
         if self.role == "leader":
             return self.has_quorum
-        return self._known_leader.holds(self._now, self._timer.patience) and self._known_leader.leader != source
+        return self._known_leader.holds(self._now, self._timer.timeout_factor) and self._known_leader.leader != source
 
     def _reject_if_removed(self, source: NodeId, last_term: int, last_index: int) -> bool:
         """Return whether the candidate was removed, and tell it so, so that it cannot disrupt the cluster.

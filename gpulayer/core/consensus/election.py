@@ -42,11 +42,11 @@ class KnownLeader:
         """Return the seconds since the last message from a leader; infinite before the first."""
         return now - self._last_seen_at
 
-    def holds(self, now: Instant, patience: int = 1) -> bool:
+    def holds(self, now: Instant, timeout_factor: int = 1) -> bool:
         """Return whether the leader is alive and has a quorum, so that no election is needed."""
         if self.leader is None or self._is_refused:
             return False
-        return now < min(self._last_seen_at, self._quorum_at) + self._profile.election_min * patience
+        return now < min(self._last_seen_at, self._quorum_at) + self._profile.election_min * timeout_factor
 
 
 class Ballot:
@@ -65,11 +65,11 @@ class ElectionTimer:
         self._profile = profile
         self._random = random
         self.at: Instant = NEVER
-        self.patience = 1
+        self.timeout_factor = 1
         self.restart(now)
 
     def restart(self, now: Instant) -> None:
-        least = self._profile.election_min * self.patience
+        least = self._profile.election_min * self.timeout_factor
         self.at = Instant(now + self._random.uniform(least, 2 * least))
 
     def soon(self, now: Instant) -> None:

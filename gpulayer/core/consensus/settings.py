@@ -13,7 +13,7 @@ class Profile(Struct, frozen=True, kw_only=True):
     less slack for a late heartbeat. Each costs both ends 0.2 ms."""
     election_min: float = 0.55
     """T: a follower waits between T and 2 T for its leader, and a leader without a quorum for T steps down."""
-    patience_max: int = 5
+    timeout_factor_max: int = 5
     """Under overload, T grows up to this factor: a new leader costs every node a handshake, and would be as late."""
     refused_jitter: float = 0.05
     """The longest delay before an election after the leader refuses a connection, which most voters notice at once."""

@@ -160,8 +160,8 @@ class Contacts:
     @property
     def _silent_from(self) -> Instant:
         """The time by which some live member should have been heard again."""
-        patience = (self._profile.suspicion_min + self._profile.probe_interval) * self._strain.factor
-        return Instant(self._members.any_member_seen_at + patience)
+        timeout = (self._profile.suspicion_min + self._profile.probe_interval) * self._strain.factor
+        return Instant(self._members.any_member_seen_at + timeout)
 
     @property
     def _wants_leader(self) -> bool:
