@@ -56,7 +56,7 @@ def fanout(options):
             node.host.run("tc", "qdisc", "add", "dev", "eth0", "root", *shaping)
         fill(source, 1024)
         reference = pull(first, source, first.name)
-        commits = {"idle": [commit_seconds(first) for _ in range(20)], "during the transfer": []}
+        commits = {"idle": [commit_seconds(first) for _ in range(20)], "during the transfer": [], "during rsync": []}
         before, began = sum(map(cpu_seconds, (first, *nodes))), time.perf_counter()
         transfer = pool.submit(lambda: pull(first, reference, *(each.name for each in nodes)) and time.perf_counter())
         while not transfer.done():
@@ -64,16 +64,19 @@ def fanout(options):
         print(
             f"gpulayer: {transfer.result() - began:.1f} s; CPU {sum(map(cpu_seconds, (first, *nodes))) - before:.1f} s"
         )
-        for name, seconds in commits.items():
-            print(f"submit, {name}: median {statistics.median(seconds) * 1000:.1f} ms of {len(seconds)}")
         first.client().remove_weights(reference)
         with rsync_servers(nodes, source.parent) as methods:
             os.sync()
             began, arguments = time.perf_counter(), methods["rsync over ssh"]
             commands = [first.host.inside("rsync", "-a", f"{source}/", *arguments(node)) for node in nodes]
             runs = [subprocess.Popen(command, stdin=subprocess.DEVNULL) for command in commands]
-            assert [run.wait() for run in runs] == [0] * 8
-            print(f"rsync over ssh: {time.perf_counter() - began:.1f} s")
+            ended = pool.submit(lambda: not any([run.wait() for run in runs]) and time.perf_counter())
+            while not ended.done():
+                commits["during rsync"].append(commit_seconds(first))
+            assert ended.result()
+            print(f"rsync over ssh: {ended.result() - began:.1f} s")
+        for name, seconds in commits.items():
+            print(f"submit, {name}: median {statistics.median(seconds) * 1000:.1f} ms of {len(seconds)}")
 
 
 def hub(_options):

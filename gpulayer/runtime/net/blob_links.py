@@ -43,6 +43,20 @@ class LinkBroken(Exception):
     """The peer is gone, or has violated the protocol. An OSError, in contrast, concerns the local disk."""
 
 
+def _in_background(work: Callable[[], T]) -> T:
+    """Run `work` without preempting other threads. A lower priority could starve it while it holds the GIL."""
+    is_lowered = False
+    with suppress(OSError):
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+            is_lowered = True
+    try:
+        return work()
+    finally:
+        if is_lowered:  # trio reuses the thread
+            os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+
+
 class BlobLink:
     """One link. Its methods block, so call them through `run`."""
 
@@ -57,7 +71,7 @@ class BlobLink:
 
         async def in_thread() -> None:
             try:
-                results.append(await trio.to_thread.run_sync(work, limiter=self._threads))
+                results.append(await trio.to_thread.run_sync(_in_background, work, limiter=self._threads))
             except Exception as error:  # noqa: BLE001  # raised below, without a group around it
                 errors.append(error)
             nursery.cancel_scope.cancel()
