@@ -13,7 +13,7 @@ from gpulayer.api.http.request_context import ClusterView
 from gpulayer.api.http.to_leader import why_no_leader
 from gpulayer.core.placement.capacity import Holder, holdings_of, node_capacity
 from gpulayer.core.views.job_status import is_waiting
-from gpulayer.model.activity import Activity
+from gpulayer.model.activity import Activity, ServiceRate
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.node import Node
@@ -160,12 +160,18 @@ def _gpu_use(activity: Activity) -> dict[str, GpuUseJson]:
 
 
 def _request_rates(activity: Mapping[NodeId, Activity]) -> dict[str, RequestRateJson | None]:
-    sums: dict[str, tuple[float, float]] = {}
+    by_job: dict[str, list[ServiceRate]] = {}
     for each in activity.values():
         for service in each.services:
-            requests, errors = sums.get(service.job, (0.0, 0.0))
-            sums[service.job] = requests + service.requests_per_second, errors + service.errors_per_second
+            by_job.setdefault(service.job, []).append(service)
+    return {job: _request_rate(rates) for job, rates in by_job.items()}
+
+
+def _request_rate(rates: Sequence[ServiceRate]) -> RequestRateJson:
+    streams, waited = sum(each.streams for each in rates), sum(each.first_token_seconds for each in rates)
     return {
-        job: {"requests_per_second": round(requests, 3), "errors_per_second": round(errors, 3)}
-        for job, (requests, errors) in sums.items()
+        "requests_per_second": round(sum(each.requests_per_second for each in rates), 3),
+        "errors_per_second": round(sum(each.errors_per_second for each in rates), 3),
+        "tokens_per_second": round(sum(each.tokens_per_second for each in rates), 1),
+        "first_token_seconds": round(waited / streams, 4) if streams else None,
     }

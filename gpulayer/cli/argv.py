@@ -20,6 +20,7 @@ SUBMIT_FLAGS = frozenset(
         "--no-port",
         "--expose",
         "--public",
+        "--private",
         "--keep-prefix",
         "--preemptible",
         "--keep-warm",

@@ -17,7 +17,7 @@ COMMANDS = {
     "chat": ("chat:chat", "Talk to a served model."),
     "submit": ("submit:submit", "Submit a batch job, or with --service a service."),
     "events": ("status:events", "Show the cluster's events."),
-    "usage": ("usage:usage", "Report GPU-hours by job and node."),
+    "usage": ("usage:usage", "Report GPU-hours, or the models' tokens."),
     "audit": ("audit:audit", "Compare the processes on every host with its assignments."),
     "login": ("login:login", "Save a remote cluster's CA and a token."),
     "logout": ("login:logout", "Remove a saved login."),
@@ -60,6 +60,14 @@ GROUPS = {
             "list": ("models:model_list", "List the weights, with their nodes and jobs."),
             "pull": ("models:model_pull", "Fetch weights to nodes ahead of time."),
             "remove": ("models:model_remove", "Delete weights from every node."),
+        },
+    ),
+    "route": (
+        "Point model names to services.",
+        {
+            "list": ("routes:route_list", "List the routes, and compare their services."),
+            "set": ("routes:route_set", "Make an alias, a canary or a fallback."),
+            "remove": ("routes:route_remove", "Remove a route."),
         },
     ),
     "node": (
@@ -116,10 +124,11 @@ GROUPS = {
         },
     ),
     "token": (
-        "Manage API tokens and join tokens.",
+        "Manage API tokens, gateway keys and join tokens.",
         {
             "create": ("tokens:token_create", "Create a token and print it once."),
             "list": ("tokens:token_list", "List the tokens, without their secrets."),
+            "update": ("tokens:token_update", "Change the limits of a gateway key."),
             "revoke": ("tokens:token_revoke", "Revoke a token."),
         },
     ),

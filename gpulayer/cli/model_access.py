@@ -50,7 +50,8 @@ def access_to(client: Client, job: str, *, label: str, key: str | None = None) -
             created = client.create_token("invoke", label, job=found["name"])
             key, key_id = created["token"], created["id"]
         except GpulayerError:
-            problem = f"requests need a key from an admin: gpulayer token create --role invoke --job {found['name']}"
+            command = f"gpulayer token create --role invoke --job {found['name']}"
+            problem = f"requests need a key from its owner or an admin: {command}"
     return ModelAccess(url, key, key_id, problem, _authority_of(client, url))
 
 

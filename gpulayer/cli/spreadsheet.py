@@ -22,7 +22,11 @@ _AFTER_SEMICOLON = re.compile(r';(?=[ "]*[-=+@\uff1d\uff0b\uff0d\uff20])')
 
 def csv_line(cells: Iterable[str | float]) -> str:
     """Return one record, with the line ending of RFC 4180."""
-    return ",".join(_text(cell) if isinstance(cell, str) else f"{cell:.9f}" for cell in cells) + "\r\n"
+    return ",".join(_text(cell) if isinstance(cell, str) else _number(cell) for cell in cells) + "\r\n"
+
+
+def _number(value: float) -> str:
+    return str(value) if isinstance(value, int) else f"{value:.9f}"
 
 
 def _text(text: str) -> str:

@@ -19,5 +19,5 @@ def url_lines(job: Job, *, wait: bool) -> list[str]:
     if found["tcp"]:
         lines.append(f"tcp: {found['tcp']} (no authentication)")
     if is_http and not found["public"]:
-        lines.append(f"requests need a key from an admin: gpulayer token create --role invoke --job {found['name']}")
+        lines.append(f"requests need a key: gpulayer token create --role invoke --job {found['name']}")
     return lines

@@ -25,7 +25,7 @@ import anyio
 import anyio.from_thread
 import anyio.to_thread
 
-from gpulayer.client import calls, cluster_calls, hands_on, job_calls, model_calls
+from gpulayer.client import calls, cluster_calls, hands_on, inference_calls, job_calls, model_calls
 from gpulayer.client.aio_transport import AsyncTransport
 from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
@@ -154,6 +154,11 @@ class Client:
     pull_weights = _method(model_calls.pull_weights)
     remove_weights = _method(model_calls.remove_weights)
     plan_model = _method(model_calls.plan_model)
+    update_token = _method(inference_calls.update_token)
+    token_usage = _method(inference_calls.token_usage)
+    routes = _method(inference_calls.routes)
+    set_route = _method(inference_calls.set_route)
+    remove_route = _method(inference_calls.remove_route)
     policy = _method(cluster_calls.policy)
     set_policy = _method(cluster_calls.set_policy)
     quotas = _method(cluster_calls.quotas)

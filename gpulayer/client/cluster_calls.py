@@ -20,6 +20,7 @@ from gpulayer.client.calls import (
     post,
     segment,
 )
+from gpulayer.client.inference_calls import names_of
 from gpulayer.model.secret import checked_secret_name, checked_value
 
 if TYPE_CHECKING:
@@ -282,7 +283,7 @@ def leave(self: object, stop_all: bool = False) -> Feed[LeaveProgress]:
 def tokens(self: object) -> Call[list[ListedToken]]:
     """Return each token's id, role, label, job, user, creation time and expiry, but never its secret.
 
-    Tokens with the role `join` also have their remaining uses.
+    Tokens with the role `join` also have their remaining uses, and keys their `limits` and their tokens so far.
     """
     return Call(path="/v1/tokens", read=lambda response: array(response["tokens"]))
 
@@ -296,14 +297,35 @@ def create_token(
     user: str | None = None,
     lasts_seconds: float | None = None,
     max_gpus: float | None = None,
+    requests_per_minute: int | None = None,
+    tokens_per_minute: int | None = None,
+    concurrent_requests: int | None = None,
+    budget_tokens: int | None = None,
+    budget_period: Literal["day", "month"] | None = None,
+    models: str | Iterable[str] | None = None,
+    background: bool | None = None,
 ) -> Call[NewTokenJson]:
     """Create a token. Returns its fields with the secret `token`, which is never shown again.
 
     `user` names the owner of its jobs and secrets, and `max_gpus` sets that owner's quota. A token with the role
-    `invoke` is a key for the gateway, and `job` limits it to the service with that name.
+    `invoke` is a key for the gateway, and `job` limits it to the service with that name. The
+    arguments from `requests_per_minute` on are a key's limits. Without the role admin, only keys for the caller's own
+    services can be created.
     """
     # An empty name must be sent and refused: omitting it would create a key for all services.
-    given = {"job": job, "user": user, "lasts_seconds": lasts_seconds, "max_gpus": max_gpus}
+    given = {
+        "job": job,
+        "user": user,
+        "lasts_seconds": lasts_seconds,
+        "max_gpus": max_gpus,
+        "requests_per_minute": requests_per_minute,
+        "tokens_per_minute": tokens_per_minute,
+        "concurrent_requests": concurrent_requests,
+        "budget_tokens": budget_tokens,
+        "budget_period": budget_period,
+        "models": None if models is None else names_of(models),
+        "background": background,
+    }
     return post("/v1/tokens", {"role": role, "label": label} | {k: v for k, v in given.items() if v is not None})
 
 

@@ -190,6 +190,7 @@ def service(
     expose: bool = False,
     model: str | Iterable[str] = (),
     public: bool = False,
+    private: bool = False,
     keep_prefix: bool = False,
     expose_port: int | None = None,
     balance: Policy | None = None,

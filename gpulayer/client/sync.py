@@ -19,7 +19,7 @@ from contextlib import closing
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
-from gpulayer.client import calls, cluster_calls, job_calls, model_calls
+from gpulayer.client import calls, cluster_calls, inference_calls, job_calls, model_calls
 from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
@@ -142,6 +142,11 @@ class Client:
     pull_weights = _method(model_calls.pull_weights)
     remove_weights = _method(model_calls.remove_weights)
     plan_model = _method(model_calls.plan_model)
+    update_token = _method(inference_calls.update_token)
+    token_usage = _method(inference_calls.token_usage)
+    routes = _method(inference_calls.routes)
+    set_route = _method(inference_calls.set_route)
+    remove_route = _method(inference_calls.remove_route)
     policy = _method(cluster_calls.policy)
     set_policy = _method(cluster_calls.set_policy)
     quotas = _method(cluster_calls.quotas)

@@ -17,7 +17,7 @@ def main(settings: str, index: str, *fds: str) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     sockets = [socket.socket(fileno=int(fd)) for fd in fds]
     worker = Worker(msgspec.json.decode(settings, type=WorkerSettings), int(index), *sockets)
-    signal.signal(signal.SIGTERM, lambda *_: setattr(worker, "is_told_to_retire", True))
+    signal.signal(signal.SIGTERM, lambda *_: setattr(worker, "is_retiring_on_request", True))
     gc.freeze()
     worker.loop.run()
 

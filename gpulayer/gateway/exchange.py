@@ -7,7 +7,8 @@ Invariants:
 - `end` runs once, whichever side fails, and closes the replica's connection unless its response was complete;
 - a request that was written to a replica goes to no other: it may have crashed the first. It is sent to the same one
   again, once, if a reused connection closes unanswered, as when a server closes an idle one.
-  Only a GET or HEAD whose replica is lost before it has responded goes to another.
+  Only a GET or HEAD whose replica is lost before it has responded goes to another;
+- until the first byte of a response, the request may start again as its plan (plan.py) directs.
 """
 
 from __future__ import annotations
@@ -15,15 +16,19 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
-from gpulayer.core.gateway.request_body import model_of_json, model_of_multipart, routing_hints
+from gpulayer.core.gateway.request_body import NO_FIELDS, Fields, fields_of, model_of_multipart
+from gpulayer.core.gateway.tally import Tally
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
 from gpulayer.core.gateway.websocket import CLOSE_FOR_RESTART, Frames
 from gpulayer.gateway import rewrite
+from gpulayer.gateway.call import Call
 from gpulayer.gateway.client import Client
+from gpulayer.gateway.destination import Destination
 from gpulayer.gateway.messages import CHUNKED, UNTIL_CLOSE, ChunkedBody, Malformed, RequestHead, ResponseHead, chunk
+from gpulayer.gateway.model_list import Listing
+from gpulayer.gateway.plan import Plan
 from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply
-from gpulayer.gateway.router import Destination, model_in_query
-from gpulayer.gateway.service import Call
+from gpulayer.gateway.router import model_in_query
 from gpulayer.gateway.upstream import Pool, Upstream
 
 # A body up to this size is read before a replica is chosen. A longer one is streamed over a new connection.
@@ -40,7 +45,7 @@ SILENCE_SECONDS = 3600.0
 
 class Exchange(Call):
     __slots__ = (
-        *("_body", "_buffered", "_chunks", "_client", "_destination", "_grant"),
+        *("_body", "_buffered", "_chunks", "_client", "_destination", "_fields", "_grant", "_plan", "_tally"),
         *("_failure", "_first_byte_at", "_status", "_frames", "_left", "_check_at"),
         *("_is_rechunked", "_is_responding", "_is_reusable", "_is_reused", "_was_sent"),
         *("_request", "_response", "_response_chunks", "_response_left", "_stripped", "_upstream", "awaits_body"),
@@ -51,6 +56,8 @@ class Exchange(Call):
         self._client, self._request = client, request
         self._grant = client.clients.router.keys.take(request)
         self._destination: Destination | None = None
+        self._plan: Plan | None = None
+        self._fields: Fields | None = None
         self._stripped = b""
         self._is_reusable = request.is_reusable
         self._is_reused = self._was_sent = False
@@ -68,6 +75,7 @@ class Exchange(Call):
         self._is_responding = self._is_rechunked = False
         self._response_left = 0
         self._response_chunks: ChunkedBody | None = None
+        self._tally: Tally | None = None
         # For the traffic meter.
         self._status, self._first_byte_at = 0, 0.0
         self._failure: Failure | None = None
@@ -89,6 +97,8 @@ class Exchange(Call):
             return self.refuse(refusal)
         if isinstance(routed, Reply):
             return self._reply(routed)
+        if isinstance(routed, Listing):
+            return client.clients.router.lengths.reply(routed, self._listed)
         self._destination = routed
         if not self.awaits_body:
             client.deadline = math.inf
@@ -96,6 +106,10 @@ class Exchange(Call):
         if not data and request.is_modern and request.fields.get(b"expect", b"").lower() == b"100-continue":
             client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         return self.from_client(data)
+
+    def _listed(self, reply: Reply) -> None:
+        if self._client.exchange is self and not self._client.is_closed:
+            self._reply(reply, is_public=self._client.clients.router.has_public_model)
 
     def from_client(self, data: bytes) -> None:
         client, upstream = self._client, self._upstream
@@ -132,25 +146,44 @@ class Exchange(Call):
 
     def _proceed(self) -> None:
         """Pass the request to its service, if enough of its body has arrived."""
-        request, destination = self._request, self._destination
-        if destination is None:
-            try:
+        request, destination, client = self._request, self._destination, self._client
+        try:
+            if destination is None:
                 found = self._route_by_body()
-            except Refusal as refusal:
-                return self.refuse(refusal)
-            if not isinstance(found, Destination):
-                return None if found is None else self._reply(found)
-            destination = self._destination = found
-        elif self.awaits_body and 0 < request.length <= SMALL_BYTES:
-            return None
-        service = destination.service
-        self.replica, self.model = destination.replica, destination.model
-        self.is_counted = not destination.is_check(request)
-        self._stripped = b"" if service.spec.keeps_prefix else destination.prefix
-        body = b"" if self.awaits_body else self._joined()
-        policy = service.spec.policy
-        self.hints = routing_hints(policy, body, request.header(b"x-session-id") if policy == "session" else None)
-        return service.begin(self)
+                if not isinstance(found, Destination):
+                    return None if found is None else self._reply(found)
+                destination = found
+            elif self.awaits_body and 0 < request.length <= SMALL_BYTES:
+                return None
+            plan = Plan(request, destination, None if self.awaits_body else self._joined(), self._fields)
+            plan.admit(client.clients.router.metering, self._grant, client.loop.now)
+        except Refusal as refusal:
+            return self.refuse(refusal)
+        self._plan = plan
+        return self._begin(plan)
+
+    def _begin(self, plan: Plan) -> None:
+        if (body := plan.prepare(self)) is not None:
+            self._body = [body]
+        destination = self._destination = plan.destination
+        self._stripped = b"" if destination.service.spec.keeps_prefix else destination.prefix
+        destination.service.begin(self, is_for_model=plan.inference is not None)
+
+    def _start_again(self) -> None:
+        """Leave the current service, and follow the plan, which has moved on."""
+        assert self._plan is not None
+        assert self.service is not None
+        if self._upstream is not None:
+            self._upstream.abandon()
+        if self._failure is not None or self._status == 429:
+            self._count(self.service.traffic, False)
+        self.service.end(self)
+        self._upstream, self._response, self._failure = None, None, None
+        self._is_reused, self._was_sent, self._status = False, False, 0
+        self._begin(self._plan)
+
+    def can_go_elsewhere(self) -> bool:
+        return self._plan is not None and self._plan.has_ready_alternative()
 
     def _route_by_body(self) -> Destination | Reply | None:
         client, request = self._client, self._request
@@ -159,13 +192,16 @@ class Exchange(Call):
             if size > SIGN_IN_BYTES_MAX:
                 raise Refusal(413, "too_large", f"the sign-in form exceeds {SIGN_IN_BYTES_MAX // 1024} KiB")
             return None if self.awaits_body else router.sign_in(request, self._joined(), is_secure=client.is_secure)
-        model = None if self.awaits_body else model_of_json(self._joined())
+        self._fields = NO_FIELDS if self.awaits_body else fields_of(self._joined())
+        model = self._fields.model
         if model is None and (content_type := request.header(b"content-type"))[:10].lower() == b"multipart/":
             # A form's model may come before a huge file. Looking at doubling sizes keeps the search linear.
             size = self._buffered
             if not self.awaits_body or size >= self._check_at:
                 self._check_at = min(2 * size, MODEL_BYTES_MAX)
                 model = model_of_multipart(self._joined(), content_type)
+                if self.awaits_body and model in router.routes:
+                    model = None  # the whole form is needed, to change the name or to send it again
         if model is None:
             if size > MODEL_BYTES_MAX:
                 text = f"the gateway reads at most {MODEL_BYTES_MAX // 2**20} MiB of a body to find its model"
@@ -226,7 +262,7 @@ class Exchange(Call):
                 self.replica_drained()
 
     def replica_drained(self) -> None:
-        if not self._is_reused:
+        if not self._is_reused and (self._plan is None or self._plan.body is None):
             self._drop_body()
         if self.wants_input:
             self._client.resume()
@@ -235,8 +271,9 @@ class Exchange(Call):
     def replica_ended(self) -> None:
         assert self._upstream is not None
         if self._is_responding and self._response_left == UNTIL_CLOSE:
-            if self._is_rechunked:
-                self._client.write(chunk(b"", True))
+            rest = b"" if self._tally is None else self._tally.rest()
+            if output := chunk(rest, True) if self._is_rechunked else rest:
+                self._client.write(output)
             self._complete(is_reusable=False)
         else:
             self._upstream.close()
@@ -274,6 +311,9 @@ class Exchange(Call):
                 rest = self._read_response_head(data)
                 if rest is None:
                     return
+                if self._is_passed_over(upstream, rest):
+                    self._start_again()
+                    return
                 head, data = self._begin_response(upstream), rest
             left, has_surplus = self._response_left, False
             if self._response_chunks is not None:
@@ -289,13 +329,16 @@ class Exchange(Call):
             self._is_responding &= not head  # the head has not been sent yet
             self._fail(upstream.pool, 502, f"sent an invalid response ({error})")
             return
+        has_content = bool(data)
+        if (tally := self._tally) is not None:
+            data = tally.feed(data) + tally.rest() if is_complete else tally.feed(data)
         if output := head + (chunk(data, is_complete) if self._is_rechunked else data):
             client.write(output)
         if is_complete:
             assert self._response is not None
             self._complete(is_reusable=self._response.is_reusable and not has_surplus)
             return
-        if data and not self._first_byte_at and self.service is not None:
+        if not self._first_byte_at and has_content and self.service is not None:
             self._first_byte_at = client.loop.now
             self.service.responding(self)
         if self.is_socket:
@@ -348,6 +391,17 @@ class Exchange(Call):
                 return rest
             self._response, self._is_reused, data = None, False, rest
 
+    def _is_passed_over(self, upstream: Upstream, body: bytes) -> bool:
+        assert self._response is not None
+        status = self._response.status
+        if status < 400 or self._plan is None or not self._plan.after_response(status, body, self._grant):
+            return False
+        self._status = status
+        if status >= 500 and status != 501 and self.service is not None:
+            self._status, self._failure = 500, "replica"
+            self.service.failed(upstream.pool)
+        return True
+
     def _begin_response(self, upstream: Upstream) -> bytes:
         request, response, service = self._request, self._response, self.service
         assert response is not None
@@ -360,6 +414,8 @@ class Exchange(Call):
             service.failed(upstream.pool)
         else:
             service.succeeded(upstream.pool)
+        assert self._plan is not None
+        self._tally = self._plan.begin_response(response, upstream.pool, self.preferred, self._client.loop.now)
         self._response_left, more = response.length, upstream.pool.header
         if response.status == 101:
             self.is_socket, self._is_reusable, self._response_left = True, False, UNTIL_CLOSE
@@ -375,7 +431,9 @@ class Exchange(Call):
                 more += rewrite.CHUNKED_HEADER if request.is_modern else b""
             self._is_reusable &= not self.awaits_body and not self._client.clients.is_retiring
             more += rewrite.connection_header(request, self._is_reusable)
-        allows_any_origin = self._grant.is_explicit and b"origin" in request.fields
+        # The gateway answers the preflight of a request with a key, and of any request that it routes by its model.
+        is_public = service.spec.is_public and self.model is not None
+        allows_any_origin = b"origin" in request.fields and (self._grant.is_explicit or is_public)
         return rewrite.response_head(request, response, self._stripped, more, allows_any_origin=allows_any_origin)
 
     # --- the end ---
@@ -393,7 +451,7 @@ class Exchange(Call):
         """End the request if its key has been revoked, or if it has none and its service is no longer public."""
         self._client.clients.router.keys.recheck(self._grant)
         if self._destination is not None and not self._grant.allows(spec := self._destination.service.spec):
-            self.refuse(self._grant.refusal(spec.name))
+            self.refuse(self._grant.refusal(spec))
 
     def refuse(self, refusal: Refusal) -> None:
         if self._is_responding:
@@ -406,13 +464,16 @@ class Exchange(Call):
             self._status, self._failure = refusal.status, "gateway" if refusal.status >= 500 else None
             if self.service is None:
                 self._client.clients.rejected[refusal.code] += 1
-            self._reply(refusal.reply(is_openai=self._request.target.startswith(b"/v1/")), is_error=True)
+            elif self._plan is not None and self._plan.after_refusal(refusal.status, self._grant):
+                return self._start_again()
+            self._reply(refusal.reply(is_openai=self._request.target.startswith(b"/v1/")), is_public=True)
+        return None
 
-    def _reply(self, reply: Reply, *, is_error: bool = False) -> None:
+    def _reply(self, reply: Reply, *, is_public: bool = False) -> None:
         request = self._request
         is_reusable = self._is_reusable and not self.awaits_body and not self._client.clients.is_retiring
         headers = rewrite.connection_header(request, is_reusable)
-        if b"origin" in request.fields and (is_error or self._grant.is_explicit) and request.method != b"OPTIONS":
+        if b"origin" in request.fields and (is_public or self._grant.is_explicit) and request.method != b"OPTIONS":
             headers += rewrite.ANY_ORIGIN
         self._client.write(reply.encoded(headers, with_body=request.method != b"HEAD"))
         self.end()
@@ -428,6 +489,11 @@ class Exchange(Call):
         if self.service is not None:
             self._count(self.service.traffic, is_complete)
             self.service.end(self, is_complete=is_complete)
+        if (plan := self._plan) is not None:
+            self._plan, times = None, (self.arrived_at, self._first_byte_at, self._client.loop.now)
+            # Nothing is charged for an error, unless the client has left, or was cut off, while a replica worked.
+            is_charged = self._was_sent and self._status < 300
+            plan.end(self._client.clients.router.metering, times, is_charged, is_complete)
 
     def _count(self, meter: TrafficMeter, is_complete: bool) -> None:
         meter.by_status[self._status // 100] += 1

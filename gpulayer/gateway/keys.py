@@ -6,11 +6,13 @@ A key is recognized by its prefix, so an application's own Authorization header 
 from __future__ import annotations
 
 import re
+import time
+from base64 import b64decode
 from collections.abc import Iterable
 from hashlib import sha256
 
 from gpulayer.gateway.messages import RequestHead
-from gpulayer.gateway.replies import Refusal
+from gpulayer.gateway.replies import Refusal, shown
 from gpulayer.model.gateway import ExposedService, GatewayKey
 
 PREFIX = b"gpl_"
@@ -18,83 +20,122 @@ COOKIE = b"gpulayer_key"
 COOKIE_SECONDS = 30 * 86400
 # A browser sends one cookie for each path that matches.
 COOKIES_MAX = 4
-ALL_SERVICES = ""
+_HEADERS = (b"authorization", b"x-api-key", b"api-key", b"x-gpulayer-key")
 _KEY = re.compile(PREFIX + rb"[\w-]{16}")
+
+
+def covers(key: GatewayKey, service: ExposedService) -> bool:
+    """Return whether a key opens a service that is not public."""
+    if key.service and key.service != service.name:
+        return False
+    if service.is_private or key.rules.is_own_only:
+        return key.rules.owner == service.owner != ""
+    return True
 
 
 class Grant:
     """What the keys of one request allow."""
 
-    __slots__ = ("is_explicit", "is_presented", "keys", "services")
+    __slots__ = ("is_explicit", "keys", "problem", "secrets")
 
     def __init__(self) -> None:
-        self.keys: list[bytes] = []
+        self.keys: list[GatewayKey] = []
         """The valid keys."""
-        self.services: list[str] = []
-        self.is_presented = False
-        """The request has a key, valid or not."""
+        self.secrets: list[bytes] = []
+        self.problem = ""
+        """Why a key of the request is not valid."""
         self.is_explicit = False
         """A valid key is in a header, which a browser never adds by itself."""
 
-    def allows(self, service: ExposedService) -> bool:
-        return service.is_public or ALL_SERVICES in self.services or service.name in self.services
+    def key_for(self, service: ExposedService) -> GatewayKey | None:
+        """Return the key that a request to the service is charged to."""
+        for key in self.keys:
+            if service.is_public or covers(key, service):
+                return key
+        return None
 
-    def refusal(self, name: str = "") -> Refusal:
-        create = f"create one with gpulayer token create --role invoke{f' --job {name}' if name else ''}"
-        if self.services:
-            return Refusal(403, "permission_denied", f"this key is not valid for {name}", create)
-        if self.is_presented:
-            return Refusal(401, "invalid_api_key", "this key is unknown, revoked or not of the invoke role", create)
+    def allows(self, service: ExposedService) -> bool:
+        return service.is_public or self.key_for(service) is not None
+
+    def refusal(self, service: ExposedService | None = None) -> Refusal:
+        create = f"create one with gpulayer token create --role invoke{f' --job {service.name}' if service else ''}"
+        if self.keys and service is not None:
+            if service.is_private:
+                text = f"{service.name} is private, and this key does not belong to its owner"
+                return Refusal(403, "permission_denied", text, "ask its owner for a key")
+            return Refusal(403, "permission_denied", f"this key is not valid for {service.name}", create)
+        if self.problem:
+            return Refusal(401, "invalid_api_key", f"this key {self.problem}", create)
         return Refusal(401, "missing_api_key", "this request needs a key in Authorization: Bearer KEY", create)
+
+
+def check_model(key: GatewayKey | None, model: str) -> None:
+    """Raise Refusal if the key is limited to other models."""
+    if key is not None and (models := key.rules.limits.models) and model not in models:
+        raise Refusal(403, "model_not_allowed", f"this key may not use the model {shown(model)}", "see /v1/models")
 
 
 class Keys:
     def __init__(self, keys: Iterable[GatewayKey] = ()) -> None:
-        self._services = {key.digest: key.service for key in keys}
-        self._verified: dict[bytes, str] = {}
+        self._by_digest = {key.digest: key for key in keys}
+        self._verified: dict[bytes, GatewayKey] = {}
         """The valid keys that were presented, which saves hashing them again."""
-
-    def service_of(self, key: bytes) -> str | None:
-        """Return the service that a key may call, ALL_SERVICES, or None for an unknown key."""
-        service = self._verified.get(key)
-        if service is None and (service := self._services.get(sha256(key).hexdigest())) is not None:
-            self._verified[key] = service
-        return service
 
     def take(self, head: RequestHead) -> Grant:
         """Check a request's keys, and put its other credentials among the headers that are passed on."""
         grant, fields = Grant(), head.fields
-        for name in (b"authorization", b"x-api-key", b"x-gpulayer-key"):
-            if (value := fields.get(name)) is None:
+        for name in _HEADERS:
+            if name not in fields:
                 continue
-            if PREFIX in value and (key := value.split()[-1]).startswith(PREFIX):
-                grant.is_explicit |= self._check(key, grant)
+            value = fields[name]
+            if (secret := value.split()[-1] if PREFIX in value else b"").startswith(PREFIX) or (
+                secret := _in_basic(value)
+            ):
+                grant.is_explicit |= self.check(secret, grant)
             elif name != b"x-gpulayer-key":
                 head.passed += b"%b: %b\r\n" % (name.title(), value)
-        if (value := fields.get(b"cookie")) is not None:
-            cookies = [cookie.strip() for cookie in value.split(b";")]
+        if b"cookie" in fields:
+            cookies = [cookie.strip() for cookie in fields[b"cookie"].split(b";")]
             if others := [cookie for cookie in cookies if not cookie.startswith(COOKIE + b"=")]:
                 head.passed += b"Cookie: %b\r\n" % b"; ".join(others)
             if is_same_origin(head):
                 for cookie in [cookie for cookie in cookies if cookie.startswith(COOKIE + b"=")][:COOKIES_MAX]:
-                    self._check(cookie[len(COOKIE) + 1 :], grant)
+                    self.check(cookie[len(COOKIE) + 1 :], grant)
         if PREFIX in head.passed:
             head.passed = b"".join(line for line in head.passed.splitlines(keepends=True) if not _KEY.search(line))
         return grant
 
     def recheck(self, grant: Grant) -> None:
-        """Remove from an earlier grant what its revoked keys allowed."""
-        keys, grant.keys, grant.services = grant.keys, [], []
-        for key in keys:
-            self._check(key, grant)
+        """Remove from an earlier grant the keys that have been revoked or have expired."""
+        secrets, grant.secrets, grant.keys = grant.secrets, [], []
+        for secret in secrets:
+            self.check(secret, grant)
 
-    def _check(self, key: bytes, grant: Grant) -> bool:
-        grant.is_presented = True
-        service = self.service_of(key)
-        if service is not None:
-            grant.keys.append(key)
-            grant.services.append(service)
-        return service is not None
+    def check(self, secret: bytes, grant: Grant) -> bool:
+        """Add a key to the grant if it is valid."""
+        key = self._verified.get(secret)
+        if key is None:
+            if (key := self._by_digest.get(sha256(secret).hexdigest())) is None:
+                grant.problem = "is unknown, expired, revoked or not of the invoke role"
+                return False
+            self._verified[secret] = key
+        if key.expires_at_utc is not None and key.expires_at_utc <= time.time():
+            grant.problem = "has expired"
+            return False
+        grant.secrets.append(secret)
+        grant.keys.append(key)
+        return True
+
+
+def _in_basic(value: bytes) -> bytes:
+    """Return the key that is the password or the user name of Basic authentication, or b""."""
+    if value[:6].lower() != b"basic ":
+        return b""
+    try:
+        user, _, password = b64decode(value[6:] + b"==").partition(b":")
+    except ValueError:
+        return b""
+    return password if password.startswith(PREFIX) else user if user.startswith(PREFIX) else b""
 
 
 def is_same_origin(head: RequestHead) -> bool:

@@ -18,9 +18,10 @@ CHUNKED = -1
 UNTIL_CLOSE = -2
 
 _HOP_BY_HOP = b"connection|content-length|transfer-encoding|keep-alive|proxy-connection|te|trailer|upgrade"
-_CREDENTIALS = b"authorization|cookie|x-api-key|x-gpulayer-key"
+_CREDENTIALS = b"authorization|cookie|x-api-key|api-key|x-gpulayer-key"
 _FORWARDED = b"forwarded|x-forwarded-(?:for|host|proto|prefix)"
 _SEPARATORS = {b"cookie": b"; "}
+_URL = re.compile(rb"(?i)https?://([^/?#@]+)(?:/|(?=\?)|\Z)(.*)")
 _FIELD = rb"(?i)\r\n(%b):[ \t]*([^\r]*)"
 
 
@@ -145,7 +146,10 @@ class RequestHead(_Head):
             raise Malformed("the gateway speaks HTTP/1.1; use --expose-port for gRPC and other protocols", 505)
         self.method, self.target, _ = parts
         if self.target[:1] != b"/":
-            raise Malformed("the request target must be a path; the gateway is not a forward proxy")
+            if (url := _URL.fullmatch(self.target)) is None:
+                raise Malformed("the request target must be a path or a URL")
+            # The URL's host replaces the Host header. It only ever selects a service: this is no forward proxy.
+            fields[b"host"], self.target = url[1], b"/" + url[2]
         if b"," in fields.get(b"host", b"," if self.is_modern else b""):
             raise Malformed("the request needs exactly one Host header")
         if self.length == UNTIL_CLOSE:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import html
+from base64 import b64encode
 from collections.abc import Mapping
+from hashlib import sha256
 from http import HTTPStatus
 
 import msgspec
@@ -19,12 +21,22 @@ _SIGN_IN_PAGE = """<!doctype html>
 <h1>{name}</h1><p>{message}</p>
 <form method="post" action="{action}"><input type="hidden" name="next" value="{target}">
 <label>Key <input type="password" name="key" size="40" required autofocus></label> <button>Sign in</button></form>
-<p>An administrator creates a key with <code>gpulayer token create --role invoke --job {name}</code>.</p></body></html>
+<p>Its owner or an administrator creates a key with <code>gpulayer token create --role invoke --job {name}</code>.</p>
+<script>{script}</script></body></html>
+"""
+# The cluster's web page passes a key in the URL's fragment, which a browser sends to no server.
+_SIGN_IN_SCRIPT = """
+const key = location.hash.match(/^#(gpl_[\\w-]+)$/);
+if (key) {
+  history.replaceState(null, "", location.pathname + location.search);
+  document.forms[0].key.value = key[1];
+  document.forms[0].submit();
+}
 """
 _PAGE_HEADERS = (
     b"Content-Type: text/html; charset=utf-8\r\n"
     b"Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; "
-    b"frame-ancestors 'none'\r\n"
+    b"frame-ancestors 'none'; script-src 'sha256-%b'\r\n" % b64encode(sha256(_SIGN_IN_SCRIPT.encode()).digest())
 )
 
 
@@ -47,16 +59,18 @@ class Reply(Struct, frozen=True):
 class Refusal(Exception):
     """The reason why a request is not relayed."""
 
-    def __init__(self, status: int, code: str, message: str, hint: str = "", retry_seconds: int = 0) -> None:
+    def __init__(
+        self, status: int, code: str, message: str, hint: str = "", retry_seconds: int = 0, headers: bytes = b""
+    ) -> None:
         super().__init__(message)
         self.status, self.code, self.message, self.hint = status, code, message, hint
-        self.retry_seconds = retry_seconds or RETRY_AFTER_SECONDS
+        self.retry_seconds, self.headers = retry_seconds or RETRY_AFTER_SECONDS, headers
 
     def reply(self, *, is_openai: bool = False) -> Reply:
         """Return the error in OpenAI's shape for a /v1/ path, and otherwise in that of gpulayer's API."""
         headers = b"WWW-Authenticate: Bearer\r\n" if self.status == 401 else b""
         if self.status in (429, 503):
-            headers = b"Retry-After: %d\r\n" % self.retry_seconds
+            headers = b"Retry-After: %d\r\n%b" % (self.retry_seconds, self.headers)
         if not is_openai:
             return json_reply({"code": self.code, "message": self.message, "hint": self.hint}, self.status, headers)
         error = {
@@ -76,7 +90,7 @@ def json_reply(document: Mapping[str, object], status: int = 200, headers: bytes
 def sign_in_page(name: str, target: bytes, message: str = "This service needs a key.") -> Reply:
     """Return a form that stores a key in a cookie and then opens `target`."""
     values = {"name": name, "target": target.decode("latin-1"), "message": message, "action": SIGN_IN_PATH.decode()}
-    page = _SIGN_IN_PAGE.format_map({key: html.escape(value) for key, value in values.items()})
+    page = _SIGN_IN_PAGE.format(script=_SIGN_IN_SCRIPT, **{key: html.escape(value) for key, value in values.items()})
     return Reply(401, _PAGE_HEADERS + b"WWW-Authenticate: Bearer\r\n", page.encode())
 
 

@@ -3,51 +3,51 @@
 from __future__ import annotations
 
 import re
+import secrets
+from contextlib import suppress
+from random import random
 from urllib.parse import parse_qs, unquote
 
-from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.core.gateway.balancer import Balancer
-from gpulayer.gateway.keys import ALL_SERVICES, Grant, Keys, cookie_header, is_same_origin
+from gpulayer.core.gateway.model_routes import Leaf, Resolver, in_order
+from gpulayer.gateway.destination import RESPONSE_PATH, Destination, searching
+from gpulayer.gateway.inference import ENGINE_PATHS
+from gpulayer.gateway.keys import Grant, Keys, check_model, cookie_header, covers, is_same_origin
 from gpulayer.gateway.messages import RequestHead
+from gpulayer.gateway.metering import Metering
+from gpulayer.gateway.model_list import ContextLengths, Listing
 from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply, json_reply, shown, sign_in_page
 from gpulayer.gateway.service import Context, Service
-from gpulayer.model.gateway import ExposedService
+from gpulayer.model.gateway import ExposedService, GatewayKey
 from gpulayer.model.ids import JobId
 from gpulayer.wire.gateway import Routes
 
 _SERVICE_PATH = re.compile(rb"/s/([^/?.]*)(?:\.(\d{1,6}))?(?=[/?]|\Z)")
+_OWN_PATHS = (b"/s/", b"/v1/", b"/healthz", b"/readyz")
 # A path on this host. A browser takes //host and /\host for another host.
 _LOCAL_PATH = re.compile(r"/(?![/\\])[!-~]{0,4096}")
-
-
-class Destination(Struct, frozen=True):
-    service: Service
-    target: bytes
-    """The request target for the replica."""
-    prefix: bytes = b""
-    """/s/NAME or /s/NAME.2, if the path named the service."""
-    replica: int | None = None
-    model: str | None = None
-
-    def is_check(self, head: RequestHead) -> bool:
-        """Return whether the request is for the path of the service's health check, as from an uptime monitor."""
-        path = self.service.spec.check_path
-        return bool(path) and head.method in (b"GET", b"HEAD") and self.target.partition(b"?")[0] == path.encode()
 
 
 class Router:
     def __init__(self, context: Context, domain: str) -> None:
         self.services: dict[JobId, Service] = {}
         self.keys = Keys()
+        self.metering = Metering(secrets.token_hex(8))
+        self.lengths = ContextLengths(context.loop)
+        self.routes: dict[str, tuple[Leaf, ...]] = {}
+        self._key_list: tuple[GatewayKey, ...] = ()
         self._context = context
         self._suffix = b"." + domain.encode() if domain else b""
         self._by_name: dict[bytes, Service] = {}
         self._by_model: dict[str, Service] = {}
-        self._has_public_model = False
+        self.has_public_model = False
 
     def update(self, routes: Routes) -> None:
-        self.keys = Keys(routes.keys)
+        if routes.keys != self._key_list:
+            self._key_list, self.keys = routes.keys, Keys(routes.keys)
+            self.metering.limiter.set_keys(routes.keys, self._context.loop.now)
         before, self.services = self.services, {}
         for route in routes.routes:
             service = before.pop(route.service.job, None)
@@ -62,31 +62,38 @@ class Router:
         self._by_name = {service.spec.name.encode(): service for service in served}
         self._by_model = {model: each for each in served for _, models in each.spec.past_models for model in models}
         self._by_model |= {model: service for service in served for model in service.spec.models}
-        self._has_public_model = any(service.spec.is_public for service in self._by_model.values())
+        self.has_public_model = any(service.spec.is_public for service in self._by_model.values())
+        resolver = Resolver(routes.model_routes, ((each.spec.job, each.spec.name, each.spec.models) for each in served))
+        self.routes = {name: resolver.leaves(name) for name in resolver.routes}
+        self.lengths.keep_only(self.services)
 
     def balancer_of(self, job: JobId) -> Balancer | None:
         service = self.services.get(job)
         return None if service is None else service.balancer
 
-    def route(self, head: RequestHead, grant: Grant) -> Destination | Reply | None:
+    def route(self, head: RequestHead, grant: Grant) -> Destination | Reply | Listing | None:
         """Route a request by its head. Return None if that needs its body. Raises Refusal."""
         target = head.target
         if target == SIGN_IN_PATH and head.method == b"POST":
             return None
+        if target.startswith(b"/v1/") and not self._suffix:
+            return self._openai(head, grant)
+        path, _, query = target.partition(b"?")
+        if path == SIGN_IN_PATH:
+            after = parse_qs(query.decode("latin-1")).get("next", [""])[0]
+            return sign_in_page(self._signing_in_to(head, after).service.spec.name, after.encode())
         destination = self._named(head, target)
         if destination is not None:
             return self._admit(head, grant, destination)
-        if target.startswith(b"/v1/"):
+        if target.startswith(b"/v1/") or (path in ENGINE_PATHS and head.method in (b"POST", b"OPTIONS")):
             return self._openai(head, grant)
-        if target in (b"/healthz", b"/readyz"):
+        if path in (b"/healthz", b"/readyz"):
             if self._context.is_leaderless and not self._context.has_daemon:
                 raise Refusal(503, "not_ready", "this node's daemon is down", "use another node")
             if self._context.is_leaderless and not any(service.has_replica for service in self.services.values()):
                 raise Refusal(503, "not_ready", "this gateway knows no replica and no leader", "use another node")
             return json_reply({"ready": True})
-        raise Refusal(
-            404, "not_found", f"nothing is served at {shown(target.partition(b'?')[0])}", "use /s/NAME/ or /v1/"
-        )
+        raise Refusal(404, "not_found", f"nothing is served at {shown(path)}", "use /s/NAME/ or /v1/")
 
     def by_model(self, model: str | None, target: bytes, grant: Grant) -> Destination:
         """Route a /v1/ request. Raises Refusal."""
@@ -94,27 +101,51 @@ class Router:
             hint = "send a JSON object or a form with a model field, or use /s/NAME/v1/ for one service"
             raise Refusal(400, "model_required", "the request names no model, or its body is not valid JSON", hint)
         service = self._by_model.get(model)
-        if service is None:
-            raise Refusal(404, "model_not_found", f"the model {shown(model)} is not served", "see /v1/models")
-        if not grant.allows(service.spec):
-            raise grant.refusal(service.spec.name)
-        return Destination(service, target, model=model)
+        if service is not None and model not in self.routes:
+            if (key := grant.key_for(service.spec)) is None and not service.spec.is_public:
+                raise grant.refusal(service.spec)
+            check_model(key, model)
+            return Destination(service, target, b"", None, model)
+        leaves = in_order(self._leaves(model, grant), random())
+        first, *others = (Destination(self.services[each.job], target, model=each.model) for each in leaves)
+        return replace(first, others=tuple(others))
+
+    def _leaves(self, model: str, grant: Grant) -> list[Leaf]:
+        """Return where a model name may lead with one of the request's keys. Raises Refusal."""
+        if (leaves := self.routes.get(model)) is None:
+            if model not in self._by_model:
+                raise Refusal(404, "model_not_found", f"the model {shown(model)} is not served", "see /v1/models")
+            leaves = (Leaf(self._by_model[model].spec.job, model, 1.0),)
+        if not leaves:
+            text = f"none of the targets of the route {shown(model)} is served any longer"
+            raise Refusal(404, "model_not_found", text, "see gpulayer route list")
+        specs = [self.services[leaf.job].spec for leaf in leaves]
+        first = next((spec for spec in specs if grant.allows(spec)), None)
+        if first is None:
+            raise grant.refusal(specs[0])
+        check_model(key := grant.key_for(first), model)
+        pairs = zip(leaves, specs, strict=True)
+        return [leaf for leaf, spec in pairs if spec.is_public or (key is not None and covers(key, spec))]
 
     def sign_in(self, head: RequestHead, body: bytes, *, is_secure: bool) -> Reply:
         """Store the key from the sign-in form in a cookie. Raises Refusal."""
         form = parse_qs(body.decode("ascii", "replace"))
         key, target = form.get("key", [""])[0].strip().encode(), form.get("next", [""])[0]
-        destination = self._named(head, target.encode()) if _LOCAL_PATH.fullmatch(target) else None
         if not is_same_origin(head):
             hint = "a proxy in front of the gateway must pass on the Host header, including its port"
             raise Refusal(400, "invalid_request", "the form's Origin header does not match its Host header", hint)
-        if destination is None:
-            raise Refusal(400, "invalid_request", "this is not the gateway's sign-in form", "open the service's URL")
-        name = destination.service.spec.name
-        if self.keys.service_of(key) not in (ALL_SERVICES, name):
-            return sign_in_page(name, target.encode(), "That key is unknown, revoked or for another service.")
+        destination, grant = self._signing_in_to(head, target), Grant()
+        if not self.keys.check(key, grant) or not covers(grant.keys[0], destination.service.spec):
+            problem = "That key is unknown, expired, revoked or for another service."
+            return sign_in_page(destination.service.spec.name, target.encode(), problem)
         cookie = cookie_header(key, destination.prefix or b"/", is_secure=is_secure)
         return Reply(303, b"Location: %b\r\n%b" % (target.encode(), cookie))
+
+    def _signing_in_to(self, head: RequestHead, target: str) -> Destination:
+        destination = self._named(head, target.encode()) if _LOCAL_PATH.fullmatch(target) else None
+        if destination is None:
+            raise Refusal(400, "invalid_request", "this is not the gateway's sign-in form", "open the service's URL")
+        return destination
 
     def _named(self, head: RequestHead, target: bytes) -> Destination | None:
         """Return the service that the host name or the path names, if either does."""
@@ -123,7 +154,7 @@ class Router:
             if host.endswith(self._suffix):
                 name = host.removesuffix(self._suffix)
                 # The nodes' own names may be in the same domain.
-                if name in self._by_name or not target.startswith((b"/s/", b"/v1/", b"/healthz", b"/readyz")):
+                if name in self._by_name or not (target.startswith(_OWN_PATHS) or target in ENGINE_PATHS):
                     service, prefix = self._service(name), b"/s/%b/" % name
                     lacks_prefix = service.spec.keeps_prefix and not target.startswith(prefix)
                     return Destination(service, prefix + target[1:] if lacks_prefix else target)
@@ -149,34 +180,53 @@ class Router:
         if prefix and head.target[len(prefix) : len(prefix) + 1] != b"/":
             return Reply(308, b"Location: %b/%b\r\n" % (prefix, head.target[len(prefix) :]))
         if grant.allows(spec):
+            allowed = () if (key := grant.key_for(spec)) is None else key.rules.limits.models
+            # The gateway does not read every body on this path, so the request could name any of the models.
+            if allowed and not (spec.models and all(model in allowed for model in spec.models)):
+                text = f"this key may not use all of {spec.name}"
+                raise Refusal(403, "model_not_allowed", text, "send the request to /v1/ with its model")
+            if spec.models and destination.replica is None and RESPONSE_PATH.match(destination.target):
+                return searching([destination]) or destination
             is_down = spec.is_idle or (spec.failed_start and not destination.service.pools)
-            return _idle_check(spec) if is_down and destination.is_check(head) else destination
+            return _idle_check(spec) if is_down and destination.is_check(head.method) else destination
         if (reply := _preflight(head)) is not None:
             return reply
         if head.method == b"GET" and b"text/html" in head.header(b"accept"):
             return sign_in_page(spec.name, head.target)
-        raise grant.refusal(spec.name)
+        raise grant.refusal(spec)
 
-    def _openai(self, head: RequestHead, grant: Grant) -> Destination | Reply | None:
-        if (reply := _preflight(head)) is not None:
+    def _openai(self, head: RequestHead, grant: Grant) -> Destination | Reply | Listing | None:
+        if head.method == b"OPTIONS" and (reply := _preflight(head)) is not None:
             return reply
-        if not grant.services and not self._has_public_model:
+        if not grant.keys and not self.has_public_model:
             raise grant.refusal()
+        if head.target.startswith(b"/v1/responses/") and RESPONSE_PATH.match(head.target):
+            return self._stored_response(head, grant)
         if head.length:
             return None
         path = head.target.decode("latin-1").partition("?")[0]
         if head.method in (b"GET", b"HEAD") and path.rstrip("/") == "/v1/models":
-            models = [name for name, service in sorted(self._by_model.items()) if grant.allows(service.spec)]
-            return json_reply({"object": "list", "data": [self._model_document(name) for name in models]})
+            models = {}
+            for name in (*self._by_model, *self.routes):
+                with suppress(Refusal):
+                    models[name] = self._targets(name, grant)
+            return Listing(models)
         if head.method in (b"GET", b"HEAD") and path.startswith("/v1/models/"):
             name = unquote(path.removeprefix("/v1/models/"))
-            self.by_model(name, head.target, grant)
-            return json_reply(self._model_document(name))
+            return Listing({name: self._targets(name, grant)}, is_single=True)
         return self.by_model(model_in_query(head.target), head.target, grant)
 
-    def _model_document(self, name: str) -> dict[str, object]:
-        spec = self._by_model[name].spec
-        return {"id": name, "object": "model", "created": spec.created_at_utc, "owned_by": spec.name}
+    def _targets(self, model: str, grant: Grant) -> list[tuple[Service, str]]:
+        return [(self.services[leaf.job], leaf.model) for leaf in self._leaves(model, grant)]
+
+    def _stored_response(self, head: RequestHead, grant: Grant) -> Destination:
+        services = (each for each in self._by_name.values() if each.spec.models and grant.allows(each.spec))
+        found = searching(Destination(each, head.target) for each in services)
+        if found is None:
+            raise Refusal(
+                404, "not_found", "no running replica can have this response", "a replica loses them when it stops"
+            )
+        return found
 
 
 def model_in_query(target: bytes) -> str | None:

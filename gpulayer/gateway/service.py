@@ -4,6 +4,9 @@ Invariant: between `begin` and `end`, a call is in exactly one place: held, wait
 
 Held calls leave in the order of their arrival, each to a replica with a free slot. Once no further replica is expected,
 slots only pace the backlog: each new call pushes out the oldest, and all leave if no slot has been freed for a while.
+
+The requests for a model that several keys use, and those of background keys, are queued: they always wait for one of
+this worker's slots, and the keys take turns.
 """
 
 from __future__ import annotations
@@ -17,17 +20,19 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from gpulayer.core.gateway.balancer import NO_HINTS, Balancer, Lease, RoutingHints
+from gpulayer.core.gateway.balancer import Balancer, Lease
 from gpulayer.core.gateway.ejection import Ejection
+from gpulayer.core.gateway.fair_queue import FairQueue
 from gpulayer.core.gateway.load import LoadMeter
 from gpulayer.core.gateway.traffic import TrafficMeter
+from gpulayer.gateway.call import Call
 from gpulayer.gateway.chooser_link import ChooserLink, Dialer
 from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.replies import Refusal
 from gpulayer.gateway.upstream import Pool, probe
 from gpulayer.model.address import Address
 from gpulayer.model.autoscaling import TARGET_CONCURRENCY
-from gpulayer.model.gateway import Route, ServiceLoad, Target
+from gpulayer.model.gateway import Route, ServiceLoad
 from gpulayer.model.units import format_duration
 
 HELD_MAX = 1000
@@ -43,6 +48,8 @@ SILENT_SECONDS = 5.0
 LEADERLESS_SECONDS = 30.0
 # Without a leader, a request waits this long for an ejected replica, which is two probes.
 RESTORE_SECONDS = 8.0
+# After a second key has used a model at this worker. By then, the catalog says the same.
+SHARED_SECONDS = 600.0
 _LOCAL_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
 
 
@@ -65,59 +72,21 @@ class Context:
         return self.leaderless_since is not None and self.loop.now - self.leaderless_since > LEADERLESS_SECONDS
 
 
-class Call:
-    """One HTTP request or TCP connection on its way to a replica."""
-
-    __slots__ = (
-        *("active_at", "arrived_at", "hints", "is_counted", "is_socket", "lease", "model", "replica", "sent_at"),
-        *("service", "target", "ticket"),
-    )
-
-    def __init__(self) -> None:
-        self.service: Service | None = None
-        """Set between `Service.begin` and `Service.end`."""
-        self.hints: RoutingHints = NO_HINTS
-        self.replica: int | None = None
-        """The index of the only replica that may serve it."""
-        self.model: str | None = None
-        self.lease: Lease | None = None
-        self.ticket = 0
-        """Its name at the chooser; 0 if the chooser does not know it."""
-        self.arrived_at = self.sent_at = 0.0
-        self.active_at = 0.0
-        """When its replica last sent something, or when a WebSocket last carried a message."""
-        self.target: Target | None = None
-        self.is_counted = True
-        """False while it is no use of the service: a request for the check's path, or an idle WebSocket."""
-        self.is_socket = False
-
-    def send_to(self, pool: Pool) -> None:
-        """Connect to the chosen replica. Raises OSError."""
-        raise NotImplementedError
-
-    def refuse(self, refusal: Refusal) -> None:
-        """Tell the client that the call has failed, and call `Service.end`."""
-        raise NotImplementedError
-
-    def replica_lost(self, refusal: Refusal) -> None:
-        self.refuse(refusal)
-
-    def close_socket(self) -> None:
-        """Ask the client of a WebSocket to connect again, and call `Service.end`."""
-        raise NotImplementedError
-
-
 class Service:
     def __init__(self, context: Context, route: Route) -> None:
         self.route, self.spec = route, route.service
         self.balancer = Balancer(self.spec.policy, context.seed)
         self.meter = LoadMeter(self.spec.job, context.loop.now)
         self.traffic = TrafficMeter()
-        self.held: dict[Call, None] = {}
+        self.held: FairQueue[Call] = FairQueue()
         self.pools: dict[str, Pool] = {}
         self._context, self._loop = context, context.loop
         self._ejection = Ejection()
         self._leased: set[Call] = set()
+        self._asking: set[Call] = set()
+        """The queued calls that wait for the chooser. Each may take a slot of any replica."""
+        self._last_flow: str | None = None
+        self._shared_until = -math.inf
         self._chooser: Address | None = None
         """None if this worker chooses."""
         self._link: ChooserLink | None = None
@@ -135,7 +104,7 @@ class Service:
         """Return the load since the previous report."""
         now = self._loop.now
         held = [call.arrived_at for call in self.held if call.is_counted]
-        busy = {call.target.replica for call in self._leased if call.is_counted and call.target is not None}
+        busy = {call.pool.target.replica for call in self._leased if call.is_counted and call.pool is not None}
         return self.meter.report(now, len(held), now - min(held, default=now), tuple(sorted(busy)))
 
     # --- routes ---
@@ -185,15 +154,16 @@ class Service:
         if self.route.lost or self.spec.awaited or self.spec.socket_idle_seconds:
             for call in list(self._leased):
                 self._check_silence(call, now - max(call.active_at, call.sent_at))
+        if self.held.size:
+            self._wake()
         for call in list(self.held):
-            if len(self._excluded(call)) < len(self.pools):
-                self._wake()
-            elif (refusal := self._why_not_hold(call)) is not None:
+            has_replica = len(self._excluded(call)) < len(self.pools)
+            if (call.is_background or not has_replica) and (refusal := self._why_not_hold(call, has_replica)):
                 self._refuse(call, refusal)
 
     def _check_silence(self, call: Call, silent_seconds: float) -> None:
-        target, limit = call.target, self.spec.socket_idle_seconds
-        assert target is not None
+        assert call.pool is not None
+        target, limit = call.pool.target, self.spec.socket_idle_seconds
         if call.is_socket and call.is_counted and limit and silent_seconds >= limit:
             call.is_counted = False
             self.meter.ended(self._loop.now, None)
@@ -221,20 +191,41 @@ class Service:
 
     # --- calls ---
 
-    def begin(self, call: Call) -> None:
-        call.service, call.arrived_at = self, self._loop.now
+    def begin(self, call: Call, *, is_for_model: bool = False) -> None:
+        now = self._loop.now
+        call.service, call.arrived_at = self, now
         if call.is_counted:
-            self.meter.arrived(call.arrived_at)
-        if not self.held or not call.is_counted or len(self._excluded(call)) == len(self.pools):
-            self._dispatch(call)
-            return
+            self.meter.arrived(now)
+        if is_for_model and call.flow != self._last_flow:
+            self._shared_until = -math.inf if self._last_flow is None else now + SHARED_SECONDS
+            self._last_flow = call.flow
+        call.is_queued = is_for_model and (
+            call.is_background or (self.spec.slots > 0 and (self.spec.is_shared or now < self._shared_until))
+        )
+        if call.is_queued:
+            return self._queue(call)
+        if not self.held.size or not call.is_counted or len(self._excluded(call)) == len(self.pools):
+            return self._dispatch(call)
         # The calls that wait for a slot go first.
-        self.held[call] = None
-        if not self.route.expects_more or len(self.held) > HELD_MAX:
-            oldest = next(each for each in self.held if len(self._excluded(each)) < len(self.pools))
-            del self.held[oldest]
+        self.held.add(call)
+        if not self.route.expects_more or self.held.size > HELD_MAX:
+            paced = (each for each in self.held if not each.is_queued and len(self._excluded(each)) < len(self.pools))
+            self.held.discard(oldest := next(paced))
             self._dispatch(oldest)
-        self._wake()
+        return self._wake()
+
+    def _queue(self, call: Call) -> None:
+        excluded, full = self._excluded(call), self._taken()
+        if len(excluded) == len(self.pools) or (not self.held.size and len(excluded | full) < len(self.pools)):
+            self._dispatch(call, may_ask=not full, full=full)
+        else:
+            self._enqueue(call)
+            self._wake()
+
+    def _taken(self) -> frozenset[str]:
+        """Return the replicas that have no slot for a queued call."""
+        slots = (self.spec.slots or TARGET_CONCURRENCY) - len(self._asking)
+        return frozenset([key for key, pool in self.pools.items() if pool.load >= slots])
 
     def socket_used(self, call: Call) -> None:
         call.active_at = self._loop.now
@@ -273,18 +264,22 @@ class Service:
     def end(self, call: Call, *, is_complete: bool = False) -> None:
         call.service = None
         if call.lease is None:
-            self.held.pop(call, None)
+            self.held.discard(call)
         self._release(call)
         if call.is_counted:
             self.meter.ended(self._loop.now, self._loop.now - call.sent_at if is_complete else None)
-        if self.held and self.pools and not self._is_waking:
+        if self.held.size and self.pools and not self._is_waking:
             self._loop.deferred.append(self._wake)
 
     def _release(self, call: Call) -> None:
         if call.lease is not None:
             self.balancer.release(call.lease)
             self._leased.remove(call)
-            call.lease = None
+            assert call.pool is not None
+            call.lease, call.pool.load = None, call.pool.load - 1
+            self.held.finished(call.flow)
+        elif self._asking:
+            self._asking.discard(call)
         if call.ticket and self._link is not None:
             self._link.released(call.ticket)
         call.ticket = 0
@@ -301,6 +296,8 @@ class Service:
             link = self._link or self._connect(chooser)
             if link is not None and link.is_responsive:
                 call.ticket = link.choose(call.hints, excluded, partial(self._chosen, call))
+                if call.is_queued:
+                    self._asking.add(call)
                 return
         lease = self.balancer.choose(call.hints, excluded, is_partial=chooser is not None)
         assert lease is not None
@@ -317,10 +314,16 @@ class Service:
             past, current = dict(self.spec.past_models), self.spec.models
             pools = self.pools.items()
             excluded |= {key for key, pool in pools if call.model not in past.get(pool.target.revision, current)}
+        if call.preferred is not None:
+            narrowed = excluded | {key for key, pool in self.pools.items() if pool.target.replica != call.preferred}
+            return narrowed if len(narrowed) < len(self.pools) else excluded
         return excluded
 
     def _chosen(self, call: Call, key: str | None, pending: int) -> None:
         """Take the chooser's answer. `key` is None if it has none, or did not answer in time."""
+        if call in self._asking:
+            self._asking.remove(call)
+            self._loop.deferred.append(self._wake)
         if key is not None and key in self.pools and key not in self._excluded(call):
             self._send(call, self.balancer.assign(key, pending))
         else:
@@ -330,8 +333,9 @@ class Service:
     def _send(self, call: Call, lease: Lease) -> None:
         call.lease, call.sent_at = lease, self._loop.now
         self._leased.add(call)
-        pool = self.pools[lease.key]
-        call.target = pool.target
+        pool = call.pool = self.pools[lease.key]
+        pool.load += 1
+        self.held.started(call.flow)
         try:
             call.send_to(pool)
         except OSError as error:
@@ -353,17 +357,19 @@ class Service:
     # --- holding ---
 
     def _hold(self, call: Call) -> None:
-        refusal = self._why_not_hold(call)
-        if refusal is None and len(self.held) >= HELD_MAX:
-            text = f"{HELD_MAX} requests are already waiting for a replica of {self.spec.name}"
-            refusal = Refusal(429, "queue_full", text, "try again later", self._expected_wait())
-        if refusal is not None:
+        if (refusal := self._why_not_hold(call)) is not None:
             self._refuse(call, refusal)
         else:
-            self.held[call] = None
+            self._enqueue(call)
         # Also after a refusal: with a hold timeout of 0, the request must still start a replica.
-        if len(self.held) <= 1:
+        if self.held.size <= 1:
             self._context.on_held()
+
+    def _enqueue(self, call: Call) -> None:
+        self.held.add(call)
+        if self.held.size > HELD_MAX:
+            text = f"{HELD_MAX} requests are already waiting for a replica of {self.spec.name}"
+            self.held.surplus().refuse(Refusal(429, "queue_full", text, "try again later", self._expected_wait()))
 
     def _refuse(self, call: Call, refusal: Refusal) -> None:
         if call.is_counted and refusal.code == "no_ready_replica":
@@ -375,7 +381,7 @@ class Service:
         left = math.ceil(self.spec.ready_at_utc - time.time())
         return left if left > 0 else 0 if self.route.is_starting else self.spec.start_seconds
 
-    def _why_not_hold(self, call: Call) -> Refusal | None:
+    def _why_not_hold(self, call: Call, has_replica: bool = False) -> Refusal | None:
         name = self.spec.name
         status = f"see gpulayer job status {name}"
         if self._is_removed:
@@ -383,6 +389,13 @@ class Service:
         if self.spec.is_parked:
             return Refusal(503, "service_parked", f"{name} is parked", f"resume it with gpulayer job scale {name} 1")
         waited = self._loop.now - call.arrived_at
+        if call.is_background and (self.spec.is_idle or waited >= self.spec.hold_seconds):
+            text = f"{name} has had no spare capacity for this background key"
+            return Refusal(429, "no_spare_capacity", text, "try again later; such a key starts no replica")
+        if has_replica:
+            return None
+        if call.can_go_elsewhere():
+            return Refusal(503, "no_ready_replica", f"{name} has no ready replica", status)
         # Without its daemon, a worker does not learn that a starting replica has become ready.
         may_recover = (self.route.is_starting and self._context.has_daemon) or (self.pools and waited < RESTORE_SECONDS)
         if self._context.is_leaderless and not may_recover:
@@ -404,27 +417,31 @@ class Service:
     def _wake_some(self) -> None:
         sent = 0
         while sent < WAKE_BATCH and (found := self._next_held()) is not None:
-            del self.held[found[0]]
-            self._dispatch(found[0], full=found[1], may_ask=not found[1])
-            sent += 1
+            call, full = found
+            self.held.discard(call)
+            sent += not call.is_queued  # the slots already pace those
+            self._dispatch(call, full=full, may_ask=not full)
         self._is_waking = sent > 0
         if sent:
             self._loop.later(WAKE_PAUSE_SECONDS, self._wake_some)
 
     def _next_held(self) -> tuple[Call, frozenset[str]] | None:
-        """Return the oldest held call that may leave, and the replicas that have no slot for it."""
+        """Return the next held call that may leave, and the replicas that have no slot for it."""
         now, expects_more = self._loop.now, self.route.expects_more
         slots = self.spec.slots or (TARGET_CONCURRENCY if expects_more else 0)
         full = frozenset(key for key in self.pools if 0 < slots <= self.balancer.load(key))
         is_stalled = not expects_more and now - self._progress_at >= STALLED_SECONDS
-        for call in self.held if self.pools else ():
-            excluded = self._excluded(call)
-            if len(excluded | full) < len(self.pools):
-                self._progress_at = now
-                return call, full
-            if len(excluded) < len(self.pools):
-                if is_stalled or now - call.arrived_at >= self.spec.hold_seconds:
-                    return call, frozenset()
-                if not excluded:
-                    break  # every slot is taken
+        taken = self._taken()
+        for calls in self.held.flows() if self.pools else ():
+            for call in calls:
+                excluded, without_slot = self._excluded(call), taken if call.is_queued else full
+                if len(excluded | without_slot) < len(self.pools):
+                    self._progress_at = now
+                    return call, without_slot
+                if len(excluded) < len(self.pools):
+                    is_due = now - call.arrived_at >= self.spec.hold_seconds or (is_stalled and not call.is_queued)
+                    if is_due and not call.is_background:
+                        return call, frozenset()
+                    if not excluded:
+                        break  # every slot is taken
         return None

@@ -35,6 +35,8 @@ class Pool:
         self.target, self.key = target, target.key
         self.header = b"X-Gpulayer-Replica: %b.%d\r\n" % (service.encode(), target.replica)
         self.idle: list[Upstream] = []
+        self.load = 0
+        """This worker's calls at the replica."""
         self._loop, self._is_listed = loop, True
 
     def connect(self, user: User) -> Upstream:

@@ -12,12 +12,14 @@ import math
 import os
 import resource
 import socket
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import msgspec
 
+from gpulayer.core.gateway import limits
 from gpulayer.gateway.certificates import Certificates
 from gpulayer.gateway.chooser import Chooser
 from gpulayer.gateway.chooser_link import BatchingConnection, Dialer
@@ -32,6 +34,7 @@ from gpulayer.gateway.tcp_relay import Relay
 from gpulayer.model.address import Address
 from gpulayer.model.gateway import GatewayKey
 from gpulayer.model.ids import JobId
+from gpulayer.model.keys import UseUpdate
 from gpulayer.wire import gateway as wire
 
 TICK_SECONDS = 0.25
@@ -39,6 +42,10 @@ REPORT_SECONDS = 1.0
 # More than the gap after which a replica is idle (core/leader/yields.py).
 EARLY_REPORT_SECONDS = 0.12
 RETIRE_SECONDS_MAX = 3600.0
+# How long a worker that has retired waits until the leader has its last counts.
+LAST_COUNTS_SECONDS = 10.0
+# A worker of release 0.2.0 shares no TCP port, so its successor binds as soon as the port is free.
+HANDOVER_SECONDS, HANDOVER_RETRY_SECONDS = 5.0, 0.01
 NOTICES_PER_REPORT = 20
 # For listeners, chooser links and idle connections to replicas.
 SPARE_DESCRIPTORS = 200
@@ -76,9 +83,14 @@ class Worker:
         self._listeners: list[Listener] = []
         self._relays: dict[int, Listener] = {}
         self._relay_problems: list[str] = []
+        self._is_rebinding = False
         self._updates = 0
-        self._access: tuple[tuple[GatewayKey, ...], set[JobId]] = (), set()
-        """The keys and the public services. Routes change often, and these seldom."""
+        self._access: tuple[tuple[GatewayKey, ...], set[tuple[JobId, bool, bool]]] = (), set()
+        """The keys, and which services are public or private. Routes change often, and these seldom."""
+        self._authorized_at_utc = time.time()
+        self._inherited_ports: frozenset[int] = frozenset()
+        self._limiter = self.router.metering.limiter
+        self._started_at, self._idle_since = loop.now, math.inf
         self._notices_left = NOTICES_PER_REPORT
         self._early_report_at = -math.inf
         self._exit_at: float | None = None
@@ -90,6 +102,7 @@ class Worker:
             self._context.own_chooser = Address(settings.advertise, chooser.getsockname()[1])
         loop.every(TICK_SECONDS, self._tick)
         loop.every(REPORT_SECONDS, self._maintain)
+        loop.every(limits.REPORT_SECONDS, self._report_use)
 
     # --- the daemon ---
 
@@ -97,7 +110,7 @@ class Worker:
         if self._daemon is not None:
             self._daemon.close()
         on_silent = partial(self._set_contact, has_daemon=False, has_leader=False)
-        self._daemon = _DaemonLink(self.loop, sock, self._update, on_silent, self._daemon_left)
+        self._daemon = _DaemonLink(self.loop, sock, self._update, self._take_use, on_silent, self._daemon_left)
         self._report()
 
     def _daemon_left(self) -> None:
@@ -107,6 +120,7 @@ class Worker:
     def _set_contact(self, *, has_daemon: bool, has_leader: bool) -> None:
         self._context.has_daemon = has_daemon
         if has_leader:
+            self._limiter.wants_all |= self._context.leaderless_since is not None
             self._context.leaderless_since = None
         elif self._context.leaderless_since is None:
             self._context.leaderless_since = self.loop.now
@@ -114,7 +128,11 @@ class Worker:
     def _update(self, routes: wire.Routes) -> None:
         self._set_contact(has_daemon=True, has_leader=routes.has_leader)
         self.router.update(routes)
-        access = routes.keys, {route.service.job for route in routes.routes if route.service.is_public}
+        self._inherited_ports = routes.inherited_ports
+        access = (
+            routes.keys,
+            {(each.service.job, each.service.is_public, each.service.is_private) for each in routes.routes},
+        )
         if access != self._access:
             self._access = access
             self.clients.reauthorize()
@@ -132,7 +150,7 @@ class Worker:
         services = self.router.services.values()
         loads = [(service.spec, service.report()) for service in services]
         traffic = {service.spec.job: taken for service in services if (taken := service.traffic.take()) is not None}
-        rejected = dict(self.clients.rejected)
+        models, rejected = self.router.metering.take_models(), dict(self.clients.rejected)
         self.clients.rejected.clear()
         if self._daemon is not None:
             status = wire.WorkerStatus(
@@ -147,8 +165,20 @@ class Worker:
                 loads=tuple(load for spec, load in loads if spec.is_autoscaled or load.held or load.refused),
                 traffic=traffic,
                 rejected=rejected,
+                models=models,
+                relayed_ports=tuple(self._relays),
+                version=1,
             )
             self._daemon.send(status)
+
+    def _report_use(self) -> None:
+        if self._daemon is not None and (
+            report := self._limiter.report(self.loop.now, is_last=self._exit_at is not None)
+        ):
+            self._daemon.send(wire.UseTaken(report))
+
+    def _take_use(self, update: UseUpdate) -> None:
+        self._limiter.update(update, self.loop.now)
 
     def _report_early(self) -> None:
         """Report a held request at once, because it may have to start a replica.
@@ -175,11 +205,17 @@ class Worker:
             if self.is_retiring_on_request or is_needless or not os.path.exists(self._control_name):
                 self._retire()
         elif not self.clients.open or self.loop.now >= self._exit_at:
-            self._report()
-            self.loop.is_running = False
+            self._idle_since = min(self._idle_since, self.loop.now)
+            is_awaited = self._daemon is not None and self._limiter.has_counts
+            if not is_awaited or self.loop.now - self._idle_since >= LAST_COUNTS_SECONDS:
+                self._report()
+                self.loop.is_running = False
 
     def _maintain(self) -> None:
         self._notices_left = NOTICES_PER_REPORT
+        before_utc, self._authorized_at_utc = self._authorized_at_utc, time.time()
+        if any(before_utc < (key.expires_at_utc or 0) <= self._authorized_at_utc for key in self._access[0]):
+            self.clients.reauthorize()
         self._refresh_certificates()
         self._bind_relays()
         self._report()
@@ -214,9 +250,19 @@ class Worker:
             try:
                 if any(low <= port <= high for low, high in self._settings.reserved_ports):
                     raise OSError(errno.EADDRINUSE, "this node reserves it")
-                self._relays[port] = Listener(self.loop, listen(self._settings.bind, port), partial(self._relay, port))
+                sock = listen(self._settings.bind, port, is_shared=port in self._inherited_ports)
+                # Only now, or this socket could have joined another program's. The next worker then shares the port.
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                self._relays[port] = Listener(self.loop, sock, partial(self._relay, port))
             except OSError as error:
                 self._relay_problems.append(f"cannot listen on port {port} for {wanted[port]}: {error.strerror}")
+        if self._relay_problems and not self._is_rebinding and self.loop.now - self._started_at < HANDOVER_SECONDS:
+            self._is_rebinding = True
+            self.loop.later(HANDOVER_RETRY_SECONDS, self._rebind)
+
+    def _rebind(self) -> None:
+        self._is_rebinding = False
+        self._bind_relays()
 
     def _relay(self, port: int, sock: socket.socket, _address: Any) -> None:
         service = next((each for each in self.router.services.values() if each.spec.tcp_port == port), None)
@@ -227,26 +273,30 @@ class Worker:
 
 
 class _DaemonLink(BatchingConnection):
-    __slots__ = ("_is_silent", "_on_closed", "_on_routes", "_on_silent", "_reader", "_routes")
+    __slots__ = ("_is_silent", "_on_closed", "_on_routes", "_on_silent", "_on_use", "_reader", "_routes")
 
     def __init__(
         self,
         loop: Loop,
         sock: socket.socket,
         on_routes: Callable[[wire.Routes], None],
+        on_use: Callable[[UseUpdate], None],
         on_silent: Callable[[], None],
         on_closed: Callable[[], None],
     ) -> None:
         """`on_routes` is also called when a silent daemon resumes."""
         super().__init__(loop, sock)
-        self._on_routes, self._on_silent, self._on_closed = on_routes, on_silent, on_closed
-        self._reader = wire.FrameReader(wire.Routes | None, wire.ROUTES_BYTES_MAX)
+        self._on_routes, self._on_use, self._on_silent, self._on_closed = on_routes, on_use, on_silent, on_closed
+        self._reader = wire.FrameReader(wire.ToWorker, wire.ROUTES_BYTES_MAX)
         self._routes: wire.Routes | None = None
         self._is_silent = False
 
     def received(self, data: bytes) -> None:
         self.deadline = self.loop.now + 3 * wire.HEARTBEAT_SECONDS
         for routes in self._reader.feed(data):
+            if isinstance(routes, wire.UseGiven):
+                self._on_use(routes.update)
+                continue
             self._routes = routes or self._routes
             if self._routes is not None and (routes is not None or self._is_silent):
                 self._is_silent = False

@@ -31,6 +31,11 @@ class ServiceRate(Struct, frozen=True, kw_only=True):
     job: JobId
     requests_per_second: float
     errors_per_second: float
+    tokens_per_second: float = 0.0
+    """The output of its models."""
+    streams: int = 0
+    first_token_seconds: float = 0.0
+    """The sum over those streams."""
 
 
 class Activity(Struct, frozen=True, kw_only=True):

@@ -19,11 +19,14 @@ from gpulayer.model.ids import JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.job import TOGETHER_MAX, JobSpec
 from gpulayer.model.job_table import JobTable
+from gpulayer.model.keys import KeyRules
+from gpulayer.model.model_route import ModelRoute
 from gpulayer.model.node import Node
 from gpulayer.model.owners import token_owner
 from gpulayer.model.policy import ClusterPolicy, PastUse
 from gpulayer.model.replica import Assignment, DeviceShare, Outcome, Reason
 from gpulayer.model.secret import Secret
+from gpulayer.model.token_counts import TokenLedger
 from gpulayer.model.trust import Authority, JoinToken, KeyRing
 
 Role = Literal["admin", "submit", "read", "user", "invoke"]
@@ -441,6 +444,8 @@ class Token(Struct, frozen=True, kw_only=True):
     user: str = ""
     """The person who holds it. Required for the role user."""
     expires_at_utc: float | None = None
+    rules: KeyRules | None = None
+    """For the invoke role, from 0.3.0 on."""
 
     @property
     def owner(self) -> str:
@@ -495,6 +500,8 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     policy: ClusterPolicy = msgspec.field(default_factory=ClusterPolicy)
     past_use: Mapping[str, PastUse] = {}
     """By owner: the GPU time of the instances that have ended."""
+    routes: Mapping[str, ModelRoute] = {}
+    token_ledger: TokenLedger = msgspec.field(default_factory=TokenLedger)
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

@@ -37,6 +37,13 @@ def validate_exposure(spec: Struct, options: Mapping[str, Option]) -> None:
     if given.get("balance") == "gpu" and not options["gpus_milli"].value_in(spec):
         one = Setting(options["gpus_milli"], 1)
         raise InvalidOption(options["balance"], " gpu needs GPUs, but gpus is 0", hint="add {one}", one=one)
+    for other in ("public", "expose_port") if "private" in given else ():
+        if other in given:
+            problem, setting = (
+                " cannot be combined with {other}, which needs no key",
+                Setting(options[other], given[other]),
+            )
+            raise InvalidOption(options["private"], problem, hint="remove {field} or {other}", other=setting)
     _validate_dependencies(given, options)
     if "max_replicas" in given:
         _validate_autoscaling(spec, given, options)
@@ -53,7 +60,7 @@ def _validate_models(option: Option, names: tuple[str, ...]) -> None:
         if len(name.encode()) > MODEL_BYTES_MAX:
             problem, size = ": a name has {size} bytes, and the limit is {most}", len(name.encode())
             raise InvalidOption(option, problem, hint="use a shorter name", size=size, most=MODEL_BYTES_MAX)
-        if names.count(name) > 1:
+        if len(set(names)) < len(names) and names.count(name) > 1:
             raise InvalidOption(option, ": {value} is given twice", hint="remove one of them", value=name)
 
 
@@ -68,7 +75,7 @@ def _validate_dependencies(given: Mapping[str, Any], options: Mapping[str, Optio
     expose, maximum = Setting(options["expose"], True), Setting(options["max_replicas"], given.get("min_replicas") or 4)
     # Each row: the dependent options, the options of which they need one, what that means, and an example.
     for dependents, needed, what, example in (
-        (("public", "keep_prefix"), ("expose", "models"), "a service that is exposed over HTTP", expose),
+        (("public", "private", "keep_prefix"), ("expose", "models"), "a service that is exposed over HTTP", expose),
         (
             ("hold_timeout_seconds", "max_wait_seconds", "min_replicas", "max_replicas"),
             ("expose", "models", "expose_port"),

@@ -174,6 +174,12 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=2, name="idle timeouts", formats=("JobSpec.idle_timeout_seconds", "ReportIdleGpus")),
     Feature(level=2, name="cluster policy", formats=("SetPolicy", "ClusterState.policy", "ClusterState.past_use")),
     Feature(level=2, name="weights", formats=("Requirements.weights", "Capabilities.weights", "Hello.use=blobs")),
+    Feature(level=2, name="owners and limits of keys", formats=("Token.rules", "CreateToken.rules", "SetLimits")),
+    Feature(level=2, name="private services", formats=("JobSpec.private",)),
+    Feature(level=2, name="routes", formats=("ClusterState.routes", "SetRoute", "RemoveRoute")),
+    Feature(
+        level=2, name="token counts", formats=("ClusterState.token_ledger", "CountTokens", "UseReport", "UseUpdate")
+    ),
     # Add new features above this line.
 )
 

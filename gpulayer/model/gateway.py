@@ -11,18 +11,20 @@ from msgspec import Struct
 
 from gpulayer.model.address import Address
 from gpulayer.model.ids import JobId
+from gpulayer.model.keys import KeyRules
+from gpulayer.model.model_route import ModelRoute
 from gpulayer.model.replica import Endpoint
 
 Policy: TypeAlias = Literal["least", "round-robin", "prefix", "session", "gpu"]
 
 HOLD_SECONDS = 600.0
 DRAIN_SECONDS = 300.0
-# These four limits keep the catalog within one peer frame.
+# The catalog must fit in one peer frame. core/cluster/exposure.py bounds its size with these limits.
+CATALOG_BYTES_MAX = 1_100_000
 EXPOSED_MAX = 256
-MODELS_MAX = 8
+MODELS_MAX = 512
 MODEL_BYTES_MAX = 128
 KEYS_MAX = 1000
-# So do these, for each service.
 AWAITED_MAX = 16
 TEXT_BYTES_MAX = 200
 
@@ -61,6 +63,12 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     """When its first replica should be ready, or was; 0 if that is unknown."""
     failed_start: str = ""
     """Why its last start failed."""
+    owner: str = ""
+    is_private: bool = False
+    is_shared: bool = False
+    """More than one key has used its models within the last hour or two."""
+    reports_usage: bool = False
+    """Its streams have token counts, whether or not a request asks for them."""
 
 
 class GatewayKey(Struct, frozen=True, kw_only=True):
@@ -69,13 +77,17 @@ class GatewayKey(Struct, frozen=True, kw_only=True):
     digest: str
     service: str = ""
     """The only service that it may call; empty for all."""
+    id: str = ""
+    expires_at_utc: float | None = None
+    rules: KeyRules = KeyRules()
 
 
 class Catalog(Struct, frozen=True, kw_only=True):
-    """The exposed services and the keys. The leader sends it to every node, which stores it."""
+    """The exposed services, the keys and the routes. The leader sends it to every node, which stores it."""
 
     services: tuple[ExposedService, ...] = ()
     keys: tuple[GatewayKey, ...] = ()
+    routes: tuple[ModelRoute, ...] = ()
 
 
 class Target(Struct, frozen=True, kw_only=True):

@@ -509,6 +509,9 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     public: Annotated[bool, option("flag", "Serve requests that have no key.", group="gateway", **_ADDED_IN_PLACE)] = (
         False
     )
+    private: Annotated[
+        bool, option("flag", "Accept only the keys of the job's owner.", group="gateway", **_ADDED_IN_PLACE)
+    ] = False
     keep_prefix: Annotated[
         bool,
         option(

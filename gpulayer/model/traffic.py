@@ -53,3 +53,19 @@ class Traffic(Struct, frozen=True, kw_only=True):
             duration=self.duration + other.duration,
             first_byte=self.first_byte + other.first_byte,
         )
+
+
+class ModelTraffic(Struct, frozen=True, kw_only=True):
+    """The tokens and the speed of one model at a gateway."""
+
+    input_tokens: int = 0
+    cached_tokens: int = 0
+    output_tokens: int = 0
+    estimated_requests: int = 0
+    first_token: Histogram = Histogram.empty(LATENCY_BOUNDS_SECONDS)
+    """From the arrival of a streamed request to its first event."""
+    per_token: Histogram = Histogram.empty(LATENCY_BOUNDS_SECONDS)
+    """For each stream, the mean time between its output tokens."""
+
+    def __add__(self, other: ModelTraffic) -> ModelTraffic:
+        return ModelTraffic(**{name: getattr(self, name) + getattr(other, name) for name in self.__struct_fields__})

@@ -220,3 +220,8 @@ def parse_count(value: str | int, what: str, *, least: int = 0, most: int = 1_00
 def counted(count: int, one: str, several: str = "") -> str:
     """Format a count: `1 replica`, `2 replicas`."""
     return f"{count} {one if count == 1 else several or one + 's'}"
+
+
+def format_latency(seconds: float) -> str:
+    """Format a short time with three digits: `12.5ms`, `1.25s`."""
+    return f"{seconds * 1000:.3g}ms" if seconds < 0.9995 else f"{seconds:.3g}s"

@@ -47,6 +47,7 @@ from gpulayer.node.components.peers import MeshPeers
 from gpulayer.node.config import Config
 from gpulayer.node.gateway.catalog_store import CatalogStore
 from gpulayer.node.gateway.manager import Gateway
+from gpulayer.node.gateway.use_collector import UseCollector
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.leader.planning import Planning
@@ -131,6 +132,7 @@ class Daemon:
         self._certificates = Certificates(node=self._node, config=config, files=self._trust, context=context)
         self._catalogs = CatalogStore(data.path)
         self._traffic = TrafficTotals()
+        self._make_gateway()
         self._monitor = ActivityMonitor(context, host, self._traffic)
         self._lifecycle = self._make_lifecycle(usage)
         self._membership = MembershipFile(data, has_left=lambda: self._lifecycle.has_left)
@@ -160,6 +162,18 @@ class Daemon:
             with_user(os.environ) | dict(config.env),
             needed=lambda: needed_by(self.facade, self._node),
             on_change=lambda: self._host.own_record.publish(),  # the host is made later
+        )
+
+    def _make_gateway(self) -> None:
+        self._use = UseCollector(self._context, self._cluster)
+        self._gateway = Gateway(
+            self._config,
+            self._context,
+            self._catalogs,
+            self._traffic,
+            table=self._peers.table,
+            changes=self._changes,
+            on_facts=self._host.own_record.set_gateway,
         )
 
     def _make_lifecycle(self, usage: UsageLedger) -> NodeLifecycle:
@@ -259,6 +273,8 @@ class Daemon:
                 self._take_catalog,
                 self._monitor.reporter,
                 self._blobs,
+                self._use,
+                self._gateway.take_use,
                 nursery,
             )
             if sockets.port is not None:
@@ -280,7 +296,8 @@ class Daemon:
                 nursery.start_soon(self._certificates.run)
                 nursery.start_soon(watch_supervision, mesh, self._host.agent_loop, self._host.supervisor)
                 nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib)
-                nursery.start_soon(self._run_gateway)
+                nursery.start_soon(self._gateway.run)
+                nursery.start_soon(self._use.run)
                 nursery.start_soon(restore_copies, self.facade)
                 nursery.start_soon(evict_chunks, self.facade)
                 nursery.start_soon(keep_filling_gaps, self.facade)
@@ -468,18 +485,6 @@ class Daemon:
             )
         finally:
             served.set()
-
-    async def _run_gateway(self) -> None:
-        gateway = Gateway(
-            self._config,
-            self._context,
-            self._catalogs,
-            self._traffic,
-            table=self._peers.table,
-            changes=self._changes,
-            on_facts=self._host.own_record.set_gateway,
-        )
-        await gateway.run()
 
     def _leader_changed(self, leader: NodeId | None) -> None:
         self._leadership.leader_changed(leader)

@@ -157,8 +157,9 @@ async function perform(attempt, element) {
   const { action, value } = attempt;
   Object.assign(attempt, { isSent: true, error: null });
   try {
-    const response = await request("POST", action.path, { body: action.body?.(value) ?? {} });
-    announce(action.result(response), response.warning);
+    const body = action.method ? undefined : (action.body?.(value) ?? {});
+    const response = await request(action.method ?? "POST", action.path, { body });
+    announce(action.result(response), response?.warning);
     if (pending === attempt) element.close();
     if (action.next && pending === attempt) go(action.next(response));
   } catch (error) {

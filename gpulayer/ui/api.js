@@ -45,9 +45,19 @@ async function open(method, path, { body, headers, signal }) {
 export async function request(method, path, { body, headers, signal } = {}) {
   const signals = [AbortSignal.timeout(RESPONSE_SECONDS_MAX * 1000), signal].filter(Boolean);
   try {
-    return await (await open(method, path, { body, headers, signal: AbortSignal.any(signals) })).json();
+    const response = await open(method, path, { body, headers, signal: AbortSignal.any(signals) });
+    return response.status === 204 ? null : await response.json();
   } catch (error) {
     throw asApiError(error);
+  }
+}
+
+/** Send one request, and pass each document of its response to `receive`, which may throw to end it. */
+export async function stream(path, body, signal, receive) {
+  try {
+    await readLines(await open("POST", path, { body, signal }), () => {}, receive);
+  } catch (error) {
+    throw error instanceof Error ? asApiError(error) : error;
   }
 }
 

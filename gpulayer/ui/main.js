@@ -31,7 +31,7 @@ function viewOf([section = "", name, tab], signal) {
   if (section === "") return overviewView();
   if (section === "jobs") return name ? jobView(name, tab, signal) : jobsView();
   if (section === "nodes") return name ? nodeView(name, signal) : nodesView();
-  if (section === "models") return modelsView(signal);
+  if (section === "models") return modelsView(name, signal);
   if (section === "cluster") return clusterView(signal);
   if (section === "submit") return submitView();
   return () => [h("h1", "Not found"), h("p.empty", "This page does not exist.")];

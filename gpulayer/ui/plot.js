@@ -10,14 +10,15 @@ let pointer = null;
  * `series` is a response with start_utc and step_seconds, and each line is {label, values}. All plots of one response
  * should get the same `from`, which is the index of their first value. `top` is the least height of the axis.
  */
-export function plot({ title, series, from, lines, format, top = 0, isStepped = false }) {
+export function plot({ title, series, from, lines, format, formatTime, top = 0, isStepped = false }) {
   const count = lines[0].values.length;
   const known = lines.flatMap((line) => line.values.slice(from)).filter((value) => value !== null);
   const highest = Math.max(...known, 0);
   const max = highest <= top && top ? top : roundedUp(highest || 1, isStepped);
   const x = (index) => (100 * (index - from)) / Math.max(1, count - 1 - from);
   const y = (value) => 100 - (100 * value) / max;
-  const timeAt = (index) => clock(series.start_utc + index * series.step_seconds);
+  const timeAt = (index) => (formatTime ?? clock)(series.start_utc + index * series.step_seconds);
+  const tick = (index) => h("span", formatTime ? timeAt(index) : timeAt(index).slice(0, 5));
   const at = pointer === null ? null : from + Math.round(pointer * (count - 1 - from));
   const valueOf = ({ values }) => (at === null ? values.slice(-3).findLast((value) => value !== null) : values[at]);
   const colour = (position) => ({ job: `var(--job-${position % 10})` });
@@ -60,7 +61,7 @@ export function plot({ title, series, from, lines, format, top = 0, isStepped = 
       graph,
       !known.length && h("p", "No data"),
     ),
-    h("div.x", h("span", timeAt(from).slice(0, 5)), h("span", timeAt(count - 1).slice(0, 5))),
+    h("div.x", tick(from), tick(count - 1)),
     h("div.legend", lines.map(entry)),
   );
 }

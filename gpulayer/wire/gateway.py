@@ -16,9 +16,12 @@ from msgspec import Struct
 from gpulayer.core.gateway.balancer import RoutingHints
 from gpulayer.model.gateway import GatewayKey, Route, ServiceLoad
 from gpulayer.model.ids import JobId
-from gpulayer.model.traffic import Traffic
+from gpulayer.model.keys import UseReport, UseUpdate
+from gpulayer.model.model_route import ModelRoute
+from gpulayer.model.traffic import ModelTraffic, Traffic
 
 ROUTES_BYTES_MAX = 32 * 2**20
+STATUS_BYTES_MAX = 32 * 2**20
 FRAME_BYTES_MAX = 2**20
 HEARTBEAT_SECONDS = 2.0
 
@@ -43,7 +46,7 @@ class WorkerSettings(Struct, frozen=True, kw_only=True):
 # --- daemon and worker ---
 
 
-class Routes(Struct, frozen=True, kw_only=True):
+class Routes(Struct, frozen=True, kw_only=True, tag=True):
     """Everything that a worker needs to serve requests. It replaces the previous one.
 
     While nothing changes, the daemon sends None as a heartbeat.
@@ -52,6 +55,17 @@ class Routes(Struct, frozen=True, kw_only=True):
     routes: tuple[Route, ...] = ()
     keys: tuple[GatewayKey, ...] = ()
     has_leader: bool = True
+    model_routes: tuple[ModelRoute, ...] = ()
+    inherited_ports: frozenset[int] = frozenset()
+    """The TCP ports that another worker of this node relays, and that this one may therefore share."""
+
+
+class UseGiven(Struct, frozen=True, tag=True):
+    update: UseUpdate
+
+
+class UseTaken(Struct, frozen=True, tag=True):
+    report: UseReport
 
 
 class WorkerStatus(Struct, frozen=True, kw_only=True, tag=True):
@@ -72,6 +86,10 @@ class WorkerStatus(Struct, frozen=True, kw_only=True, tag=True):
     """The requests that have ended since the previous status."""
     rejected: dict[str, int] = {}
     """The requests since the previous status that reached no service, by error code."""
+    models: dict[JobId, dict[str, ModelTraffic]] = {}
+    relayed_ports: tuple[int, ...] = ()
+    version: int = 0
+    """1 if it understands UseGiven."""
 
 
 class Notice(Struct, frozen=True, kw_only=True, tag=True):
@@ -79,6 +97,10 @@ class Notice(Struct, frozen=True, kw_only=True, tag=True):
 
     event: str
     details: dict[str, str] = {}
+
+
+ToWorker: TypeAlias = Routes | UseGiven | None
+FromWorker: TypeAlias = WorkerStatus | Notice | UseTaken
 
 
 # --- gateway and chooser ---

@@ -1,7 +1,10 @@
 """Fixtures: a gateway worker that the tests of one file share, and replicas for it."""
 
+from functools import partial
+
 import pytest
 
+from tests.gateway.engine import Engine
 from tests.gateway.harness import Gateway, route
 from tests.gateway.replica import Replica
 
@@ -37,13 +40,18 @@ def make_gateway(tmp_path_factory):
 def make_replica():
     made = []
 
-    def make(name, port=0):
-        made.append(Replica(name, port).start())
+    def make(name, port=0, kind=Replica):
+        made.append(kind(name, port).start())
         return made[-1]
 
     yield make
     for replica in made:
         replica.kill()
+
+
+@pytest.fixture
+def make_engine(make_replica):
+    return partial(make_replica, kind=Engine)
 
 
 @pytest.fixture

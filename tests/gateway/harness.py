@@ -13,7 +13,9 @@ from gpulayer.core.orders.messages import BEFORE_ALL
 from gpulayer.gateway.listeners import listen
 from gpulayer.model.address import Address
 from gpulayer.model.gateway import ExposedService, GatewayKey, Route, Target
+from gpulayer.model.keys import KeyRules, Limits, UseUpdate
 from gpulayer.model.replica import Endpoint
+from gpulayer.model.token_counts import add_rows
 from gpulayer.node.gateway.worker_process import WorkerProcess
 from gpulayer.runtime.pki import x509
 from gpulayer.wire import gateway as wire
@@ -23,8 +25,13 @@ KEY = "gpl_for-every-service"
 AUTHORIZED = {"Authorization": f"Bearer {KEY}"}
 
 
-def key_of(secret, service=""):
-    return GatewayKey(digest=sha256(secret.encode()).hexdigest(), service=service)
+def key_of(secret, service="", *, owner="", is_own_only=False, expires_at_utc=None, **limits):
+    """Return a key whose id is its secret without the prefix."""
+    rules, digest = (
+        KeyRules(owner=owner, is_own_only=is_own_only, limits=Limits(**limits)),
+        sha256(secret.encode()).hexdigest(),
+    )
+    return GatewayKey(digest=digest, service=service, id=secret[4:], expires_at_utc=expires_at_utc, rules=rules)
 
 
 def route(name, *ports, chooser=None, is_starting=False, **options):
@@ -76,6 +83,8 @@ class Gateway:
 
     def __init__(self, directory: Path, **settings):
         self.notices, self.statuses = [], []
+        self.batches, self.acknowledges = {}, True
+        self.default_key = key_of(KEY)
         self.is_frozen = False
         """Sends no heartbeats, like a daemon that hangs."""
         self._sending = threading.Lock()
@@ -90,22 +99,38 @@ class Gateway:
         threading.Thread(target=self._read, daemon=True).start()
 
     def _read(self):
-        reader = wire.FrameReader(wire.WorkerStatus | wire.Notice)
+        reader = wire.FrameReader(wire.FromWorker)
         with suppress(OSError):
             while data := self.control.recv(65536):
                 for message in reader.feed(data):
-                    (self.notices if isinstance(message, wire.Notice) else self.statuses).append(message)
+                    if isinstance(message, wire.UseTaken):
+                        self._take_use(message.report)
+                    else:
+                        (self.notices if isinstance(message, wire.Notice) else self.statuses).append(message)
                 if not self.is_frozen:
                     self._send(None)
+
+    def _take_use(self, report):
+        if report.batch is not None:
+            self.batches[report.batch.number] = report.batch.rows
+            if self.acknowledges:
+                self.give(UseUpdate(counted={report.worker: report.batch.number}))
+
+    def give(self, update):
+        self._send(wire.UseGiven(update))
+
+    def counts(self):
+        """Return the token counts that the worker has reported, by account."""
+        return add_rows({}, (row for rows in list(self.batches.values()) for row in rows.items()))
 
     def _send(self, message):
         with self._sending:
             self.control.sendall(wire.frame(message))
 
-    def set_routes(self, *routes, keys=(), has_leader=True):
+    def set_routes(self, *routes, keys=(), **others):
         """Replace the routes, and wait until the worker uses them. KEY is always valid."""
         before = self.statuses[-1].updates if self.statuses else 0
-        self._send(wire.Routes(routes=routes, keys=(key_of(KEY), *keys), has_leader=has_leader))
+        self._send(wire.Routes(routes=routes, keys=(self.default_key, *keys), **others))
         wait_for(lambda: self.statuses and self.statuses[-1].updates > before, what=self.stderr)
 
     def request(self, method, path, body=None, headers=AUTHORIZED):
@@ -128,6 +153,7 @@ class Gateway:
         totals = TrafficTotals()
         for status in list(self.statuses):
             totals.add(status.traffic, status.rejected)
+            totals.add_models(status.models)
         return totals
 
     def stderr(self):

@@ -32,7 +32,7 @@ REFUSED = {
     "bare line feed": (head("GET", "/s/web/", "X: a\nY: b"), 400),
     "no host": (b"GET /s/web/ HTTP/1.1\r\n\r\n", 400),
     "two hosts": (head("GET", "/s/web/", "Host: other"), 400),
-    "absolute target": (head("GET", "http://127.0.0.1:1/s/web/"), 400),
+    "target with a user": (head("GET", "http://a@127.0.0.1:1/s/web/"), 400),
     "connect": (head("CONNECT", "127.0.0.1:1"), 400),
     "http/2": (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 505),
     "tls": (b"\x16\x03\x01\x02\x00\x01", 400),

@@ -69,7 +69,7 @@ def test_a_revoked_key_stops_working(gateway, web):
 def test_a_browser_signs_in_with_a_form_and_a_cookie(gateway, web):
     page = gateway.get('/s/web/lab?a="><script>', {"Accept": "text/html"})
     assert (page.status, page.headers.get_content_type()) == (401, "text/html")
-    assert b"<script>" not in page.body
+    assert page.body.count(b"<script>") == 1  # its own
     assert gateway.request("POST", SIGN_IN, urlencode({"key": "gpl_wrong", "next": "/s/web/lab"}), {}).status == 401
     done = gateway.request("POST", SIGN_IN, urlencode({"key": KEY, "next": "/s/web/lab"}), {})
     assert (done.status, done.headers["Location"]) == (303, "/s/web/lab")

@@ -1,6 +1,7 @@
 """Real clients reach real servers through the gateway of a node that runs none of them."""
 
 import json
+import re
 import sys
 
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from tests.gateway.harness import request
 from tests.integration.daemon import wait_for
 from tests.integration.traffic import gateway_port
-from tests.serving.models import llama_server
+from tests.serving.models import Server, llama_server
 
 pytestmark = pytest.mark.full
 HOW_TO_INSTALL = "install the dev-servers extra"
@@ -73,3 +74,44 @@ def test_a_jupyter_kernel_works_over_a_websocket(cluster, tmp_path):
         while (message := json.loads(socket.recv(60)))["msg_type"] != "stream":
             pass
     assert message["content"]["text"] == "42\n"
+
+
+@pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")  # the completions API
+def test_the_official_clients_tokens_equal_llama_servers_own_counts_when_the_leader_is_killed(cluster):
+    openai, anthropic = (pytest.importorskip(name, reason=HOW_TO_INSTALL) for name in ("openai", "anthropic"))
+    server, hosts = llama_server(), cluster(3)
+    command = Server([*server.program, "--metrics"], server.model).command()
+    (endpoint,) = hosts[1].wait_ready(hosts[1].submit(command, name="llm", model="smol", check={"path": "/health"}))
+    key, ports = hosts[1].client().create_token("invoke")["token"], [gateway_port(node) for node in hosts.all]
+    for port in ports:
+        wait_for(lambda port=port: request(port, "GET", "/s/llm/health", None, {"Api-Key": key}).status == 200)
+
+    def use(port):
+        url, messages = f"http://127.0.0.1:{port}", [{"role": "user", "content": f"Count from {port} on."}]
+        with openai.OpenAI(base_url=f"{url}/v1", api_key=key, max_retries=0) as client:
+            assert client.models.retrieve("smol").max_model_len == 2048
+            client.chat.completions.create(model="smol", messages=messages, max_tokens=5)
+            chunks = list(client.chat.completions.create(model="smol", messages=messages, max_tokens=6, stream=True))
+            assert all(chunk.choices and chunk.usage is None for chunk in chunks)
+            for stream in (False, True):
+                list(client.completions.create(model="smol", prompt="One, two,", max_tokens=4, stream=stream))
+                list(client.responses.create(model="smol", input="Count.", max_output_tokens=3, stream=stream))
+        with anthropic.Anthropic(base_url=url, api_key=key, max_retries=0) as client:
+            assert [(model.type, model.display_name) for model in client.models.list()] == [("model", "smol")]
+            client.messages.create(model="smol", messages=messages, max_tokens=5)
+            with client.messages.stream(model="smol", messages=messages, max_tokens=7) as stream:
+                assert stream.get_final_text()
+
+    use(ports[0])
+    (leader := hosts.leader()).kill9()
+    for port in ports:
+        use(port)
+    leader.start()
+    total = wait_for(lambda: (found := leader.call("GET", "/v1/usage/tokens")["total"])["requests"] >= 32 and found)
+    metrics = request(int(endpoint.rpartition(":")[2]), "GET", "/metrics").body.decode()
+    own = [
+        float(re.search(rf"^llamacpp:{name} (\S+)", metrics, re.MULTILINE)[1])
+        for name in ("prompt_tokens_total", "tokens_predicted_total")
+    ]
+    assert [total["input_tokens"] - total["cached_tokens"], total["output_tokens"]] == own
+    assert (total["requests"], total["estimated_requests"], total["cached_tokens"] > 0) == (32, 0, True)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.integration.conftest import make_daemon  # noqa: F401
 from tests.ui.browser import CHROMIUM, chromium, watched_page
 
 

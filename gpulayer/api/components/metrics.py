@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from msgspec import Struct
 
 from gpulayer.core.activity.history import History
-from gpulayer.core.activity.rows import Series
+from gpulayer.core.activity.rows import NO_TRAFFIC, Row, Series
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.core.metrics.leader_counts import LeaderCounts
 from gpulayer.core.metrics.restart_total import RestartTotal
@@ -27,6 +27,7 @@ class JobSeries(Struct, frozen=True, kw_only=True):
     series: Mapping[str, Series]
     missing: tuple[str, ...]
     """The names of the nodes whose newest rows are lacking."""
+    recent_traffic: Row = NO_TRAFFIC
 
 
 @dataclass(frozen=True, kw_only=True)

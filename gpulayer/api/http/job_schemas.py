@@ -160,6 +160,7 @@ _NOT_HTTP: Json = {
     "expose": {"const": False},
     "model": {"enum": [None, []]},
     "public": {"const": False},
+    "private": {"const": False},
     "keep_prefix": {"const": False},
 }
 _EXPOSED_OR_NOT: list[Json] = [
@@ -170,6 +171,10 @@ _EXPOSED_OR_NOT: list[Json] = [
         "title": "not exposed",
         "properties": _NOT_HTTP | {"hold_timeout_seconds": {"const": HOLD_SECONDS}, "max_replicas": _UNSET},
     },
+]
+_PRIVATE_OR_NOT: list[Json] = [
+    {"title": "not private", "properties": {"private": {"const": False}}},
+    {"title": "private", "properties": {"public": {"const": False}, "expose_port": _UNSET}},
 ]
 _WITH_OR_WITHOUT_PORT: list[Json] = [
     {"title": "with a port", "properties": {"port": {"enum": [True, None]}}},
@@ -317,6 +322,7 @@ JOB_SCHEMAS: dict[str, Json] = {
             for each in (
                 _ALONE_OR_TOGETHER,
                 _EXPOSED_OR_NOT,
+                _PRIVATE_OR_NOT,
                 _AUTOSCALED_OR_NOT,
                 _WITH_OR_WITHOUT_PORT,
                 _PROCESS_OR_CONTAINER,

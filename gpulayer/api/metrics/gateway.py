@@ -37,3 +37,27 @@ def write_gateway(out: Exposition, current: ClusterView) -> None:
     out.histograms("gateway_request_duration_seconds", text, LATENCY_BOUNDS_SECONDS, _SERVICE, times)
     text, times = "Time until a response body starts.", {service: each.first_byte for service, each in traffic.items()}
     out.histograms("gateway_first_byte_seconds", text, LATENCY_BOUNDS_SECONDS, _SERVICE, times)
+    _write_models(out, current)
+
+
+def _write_models(out: Exposition, current: ClusterView) -> None:
+    """No label names a key or an owner, of which there may be thousands."""
+    totals, labels = current.node.metrics.traffic.by_model, (*_SERVICE, "model")
+    services = current.node.catalog.value.services
+    models = {(each.name, each.job, name): of for each in services for name, of in totals.get(each.job, {}).items()}
+    tokens = {
+        (*model, kind): count
+        for model, each in models.items()
+        for kind, count in (
+            ("input", each.input_tokens),
+            ("cached", each.cached_tokens),
+            ("output", each.output_tokens),
+        )
+    }
+    out.counters("model_tokens_total", "Tokens by type. The input includes the cached ones.", (*labels, "type"), tokens)
+    estimated = {model: each.estimated_requests for model, each in models.items()}
+    out.counters("model_estimated_requests_total", "Requests whose tokens were estimated.", labels, estimated)
+    text, times = "Time until a stream's first event.", {model: each.first_token for model, each in models.items()}
+    out.histograms("model_time_to_first_token_seconds", text, LATENCY_BOUNDS_SECONDS, labels, times)
+    text, times = "A stream's mean time between tokens.", {model: each.per_token for model, each in models.items()}
+    out.histograms("model_time_per_output_token_seconds", text, LATENCY_BOUNDS_SECONDS, labels, times)

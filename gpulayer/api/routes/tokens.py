@@ -1,52 +1,53 @@
-"""Create, list and revoke API tokens and join tokens. A secret is returned once; the log stores only its digest."""
+"""Create, list, change and revoke tokens and keys. A secret is returned once; the log stores only its digest."""
 
+import math
 import os
-import re
 import time
 from hashlib import sha256
-from ipaddress import ip_address
-from secrets import token_bytes, token_hex, token_urlsafe
+from secrets import token_hex, token_urlsafe
 from typing import Annotated, ClassVar
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta
 from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.local_callers import admin_name
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
 from gpulayer.api.routes.quotas import Gpus, quota_of
-from gpulayer.core.cluster.commands import CreateJoinToken, CreateToken, RevokeToken
-from gpulayer.core.views.resolve import resolve_node
-from gpulayer.model.cluster import ROLES, Role
-from gpulayer.model.errors import NotFound, Refused
+from gpulayer.core.cluster.commands import CreateToken, RevokeToken, SetLimits
+from gpulayer.core.usage.calendar import day_of, spent_in
+from gpulayer.model.cluster import ROLES, ClusterState, Role, Token
+from gpulayer.model.errors import NotFound, PermissionDenied, Refused
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import NAME_PATTERN, JobId, TokenId
-from gpulayer.model.node import Node
+from gpulayer.model.keys import KeyRules, Limits
 from gpulayer.model.owners import USER_PATTERN, token_owner
-from gpulayer.model.trust import JOIN_SECONDS, JOIN_SECONDS_MAX, JOIN_USES_MAX
+from gpulayer.model.token_counts import Spent
 from gpulayer.model.units import DURATION_MAX, MILLI
-from gpulayer.runtime.pki import x509
 from gpulayer.wire.api.fields import Json, invalid, shown
+from gpulayer.wire.api.limits import LimitsBody, limits_json
 from gpulayer.wire.api.request_structs import hint
-from gpulayer.wire.api.responses.access import CallerJson, ListedToken, NewJoinTokenJson, NewTokenJson, TokensJson
+from gpulayer.wire.api.responses.access import CallerJson, ListedToken, NewTokenJson, TokensJson
 from gpulayer.wire.api.schema import doc
-from gpulayer.wire.peer.join_token import JoinTokenText
 
 # One line, without control characters or characters that change the text direction.
 _LABEL = r"^[^\u0000-\u001f\u007f-\u009f\u200e\u200f\u2028-\u202e\u2066-\u2069]{0,200}$"
-# A name, an IPv4 address, or the shape of an IPv6 address. A single colon would introduce a port.
-_HOST = r"(?:[A-Za-z0-9._-]{1,253}|[0-9A-Fa-f]{0,4}(?::[0-9A-Fa-f]{0,4}){2,7})"
 _NULL = {"type": "null"}
-_NOT_FOR_KEYS = ("user", "lasts_seconds", "max_gpus")
+_NO_LIMITS = dict.fromkeys(LimitsBody.__struct_fields__, _NULL)
 
 
-class TokenRequestBody(Struct, frozen=True):
+class TokenRequestBody(LimitsBody, frozen=True, kw_only=True):
     SCHEMA: ClassVar[Json] = {
         "anyOf": [
-            {"properties": {"role": {"const": "invoke"}} | dict.fromkeys(_NOT_FOR_KEYS, _NULL)},
-            {"properties": {"role": {"const": "user"}, "job": _NULL, "user": {"type": "string"}}, "required": ["user"]},
-            {"properties": {"role": {"enum": ["admin", "submit", "read"]}, "job": _NULL}},
+            {"properties": {"role": {"const": "invoke"}, "max_gpus": _NULL}},
+            {
+                "properties": {"role": {"const": "user"}, "job": _NULL, "user": {"type": "string"}} | _NO_LIMITS,
+                "required": ["user"],
+            },
+            {"properties": {"role": {"enum": ["admin", "submit", "read"]}, "job": _NULL} | _NO_LIMITS},
         ]
     }
 
@@ -59,7 +60,7 @@ class TokenRequestBody(Struct, frozen=True):
     ] = None
     user: Annotated[
         Annotated[str, Meta(pattern=f"^{USER_PATTERN.pattern}$")] | None,
-        doc("The person who holds it, and owns its jobs and secrets. Required for the role user."),
+        doc("Its holder, who owns its jobs and secrets. Required for the role user. Default for a key: the caller."),
         hint("use the name of a Unix account, such as alice"),
     ] = None
     lasts_seconds: Annotated[Annotated[float, Meta(ge=1, le=DURATION_MAX)] | None, doc("Default: for ever.")] = None
@@ -71,40 +72,11 @@ class TokenRequestBody(Struct, frozen=True):
             raise invalid("job", problem, "use the role invoke, or omit job")
         if self.role == "user" and self.user is None:
             raise invalid("user", "a token with the role user needs a name", "add one, as in --user alice")
-        for key in _NOT_FOR_KEYS if self.role == "invoke" else ():
+        if self.role == "invoke" and self.max_gpus is not None:
+            raise invalid("max_gpus", "a token with the role invoke cannot have this", "use another role, or omit it")
+        for key in _NO_LIMITS if self.role != "invoke" else ():
             if getattr(self, key) is not None:
-                raise invalid(key, "a token with the role invoke cannot have this", "use another role, or omit it")
-
-
-class JoinTokenRequestBody(Struct, frozen=True):
-    SCHEMA: ClassVar[Json] = {
-        "anyOf": [{"properties": {"node": {"type": "null"}}}, {"properties": {"uses": {"const": 1}}}]
-    }
-
-    uses: Annotated[int, Meta(ge=1, le=JOIN_USES_MAX), doc("How many hosts it admits.")] = 1
-    lasts_seconds: Annotated[float, Meta(ge=1, le=JOIN_SECONDS_MAX)] = JOIN_SECONDS
-    advertise: Annotated[
-        str,
-        Meta(extra_json_schema={"pattern": f"^\\[?{_HOST}\\]?$"}),
-        doc("The address through which hosts join. Default: that of the responding node."),
-    ] = field(default_factory=str)
-    node: Annotated[
-        Annotated[str, Meta(pattern=f"^{NAME_PATTERN.pattern}$")] | None,
-        doc("Readmit only this member, by name or id. The token then has one use."),
-        hint("use a name or id from gpulayer node list"),
-    ] = None
-
-    def __post_init__(self) -> None:
-        if (host := self.advertise.strip("[]")) and not re.fullmatch(_HOST, host):
-            raise invalid(
-                "advertise", f"{shown(host)} is not an address or a host name", "give it without a port, as in 10.0.0.5"
-            )
-        if self.node is not None and self.uses != 1:
-            raise invalid(
-                "uses",
-                f"a join token for one node has one use, not {self.uses}",
-                "omit uses, or omit node to admit new hosts",
-            )
+                raise invalid(key, "only a token with the role invoke can have this", "use that role, or omit it")
 
 
 @operation("GET", "/v1/whoami", role="read", users="all", served_by="any_node")
@@ -120,25 +92,41 @@ async def whoami(request: Request) -> CallerJson:
     }
 
 
-@operation("GET", "/v1/tokens", role="read")
+def may_list(caller: Caller, token: Token) -> bool:
+    return caller.role != "user" or _owns(caller, token)
+
+
+def _owns(caller: Caller, token: Token) -> bool:
+    return token.rules is not None and token.rules.owner == caller.name != ""
+
+
+def _listed(node: NodeFacade, token: Token) -> ListedToken:
+    state, is_key, rules = node.cluster.state, token.role == "invoke", token.rules or KeyRules()
+    spent, day = state.token_ledger.spent.get(token.id, Spent()), day_of(node.cluster.time_utc())
+    return {
+        "id": token.id,
+        "role": token.role,
+        "label": token.label,
+        "job": token.job or None,
+        "user": token.user or rules.owner or None,
+        "max_gpus": quota_of(state, token.owner),
+        "created_at_utc": token.created_at_utc,
+        "uses_left": None,
+        "expires_at_utc": token.expires_at_utc,
+        "node": None,
+        "limits": limits_json(rules.limits) if is_key else None,
+        "own_services_only": rules.is_own_only if is_key else None,
+        "tokens_today": spent_in(spent, "day", day) if is_key else None,
+        "tokens_this_month": spent_in(spent, "month", day) if is_key else None,
+    }
+
+
+@operation("GET", "/v1/tokens", role="read", users="all")
 async def tokens(request: Request) -> TokensJson:
-    """List the API tokens and join tokens, without their secrets."""
-    state = node_of(request).cluster.state
-    found: list[ListedToken] = [
-        {
-            "id": token.id,
-            "role": token.role,
-            "label": token.label,
-            "job": token.job or None,
-            "user": token.user or None,
-            "max_gpus": quota_of(state, token.owner),
-            "created_at_utc": token.created_at_utc,
-            "uses_left": None,
-            "expires_at_utc": token.expires_at_utc,
-            "node": None,
-        }
-        for token in state.tokens.values()
-    ]
+    """List the API tokens, gateway keys and join tokens, without their secrets. A user gets only their own keys."""
+    node, caller = node_of(request), caller_of_request(request)
+    state = node.cluster.state
+    found = [_listed(node, token) for token in state.tokens.values() if may_list(caller, token)]
     found += [
         {
             "id": token.id,
@@ -151,17 +139,29 @@ async def tokens(request: Request) -> TokensJson:
             "uses_left": token.uses_left,
             "expires_at_utc": token.expires_at_utc,
             "node": state.nodes[token.node].name if token.node is not None else None,
+            "limits": None,
+            "own_services_only": None,
+            "tokens_today": None,
+            "tokens_this_month": None,
         }
         for token in state.join_tokens.values()
+        if caller.role != "user"
     ]
     return {"tokens": sorted(found, key=lambda token: (token["created_at_utc"], token["id"]))}
 
 
-@operation("POST", "/v1/tokens", role="admin", responses={201: Content(json=NewTokenJson)}, errors=(409, 507))
+@operation(
+    "POST", "/v1/tokens", role="submit", users="all", responses={201: Content(json=NewTokenJson)}, errors=(409, 507)
+)
 async def create_token(request: Request, body: TokenRequestBody) -> Response:
-    """Create an API token or, with the role invoke, a gateway key."""
-    node = node_of(request)
+    """Create an API token or, with the role invoke, a gateway key.
+
+    Only an admin can create more than a key for their own services.
+    """
+    node, caller = node_of(request), caller_of_request(request)
     role, label = body.role, body.label
+    if caller.role != "admin" and (role != "invoke" or body.user not in (None, caller.name) or not caller.name):
+        raise _needs_admin(caller, "create a token for the API, or a key for somebody else")
     if (
         body.job
         and body.job in node.cluster.state.jobs
@@ -171,16 +171,21 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
     if role == "user" and body.user in ("root", admin_name(os.geteuid())):
         problem = f"{body.user} is the name of the unix socket's admin, whose secrets the token could use"
         raise Refused(f"user: {problem}", hint="choose another name", field="user")
+    rules = _rules(node.cluster.state, caller, body) if role == "invoke" else None
+    expires_at_utc = None if body.lasts_seconds is None else time.time() + body.lasts_seconds
+    if caller.role != "admin" and caller.expires_at_utc is not None:
+        expires_at_utc = min(caller.expires_at_utc, expires_at_utc or math.inf)
     secret = "gpl_" + token_urlsafe(32)
-    token_id, digest = _new_token_id(), sha256(secret.encode()).hexdigest()
+    token_id, digest = new_token_id(), sha256(secret.encode()).hexdigest()
     command = CreateToken(
         token=token_id,
         role=role,
         digest=digest,
         label=label,
         job=body.job or "",
-        user=body.user or "",
-        expires_at_utc=None if body.lasts_seconds is None else time.time() + body.lasts_seconds,
+        user="" if rules else body.user or "",
+        rules=rules,
+        expires_at_utc=expires_at_utc,
         max_gpus_milli=None if body.max_gpus is None else round(body.max_gpus * MILLI),
     )
     await node.cluster.propose(command)
@@ -189,111 +194,63 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
         "role": role,
         "label": label,
         "job": body.job,
-        "user": body.user,
-        "max_gpus": quota_of(node.cluster.state, body.user or token_owner(token_id)),
+        "user": rules.owner if rules else body.user,
+        "max_gpus": quota_of(node.cluster.state, command.user or token_owner(token_id)),
         "expires_at_utc": command.expires_at_utc,
         "token": secret,
     }
     return json_response(document, 201, {"Cache-Control": "no-store"})
 
 
-@operation(
-    "POST", "/v1/join-tokens", role="admin", responses={201: Content(json=NewJoinTokenJson)}, errors=(404, 409, 507)
-)
-async def create_join_token(request: Request, body: JoinTokenRequestBody) -> Response:
-    """Create a token that admits new hosts, or readmits one member."""
-    node = node_of(request)
-    member = _member(node, body.node) if body.node is not None else None
-    host, port = _seed(node, body.advertise.strip("[]"))
-    authority = node.cluster.state.authority
-    if authority is None:
-        raise Refused(
-            "this cluster has no certificate authority yet, so no node can join",
-            hint="restart its daemon to create one",
-        )
-    token = JoinTokenText(secret=token_bytes(32), pin=x509.pin(authority.certificate_pem))
-    token_id = _new_token_id()
-    expires_at_utc = node.cluster.time_utc() + body.lasts_seconds
-    await node.cluster.propose(
-        CreateJoinToken(
-            token=token_id,
-            digest=token.digest,
-            uses=body.uses,
-            expires_at_utc=expires_at_utc,
-            node=member.id if member is not None else None,
-        )
-    )
-    document: NewJoinTokenJson = {
-        "id": token_id,
-        "token": token.text,
-        "uses_left": body.uses,
-        "expires_at_utc": expires_at_utc,
-        "seed": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
-        "bind": _bind_for(host),
-        "node": member.name if member is not None else None,
-    }
-    return json_response(document, 201, {"Cache-Control": "no-store"})
-
-
-def _member(node: NodeFacade, named: str) -> Node:
-    """Resolve the member that a token shall readmit. Raises NotFound, or InvalidRequest for an ambiguous prefix."""
-    nodes = node.cluster.state.nodes
-    member = nodes[resolve_node({id: each.name for id, each in nodes.items()}, named)]
-    if member.id == node.node_id:
-        raise Refused(
-            f"{member.name} has the log and issues its own certificate, so it needs no token",
-            hint="start it with its previous options",
-        )
-    return member
-
-
-def _seed(node: NodeFacade, advertise: str) -> tuple[str, int]:
-    """Return the host and peer port through which a new node joins."""
-    own = node.peers.table().nodes[node.node_id].peer_address
-    if own is None:
-        raise Refused(f"{node.node_name} does not listen for other nodes", hint="start its daemon with gpulayer up")
-    if advertise:
-        if own.is_usable_elsewhere and _bind_for(advertise) is None:
-            raise Refused(
-                f"other hosts reach {node.node_name} at {own.host}, so a joining node cannot use a loopback address",
-                hint=(
-                    "omit --advertise; for a second node on this host, add --data-dir DIR, --api-port 0 and "
-                    "--peer-port 0 to the printed command"
-                ),
-            )
-        return advertise, own.port
-    if not own.is_usable_elsewhere:
-        raise Refused(
-            f"{node.node_name} listens on {own.host}, which other hosts cannot reach",
-            hint=(
-                "restart it with gpulayer up --bind 0.0.0.0; for a cluster on this host alone, run gpulayer token "
-                "create --join --advertise 127.0.0.1"
-            ),
-        )
-    return own.host, own.port
-
-
-def _bind_for(host: str) -> str | None:
-    """Return the address that a joining node must bind for a cluster at `host`, or None for the default, loopback."""
-    try:
-        address = ip_address(host)
-    except ValueError:
-        return None if host == "localhost" else "0.0.0.0"
-    if address.is_loopback:
+def _rules(state: ClusterState, caller: Caller, body: TokenRequestBody) -> KeyRules | None:
+    """Return the rules of a new key, or None for a plain key in a cluster that still has older nodes."""
+    owner, is_admin, limits = body.user or caller.name, caller.role == "admin", body.applied_to(Limits())
+    job = state.live_job_named(body.job or "")
+    if job is not None and job.owner != owner:
+        if not is_admin:
+            raise _needs_admin(caller, f"create a key for {job.name}, which belongs to {job.owner or 'nobody'}")
+        if job.spec.private:
+            problem = f"{job.name} is private, so only a key of its owner opens it"
+            raise Refused(problem, hint=f"add --user {job.owner}", field="job")
+    is_plain = is_admin and (body.user, body.lasts_seconds, limits) == (None, None, Limits())
+    if is_plain and state.feature_level < level_of("Token.rules"):
         return None
-    return "::" if address.version == 6 else "0.0.0.0"
+    return KeyRules(owner=owner, is_own_only=not is_admin, limits=limits)
 
 
-@operation("DELETE", "/v1/tokens/{token_id}", role="admin", responses={204: Content()}, errors=(404, 507))
+def _needs_admin(caller: Caller, action: str) -> PermissionDenied:
+    parameters = {"role": caller.role, "needed": "admin"}
+    text = f"the role admin is needed to {action}, but this caller has {caller.role}"
+    return PermissionDenied(text, hint="ask an admin to do this for you", parameters=parameters)
+
+
+@operation("POST", "/v1/tokens/{token_id}", role="submit", users="all", errors=(404, 409, 507))
+async def update_token(request: Request, body: LimitsBody) -> ListedToken:
+    """Change the limits of a gateway key. Only an admin can change a key that an admin has created."""
+    node, caller = node_of(request), caller_of_request(request)
+    key = node.cluster.state.tokens.get(TokenId(request.path_params["token_id"]))
+    if caller.role != "admin" and not (key and key.rules and key.rules.is_own_only and _owns(caller, key)):
+        raise _needs_admin(caller, "change a key that the caller has not created")
+    if key is None or key.role != "invoke":
+        problem = f"there is no gateway key {shown(request.path_params['token_id'])}"
+        raise NotFound(problem, hint="gpulayer token list shows the ids; keys have the role invoke")
+    limits = body.applied_to((key.rules or KeyRules()).limits)
+    await node.cluster.propose(SetLimits(token=key.id, limits=limits))
+    return _listed(node, node.cluster.state.tokens.get(key.id, key))
+
+
+@operation("DELETE", "/v1/tokens/{token_id}", role="submit", users="all", responses={204: Content()}, errors=(404, 507))
 async def revoke_token(request: Request) -> Response:
-    """Revoke an API token or a join token."""
-    node = node_of(request)
+    """Revoke a token. Only an admin can revoke more than their own gateway keys."""
+    node, caller = node_of(request), caller_of_request(request)
     token_id = TokenId(request.path_params["token_id"])
+    if caller.role != "admin" and not ((key := node.cluster.state.tokens.get(token_id)) and _owns(caller, key)):
+        raise _needs_admin(caller, "revoke anything but the caller's own keys")
     if token_id not in node.cluster.state.tokens and token_id not in node.cluster.state.join_tokens:
         raise NotFound(f"there is no token {shown(token_id)}", hint="gpulayer token list shows the ids")
     await node.cluster.propose(RevokeToken(token=token_id))
     return Response(status_code=204)
 
 
-def _new_token_id() -> TokenId:
+def new_token_id() -> TokenId:
     return TokenId("t-" + token_hex(4))

@@ -36,14 +36,14 @@ ROWS_MAX = 200_000
 # How long a report waits for missing records.
 FILL_SECONDS_MAX = 5.0
 _UTC_MAX = 2**35
-_Time = Annotated[float, Meta(ge=0, le=_UTC_MAX), hint("use UTC seconds, from 1970 on")]
+Time = Annotated[float, Meta(ge=0, le=_UTC_MAX), hint("use UTC seconds, from 1970 on")]
 _Milliseconds = Annotated[int, Meta(ge=0, le=2**62)]
 _DIMENSION = f"(?:{'|'.join(DIMENSIONS)})"
 
 
 class _Query(Struct, frozen=True):
-    since_utc: Annotated[_Time, doc("Default: 7 days before the end.")] | None = None
-    until_utc: Annotated[_Time, doc("Default and limit: now.")] | None = None
+    since_utc: Annotated[Time, doc("Default: 7 days before the end.")] | None = None
+    until_utc: Annotated[Time, doc("Default and limit: now.")] | None = None
     by: Annotated[
         str,
         Meta(pattern=f"^{_DIMENSION}(?:,{_DIMENSION})*$", description="Dimensions, separated by commas."),
@@ -56,10 +56,7 @@ async def usage(request: Request, query: _Query) -> Response:
     """Report the GPU-hours that jobs held in a window of time."""
     node = node_of(request)
     now_utc = node.cluster.time_utc()
-    if query.since_utc is not None and query.until_utc is not None and query.since_utc > query.until_utc:
-        raise invalid("since_utc", f"{shown(query.since_utc)} is after until_utc", "give a start before the end")
-    until_utc = now_utc if query.until_utc is None else min(query.until_utc, now_utc)
-    since_utc = max(0.0, until_utc - DEFAULT_SECONDS) if query.since_utc is None else min(query.since_utc, until_utc)
+    since_utc, until_utc = window_of(query.since_utc, query.until_utc, now_utc)
     window = to_ms(since_utc), to_ms(until_utc)
     fields = list(dict.fromkeys([*(field for name in query.by.split(",") for field in DIMENSIONS[name]), "model"]))
     totals = await node.usage.totals(window, fields, to_ms(now_utc))
@@ -69,6 +66,14 @@ async def usage(request: Request, query: _Query) -> Response:
         totals = await node.usage.totals(window, fields, to_ms(now_utc))
     body = await trio.to_thread.run_sync(lambda: msgspec.json.encode(report(totals, window, fields)))
     return Response(body, media_type=JSON)
+
+
+def window_of(since_utc: float | None, until_utc: float | None, now_utc: float) -> tuple[float, float]:
+    """Fill in the defaults of a report's window, and end it at the present. Raises InvalidRequest."""
+    if since_utc is not None and until_utc is not None and since_utc > until_utc:
+        raise invalid("since_utc", f"{shown(since_utc)} is after until_utc", "give a start before the end")
+    end_utc = now_utc if until_utc is None else min(until_utc, now_utc)
+    return max(0.0, end_utc - DEFAULT_SECONDS) if since_utc is None else min(since_utc, end_utc), end_utc
 
 
 def report(totals: Totals, window: Period, fields: Sequence[str], rows_max: int = ROWS_MAX) -> UsageJson:

@@ -27,7 +27,7 @@ _ERROR_BYTES_MAX = 2**16
 def chat(model: str, /, *message: str, system: str | None = None, connection: Connection = LOCAL) -> None:
     """Talk to a served model. Each line is a message, and Ctrl-D ends the conversation.
 
-    It uses the key in $GPULAYER_KEY. Without one, an admin gets a key that is revoked afterwards.
+    It uses the key in $GPULAYER_KEY. Without one, the model's owner or an admin gets a key that is revoked afterwards.
 
     Parameters
     ----------

@@ -7,9 +7,11 @@ import shlex
 import sys
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
 from gpulayer.cli.arrays import progress_text
+from gpulayer.cli.commands.routes import print_routes
 from gpulayer.cli.commands.status import print_events
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, whole_job
@@ -35,7 +37,7 @@ from gpulayer.cli.render import (
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
-from gpulayer.model.errors import NotFound
+from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.units import counted, format_duration, parse_duration
 
 if TYPE_CHECKING:
@@ -154,6 +156,11 @@ def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connecti
         return
     is_served = found.get("gateway") and found["state"] not in (*ENDED_STATES, "stopping")
     print_status(found, count, url_lines(handle, wait=False) if is_served else ())
+    if is_served and (gateway := found["gateway"]) and gateway["models"]:
+        with suppress(GpulayerError):  # an earlier release has no routes
+            if routes := connection.client().routes(found["id"]):
+                print_line()
+                print_routes(routes)
 
 
 def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()) -> None:
@@ -249,6 +256,7 @@ def _gateway_text(gateway: JobGateway) -> str:
     return pairs(
         balance=gateway["balance"],
         public="yes" if gateway["public"] else None,
+        private="yes" if gateway.get("private") else None,  # absent from the responses of earlier releases
         keep_prefix="yes" if gateway["keep_prefix"] else None,
         hold_timeout=format_duration(gateway["hold_timeout_seconds"]),
         drain_timeout=format_duration(gateway["drain_timeout_seconds"]),

@@ -1,4 +1,4 @@
-"""gpulayer token create, list and revoke, and gpulayer whoami."""
+"""gpulayer token create, list, update and revoke, and gpulayer whoami."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.key_limits import NO_LIMITS, LimitOptions, limits_text
 from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table, utc
@@ -35,6 +36,7 @@ def token_create(
     lasts: Annotated[str | None, Parameter(name="--for")] = None,
     advertise: str | None = None,
     node: str | None = None,
+    limits: LimitOptions = NO_LIMITS,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
@@ -48,9 +50,11 @@ def token_create(
     role
         Create an API token. user can view the cluster, and run and manage its own unprivileged jobs. read can view the
         status and logs of all jobs. submit can also submit, change and enter any job. admin can do everything. invoke
-        can only call exposed services through the gateway.
+        is a key, which can only call exposed services through the gateway. Without the role admin, you can create
+        only keys, and they reach only your own services.
     user
-        The person who holds the token, and owns its jobs and secrets. Required with --role user.
+        The person who holds the token, and owns its jobs and secrets. Required with --role user. A key's tokens
+        are counted for this person, who by default is you.
     max_gpus
         Set the quota of that owner: the most GPUs that their jobs may hold together.
     job
@@ -70,6 +74,9 @@ def token_create(
     """
     if job is not None and role != "invoke":
         raise InvalidRequest("--job requires --role invoke", hint="use --role invoke, or remove --job")
+    given = limits.given()
+    if given and role != "invoke":
+        raise InvalidRequest("only a key can have limits", hint="use --role invoke, or remove the limits")
     client = connection.client()
     if join:
         if role is not None or label:
@@ -93,22 +100,29 @@ def token_create(
         raise InvalidRequest("--uses, --advertise and --node require --join", hint="add --join, or remove them")
     if role == "user" and user is None:
         raise InvalidRequest("--role user requires --user", hint="name the person, as in --user alice")
-    if role == "invoke" and (user is not None or lasts is not None or max_gpus is not None):
-        raise InvalidRequest("--role invoke cannot be combined with --user, --for or --max-gpus", hint="remove them")
+    if role == "invoke" and max_gpus is not None:
+        raise InvalidRequest("--role invoke cannot be combined with --max-gpus", hint="remove --max-gpus")
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
-    made = client.create_token(role, label, job=job, user=user, lasts_seconds=lasts_seconds, max_gpus=max_gpus)
+    made = client.create_token(role, label, job=job, user=user, lasts_seconds=lasts_seconds, max_gpus=max_gpus, **given)
     if json:
         print_json(made)
         return
     print_line(made["token"])
-    scope = f" for {'all services' if job is None else f'service {job}'}" if role == "invoke" else ""
-    scope += f" for {user}" if user else ""
+    scope = f" for {_services_of(client, job)}" if role == "invoke" else ""
+    scope += "" if not user else f", held by {user}" if role == "invoke" else f" for {user}"
     scope += "" if made.get("max_gpus") is None else f", with a GPU quota of {made['max_gpus']:g}"
-    scope += "" if lasts is None or made["expires_at_utc"] is None else f", until {utc(made['expires_at_utc'])}"
+    scope += f", until {utc(expiry)}" if (expiry := made.get("expires_at_utc")) else ""
     note(f"role {made['role']}{scope}; revoke it with: gpulayer token revoke {made['id']}")
-    if user is not None:
+    if user is not None and role != "invoke":
         with suppress(GpulayerError):  # the token exists, so the command has succeeded
             _print_how_to_connect(client, user)
+
+
+def _services_of(client: Client, job: str | None) -> str:
+    with suppress(GpulayerError):  # the key exists, so the command has succeeded
+        if job is None and client.whoami()["role"] != "admin":
+            return "your own services"
+    return "all services" if job is None else f"service {job}"
 
 
 def _print_how_to_connect(client: Client, user: str) -> None:
@@ -152,7 +166,7 @@ def _command_to_join(made: NewJoinTokenJson) -> str:
 
 
 def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
-    """List the API tokens and join tokens, without their secrets."""
+    """List the API tokens, gateway keys and join tokens, without their secrets. A user sees only their own keys."""
     found = connection.client().tokens()
     if json:
         print_json(found)
@@ -165,7 +179,7 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
                 _job_of(token),
                 token.get("user") or "-",
                 utc(token["created_at_utc"]),
-                "; ".join(filter(None, (token["label"], _left_of(token)))),
+                "; ".join(filter(None, (token["label"], _left_of(token), limits_text(token)))),
             )
         )
         for token in found
@@ -174,7 +188,8 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
 
 
 def _job_of(token: ListedToken) -> str:
-    return token.get("job") or ("(all)" if token["role"] == "invoke" else "-")
+    every = "(own)" if token.get("own_services_only") else "(all)"
+    return token.get("job") or (every if token["role"] == "invoke" else "-")
 
 
 def _left_of(token: ListedToken) -> str:
@@ -199,6 +214,22 @@ def whoami(*, json: Json = False, connection: Connection = LOCAL) -> None:
     print_line(
         f"{found['name']}, with the role {found['role']} through {how} {_expiry(found['expires_at_utc'])}".strip()
     )
+
+
+def token_update(
+    token_id: str, /, *, limits: LimitOptions = NO_LIMITS, json: Json = False, connection: Connection = LOCAL
+) -> None:
+    """Change the limits of a gateway key. The others stay as they are.
+
+    Parameters
+    ----------
+    token_id
+        The id from `gpulayer token list`.
+    """
+    if not (given := limits.given()):
+        raise InvalidRequest("nothing to change", hint="add a limit, such as --rpm 60")
+    changed = connection.client().update_token(token_id, **given)
+    print_json(changed) if json else note(f"key {token_id}: {limits_text(changed) or 'no limits'}")
 
 
 def token_revoke(token_id: str, /, *, connection: Connection = LOCAL) -> None:

@@ -13,6 +13,7 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, needing_current_version, parse_time
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table, print_wrapped
 from gpulayer.cli.spreadsheet import csv_line
+from gpulayer.cli.token_report import print_token_csv, print_token_table
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted, format_duration
 
@@ -29,12 +30,13 @@ def usage(
     *,
     since: str | None = None,
     until: str | None = None,
-    by: Annotated[tuple[str, ...], Parameter(negative=(), show_default=False)] = ("job", "node"),
+    by: Annotated[tuple[str, ...], Parameter(negative=(), show_default=False)] = (),
+    tokens: bool = False,
     csv: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> int:
-    """Report the GPU-hours that jobs held, for each GPU model.
+    """Report the GPU-hours that jobs held, for each GPU model, or the tokens of served models.
 
     Exits with 1 if the report is incomplete, and names the missing periods on stderr.
 
@@ -45,7 +47,10 @@ def usage(
     until
         An age or a UTC time, which is excluded. Default: now.
     by
-        Group by job, name, owner, node or model, or several with commas. Default: job,node.
+        Group by job, name, owner, node or model, or several with commas. Default: job,node. With --tokens: key,
+        owner, model, hour or day, and the default is owner,model.
+    tokens
+        Report input, cached and output tokens, and the GPU-hours per million tokens.
     csv
         Print CSV for a spreadsheet.
     """
@@ -56,8 +61,15 @@ def usage(
         raise InvalidRequest(f"--since {since} is in the future", hint="give an age such as 30d, or an earlier time")
     if since_utc is not None and until_utc is not None and since_utc > until_utc:
         raise InvalidRequest(f"--since {since} is after --until {until}", hint="give a start before the end")
+    if tokens:
+        with needing_current_version("token counts"):
+            counts = connection.client().token_usage(
+                since_utc=since_utc, until_utc=until_utc, by=by or ("owner", "model")
+            )
+        (print_json if json else print_token_csv if csv else print_token_table)(counts)
+        return 0
     with needing_current_version("usage reports"):
-        report = connection.client().usage(since_utc=since_utc, until_utc=until_utc, by=by)
+        report = connection.client().usage(since_utc=since_utc, until_utc=until_utc, by=by or ("job", "node"))
     if json:
         print_json(report)
     elif csv:

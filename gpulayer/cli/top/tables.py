@@ -16,7 +16,7 @@ from gpulayer.cli.layout import Cell, Column, Line, Part, Style, Table
 from gpulayer.cli.render import first_of, job_state, reason_sentence
 from gpulayer.cli.top.paint import LEVELS
 from gpulayer.client.waits import ENDED_STATES
-from gpulayer.model.units import counted, format_duration
+from gpulayer.model.units import counted, format_duration, format_latency
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.node_types import NodeDevice
@@ -63,6 +63,8 @@ _JOB_COLUMNS = (
     Column("USE", is_number=True, hide_order=7),
     Column("REQ/S", is_number=True, hide_order=8),
     Column("ERR/S", is_number=True, hide_order=4),
+    Column("TOK/S", is_number=True, hide_order=4),
+    Column("TTFT", is_number=True, hide_order=3),
     Column("RESTARTS", is_number=True, hide_order=2),
     Column("AGE", is_number=True, hide_order=3),
     Column("NODE", width_min=12, hide_order=1, is_name=True),
@@ -242,6 +244,9 @@ class Tables:
             _mean_use(gpus),
             _rate(rate["requests_per_second"]) if rate else "",
             (_rate(rate["errors_per_second"]), "bad" if rate["errors_per_second"] else "") if rate else "",
+            # Both are absent from the responses of earlier releases.
+            _rate(rate["tokens_per_second"]) if rate and rate.get("tokens_per_second") else "",
+            format_latency(seconds) if rate and (seconds := rate.get("first_token_seconds")) else "",
             str(job["restarts"] or ""),
             self._age(job["submitted_at_utc"]),
             first_of(job["node"], job["nodes"]),

@@ -21,6 +21,8 @@ from gpulayer.model.ids import JobId, NodeId
 # Another node's nearest step ends up to half a step later, and the node needs a moment to record and announce it.
 DELAY_SECONDS: Final = STEP_SECONDS / 2 + 1
 JOBS_MAX: Final = 32
+# Over which the targets of a route are compared.
+RECENT_STEPS: Final = 60
 
 _Steps: TypeAlias = Annotated[int, Meta(ge=0, le=STEPS_MAX)]
 _Replicas: TypeAlias = Annotated[list[float], Meta(min_length=len(NO_REPLICAS), max_length=len(NO_REPLICAS))]
@@ -88,6 +90,11 @@ class JobTotals:
                     before = totals.get(end - age)
                     totals[end - age] = array("d", row if before is None else list(map(add, before, row)))
         self._fetched[node] = end - min(pending, lacking)
+
+    def recent_traffic(self, end: int) -> Row:
+        """Return the sum of the RECENT_STEPS steps up to `end`."""
+        rows = [row for step, row in self._traffic.items() if end - RECENT_STEPS < step <= end]
+        return [sum(column) for column in zip(NO_TRAFFIC, *rows, strict=True)]
 
     def series(self, end: int, *, known: range, is_exposed: bool) -> Mapping[str, Series]:
         """Return the STEPS_MAX steps up to `end`, and forget older ones.

@@ -81,6 +81,12 @@ def job_series(replicas: Sequence[Row | None], traffic: Sequence[Row | None]) ->
     }
 
 
+def traffic_summary(row: Row, step_seconds: float) -> tuple[int, int, float | None, float | None, float | None]:
+    """Return the requests, the errors, the median and 95th percentile, and the median first byte of a sum of rows."""
+    durations = quantile(row[_DURATION], 0.5), quantile(row[_DURATION], 0.95)
+    return round(row[0] * step_seconds), round(row[1] * step_seconds), *durations, quantile(row[_FIRST_BYTE], 0.5)
+
+
 def quantile(counts: Row, part: float) -> float | None:
     """Estimate a quantile by linear interpolation within its bucket. Beyond the last bound, return that bound."""
     totals = list(accumulate(counts))

@@ -25,8 +25,10 @@ from gpulayer.core.cluster import (
     holds,
     idle_gpus,
     images,
+    keys,
     lost_nodes,
     maintenance,
+    model_routes,
     moves,
     node_blocks,
     plans,
@@ -39,6 +41,7 @@ from gpulayer.core.cluster import (
     scaling,
     secrets,
     submission,
+    token_counts,
     updates,
 )
 from gpulayer.core.cluster import commands as cmd
@@ -194,6 +197,14 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return quota_changes.set_quota(state, command)
         case cmd.SetPolicy():
             return policy.set_policy(state, command)
+        case cmd.SetLimits():
+            return keys.set_limits(state, command)
+        case cmd.SetRoute():
+            return model_routes.set_route(state, command)
+        case cmd.RemoveRoute():
+            return model_routes.remove_route(state, command)
+        case cmd.CountTokens():
+            return token_counts.count_tokens(state, command)
         case cmd.MakeRoom():
             return preemption.make_room(state, command)
         case cmd.Defragment():

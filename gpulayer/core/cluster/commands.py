@@ -15,6 +15,8 @@ from gpulayer.model.cluster import Claim, Role
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
 from gpulayer.model.image import ImagePin
 from gpulayer.model.job import JobSpec
+from gpulayer.model.keys import Batch, KeyRules, Limits
+from gpulayer.model.model_route import ModelRoute
 from gpulayer.model.node import Accelerator, Capabilities
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.replica import DeviceShare, Outcome, Reason
@@ -550,6 +552,30 @@ class CreateToken(Struct, frozen=True, kw_only=True):
     expires_at_utc: float | None = None
     max_gpus_milli: int | None = None
     """Also set the quota of the token's owner."""
+    rules: KeyRules | None = None
+
+
+class SetLimits(Struct, frozen=True, kw_only=True):
+    """Replace the limits of a gateway key."""
+
+    token: TokenId
+    limits: Limits
+
+
+class SetRoute(Struct, frozen=True, kw_only=True):
+    """Create or replace a route."""
+
+    route: ModelRoute
+
+
+class RemoveRoute(Struct, frozen=True, kw_only=True):
+    name: str
+
+
+class CountTokens(Struct, frozen=True, kw_only=True):
+    """Add the gateways' counts to the token ledger. A batch that it already has is skipped."""
+
+    batches: tuple[Batch, ...]
 
 
 class SetQuota(Struct, frozen=True, kw_only=True):
@@ -643,6 +669,10 @@ Command: TypeAlias = (
     | EndMoves
     | ReportIdleGpus
     | SetPolicy
+    | SetLimits
+    | SetRoute
+    | RemoveRoute
+    | CountTokens
 )
 
 

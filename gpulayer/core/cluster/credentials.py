@@ -22,9 +22,9 @@ from gpulayer.core.cluster.commands import (
     UseKey,
 )
 from gpulayer.core.cluster.key_rotation import reaches_removed_node
+from gpulayer.core.cluster.keys import surplus_key, without_expired_keys
 from gpulayer.core.cluster.quota_changes import set_quota
 from gpulayer.model.cluster import ROLES, ClusterState, Token
-from gpulayer.model.gateway import KEYS_MAX
 from gpulayer.model.ids import NAME_PATTERN, TokenId
 from gpulayer.model.owners import USER_PATTERN
 from gpulayer.model.trust import JOIN_SECONDS_MAX, JOIN_USES_MAX, GossipKey, JoinToken, KeyRing, Rotation
@@ -149,13 +149,6 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
         )
     if not USER_PATTERN.fullmatch(command.user) if command.user else command.role == "user":
         return rejected(state, "invalid_request", "the token needs a valid user name", "use --user NAME")
-    if command.role == "invoke" and sum(token.role == "invoke" for token in state.tokens.values()) >= KEYS_MAX:
-        return rejected(
-            state,
-            "refused",
-            f"the cluster has {KEYS_MAX} invoke tokens, which is the limit",
-            "revoke unused ones with gpulayer token revoke",
-        )
     wrong = _reject_invalid_token(state, command.token, command.digest)
     if wrong is not None:
         return wrong
@@ -168,8 +161,11 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
         user=command.user,
         expires_at_utc=command.expires_at_utc,
         created_at_utc=state.time_utc,
+        rules=command.rules,
     )
-    created = replace(state, tokens={**state.tokens, token.id: token})
+    created = replace(state, tokens={**without_expired_keys(state).tokens, token.id: token})
+    if token.role == "invoke" and (wrong_count := surplus_key(created, token)) is not None:
+        return Applied(state=state, result=wrong_count)
     label = f" ({token.label})" if token.label else ""
     scope = f" for service {token.job}" if token.job else f" for {token.user}" if token.user else ""
     event = event_of(created, "token.created", f"token {token.id}{label} with role {token.role} created{scope}")

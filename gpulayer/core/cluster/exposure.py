@@ -1,17 +1,23 @@
-"""Keep model names and relayed ports unique among live services, and bound the number of exposed services."""
+"""Keep model names and relayed ports unique among live services, and bound the size of the gateways' catalog."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.gateway import EXPOSED_MAX
+from gpulayer.model.gateway import CATALOG_BYTES_MAX, EXPOSED_MAX
 from gpulayer.model.ids import JobId
 from gpulayer.model.job import JobSpec
 
 # Below this feature level, a node cannot decode a specification that relays a port in the default range of $PORT.
 CONFIGURED_PORTS_LEVEL = 2
 DEFAULT_SERVICE_PORTS = range(20000, 30000)
+# Nor can it decode a specification with more models than this.
+OLD_MODELS_MAX = 8
+# The most that each takes in the catalog, without the names of models.
+_SERVICE_BYTES, _KEY_BYTES, _RULES_BYTES, _ROUTE_BYTES = 1300, 180, 330, 100
 
 
 def check_relayed_port(port: int | None, service_ports: range, feature_level: int) -> None:
@@ -32,15 +38,18 @@ def exposure_conflict(state: ClusterState, job: JobId, spec: JobSpec) -> Rejecte
     """Return a rejection if the job cannot be exposed as `spec` asks."""
     if not spec.is_exposed:
         return None
-    exposed = 0
+    if len(spec.models) > OLD_MODELS_MAX and state.feature_level < CONFIGURED_PORTS_LEVEL:
+        message = f"a service can have only {OLD_MODELS_MAX} models until every node runs 0.3.0 or later"
+        return Rejected(code="refused", message=message, hint="upgrade the other nodes first")
+    exposed, models = 0, set(spec.models)
     for other in state.job_table.active.values():
         if other.id == job:
             continue
         claims = _claims(other)
         exposed += any(claim.is_exposed for claim in claims)
         for claim in claims:
-            for model in spec.models:
-                if model in claim.models:
+            for model in claim.models:
+                if model in models:
                     return _taken(f"model {model} is already served by", "--model", other, claim)
             if spec.expose_port is not None and spec.expose_port == claim.expose_port:
                 return _taken(f"port {spec.expose_port} is already relayed to", "--expose-port", other, claim)
@@ -50,7 +59,30 @@ def exposure_conflict(state: ClusterState, job: JobId, spec: JobSpec) -> Rejecte
             message=f"cannot expose {spec.name}: {exposed} services are exposed, and the limit is {EXPOSED_MAX}",
             hint="cancel an exposed service first",
         )
-    return None
+    return catalog_overflow(state, job, spec)
+
+
+def catalog_overflow(state: ClusterState, job: JobId | None = None, spec: JobSpec | None = None) -> Rejected | None:
+    """Return a rejection if the catalog could outgrow a frame, once `job` has `spec`. Level 1 cannot reach this."""
+    specs = {each.id: _claims(each) for each in state.job_table.active.values()}
+    if job is not None and spec is not None:
+        specs[job] = [*specs.get(job, ()), spec]
+    exposed = [claims for claims in specs.values() if any(claim.is_exposed for claim in claims)]
+    # An update lists the models of two revisions.
+    size = sum(_SERVICE_BYTES + 2 * max(_bytes_of(claim.models) for claim in claims) for claims in exposed)
+    for key in state.tokens.values():
+        if key.role == "invoke":
+            size += _KEY_BYTES + (0 if key.rules is None else _RULES_BYTES + _bytes_of(key.rules.limits.models))
+    for route in state.routes.values():
+        size += _ROUTE_BYTES + _bytes_of((route.name, *route.fallbacks, *(name for name, _ in route.targets)))
+    if size <= CATALOG_BYTES_MAX:
+        return None
+    message = f"the gateways' list of models, keys and routes would exceed {CATALOG_BYTES_MAX} bytes"
+    return Rejected(code="refused", message=message, hint="remove some of them, or use shorter model names")
+
+
+def _bytes_of(names: Iterable[str]) -> int:
+    return sum(len(name.encode()) + 2 for name in names)
 
 
 def _claims(job: Job) -> list[JobSpec]:

@@ -7,24 +7,42 @@ from hashlib import blake2b
 
 from gpulayer.core.views.gossiped_jobs import KnownJob, known_jobs
 from gpulayer.model.address import Address
-from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.cluster import ClusterState, Job, Token
 from gpulayer.model.gateway import AWAITED_MAX, TEXT_BYTES_MAX, Catalog, ExposedService, GatewayKey, Route, Target
 from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.keys import KeyRules
 from gpulayer.model.node_view import Table
 from gpulayer.model.pool import measured_start, ready_at_utc
 from gpulayer.model.replica import Endpoint
+from gpulayer.model.token_counts import HOUR_SECONDS
+
+_NO_RULES = KeyRules()
 
 
 def catalog_of(state: ClusterState) -> Catalog:
     jobs = [job for job in state.job_table.active.values() if job.spec.is_exposed and job.stopping is None]
     keys = [token for token in state.tokens.values() if token.role == "invoke"]
+    shared = _shared_jobs(state)
     return Catalog(
-        services=tuple(_exposed(job) for job in sorted(jobs, key=lambda job: job.name)),
-        keys=tuple(GatewayKey(digest=key.digest, service=key.job) for key in sorted(keys, key=lambda key: key.id)),
+        services=tuple(_exposed(job, job.id in shared) for job in sorted(jobs, key=lambda job: job.name)),
+        keys=tuple(_key(key) for key in sorted(keys, key=lambda key: key.id)),
+        routes=tuple(route for _, route in sorted(state.routes.items())),
     )
 
 
-def _exposed(job: Job) -> ExposedService:
+def _key(token: Token) -> GatewayKey:
+    rules, expiry = token.rules or _NO_RULES, token.expires_at_utc
+    return GatewayKey(digest=token.digest, service=token.job, id=token.id, expires_at_utc=expiry, rules=rules)
+
+
+def _shared_jobs(state: ClusterState) -> set[str]:
+    """Return the jobs that more than one key has used in this hour or the previous one."""
+    recent = (each for each in state.token_ledger.periods[-2:] if (each.until_hour + 1) * HOUR_SECONDS > state.time_utc)
+    first: dict[str, str] = {}
+    return {job for each in recent for key, _, _, job in each.rows if first.setdefault(job, key) != key}
+
+
+def _exposed(job: Job, is_shared: bool) -> ExposedService:
     spec, failed = job.spec, job.failed_start
     running = {copy.revision for replica in job.replicas for copy in replica.copies if copy.withdrawn is None}
     # Only the newest of them, which bounds the catalog's size.
@@ -52,6 +70,11 @@ def _exposed(job: Job) -> ExposedService:
         start_seconds=math.ceil(measured_start(job) or 0) if spec.min_replicas == 0 else 0,
         ready_at_utc=math.ceil(ready_at_utc(job) or 0) if spec.min_replicas == 0 else 0,
         failed_start="" if failed is None else failed.reason.text.encode()[:TEXT_BYTES_MAX].decode(errors="ignore"),
+        owner=job.owner,
+        is_private=spec.private,
+        is_shared=is_shared,
+        # llama.cpp moves its `timings` to the usage event, which the gateway would hide if it had asked for it.
+        reports_usage=bool(spec.models) and any("llama-server" in word for word in spec.argv),
     )
 
 

@@ -6,8 +6,10 @@ cryptographic: a collision only sends a request to a replica that has not cached
 
 from __future__ import annotations
 
+import json
 import re
 from bisect import bisect_right
+from collections.abc import Mapping
 from hashlib import blake2b
 from itertools import pairwise
 from typing import Any, Final, TypeVar
@@ -19,9 +21,9 @@ from msgspec.json import Decoder
 
 from gpulayer.core.gateway.balancer import NO_HINTS, RoutingHints
 from gpulayer.core.gateway.prefixes import BLOCK_ENDS
+from gpulayer.core.gateway.tally import BYTES_PER_TOKEN
 from gpulayer.model.gateway import Policy
 
-BYTES_PER_TOKEN: Final = 4
 MEDIA_BYTES: Final = 4096
 """An inline image, sound or file counts as this much text, whatever its size."""
 NORMALIZED_BYTES_MAX: Final = 1 << 20
@@ -56,14 +58,21 @@ class _Session(Struct):
     user: str | int | None = None
 
 
-class _Model(Struct):
+class Fields(Struct, gc=False):
+    """What the gateway reads of a JSON request. Only the engine decides which values are valid."""
+
     model: str | None = None
+    stream: Any = None
+    stream_options: Any = None
+    previous_response_id: Any = None
 
 
 _PROMPT: Final = Decoder(_Prompt)
 _RAW_PROMPT: Final = Decoder(_RawPrompt)
 _SESSION: Final = Decoder(_Session)
-_MODEL: Final = Decoder(_Model)
+NO_FIELDS: Final = Fields()
+_FIELDS: Final = Decoder(Fields)
+_OBJECT: Final = Decoder(dict[str, Raw])
 _ENCODER: Final = msgspec.json.Encoder(order="sorted")
 
 _BYTE_ENDS: Final = [tokens * BYTES_PER_TOKEN for tokens in BLOCK_ENDS]
@@ -73,6 +82,7 @@ _MEDIA: Final = [
     re.compile(start + rb"([A-Za-z0-9+/=\\]{%d,})(?=\")" % MEDIA_BYTES) for start in (rb";base64,", rb'"data": ?"')
 ]
 _SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]")
+_NOT_FINITE: Final = re.compile(rb"(?<=[:,\[ \n\t])(?:-?Infinity|NaN)(?=\s{0,64}[,\]}])")
 _BOUNDARY: Final = re.compile(rb';\s*boundary=(?:"([^"]{1,200})"|([^;\s]{1,200}))', re.IGNORECASE)
 _MODEL_PART: Final = re.compile(rb'\n(?i:content-disposition:[^\n]*;[ \t]*name)=(?:"model"|model)[ \t]*[;\r]')
 
@@ -92,14 +102,38 @@ def routing_hints(policy: Policy, body: bytes, session_key: bytes | None) -> Rou
     return RoutingHints(session=int.from_bytes(blake2b(session_key, digest_size=8).digest()) >> 1)
 
 
-def model_of_json(body: bytes) -> str | None:
-    """Return the `model` field of a complete JSON object, or None if it has no such string."""
-    fields = _decode(_MODEL, body)
-    return None if fields is None else fields.model
+def fields_of(body: bytes) -> Fields:
+    """Return the fields of a complete JSON object, or none if it is something else."""
+    return _decode(_FIELDS, body) or NO_FIELDS
+
+
+def with_fields(body: bytes, fields: Mapping[str, object]) -> bytes:
+    """Set fields of a JSON object. The other values keep their bytes, unless the body is not strict JSON."""
+    try:
+        try:
+            return msgspec.json.encode({**_OBJECT.decode(body), **fields})
+        except msgspec.DecodeError:
+            return json.dumps({**json.loads(body), **fields}).encode()
+    except (ValueError, TypeError, RecursionError):
+        return body
+
+
+def estimated_tokens(body: bytes) -> int:
+    return len(_without_media(body)) // BYTES_PER_TOKEN
 
 
 def model_of_multipart(body: bytes, content_type: bytes) -> str | None:
     """Return the `model` field of a form, or None if `body`, which may be its beginning, lacks the whole field."""
+    place = _model_part(body, content_type)
+    return None if place is None else body[place].decode(errors="replace")
+
+
+def with_model_part(body: bytes, content_type: bytes, model: str) -> bytes:
+    place = _model_part(body, content_type)
+    return body if place is None else body[: place.start] + model.encode() + body[place.stop :]
+
+
+def _model_part(body: bytes, content_type: bytes) -> slice | None:
     boundary = _BOUNDARY.search(content_type)
     if boundary is None:
         return None
@@ -108,15 +142,19 @@ def model_of_multipart(body: bytes, content_type: bytes) -> str | None:
     while start >= 0 and (end := body.find(delimiter, start + 1)) >= 0:
         blank = body.find(b"\r\n\r\n", start, min(end, start + PART_HEADER_BYTES_MAX))
         if blank >= 0 and _MODEL_PART.search(body, start, blank + 2):
-            return body[blank + 4 : end].decode(errors="replace")
+            return slice(blank + 4, end)
         start = end
     return None
 
 
+def _without_media(body: bytes) -> bytes:
+    for pattern in _MEDIA if len(body) > MEDIA_BYTES else ():
+        body = pattern.sub(_media_placeholder, body)
+    return body
+
+
 def _prompt_hints(body: bytes) -> RoutingHints:
-    if len(body) > MEDIA_BYTES:
-        for pattern in _MEDIA:
-            body = pattern.sub(_media_placeholder, body)
+    body = _without_media(body)
     # Encoding again removes differences of key order, spacing and escaping between the turns of a conversation.
     fields = _decode(_PROMPT, body) if len(body) <= NORMALIZED_BYTES_MAX else _decode(_RAW_PROMPT, body)
     if fields is None:
@@ -141,6 +179,7 @@ def _decode(decoder: Decoder[_T], body: bytes) -> _T | None:
             return decoder.decode(body)
         except msgspec.DecodeError:
             # A client that cuts a string within an emoji sends half a surrogate pair, which most servers accept.
-            return decoder.decode(_SURROGATE.sub(rb"\\u4e", body))
+            # So they do with the infinities that Python's json module writes.
+            return decoder.decode(_NOT_FINITE.sub(b"0", _SURROGATE.sub(rb"\\u4e", body)))
     except (msgspec.DecodeError, ValueError, RecursionError):
         return None

@@ -13,13 +13,15 @@ from typing import Literal, TypeAlias
 from gpulayer.model.gateway import EXPOSED_MAX
 from gpulayer.model.histogram import Recorder
 from gpulayer.model.ids import JobId
-from gpulayer.model.traffic import LATENCY_BOUNDS_SECONDS, STATUS_CLASSES, Traffic
+from gpulayer.model.traffic import LATENCY_BOUNDS_SECONDS, STATUS_CLASSES, ModelTraffic, Traffic
 
 Failure: TypeAlias = Literal["replica", "gateway", "cut"]
 
 TCP = STATUS_CLASSES.index("tcp")
 # The exposed services, and as many former ones, which continue their counts if they are exposed again.
 SERVICES_MAX = 2 * EXPOSED_MAX
+# Further models of a service are added up under an empty name, which bounds the metrics.
+MODELS_SHOWN_MAX = 16
 
 
 class TrafficMeter:
@@ -51,12 +53,34 @@ class TrafficMeter:
         self.duration, self.first_byte = Recorder(LATENCY_BOUNDS_SECONDS), Recorder(LATENCY_BOUNDS_SECONDS)
 
 
+class ModelMeter:
+    """One model at one worker, until its next report."""
+
+    __slots__ = ("cached", "estimates", "first_token", "input", "output", "per_token")
+
+    def __init__(self) -> None:
+        self.input = self.cached = self.output = self.estimates = 0
+        self.first_token, self.per_token = Recorder(LATENCY_BOUNDS_SECONDS), Recorder(LATENCY_BOUNDS_SECONDS)
+
+    def traffic(self) -> ModelTraffic:
+        return ModelTraffic(
+            input_tokens=self.input,
+            cached_tokens=self.cached,
+            output_tokens=self.output,
+            estimated_requests=self.estimates,
+            first_token=self.first_token.histogram(),
+            per_token=self.per_token.histogram(),
+        )
+
+
 class TrafficTotals:
     """The sums of the reports of a node's workers."""
 
     def __init__(self) -> None:
         self.by_service: Mapping[JobId, Traffic] = {}
         """Replaced on every change, so a reader may keep it."""
+        self.by_model: Mapping[JobId, Mapping[str, ModelTraffic]] = {}
+        """Also replaced on every change."""
         self.rejected: Counter[str] = Counter()
         """Requests that reached no service, by the gateway's error code."""
 
@@ -68,9 +92,18 @@ class TrafficTotals:
                 totals[job] = totals.get(job, Traffic()) + more
             self.by_service = totals
 
+    def add_models(self, traffic: Mapping[JobId, Mapping[str, ModelTraffic]]) -> None:
+        for job, models in traffic.items():
+            totals = dict(self.by_model.get(job, {}))
+            for model, more in models.items():
+                name = model if model in totals or len(totals) < MODELS_SHOWN_MAX else ""
+                totals[name] = totals.get(name, ModelTraffic()) + more
+            self.by_model = {**self.by_model, job: totals}
+
     def forget_others(self, exposed: frozenset[JobId]) -> None:
         """Beyond SERVICES_MAX, drop the oldest services that are no longer exposed."""
         surplus = len(self.by_service) - SERVICES_MAX
         if surplus > 0:
             dropped = set([job for job in self.by_service if job not in exposed][:surplus])
             self.by_service = {job: each for job, each in self.by_service.items() if job not in dropped}
+            self.by_model = {job: each for job, each in self.by_model.items() if job not in dropped}

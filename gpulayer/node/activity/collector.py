@@ -152,4 +152,5 @@ class SeriesCollector:
             end_utc=(end + 1) * STEP_SECONDS + utc_offset,
             series=totals.series(end, known=known, is_exposed=job.spec.is_exposed),
             missing=tuple(sorted(missing)),
+            recent_traffic=totals.recent_traffic(end),
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping
+from typing import TypeAlias
 
 import trio
 
@@ -17,7 +18,7 @@ from gpulayer.core.activity.rows import Row, gauge_row, replicas_row, traffic_ro
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.model.activity import Activity, GpuUse, ReplicaGpuUse, ServiceRate
 from gpulayer.model.ids import AttemptId, JobId
-from gpulayer.model.traffic import Traffic
+from gpulayer.model.traffic import ModelTraffic, Traffic
 from gpulayer.model.units import MILLI
 from gpulayer.node.activity.reporting import ActivityReporter
 from gpulayer.node.node_context import NodeContext
@@ -27,6 +28,7 @@ from gpulayer.runtime.ticks import next_tick
 
 SAMPLE_SECONDS = 1
 REPORT_SECONDS = 5
+_ByModel: TypeAlias = Mapping[JobId, Mapping[str, ModelTraffic]]
 
 
 class ActivityMonitor:
@@ -36,7 +38,9 @@ class ActivityMonitor:
         self._context, self._inventory = context, host.devices.inventory
         self._shim_pid, self._statuses, self._traffic = host.supervisor.shim_pid, host.agent.statuses, traffic
         self._gpus_of_report, self._gpus_of_step, self._cpu = GpuMeter(), GpuMeter(), CpuMeter()
-        self._totals: deque[tuple[float, Mapping[JobId, Traffic]]] = deque(maxlen=STEP_SECONDS // REPORT_SECONDS)
+        self._totals: deque[tuple[float, Mapping[JobId, Traffic], _ByModel]] = deque(
+            maxlen=STEP_SECONDS // REPORT_SECONDS
+        )
         """The gateway's totals at the latest reports. The oldest is one step old at the next report."""
 
     def replica_gpu_use(self) -> list[ReplicaGpuUse]:
@@ -72,15 +76,24 @@ class ActivityMonitor:
     def _report(self, now: float) -> None:
         totals = self._traffic.by_service
         traffic = traffic_rows(self._totals[0][1], totals, now - self._totals[0][0]) if self._totals else {}
-        self._totals.append((now, totals))
+        services = tuple(self._rate(job, row, now) for job, row in traffic.items())
+        self._totals.append((now, totals, self._traffic.by_model))
         if (step := int(now // STEP_SECONDS) - 1) > self.history.last_step:
             self._record(step, self._gpus_of_step.take(now, time.time()), traffic)
             self.reporter.forget_former_members()
-        services = tuple(
-            ServiceRate(job=job, requests_per_second=round(row[0], 2), errors_per_second=round(row[1], 2))
-            for job, row in traffic.items()
-        )
         self.reporter.publish(Activity(gpus=self._gpus_of_report.take(now, time.time()), services=services))
+
+    def _rate(self, job: JobId, row: Row, now: float) -> ServiceRate:
+        since, _, before = self._totals[0]
+        old, new = (sum(each.get(job, {}).values(), ModelTraffic()) for each in (before, self._traffic.by_model))
+        return ServiceRate(
+            job=job,
+            requests_per_second=round(row[0], 2),
+            errors_per_second=round(row[1], 2),
+            tokens_per_second=round((new.output_tokens - old.output_tokens) / (now - since), 1),
+            streams=new.first_token.count - old.first_token.count,
+            first_token_seconds=round(new.first_token.sum_seconds - old.first_token.sum_seconds, 4),
+        )
 
     def _record(self, step: int, gpus: Iterable[GpuUse], traffic: Mapping[JobId, Row]) -> None:
         history, orders = self.history, self._context.orders

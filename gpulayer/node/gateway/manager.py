@@ -24,8 +24,10 @@ from gpulayer.core.gateway.catalog import routes_of
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.gateway.listeners import listen
 from gpulayer.model.address import Address
+from gpulayer.model.features import level_of
 from gpulayer.model.gateway import GatewayFacts
 from gpulayer.model.job import PORTS_MAX
+from gpulayer.model.keys import UseReport, UseUpdate
 from gpulayer.model.node_view import Table
 from gpulayer.node.config import Config
 from gpulayer.node.gateway.catalog_store import CatalogStore
@@ -50,6 +52,7 @@ RETRY_SECONDS = 2.0
 WARNING_SECONDS = 600.0
 # A smaller range of service ports has none to spare for the chooser.
 SPARE_PORT_FROM = 100
+_USE_LEVEL = level_of("UseReport")
 
 
 class Gateway:
@@ -76,6 +79,7 @@ class Gateway:
         self._port = config.gateway.port
         self._problem = ""
         self._hung_at = -math.inf
+        self._inherited_ports: frozenset[int] = frozenset()
         self._facts = GatewayFacts()
 
     async def run(self) -> None:
@@ -85,6 +89,8 @@ class Gateway:
             for worker in found_in(self._directory):
                 self._watch(nursery, worker)
             await self._wait_for_statuses()
+            statuses = [worker.status for worker in self._workers if worker.status is not None]
+            self._inherited_ports = frozenset(port for status in statuses for port in status.relayed_ports)
             if not self._workers:
                 await self._store.catalog.wait_for(lambda catalog: bool(catalog.services))
             nursery.start_soon(self._follow_routes)
@@ -106,6 +112,8 @@ class Gateway:
                 routes=routes_of(catalog, self._table()) if catalog.services else (),
                 keys=catalog.keys,
                 has_leader=self._context.session.is_current,
+                model_routes=catalog.routes,
+                inherited_ports=self._inherited_ports,
             )
             if routes != self._routes.value:
                 self._routes.set(routes)
@@ -140,6 +148,12 @@ class Gateway:
         if problem or not self._missing():
             self._set_problem(problem)
         wanted = self._current().values()
+        if len(wanted) < len(self._workers):
+            # A successor accepts clients, and binds the TCP ports, only once it has its routes.
+            with trio.move_on_after(START_SECONDS_MAX):
+                await self._workers_changed.wait_for(
+                    lambda _: all(each.status and each.status.updates for each in wanted)
+                )
         for worker in self._workers:
             if worker not in wanted and (worker.status is None or not self._missing()):
                 worker.retire()
@@ -191,14 +205,28 @@ class Gateway:
         self._workers.append(worker)
         nursery.start_soon(run)
 
-    def _receive(self, message: wire.WorkerStatus | wire.Notice) -> None:
+    def _receive(self, message: wire.FromWorker) -> None:
+        if isinstance(message, wire.UseTaken):
+            self._report_use(message.report)
+            return
         if isinstance(message, wire.Notice):
             log.warning(f"gateway.{message.event}", **message.details)
             return
         self._traffic.add(message.traffic, message.rejected)
+        self._traffic.add_models(message.models)
         if message.loads and (leader := self._context.leader) is not None:
             self._context.send(leader, LoadReported(worker=message.pid, loads=message.loads))
         self._publish()
+
+    def _report_use(self, report: UseReport) -> None:
+        if (leader := self._context.leader) is not None:
+            facts = self._context.record(leader).facts
+            if leader == self._context.own or (facts is not None and facts.supported_level >= _USE_LEVEL):
+                self._context.send(leader, report)
+
+    def take_use(self, update: UseUpdate) -> None:
+        for worker in self._workers:
+            worker.give(update)
 
     # --- this node's record ---
 

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 import trio
 
+from gpulayer.model.keys import UseUpdate
 from gpulayer.runtime.process.child_env import without_users_modules
 from gpulayer.runtime.watch import Watch
 from gpulayer.wire import gateway as wire
@@ -26,6 +27,8 @@ DIRECTORY_NAME = "gateway"
 # A worker reports every second, once it has started.
 HUNG_SECONDS = 7
 START_SECONDS_MAX = 30
+# Further updates for a worker that does not read are dropped. It repeats what was not acknowledged.
+UPDATES_MAX = 64
 
 
 class WorkerProcess:
@@ -36,6 +39,8 @@ class WorkerProcess:
         """None if an earlier daemon started it."""
         self.is_retired = self.was_hung = False
         self._has_reported = False
+        self._updates_in, self._updates_out = trio.open_memory_channel[UseUpdate](UPDATES_MAX)
+        self._sending = trio.Lock()
 
     @classmethod
     def start(
@@ -68,6 +73,11 @@ class WorkerProcess:
                 raise
         return cls(path, process)
 
+    def give(self, update: UseUpdate) -> None:
+        if self.status is not None and self.status.version >= 1:
+            with suppress(trio.WouldBlock):
+                self._updates_in.send_nowait(update)
+
     def retire(self) -> None:
         self.is_retired = True
         with suppress(OSError):
@@ -78,9 +88,7 @@ class WorkerProcess:
             with suppress(OSError):
                 path.unlink(missing_ok=True)
 
-    async def run(
-        self, routes: Watch[wire.Routes | None], on_message: Callable[[wire.WorkerStatus | wire.Notice], None]
-    ) -> str:
+    async def run(self, routes: Watch[wire.Routes | None], on_message: Callable[[wire.FromWorker], None]) -> str:
         """Exchange messages until the worker is gone, and return a description of its end."""
         with trio.socket.socket(socket.AF_UNIX) as sock:
             try:
@@ -92,6 +100,7 @@ class WorkerProcess:
                 stream = trio.SocketStream(sock)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._send_routes, stream, routes)
+                    nursery.start_soon(self._send_updates, stream)
                     nursery.start_soon(self._kill_if_hung)
                     await self._receive(stream, on_message)
                     nursery.cancel_scope.cancel()
@@ -106,12 +115,17 @@ class WorkerProcess:
                 with trio.move_on_after(wire.HEARTBEAT_SECONDS):
                     await routes.wait_for(lambda value, sent=sent: value is not sent)  # type: ignore[misc]
                 message, sent = None if routes.value is sent else routes.value, routes.value
-                await stream.send_all(wire.frame(message))
+                async with self._sending:
+                    await stream.send_all(wire.frame(message))
 
-    async def _receive(
-        self, stream: trio.SocketStream, on_message: Callable[[wire.WorkerStatus | wire.Notice], None]
-    ) -> None:
-        reader = wire.FrameReader(wire.WorkerStatus | wire.Notice)
+    async def _send_updates(self, stream: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError):
+            async for update in self._updates_out:
+                async with self._sending:
+                    await stream.send_all(wire.frame(wire.UseGiven(update)))
+
+    async def _receive(self, stream: trio.SocketStream, on_message: Callable[[wire.FromWorker], None]) -> None:
+        reader = wire.FrameReader(wire.FromWorker, wire.STATUS_BYTES_MAX)
         with suppress(trio.BrokenResourceError, msgspec.DecodeError):
             async for data in stream:
                 self._has_reported = True

@@ -9,8 +9,10 @@ import trio
 
 from gpulayer.core.orders.messages import Orders, OrdersAsked, OrdersConfirmed, OrdersDelta, Reported
 from gpulayer.model.ids import NodeId
+from gpulayer.model.keys import UseReport, UseUpdate
 from gpulayer.model.member import Run
 from gpulayer.node.activity.reporting import ActivityReporter
+from gpulayer.node.gateway.use_collector import UseCollector
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.membership.certificates import Certificates
 from gpulayer.node.node_context import NodeContext
@@ -48,11 +50,14 @@ class PeerRouter:
         on_catalog: Callable[[CatalogGiven], None],
         activity: ActivityReporter,
         blobs: BlobLinks,
+        use: UseCollector,
+        on_use: Callable[[UseUpdate], None],
         nursery: trio.Nursery,
     ) -> None:
         self._context, self._node, self._leadership = context, context.own, leadership
         self._certificates, self._events, self._nursery = certificates, events, nursery
         self._on_catalog, self._activity, self._blobs = on_catalog, activity, blobs
+        self._use, self._on_use = use, on_use
         self._peer_api: PeerApi | None = None
         self._peers_served = trio.Event()
 
@@ -72,6 +77,11 @@ class PeerRouter:
                     self._context.send(run.node, keep_events(self._events, run.node, frame))
             case ActivityReported():
                 self._activity.receive(run.node, frame)
+            case UseReport():
+                self._use.receive(run.node, frame)
+            case UseUpdate():
+                if is_of_leader:
+                    self._on_use(frame)
             case EventsAck():
                 if self._context.relay is not None and is_of_leader:
                     self._context.relay.kept(frame)

@@ -121,6 +121,8 @@ def run_environment(
     if spec.kind == "service":
         # Also set while the service is not exposed, because exposing it restarts nothing.
         fixed["GPULAYER_URL_PREFIX"] = f"/s/{order.job_name}"
+        if spec.expose:
+            convenient["GRADIO_ROOT_PATH"] = fixed["GPULAYER_URL_PREFIX"]  # Gradio ignores X-Forwarded-Prefix
     for name in spec.requirements.volume_names:
         if name in volumes:
             fixed[f"GPULAYER_VOLUME_{name.upper().replace('-', '_')}"] = volumes[name]

@@ -8,6 +8,8 @@ import { gpusOf, idleSecondsOf, live, nowUtc, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
 import { pageUrl } from "../router.js";
 import { ago, badge, card, facts, hint, loaded, meter, muted, nodeLink, pager, reason, table } from "../widgets.js";
+import { openButton } from "./keys.js";
+import { routesCard } from "./routes.js";
 import { taskGrid } from "./task_grid.js";
 
 const SERIES_SECONDS = 10;
@@ -18,9 +20,11 @@ export function summaryTab({ id }, signal) {
   const series = poll(signal, jobPath(id, "/series"), SERIES_SECONDS);
   const paging = pager(50);
   let address = null;
+  let routes = null;
   return (job) => {
     const isExposed = Boolean(job.gateway) && job.ended_at_utc === null;
     if (isExposed) address ??= poll(signal, jobPath(id, "/url"), URL_SECONDS);
+    if (isExposed && job.gateway.models.length) routes ??= poll(signal, `/v1/routes?job=${id}`, SERIES_SECONDS);
     return [
       job.rollout && rollout(job),
       job.rolled_back &&
@@ -30,6 +34,7 @@ export function summaryTab({ id }, signal) {
           reason(job.rolled_back.reason),
         ),
       h("section.card", summary(job, isExposed ? address.data : null)),
+      isExposed && routesCard(routes?.data),
       job.tasks && card("Tasks", taskGrid(job)),
       card(job.tasks ? "Tasks in progress, and the latest failures" : "Replicas", replicas(job, paging)),
       card(
@@ -72,7 +77,9 @@ function summary(job, address) {
         URL: address && [
           isLink ? h("a", { href: address.url, target: "_blank", rel: "noreferrer" }, address.url) : address.url,
           " ",
-          muted(address.public || !isLink ? "needs no key" : "needs a key"),
+          muted(address.public || !isLink ? "needs no key" : job.gateway.private ? "needs a key of its owner" : "needs a key"),
+          " ",
+          isLink && !address.public && openButton(job, address.url),
         ],
         Models: address?.base_url && [address.models.join(", "), " ", muted(`at ${address.base_url}`)],
         Image: job.image && h("code", job.image.reference),

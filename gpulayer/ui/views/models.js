@@ -1,14 +1,20 @@
-// Serve a model by its name, and list the weights that nodes hold.
+// The section on models. Its first tab serves a model by its name, and lists the models, routes and weights.
 
 import { announce } from "../actions.js";
 import { poll, request } from "../api.js";
 import { h, redraw } from "../dom.js";
-import { NONE, commandLine, duration, percent, sentence, size } from "../format.js";
+import { NONE, commandLine, duration, latency, number, percent, sentence, size } from "../format.js";
+import { live } from "../live.js";
 import { go, pageUrl } from "../router.js";
 import { hasRole } from "../session.js";
-import { card, copyable, errorBox, loaded, meter, nodeLink, reason, table } from "../widgets.js";
+import { card, copyable, errorBox, jobBadge, jobLink, loaded, meter, nodeLink, reason, table, tabs } from "../widgets.js";
+import { keysTab } from "./keys.js";
+import { playgroundTab } from "./playground.js";
+import { routesCard } from "./routes.js";
+import { usageTab } from "./token_usage.js";
 
 const POLL_SECONDS = 1;
+const ROUTES_SECONDS = 10;
 const MIB = 2 ** 20;
 const COLUMNS = [
   ["Name", (each) => h("b", { title: each.reference }, each.name)],
@@ -25,12 +31,33 @@ function transfer({ node, done_bytes: done, total_bytes: total, bytes_per_second
   return h("div", meter(fraction, `${node}: ${percent(100 * fraction)}, ${size(rate / MIB)}/s${time}`));
 }
 
-export function modelsView(signal) {
+const rateOf = (job) => live.overview.requests.get(job.id);
+const SERVED_COLUMNS = [
+  ["Models", ({ gateway }) => h("b", gateway.models[0], gateway.models.length > 1 && ` +${gateway.models.length - 1}`)],
+  ["Job", (job) => jobLink(job.id, job.name)],
+  ["State", jobBadge],
+  ["Requests/s", (job) => number(rateOf(job)?.requests_per_second), "number"],
+  ["Tokens/s", (job) => number(rateOf(job)?.tokens_per_second), "number"],
+  ["First token", (job) => latency(rateOf(job)?.first_token_seconds), "number"],
+];
+const TABS = { "": servedTab, playground: playgroundTab, usage: usageTab, "usage-month": usageTab, keys: keysTab };
+const LABELS = { "": "Served", playground: "Playground", usage: "Usage", keys: "Keys" };
+
+export function modelsView(tab = "", signal) {
+  const describe = Object.hasOwn(TABS, tab) ? TABS[tab](signal, tab) : () => h("p.empty", "This page does not exist.");
+  const entry = ([path, label]) => [label, path ? pageUrl("models", path) : pageUrl("models"), path === tab.split("-")[0]];
+  return () => [h("div.heading", h("h1", "Models")), tabs("Models", Object.entries(LABELS).map(entry)), describe()];
+}
+
+function servedTab(signal) {
+  const routes = poll(signal, "/v1/routes", ROUTES_SECONDS);
+  const served = () => live.jobs.filter((job) => job.gateway?.models.length && job.ended_at_utc === null);
   const weights = poll(signal, "/v1/weights", POLL_SECONDS);
   const form = serveForm();
   return () => [
-    h("div.heading", h("h1", "Models")),
     hasRole("submit") && form(),
+    card("Served models", table(SERVED_COLUMNS, served(), { key: (job) => job.id, empty: "No model is served." })),
+    routesCard(routes.data),
     loaded(weights, (found) =>
       card("Weights", table(COLUMNS, found.weights, { key: (each) => each.reference, empty: "No node has weights." })),
     ),

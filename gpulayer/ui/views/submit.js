@@ -44,6 +44,7 @@ const FIELDS = [
   { key: "model", label: "Model name at the gateway", kind: "service" },
   { key: "expose", label: "Expose at the gateway", type: "checkbox", kind: "service" },
   { key: "public", label: "Serve requests without a key", type: "checkbox", kind: "service" },
+  { key: "private", label: "Accept only my keys", type: "checkbox", kind: "service" },
   { key: "spread", label: "Replicas may share a node", type: "checkbox", kind: "service", json: () => "any" },
   {
     key: "port",

@@ -215,6 +215,7 @@ class AutoscalingJson(TypedDict):
 class JobGateway(TypedDict):
     http: Annotated[bool, doc("False if only the TCP port is exposed.")]
     public: bool
+    private: bool
     keep_prefix: bool
     models: list[str]
     tcp_port: Positive | None
@@ -440,6 +441,7 @@ def _gateway_to_json(spec: JobSpec) -> JobGateway | None:
     return {
         "http": spec.expose or bool(spec.models),
         "public": spec.public,
+        "private": spec.private,
         "keep_prefix": spec.keep_prefix,
         "models": list(spec.models),
         "tcp_port": spec.expose_port,

@@ -37,6 +37,8 @@ class GpuUseJson(TypedDict):
 class RequestRateJson(TypedDict):
     requests_per_second: float
     errors_per_second: float
+    tokens_per_second: Annotated[float, doc("The output tokens of the requests that have ended.")]
+    first_token_seconds: Annotated[float | None, doc("The mean time to the first token of streams; null without any.")]
 
 
 class OverviewFields(TypedDict):

@@ -96,6 +96,8 @@ def _build(struct: type[S], document: object) -> S:
 
 def _read(fields: Fields, key: str, info: inspect.Type) -> Any:
     match info:
+        case inspect.Metadata():
+            return _read(fields, key, info.type)
         case inspect.BoolType():
             return fields.flag(key)
         case inspect.IntType(ge=int(least), le=int(most)):

@@ -14,6 +14,7 @@ from gpulayer.model.address import Address
 from gpulayer.model.event import Event
 from gpulayer.model.gateway import Catalog, ServiceLoad
 from gpulayer.model.ids import NodeId
+from gpulayer.model.keys import UseReport, UseUpdate
 from gpulayer.model.member import Run
 from gpulayer.model.node import Capabilities
 from gpulayer.model.redaction import WithSecrets
@@ -316,6 +317,8 @@ PeerFrame: TypeAlias = (
     | HostTryAnswered
     | CatalogGiven
     | LoadReported
+    | UseReport
+    | UseUpdate
     | ActivityReported
     | RequestHead
     | RequestPart

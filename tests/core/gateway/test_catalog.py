@@ -1,13 +1,17 @@
 """The catalog follows the replicated state, and the routes follow the nodes' records."""
 
-from msgspec.structs import replace
+import pytest
+from msgspec.structs import asdict, replace
 
 from gpulayer.core.cluster.commands import StopJob
+from gpulayer.core.cluster.exposure import OLD_MODELS_MAX, catalog_overflow
 from gpulayer.core.gateway.catalog import catalog_of, routes_of
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model import gateway
 from gpulayer.model.address import Address
-from gpulayer.model.gateway import Catalog, ExposedService, GatewayFacts, GatewayKey
+from gpulayer.model.cluster import ClusterState, Token
+from gpulayer.model.gateway import Catalog, ExposedService, GatewayFacts
+from gpulayer.model.keys import LIMIT_MAX, KeyRules, Limits
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import Endpoint, Reason
 from gpulayer.wire.codec import encode
@@ -35,14 +39,37 @@ def test_a_model_stays_in_the_catalog_while_a_replica_of_its_revision_runs():
     assert (service.models, service.past_models) == (("v2",), ((1, ("v1",)),))
 
 
-def test_the_largest_catalog_fits_into_a_frame():
-    models = ("m" * gateway.MODEL_BYTES_MAX,) * gateway.MODELS_MAX
-    service = ExposedService(job=WEB, name="n" * 63, models=models, past_models=((9999, models),), policy="session")
-    text, awaited = "t" * gateway.TEXT_BYTES_MAX, ((9999, 99999),) * gateway.AWAITED_MAX
-    service = replace(service, check_path=text, failed_start=text, awaited=awaited, ready_at_utc=2**32, slots=10**6)
-    key = GatewayKey(digest="0" * 64, service="n" * 63)
-    catalog = Catalog(services=(service,) * gateway.EXPOSED_MAX, keys=(key,) * gateway.KEYS_MAX)
-    assert len(encode(CatalogGiven(stamp=OrderStamp(1, 1, 1), catalog=catalog))) < 0.9 * FRAME_BYTES_MAX
+@pytest.mark.parametrize(("count", "has_rules"), [(OLD_MODELS_MAX, False), (0, True), (gateway.MODELS_MAX, True)])
+def test_the_largest_catalog_that_is_accepted_fits_into_a_frame(count, has_rules):
+    name, text = "m" * gateway.MODEL_BYTES_MAX, "t" * gateway.TEXT_BYTES_MAX
+    limits = Limits(**dict.fromkeys(Limits.__struct_fields__[:4], LIMIT_MAX), budget_period="day", background=True)
+    rules = KeyRules(owner="o" * 64, is_own_only=True, limits=limits) if has_rules else None
+    key = Token(id="t-12345678", role="invoke", digest="0" * 64, job="n" * 63, created_at_utc=0, rules=rules)
+    keys = {f"t-{number}": replace(key, expires_at_utc=rules and 1.0) for number in range(gateway.KEYS_MAX)}
+    job = running(models=(name,)).state.jobs[WEB]
+    job = replace(job, spec=replace(job.spec, expose=True, models=tuple(f"{at:04}{name[4:]}" for at in range(count))))
+    states = (
+        ClusterState(tokens=keys, jobs={f"j-{at}": replace(job, id=f"j-{at}") for at in range(services)})
+        for services in range(gateway.EXPOSED_MAX, 0, -1)
+        if count <= OLD_MODELS_MAX or services < 10
+    )
+    catalog = catalog_of(next(state for state in states if catalog_overflow(state) is None))
+    assert count > OLD_MODELS_MAX or len(catalog.services) == gateway.EXPOSED_MAX
+    numbers = dict.fromkeys(
+        ("ready_at_utc", "created_at_utc", "slots", "start_seconds", "replica_end", "tcp_port"), 2**32
+    )
+    flags = {
+        field: not value for field, value in asdict(ExposedService(job=WEB, name="")).items() if type(value) is bool
+    }
+    service = replace(catalog.services[0], job="j-0123456789abcdef", name="n" * 63, owner="o" * 64, **numbers, **flags)
+    service = replace(service, check_path=text, failed_start=text, awaited=((9999, 99999),) * gateway.AWAITED_MAX)
+    service = replace(service, past_models=((9999, service.models),), hold_seconds=1.0, socket_idle_seconds=1.0)
+    catalog = replace(catalog, services=(service,) * len(catalog.services))
+    assert (
+        len(encode(CatalogGiven(stamp=OrderStamp(1, 1, 1), catalog=catalog)))
+        <= gateway.CATALOG_BYTES_MAX
+        < FRAME_BYTES_MAX
+    )
 
 
 def node(name, index, state="alive", replica_state="ready"):

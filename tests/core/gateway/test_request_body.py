@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from gpulayer.core.gateway.balancer import NO_HINTS
 from gpulayer.core.gateway.prefixes import BLOCK_ENDS
-from gpulayer.core.gateway.request_body import model_of_json, model_of_multipart, routing_hints
+from gpulayer.core.gateway.request_body import fields_of, model_of_multipart, routing_hints
 
 FORM = b"multipart/form-data; boundary=xyz"
 
@@ -91,18 +91,18 @@ def test_other_policies_need_nothing(policy):
     ],
 )
 def test_an_unusable_body_has_no_model_blocks_or_session(body):
-    assert model_of_json(body) is None
+    assert fields_of(body).model is None
     assert routing_hints("prefix", body, None).blocks == ()
     assert routing_hints("session", body, None) is NO_HINTS
 
 
 def test_deep_nesting_is_unusable():
     body = b'{"prompt": ' + b"[" * 100_000
-    assert (model_of_json(body), routing_hints("prefix", body, None)) == (None, NO_HINTS)
+    assert (fields_of(body).model, routing_hints("prefix", body, None)) == (None, NO_HINTS)
 
 
 def test_the_model_is_the_top_level_field_even_beside_half_a_surrogate_pair():
-    assert model_of_json(rb'{"messages": [{"model": "no", "content": "\ud83d"}], "model": "a\/b"}') == "a/b"
+    assert fields_of(rb'{"messages": [{"model": "no", "content": "\ud83d"}], "model": "a\/b"}').model == "a/b"
 
 
 @settings(max_examples=50)
@@ -111,7 +111,7 @@ def test_a_damaged_body_raises_nothing(at, damage):
     body = b'{"model": "m", "user": "u", "messages": [{"content": "\\u00e9", "n": 1.5}]}'
     body = body[:at] + damage + body[at + 1 :]
     assert routing_hints("prefix", body, None).blocks == routing_hints("session", body, None).blocks == ()
-    assert isinstance(model_of_json(body), str | None)
+    assert isinstance(fields_of(body).model, str | None)
 
 
 def test_a_form_field_is_found_after_a_file_and_only_when_it_is_complete():

@@ -4,6 +4,7 @@ from typing import Annotated, TypedDict
 
 from gpulayer.model.cluster import ROLES, Role
 from gpulayer.wire.api.jobs import Named
+from gpulayer.wire.api.limits import LimitsJson
 from gpulayer.wire.api.schema import Count, Positive, Share, Utc, doc, one_of
 
 
@@ -18,6 +19,10 @@ class ListedToken(TypedDict):
     uses_left: Annotated[Count | None, doc("For a join token.")]
     expires_at_utc: Utc | None
     node: Annotated[str | None, doc("The member that a join token readmits; null if it admits new hosts.")]
+    limits: Annotated[LimitsJson | None, doc("Null unless it is a gateway key, like the next three.")]
+    own_services_only: Annotated[bool | None, doc("Its user has created it, and it reaches only their services.")]
+    tokens_today: Annotated[Count | None, doc("The input and output of models on this UTC day.")]
+    tokens_this_month: Count | None
 
 
 class TokensJson(TypedDict):

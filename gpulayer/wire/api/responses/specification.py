@@ -71,6 +71,7 @@ class Specification(TypedDict):
     expose: bool
     model: list[str]
     public: bool
+    private: bool
     keep_prefix: bool
     expose_port: int | None
     balance: Policy | None

@@ -1,0 +1,117 @@
+"""List, set and remove the routes between model names."""
+
+from collections.abc import Mapping
+from typing import Annotated
+
+import trio
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import caller_of_request, node_of
+from gpulayer.core.activity.history import STEP_SECONDS
+from gpulayer.core.activity.merge import JOBS_MAX, RECENT_STEPS
+from gpulayer.core.activity.rows import Row, traffic_summary
+from gpulayer.core.cluster.commands import RemoveRoute, SetRoute
+from gpulayer.core.cluster.model_routes import names_in, resolver_of
+from gpulayer.core.gateway.model_routes import Resolver
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.ids import JobId
+from gpulayer.model.model_route import TARGETS_MAX, WEIGHT_MAX, ModelRoute
+from gpulayer.wire.api.limits import ModelName
+from gpulayer.wire.api.request_structs import hint
+from gpulayer.wire.api.responses.inference import RecentTraffic, RouteJson, RoutesJson
+from gpulayer.wire.api.schema import doc
+
+
+class TargetBody(Struct, frozen=True):
+    name: Annotated[ModelName, doc("A route, a served model, or a service that has models.")]
+    weight: Annotated[int, Meta(ge=0, le=WEIGHT_MAX), hint("use a whole number from 0 on, such as a percentage")] = 1
+
+
+class RouteBody(Struct, frozen=True):
+    name: Annotated[ModelName, doc("The model that clients ask for.")]
+    targets: Annotated[tuple[TargetBody, ...], Meta(min_length=1, max_length=TARGETS_MAX)]
+    fallbacks: Annotated[tuple[ModelName, ...], Meta(min_length=0, max_length=TARGETS_MAX)] = ()
+
+
+class _ListQuery(Struct, frozen=True):
+    job: Annotated[Annotated[str, Meta(max_length=100)] | None, doc("Only the routes that lead to this job.")] = None
+
+
+class _NameQuery(Struct, frozen=True):
+    name: ModelName
+
+
+@operation("GET", "/v1/routes", role="read", users="all", errors=(404,))
+async def routes(request: Request, query: _ListQuery) -> RoutesJson:
+    """List the routes, with the recent errors and latency of the services that they lead to."""
+    node = node_of(request)
+    state = node.cluster.state
+    resolver, names = resolver_of(state), sorted(state.routes)
+    if query.job is not None:
+        job = resolve_job(state, query.job, caller_of_request(request).name)
+        names = [name for name in names if any(leaf.job == job.id for leaf in resolver.leaves(name))]
+    # An alias has nothing to compare.
+    jobs = dict.fromkeys(leaf.job for name in names if len(leaves := resolver.leaves(name)) > 1 for leaf in leaves)
+    traffic: dict[JobId, Row] = {}
+
+    async def collect(job: JobId) -> None:
+        traffic[job] = (await node.metrics.job_series(state.jobs[job])).recent_traffic
+
+    async with trio.open_nursery() as nursery:
+        for each in list(jobs)[:JOBS_MAX]:
+            nursery.start_soon(collect, each)
+    return {"routes": [_document(state, resolver, name, traffic) for name in names]}
+
+
+@operation("POST", "/v1/routes", role="admin", errors=(404, 409, 507))
+async def set_route(request: Request, body: RouteBody) -> RouteJson:
+    """Create or replace a route. Requests follow it at once."""
+    cluster, targets = node_of(request).cluster, tuple((each.name, each.weight) for each in body.targets)
+    route = ModelRoute(name=body.name, targets=targets, fallbacks=body.fallbacks)
+    await cluster.propose(SetRoute(route=route))
+    state = replace(cluster.state, routes={**cluster.state.routes, route.name: route})  # it may be gone already
+    return _document(state, resolver_of(state), route.name, {})
+
+
+@operation("DELETE", "/v1/routes", role="admin", responses={204: Content()}, errors=(404, 409, 507))
+async def remove_route(request: Request, query: _NameQuery) -> Response:
+    """Remove a route."""
+    await node_of(request).cluster.propose(RemoveRoute(name=query.name))
+    return Response(status_code=204)
+
+
+def _document(state: ClusterState, resolver: Resolver, name: str, traffic: Mapping[JobId, Row]) -> RouteJson:
+    route = state.routes[name]
+    return {
+        "name": name,
+        "targets": [{"name": target, "weight": weight} for target, weight in route.targets],
+        "fallbacks": list(route.fallbacks),
+        "services": [
+            {
+                "job_id": leaf.job,
+                "job": state.jobs[leaf.job].name,
+                "model": leaf.model,
+                "share": round(leaf.share, 6),
+                "traffic": _traffic(traffic[leaf.job]) if leaf.job in traffic else None,
+            }
+            for leaf in resolver.leaves(name)
+        ],
+        "missing": [target for target in names_in(route) if resolver.is_missing(name, target)],
+    }
+
+
+def _traffic(row: Row) -> RecentTraffic:
+    requests, errors, median, slowest, first_byte = traffic_summary(row, STEP_SECONDS)
+    return {
+        "seconds": RECENT_STEPS * STEP_SECONDS,
+        "requests": requests,
+        "errors": errors,
+        "latency_p50_seconds": median,
+        "latency_p95_seconds": slowest,
+        "first_byte_p50_seconds": first_byte,
+    }

@@ -1,0 +1,77 @@
+"""The methods of `Client` for the limits of keys, for token counts and for routes. cluster_calls.py has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Literal
+
+from gpulayer.client.calls import Call, array, get, path_of, post, segment
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.access import ListedToken
+    from gpulayer.wire.api.responses.inference import RouteJson, TokenUsageJson
+
+
+def names_of(given: str | Iterable[str]) -> list[str]:
+    return [given] if isinstance(given, str) else list(given)
+
+
+def update_token(
+    self: object,
+    token_id: str,
+    *,
+    requests_per_minute: int | None = None,
+    tokens_per_minute: int | None = None,
+    concurrent_requests: int | None = None,
+    budget_tokens: int | None = None,
+    budget_period: Literal["day", "month"] | None = None,
+    models: str | Iterable[str] | None = None,
+    background: bool | None = None,
+) -> Call[ListedToken]:
+    """Change the limits that are given of a gateway key, and return it as `tokens()` does. 0 or () removes a limit."""
+    body = {
+        "requests_per_minute": requests_per_minute,
+        "tokens_per_minute": tokens_per_minute,
+        "concurrent_requests": concurrent_requests,
+        "budget_tokens": budget_tokens,
+        "budget_period": budget_period,
+        "models": None if models is None else names_of(models),
+        "background": background,
+    }
+    return post(f"/v1/tokens/{segment(token_id, 'token')}", body)
+
+
+def token_usage(
+    self: object,
+    *,
+    since_utc: float | None = None,
+    until_utc: float | None = None,
+    by: str | Iterable[str] = ("owner", "model"),
+) -> Call[TokenUsageJson]:
+    """Return the models' tokens (default: in the last 7 days): `rows`, and their `total`.
+
+    `by` groups by `key`, `owner`, `model`, `hour` or `day`.
+    """
+    return get(path_of("/v1/usage/tokens", since_utc=since_utc, until_utc=until_utc, by=",".join(names_of(by))))
+
+
+def routes(self: object, job: str | None = None) -> Call[list[RouteJson]]:
+    """Return the routes, or those that lead to a job: `name`, `targets`, `fallbacks`, and `services` with `traffic`."""
+    return Call(path=path_of("/v1/routes", job=job), read=lambda response: array(response["routes"]))
+
+
+def set_route(
+    self: object, name: str, targets: str | Mapping[str, int], *, fallbacks: str | Iterable[str] = ()
+) -> Call[RouteJson]:
+    """Send the requests for the model `name` to a target, or to several by their weights.
+
+    Each is a route, a served model or a service. Raises NotFound for an unknown one, and Refused for a cycle.
+    """
+    weights = {targets: 1} if isinstance(targets, str) else targets
+    weighted = [{"name": target, "weight": weight} for target, weight in weights.items()]
+    return post("/v1/routes", {"name": name, "targets": weighted, "fallbacks": names_of(fallbacks)})
+
+
+def remove_route(self: object, name: str) -> Call[None]:
+    """Remove a route. Raises NotFound, or Refused while another route needs it."""
+    return Call(method="DELETE", path=path_of("/v1/routes", name=name), read=lambda response: None)

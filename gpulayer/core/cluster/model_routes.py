@@ -1,0 +1,61 @@
+"""Apply changes of the routes between model names."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.commands import RemoveRoute, SetRoute
+from gpulayer.core.cluster.exposure import catalog_overflow
+from gpulayer.core.gateway.model_routes import Resolver
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.model_route import ROUTES_MAX, ModelRoute
+
+
+def resolver_of(state: ClusterState) -> Resolver:
+    jobs = (job for job in state.job_table.active.values() if job.stopping is None)
+    return Resolver(state.routes.values(), ((job.id, job.name, job.spec.models) for job in jobs))
+
+
+def set_route(state: ClusterState, command: SetRoute) -> Applied:
+    route = command.route
+    changed = replace(state, routes={**state.routes, route.name: route})
+    if len(changed.routes) > ROUTES_MAX:
+        hint = "remove unused ones with gpulayer route remove"
+        return rejected(state, "refused", f"the cluster has {ROUTES_MAX} routes, which is the limit", hint)
+    if not any(weight > 0 for _, weight in route.targets):
+        return rejected(state, "invalid_request", "a route needs a target whose weight is above 0")
+    resolver = resolver_of(changed)
+    for target in names_in(route):
+        if resolver.is_missing(route.name, target):
+            problem = f"no route, model or service is named {target}"
+            if (job := state.live_job_named(target)) is not None:
+                problem = f"job {target} is stopping" if job.spec.models else f"job {target} serves no model"
+            return rejected(state, "not_found", problem, "serve the model first; gpulayer job list shows the services")
+    resolver.leaves(route.name)
+    if resolver.cycle:
+        problem = f"the routes would form a cycle: {' -> '.join(resolver.cycle)}"
+        return rejected(state, "refused", problem, "name a service as the target instead of its model")
+    if (full := catalog_overflow(changed)) is not None:
+        return Applied(state=state, result=full)
+    text = f"route {route.name} set to " + ", ".join(f"{name} (weight {weight})" for name, weight in route.targets)
+    text += f", then {', '.join(route.fallbacks)}" if route.fallbacks else ""
+    return Applied(state=changed, result=Accepted(), events=(event_of(state, "route.set", text),))
+
+
+def remove_route(state: ClusterState, command: RemoveRoute) -> Applied:
+    name = command.name
+    if name not in state.routes:
+        return rejected(state, "not_found", f"there is no route {name}", "see gpulayer route list")
+    changed = replace(state, routes={key: route for key, route in state.routes.items() if key != name})
+    resolver = resolver_of(changed)
+    for other, route in sorted(changed.routes.items()):
+        if name in names_in(route) and resolver.is_missing(other, name):
+            return rejected(state, "refused", f"route {other} points to {name}", f"change or remove {other} first")
+    return Applied(
+        state=changed, result=Accepted(), events=(event_of(state, "route.removed", f"route {name} removed"),)
+    )
+
+
+def names_in(route: ModelRoute) -> tuple[str, ...]:
+    return (*(name for name, _ in route.targets), *route.fallbacks)

@@ -1,0 +1,116 @@
+"""Add the gateways' batches to the token ledger, each exactly once, and keep the ledger small."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, groupby
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of
+from gpulayer.core.cluster.commands import CountTokens
+from gpulayer.core.usage.calendar import day_of, month_start, spent_in, with_more
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.ids import TokenId
+from gpulayer.model.token_counts import (
+    COUNTS,
+    DAY_HOURS,
+    HOUR_SECONDS,
+    Account,
+    Counts,
+    Period,
+    Spent,
+    TokenLedger,
+    add_rows,
+    tokens_of,
+)
+
+HOURLY_DAYS = 2
+RETENTION_DAYS = 400
+# About 2 MB of a snapshot. The current hour comes on top.
+ROWS_MAX = 20_000
+HOUR_ROWS_MAX = 5000
+# A worker that is silent for longer than this, with a batch that was counted but not acknowledged, counts it twice.
+WORKER_HOURS = 7 * DAY_HOURS
+WORKERS_MAX = 5000
+
+
+def count_tokens(state: ClusterState, command: CountTokens) -> Applied:
+    ledger, day = state.token_ledger, day_of(state.time_utc)
+    hour, workers, rows = int(state.time_utc // HOUR_SECONDS), dict(ledger.workers), dict[Account, Counts]()
+    for batch in command.batches:
+        if batch.number > workers.get(batch.worker, (0, 0))[0]:
+            workers[batch.worker] = batch.number, hour
+            add_rows(rows, (row for row in batch.rows.items() if len(row[1]) == len(COUNTS) and min(row[1]) >= 0))
+    if len(workers) > len(ledger.workers):
+        newest = sorted(workers.items(), key=lambda item: (-item[1][1], item[0]))[:WORKERS_MAX]
+        workers = {id: each for id, each in newest if hour - each[1] <= WORKER_HOURS}
+    by_key: Counter[str] = Counter()
+    for account, counts in rows.items():
+        by_key[account[0]] += tokens_of(counts)
+    spent, events = {id: each for id, each in ledger.spent.items() if id in state.tokens}, []
+    for id, tokens in sorted(by_key.items()):
+        if (key := state.tokens.get(TokenId(id))) is not None:
+            spent[id] = with_more(spent.get(id, Spent()), tokens, day)
+            if key.rules is not None and (budget := key.rules.limits.budget_tokens):
+                period = key.rules.limits.budget_period
+                if 0 <= spent_in(spent[id], period, day) - budget < tokens:
+                    text = f"key {id} of {key.rules.owner} has spent its budget of {budget} tokens per {period}"
+                    events.append(event_of(state, "key.budget_spent", text, data=(("key", id),)))
+    ledger = TokenLedger(periods=_with_rows(ledger.periods, hour, rows), spent=spent, workers=workers)
+    return Applied(state=replace(state, token_ledger=ledger), result=Accepted(), events=tuple(events))
+
+
+def _with_rows(periods: tuple[Period, ...], hour: int, rows: dict[Account, Counts]) -> tuple[Period, ...]:
+    if periods and periods[-1].since_hour == hour:
+        earlier, totals = periods[:-1], dict(periods[-1].rows)
+    else:
+        earlier, totals = compacted(periods, hour), {}
+    for account, counts in sorted(rows.items()):
+        has_room = account in totals or len(totals) < HOUR_ROWS_MAX
+        add_rows(totals, [(account if has_room else ("", account[1], "", ""), counts)])
+    return (*earlier, Period(hour, hour + 1, totals))
+
+
+def compacted(periods: Sequence[Period], hour: int, rows_max: int = ROWS_MAX) -> tuple[Period, ...]:
+    """Merge old hours into days. Above `rows_max`, give up the oldest hours, then days, then keys, then periods."""
+    today = hour // DAY_HOURS
+    kept = [each for each in periods if each.until_hour > (today - RETENTION_DAYS) * DAY_HOURS]
+    old = [each for each in kept if _day(each) < today - HOURLY_DAYS]
+    kept = [*(_merged(list(group)) for _, group in groupby(old, _day)), *kept[len(old) :]]
+    steps: tuple[tuple[Callable[[Period], int], Callable[[list[Period]], list[Period]]], ...] = (
+        (_day, lambda group: [_merged(group)]),
+        (_month, lambda group: [_merged(group)]),
+        (_month, lambda group: [replace(each, rows=add_rows({}, _without_keys(each))) for each in group]),
+        (_month, lambda _: []),
+    )
+    for group_of, reduce in steps:
+        excess, groups, kept = _size(kept) - rows_max, [list(group) for _, group in groupby(kept, group_of)], []
+        for group in groups:
+            kept += (reduced := reduce(group) if excess > 0 else group)
+            excess -= _size(group) - _size(reduced)
+    return tuple(kept)
+
+
+def _day(period: Period) -> int:
+    return period.since_hour // DAY_HOURS
+
+
+def _month(period: Period) -> int:
+    return month_start(_day(period))
+
+
+def _size(periods: Sequence[Period]) -> int:
+    return sum(len(each.rows) for each in periods)
+
+
+def _merged(group: Sequence[Period]) -> Period:
+    if len(group) == 1:
+        return group[0]
+    rows = add_rows({}, chain.from_iterable(each.rows.items() for each in group))
+    return Period(group[0].since_hour, group[-1].until_hour, rows)
+
+
+def _without_keys(period: Period) -> Iterator[tuple[Account, Counts]]:
+    return ((("", *account[1:]), counts) for account, counts in period.rows.items())

@@ -1,0 +1,109 @@
+"""Add up the gateways' reports at the leader: the levels of the keys' limits, and the batches to commit. Pure.
+
+Rates are kept in memory only. After an election, a worker keeps its own lower level, so the new leader's full buckets
+allow no burst. Budgets come from the committed counts.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from gpulayer.core.gateway.limits import BATCH_ROWS_MAX, STALE_SECONDS, Bucket, bucket_for
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.ids import NodeId, TokenId
+from gpulayer.model.keys import Batch, KeyLevel, Limits, UseReport, UseUpdate
+from gpulayer.model.token_counts import Spent
+
+# Keeps a log entry below 1 MB.
+ENTRY_ROWS_MAX = 2 * BATCH_ROWS_MAX
+
+
+@dataclass(slots=True)
+class _Key:
+    requests: Bucket | None = None
+    tokens: Bucket | None = None
+    in_flight: dict[str, tuple[int, float]] = field(default_factory=dict)
+    """By worker, with the time of its report."""
+
+
+class SharedLimits:
+    def __init__(self) -> None:
+        self._keys: dict[str, _Key] = {}
+        self._changed: set[str] = set()
+        self._batches: dict[str, tuple[NodeId, Batch]] = {}
+        """By worker, until the batch is committed."""
+        self._asking: set[NodeId] = set()
+
+    def receive(self, state: ClusterState, node: NodeId, report: UseReport, now: float) -> None:
+        if report.batch is not None:
+            self._batches[report.worker] = node, report.batch
+        if report.wants_all:
+            self._asking.add(node)
+        for use in report.keys:
+            if (limits := _limits_of(state, use.key)) is not None:
+                key = self._keys.setdefault(use.key, _Key())
+                key.requests = bucket_for(limits.requests_per_minute, key.requests, now)
+                key.tokens = bucket_for(limits.tokens_per_minute, key.tokens, now)
+                for bucket, amount in ((key.requests, use.requests), (key.tokens, use.tokens)):
+                    if bucket is not None:
+                        bucket.take(amount, now)
+                key.in_flight[report.worker] = use.in_flight if limits.concurrent_requests else 0, now
+                self._changed.add(use.key)
+
+    def to_commit(self, state: ClusterState) -> tuple[Batch, ...]:
+        """Return the oldest batches that are not in the ledger yet."""
+        batches, rows = list[Batch](), 0
+        for _, batch in self._batches.values():
+            if not _is_counted(state, batch) and (not batches or rows + len(batch.rows) <= ENTRY_ROWS_MAX):
+                batches.append(batch)
+                rows += len(batch.rows)
+        return tuple(batches)
+
+    def updates(self, state: ClusterState, now: float) -> list[tuple[NodeId | None, UseUpdate]]:
+        """Return what to send to each node, where None stands for all."""
+        counted = {id: each for id, each in self._batches.items() if _is_counted(state, each[1])}
+        for id, (_, batch) in counted.items():
+            del self._batches[id]
+            self._changed.update(account[0] for account in batch.rows)
+        numbers = {id: batch.number for id, (_, batch) in counted.items()}
+        levels = self._levels(state, sorted(self._changed), now)
+        updates: list[tuple[NodeId | None, UseUpdate]] = [(None, UseUpdate(keys=levels, counted=numbers))]
+        if not levels:
+            updates = [(node, UseUpdate(counted={id: batch.number})) for id, (node, batch) in counted.items()]
+        if self._asking:
+            whole = UseUpdate(keys=self._levels(state, list(state.tokens), now), is_complete=True)
+            updates += [(node, whole) for node in sorted(self._asking)]
+        self._changed.clear()
+        self._asking.clear()
+        self._keys = {id: key for id, key in self._keys.items() if id in state.tokens}
+        return updates
+
+    def _levels(self, state: ClusterState, ids: list[str], now: float) -> dict[str, KeyLevel]:
+        levels = {}
+        for id in ids:
+            if (limits := _limits_of(state, id)) is not None:
+                key = self._keys.get(id) or _Key()
+                key.requests = bucket_for(limits.requests_per_minute, key.requests, now)
+                key.tokens = bucket_for(limits.tokens_per_minute, key.tokens, now)
+                key.in_flight = {
+                    worker: (count, at)
+                    for worker, (count, at) in key.in_flight.items()
+                    if count and now - at < STALE_SECONDS
+                }
+                levels[id] = KeyLevel(
+                    requests_left=None if key.requests is None else float(key.requests.left(now)),
+                    tokens_left=None if key.tokens is None else float(key.tokens.left(now)),
+                    in_flight={worker: count for worker, (count, _) in key.in_flight.items()},
+                    spent=state.token_ledger.spent.get(id, Spent()),
+                )
+        return levels
+
+
+def _limits_of(state: ClusterState, id: str) -> Limits | None:
+    token = state.tokens.get(TokenId(id))
+    limits = None if token is None or token.rules is None else token.rules.limits
+    return limits if limits is not None and (limits.has_rates or limits.budget_tokens) else None
+
+
+def _is_counted(state: ClusterState, batch: Batch) -> bool:
+    return state.token_ledger.workers.get(batch.worker, (0, 0))[0] >= batch.number

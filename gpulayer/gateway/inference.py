@@ -1,0 +1,72 @@
+"""Prepare one request for a model, so that its response has token counts, and charge them. No I/O."""
+
+from __future__ import annotations
+
+from gpulayer.core.gateway.request_body import Fields, with_fields
+from gpulayer.core.gateway.tally import Tally
+from gpulayer.gateway.messages import ResponseHead
+from gpulayer.gateway.metering import Metering
+from gpulayer.model.gateway import ExposedService, GatewayKey
+
+# The paths outside /v1/ on which vLLM, SGLang and llama.cpp take a JSON body with a model.
+ENGINE_PATHS = frozenset(
+    b"/apply-template /chat/completions /classify /completion /completions /detokenize /embedding /embeddings /encode "
+    b"/generate /infill /invocations /pooling /rerank /reranking /responses /score /tokenize /v2/embed "
+    b"/v2/rerank".split()
+)
+# Any other POST to a service with models is charged, so that no spelling of a path avoids a budget.
+_FREE = frozenset(
+    b"/apply-template /tokenize /detokenize /v1/tokenize /v1/detokenize /v1/messages/count_tokens "
+    b"/v1/responses/input_tokens".split()
+)
+_WITHOUT_OUTPUT = (b"/embeddings", b"/embedding", b"/embed", b"/encode", b"/pooling", b"/rerank", b"/score", b"/speech")
+
+
+def is_charged(method: bytes, path: bytes) -> bool:
+    return (
+        method == b"POST"
+        and path not in _FREE
+        and not (path.startswith(b"/v1/responses/") and path.endswith(b"/cancel"))
+    )
+
+
+class Inference:
+    """One attempt at one service."""
+
+    __slots__ = ("_model", "_path", "_spec", "asks_usage", "estimated_input", "tally")
+
+    def __init__(self, spec: ExposedService, model: str, path: bytes) -> None:
+        self._spec, self._model, self._path = spec, model, path
+        self.asks_usage = False
+        """The gateway has added `include_usage` to the request."""
+        self.estimated_input = 0
+        self.tally: Tally | None = None
+
+    def asking_for_usage(self, body: bytes, fields: Fields) -> bytes:
+        """Return the body of a streamed request. OpenAI's completions report usage only on request."""
+        options = {} if fields.stream_options is None else fields.stream_options
+        if self._spec.reports_usage or not self._path.endswith(b"/completions") or not isinstance(options, dict):
+            return body
+        self.asks_usage = not options.get("include_usage")
+        return with_fields(body, {"stream_options": options | {"include_usage": True}}) if self.asks_usage else body
+
+    def begin_response(self, response: ResponseHead) -> Tally:
+        headers = response.passed.lower()
+        is_stream = b"text/event-stream" in headers and b"content-encoding:" not in headers
+        self.tally = Tally(is_stream, self.asks_usage and is_stream and response.length < 0)
+        return self.tally
+
+    def charge(
+        self, metering: Metering, key: GatewayKey | None, times: tuple[float, float, float], is_complete: bool
+    ) -> None:
+        """`times` are those of the request's arrival, of the response's first byte or 0, and of its end."""
+        tally, (arrived_at, first_at, now) = self.tally, times
+        if tally is None:  # the client has left before the response
+            tokens = self.estimated_input, 0, 0, True
+        else:
+            tokens = tally.result(self.estimated_input, is_complete, not self._path.endswith(_WITHOUT_OUTPUT))
+        meter = metering.charge(key, self._spec.job, self._model, tokens, now)
+        if tally is not None and tally.is_stream:
+            meter.first_token.observe((first_at or now) - arrived_at)
+            if first_at and tokens[2] > 1:
+                meter.per_token.observe((now - first_at) / (tokens[2] - 1))

@@ -1,0 +1,122 @@
+"""Describe models for OpenAI's and Anthropic's clients, with the context length that each engine reports."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from gpulayer.gateway.connection import Connection, dial
+from gpulayer.gateway.loop import Loop
+from gpulayer.gateway.replies import Reply, json_reply
+from gpulayer.gateway.service import Service
+from gpulayer.model.gateway import Target
+from gpulayer.model.ids import JobId
+
+ANSWER_SECONDS = 1.0
+ANSWER_BYTES_MAX = 2**20
+RETRY_SECONDS = 30.0
+_REQUEST = b"GET /v1/models HTTP/1.0\r\nHost: localhost\r\n\r\n"
+
+
+class Listing(msgspec.Struct, frozen=True):
+    """A request for the list of models, or for one of them."""
+
+    models: Mapping[str, Sequence[tuple[Service, str]]]
+    """By name: the services that it leads to, each with its own name for the model."""
+    is_single: bool = False
+
+
+class ContextLengths:
+    """Asks one replica of each revision when a client first lists its models. A replica is never started for this."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._known: dict[JobId, tuple[int, Mapping[str, int]]] = {}
+        """With the revision that has reported them."""
+        self._asked_at: dict[JobId, float] = {}
+        self._waiting: dict[JobId, list[Callable[[], None]]] = {}
+
+    def keep_only(self, jobs: Mapping[JobId, object]) -> None:
+        self._known = {job: each for job, each in self._known.items() if job in jobs}
+        self._asked_at = {job: each for job, each in self._asked_at.items() if job in jobs}
+
+    def reply(self, listing: Listing, send: Callable[[Reply], None]) -> None:
+        """Call `send` once, now or within about ANSWER_SECONDS."""
+        services = {service.spec.job: service for each in listing.models.values() for service, _ in each}
+        awaited = [job for job, service in services.items() if job in self._waiting or self._ask(service)]
+        left = len(awaited)
+
+        def answered() -> None:
+            nonlocal left
+            if (left := left - 1) <= 0:
+                send(self._reply(listing))
+
+        for job in awaited:
+            self._waiting[job].append(answered)
+        if not awaited:
+            answered()
+
+    def _ask(self, service: Service) -> bool:
+        job, now = service.spec.job, self._loop.now
+        target = max((pool.target for pool in service.pools.values()), key=lambda each: each.revision, default=None)
+        if target is None or self._known.get(job, (None,))[0] == target.revision:
+            return False
+        if job in self._asked_at and now - self._asked_at[job] < RETRY_SECONDS:
+            return False
+        self._asked_at[job] = now
+        try:
+            _Question(self._loop, target, lambda response: self._take(job, target.revision, response))
+        except OSError:
+            return False
+        self._waiting[job] = []
+        return True
+
+    def _take(self, job: JobId, revision: int, response: bytes) -> None:
+        with suppress(msgspec.DecodeError, ValueError, RecursionError, LookupError, TypeError, AttributeError):
+            models = msgspec.json.decode(response.partition(b"\r\n\r\n")[2])["data"]
+            lengths = {
+                each["id"]: each.get("max_model_len") or (each.get("meta") or {}).get("n_ctx") for each in models
+            }
+            self._known[job] = revision, {name: each for name, each in lengths.items() if type(each) is int}
+            self._asked_at.pop(job, None)
+        for answered in self._waiting.pop(job):
+            answered()
+
+    def _reply(self, listing: Listing) -> Reply:
+        data = [self._document(name, targets) for name, targets in sorted(listing.models.items())]
+        if listing.is_single:
+            return json_reply(data[0])
+        first, last = (data[0]["id"], data[-1]["id"]) if data else (None, None)
+        return json_reply({"object": "list", "data": data, "has_more": False, "first_id": first, "last_id": last})
+
+    def _document(self, name: str, targets: Sequence[tuple[Service, str]]) -> dict[str, Any]:
+        spec, lengths = targets[0][0].spec, []
+        for service, model in targets:
+            known = self._known.get(service.spec.job, (0, {}))[1]
+            # An adapter, or a name that the engine does not list, has the length of the base model.
+            lengths += [known.get(model) or min(known.values())] if known else []
+        created_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(spec.created_at_utc))
+        document = {"id": name, "object": "model", "created": spec.created_at_utc, "owned_by": spec.name}
+        document |= {"type": "model", "display_name": name, "created_at": created_at}
+        return document | ({"max_model_len": min(lengths)} if lengths else {})
+
+
+class _Question(Connection):
+    __slots__ = ("_report", "_response")
+
+    def __init__(self, loop: Loop, target: Target, report: Callable[[bytes], None]) -> None:
+        super().__init__(loop, dial(target.endpoint.address, target.endpoint.port), is_connecting=True)
+        self._report, self._response, self.deadline = report, b"", loop.now + ANSWER_SECONDS
+        self.write(_REQUEST)
+
+    def received(self, data: bytes) -> None:
+        self._response += data
+        if len(self._response) > ANSWER_BYTES_MAX:
+            self.close()
+
+    def closed(self) -> None:
+        self._report(self._response)

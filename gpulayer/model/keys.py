@@ -1,0 +1,89 @@
+"""The rules of a gateway key, and the messages with which gateways enforce its limits together.
+
+worker ── UseReport ──> daemon ──> leader ── UseUpdate ──> every daemon ──> workers
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+from gpulayer.model.token_counts import Account, Counts, Spent
+
+BudgetPeriod: TypeAlias = Literal["day", "month"]
+
+KEY_MODELS_MAX = 16
+# The keys that one owner may create without an admin.
+OWN_KEYS_MAX = 100
+LIMIT_MAX = 10**15
+
+
+class Limits(Struct, frozen=True, kw_only=True):
+    """What one key may use, at all gateways together. 0 and () mean no limit."""
+
+    requests_per_minute: int = 0
+    tokens_per_minute: int = 0
+    concurrent_requests: int = 0
+    budget_tokens: int = 0
+    budget_period: BudgetPeriod = "month"
+    models: tuple[str, ...] = ()
+    background: bool = False
+
+    @property
+    def has_rates(self) -> bool:
+        return bool(self.requests_per_minute or self.tokens_per_minute or self.concurrent_requests)
+
+
+class KeyRules(Struct, frozen=True, kw_only=True):
+    """The part of a key that releases before 0.3.0 lack."""
+
+    owner: str = ""
+    is_own_only: bool = False
+    """Its owner has created it, so it reaches only that owner's services."""
+    limits: Limits = Limits()
+
+
+class KeyUse(Struct, frozen=True):
+    """What a key with rate limits has used at one worker since the previous report."""
+
+    key: str
+    in_flight: int
+    requests: int
+    tokens: int
+
+
+class Batch(Struct, frozen=True):
+    """Counts that a worker sends until they are acknowledged. It then continues with the next number."""
+
+    worker: str
+    number: int
+    rows: Mapping[Account, Counts]
+
+
+class UseReport(Struct, frozen=True, kw_only=True):
+    worker: str
+    """A random id, which lasts as long as the process."""
+    keys: tuple[KeyUse, ...] = ()
+    batch: Batch | None = None
+    wants_all: bool = False
+    """The worker may have missed updates."""
+
+
+class KeyLevel(Struct, frozen=True, kw_only=True):
+    """What the leader knows of one key with limits."""
+
+    requests_left: float | None = None
+    tokens_left: float | None = None
+    in_flight: Mapping[str, int] = {}
+    """By worker."""
+    spent: Spent = Spent()
+
+
+class UseUpdate(Struct, frozen=True, kw_only=True):
+    keys: Mapping[str, KeyLevel] = {}
+    counted: Mapping[str, int] = {}
+    """By worker: the number of its last batch that is committed, and so included in `spent`."""
+    is_complete: bool = False
+    """It has every key with limits."""

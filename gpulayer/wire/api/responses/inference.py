@@ -1,0 +1,72 @@
+"""The responses about token counts, routes and the playground."""
+
+from typing import Annotated, TypedDict
+
+from gpulayer.wire.api.schema import Count, Utc, doc
+
+
+class TokenCounts(TypedDict):
+    requests: Count
+    input_tokens: Annotated[Count, doc("Including the cached ones.")]
+    cached_tokens: Count
+    output_tokens: Count
+    estimated_requests: Annotated[Count, doc("The requests whose tokens the gateway had to estimate.")]
+    gpu_hours: Annotated[float | None, doc("Each service's GPU time, divided by tokens. Null by hour or day.")]
+    gpu_hours_per_million_tokens: Annotated[float | None, doc("Of input and output together.")]
+
+
+class TokenRow(TokenCounts):
+    key: Annotated[str | None, doc("The key's id. Null unless grouped by it, like the others; empty without a key.")]
+    label: Annotated[str | None, doc("The key's label, if it still exists and the caller may list it.")]
+    owner: Annotated[str | None, doc("The key's owner.")]
+    model: Annotated[str | None, doc("The model that has answered, and not the name of a route.")]
+    since_utc: Annotated[Utc | None, doc("The start of the hour or the day.")]
+
+
+class TokenUsageJson(TypedDict):
+    since_utc: Annotated[Utc, doc("The window, widened to the hours or days in which counts are kept.")]
+    until_utc: Utc
+    columns: Annotated[list[str], doc("The keys by which the rows are grouped.")]
+    rows: Annotated[list[TokenRow], doc("The largest first.")]
+    total: TokenCounts
+
+
+class RouteTarget(TypedDict):
+    name: str
+    weight: Count
+
+
+class RecentTraffic(TypedDict):
+    seconds: float
+    requests: Count
+    errors: Annotated[Count, doc("Including the attempts that went on to another target.")]
+    latency_p50_seconds: float | None
+    latency_p95_seconds: float | None
+    first_byte_p50_seconds: float | None
+
+
+class RouteService(TypedDict):
+    job_id: str
+    job: str
+    model: str
+    share: Annotated[float, doc("Of the route's requests. 0 for a fallback.")]
+    traffic: Annotated[RecentTraffic | None, doc("All recent requests of the service, also those not for this route.")]
+
+
+class RouteJson(TypedDict):
+    name: str
+    targets: list[RouteTarget]
+    fallbacks: list[str]
+    services: Annotated[list[RouteService], doc("Where it leads now.")]
+    missing: Annotated[list[str], doc("The targets and fallbacks that no longer exist, and are skipped.")]
+
+
+class RoutesJson(TypedDict):
+    routes: list[RouteJson]
+
+
+class ChatPart(TypedDict):
+    text: str
+    reasoning: str
+    output_tokens: Annotated[Count | None, doc("In one of the last parts, if the engine reports it.")]
+    error: Annotated[str | None, doc("Why the answer has failed. It is the last part.")]

@@ -1,0 +1,59 @@
+"""The playground, the keys, the usage and the routes in Chromium, as a user who owns a private model."""
+
+import re
+
+from playwright.sync_api import expect
+
+from tests.integration.daemon import wait_for
+from tests.integration.test_inference import ENGINE, ENV
+from tests.integration.traffic import SERVER
+from tests.ui.browser import relay
+from tests.ui.test_tour import MARKUP, act, assert_shows_markup_as_text, follow, region
+
+
+def test_an_owner_chats_makes_a_key_and_opens_a_private_service(make_daemon, page):
+    daemon = make_daemon().start()
+    for name in ("llm", "canary"):
+        daemon.submit(ENGINE, name=name, model=f"org/{name}", env=ENV | {"SAY": MARKUP}, private=True)
+    daemon.submit(SERVER, name="web", expose=True, private=True)
+    for name in ("llm", "canary", "web"):
+        daemon.wait_ready(name)
+    daemon.client().set_route("chat", {"llm": 3, "canary": 1})
+    with relay(daemon) as served:
+        page.goto(served["link"])
+        follow(page, "Models")
+        expect(region(page, "Routes")).to_contain_text("25%")
+
+        follow(page, "Playground")
+        page.get_by_label("Model").select_option("org/llm")
+        page.get_by_label("Message").fill("Hello")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("log")).to_contain_text("3 tokens, the first after")
+        assert_shows_markup_as_text(page, page.get_by_role("log"))
+        expect(region(page, "Code")).to_contain_text('model="org/llm"')
+        page.get_by_label("Key", exact=True).fill("gpl_wrong")
+        page.get_by_label("Message").fill("Again")
+        page.keyboard.press("Enter")
+        expect(region(page, "Chat").get_by_role("alert")).to_contain_text("key is unknown")
+
+        wait_for(lambda: daemon.client().token_usage()["rows"])
+        follow(page, "Usage")
+        expect(region(page, "History")).to_contain_text("org/llm 13")
+        expect(region(page, "Tokens")).to_contain_text("org/llm")
+
+        follow(page, "Keys")
+        expect(region(page, "Keys")).to_contain_text("No keys.")  # the playground has revoked its own
+        page.get_by_label("Label").fill(MARKUP)
+        page.get_by_label("Tokens per month").fill("5000")
+        page.get_by_role("button", name="Create").click()
+        expect(region(page, "Create a key")).to_contain_text("gpl_")
+        expect(region(page, "Keys")).to_contain_text("0 of 5,000 this month")
+        assert_shows_markup_as_text(page, region(page, "Keys"))
+        act(page, "Revoke", f"gpulayer token revoke {daemon.client().tokens()[0]['id']}", within=region(page, "Keys"))
+        expect(region(page, "Keys")).to_contain_text("No keys.")
+
+        page.goto(f"{served['url']}/jobs/web")
+        with page.context.expect_page() as opened:
+            page.get_by_role("button", name="Open").click()
+        expect(opened.value).to_have_url(re.compile(r"/s/web/$"))
+        expect(opened.value.locator("body")).to_contain_text('"replica"')
