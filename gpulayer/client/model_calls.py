@@ -99,6 +99,10 @@ def _source(key: str, source: _Path) -> dict[str, Any]:
     from gpulayer.client.validation import path, text
     from gpulayer.model.weights import parse_reference
 
+    if isinstance(source, str) and source.startswith(("https://", "http://")):
+        name = "/".join(source.partition("?")[0].split("/")[3:5]) or "ORG/NAME"
+        hint = f"use the model's name on the hub, such as {name:.120}"
+        raise InvalidRequest(f"{key}: a web address is not the name of a model", hint=hint, field=key)
     if not _is_path(source):
         return {"model": text(key, source)}
     from gpulayer.files.model_files import describe

@@ -72,7 +72,8 @@ def test_a_name_becomes_an_endpoint_with_a_working_curl_line_and_a_chat(node):
     assert (chat.stdout.splitlines()[0], chat.stdout.splitlines()[1][:10]) == ("s|a|", "s|a|s|a||b"), chat.stderr
     assert ("\x1b" in chat.stdout, len(node.client().tokens())) == (False, keys)
     assert "status 401" in node.cli("chat", "tiny-1-5b", "hi", env={"GPULAYER_KEY": "wrong"}).stderr
-    assert "gpulayer serve org/none" in node.cli("chat", "org/none").stderr
+    missing = node.cli("chat", "org/none").stderr
+    assert ("gpulayer serve org/none" in missing, "org/Tiny-1.5B" in missing) == (True, True)
 
 
 def test_options_override_the_plan_and_only_the_served_files_are_fetched(node):
@@ -144,6 +145,7 @@ def test_bad_input_is_refused_before_any_gpu_is_taken(node, hub, tmp_path):
         ("it fits with --gpus 0.125", "org/other", {"gpus": 0.01}),
         ("no node has more than 1", "org/other", {"gpus": 2}),
         ("is not the name of a model", "a/b/c", {}),
+        ("such as org/other", "https://hub.example/org/other/tree/main", {}),
         ("it has no config.json", tmp_path, {}),
         ("{wieghts} is unknown", "org/other", {"engine": tmp_path / "typo.toml"}),
         ("llama.cpp does not serve chat models in the format safetensors", "org/other", {"engine": "llama.cpp"}),

@@ -64,6 +64,7 @@ def chat(model: str, /, *message: str, system: str | None = None, connection: Co
 def _find(client: Client, wanted: str) -> tuple[str, str]:
     """Return the job and the model's name."""
     services = [each["name"] for each in client.jobs() if each["kind"] == "service"]
+    served: list[str] = []
     for name in sorted(services, key=lambda each: each not in (wanted, name_for(wanted))):
         status = client.job(name).status()
         models = gateway["models"] if (gateway := status.get("gateway")) else []
@@ -71,7 +72,10 @@ def _find(client: Client, wanted: str) -> tuple[str, str]:
             if not any(each["state"] == "ready" for each in status["replicas"]):
                 note(f"{name} has no ready replica, so the first answer waits for one")
             return name, wanted if wanted in models else models[0]
-    raise NotFound(f"no service has the model {wanted!r:.120}", hint=f"serve it with: gpulayer serve {wanted:.120}")
+        served += models
+    others = f"use one of {', '.join(served):.400}; or " if served else ""
+    hint = f"{others}serve it with: gpulayer serve {wanted:.120}"
+    raise NotFound(f"no service has the model {wanted!r:.120}", hint=hint)
 
 
 def _lines() -> Iterator[str]:
