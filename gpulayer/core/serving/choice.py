@@ -56,6 +56,7 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
             }
             sizes = [size for each in sorted(usable) for size in sizes_on(each, asked.facts, engine, asked.wishes)]
             if sizes:
+                _require_context_option(asked, engine)
                 return Chosen(engine, source, min(sizes, key=cost_of))
             tried += [(engine, each) for each in usable]
         # A model that is too large for the GPUs would be unusably slow on the CPUs.
@@ -69,6 +70,13 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
     engine = engines[0]
     hint = f"install {engine.program or engine.name} on a node and restart its daemon, or name an --image that has it"
     raise Refused(f"no node can run {engine.name}, which {asked.name} needs", hint=hint, code="no_engine")
+
+
+def _require_context_option(asked: Asked, engine: Engine) -> None:
+    """Refuse now what would crash the engine after its installation. A declared engine's options are unknown."""
+    if asked.wishes.context and not engine.context_option and engine in BUILT_IN.values():
+        hint = "remove that argument after --, or choose another --engine"
+        raise Refused(f"{engine.name} has no option for the context length", hint=hint, code="no_engine")
 
 
 def _engines_for(asked: Asked) -> list[Engine]:

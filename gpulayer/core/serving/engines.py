@@ -61,6 +61,8 @@ _IN_ORDER_OF_PREFERENCE = (
         concurrency=32,
         context_option="--max-model-len",
         gpu_arguments="--tensor-parallel-size {gpus} --gpu-memory-utilization {fraction}",
+        # Otherwise it fills the host's memory.
+        cpu_arguments="--kv-cache-memory-bytes {cache_bytes}",
         tight_arguments="--enforce-eager",
         lora_arguments="--enable-lora --max-lora-rank {rank} --lora-modules {adapters}",
     ),
@@ -100,8 +102,10 @@ _IN_ORDER_OF_PREFERENCE = (
     ),
     Engine(
         name="transformers",
+        # OpenMP's threads spin by default, which makes an answer ten times slower if another process uses a core.
+        command='export OMP_WAIT_POLICY="${OMP_WAIT_POLICY:-PASSIVE}"; '
         # It accepts only requests that name the model as its command line does.
-        command='mkdir -p "$(dirname ./{model})" && ln -sfn {weights} ./{model} && '
+        'mkdir -p "$(dirname ./{model})" && ln -sfn {weights} ./{model} && '
         f"exec transformers serve {{model}} {_ADDRESS}",
         tasks={"chat": "", "completion": ""},
         accelerators=("cpu",),

@@ -16,6 +16,8 @@ KV_ELEMENT_BYTES: Mapping[str, float] = {"fp8": 1, "q8_0": 34 / 32, "q4_0": 18 /
 # Engines repack these in memory.
 _WEIGHT_FACTORS: Mapping[str, float] = {"mxfp4": 1.10, "Llama4ForConditionalGeneration": 1.06}
 _USUAL_WEIGHT_FACTOR = 1.01
+# vLLM runs three Python processes, each with PyTorch.
+_CPU_POOL_WORKING = 3 * GIB
 
 
 class Need(NamedTuple):
@@ -60,7 +62,10 @@ def need_of(facts: ModelFacts, engine: Engine, gpus: int, *, element_bytes: floa
     if shape is None:
         return Need(weights, GIB, 0)
     states = 4 * shape.state_elements * engine.concurrency // parts
-    if engine.memory == "context" or not gpus:
+    if engine.memory == "pool" and not gpus:
+        per_token = kv_bytes_per_token(shape, element_bytes=element_bytes, is_padded=True)
+        return Need(weights, _CPU_POOL_WORKING + states, per_token)
+    if engine.memory == "context":
         per_token = kv_bytes_per_token(shape, element_bytes=element_bytes, is_padded=False) / parts
         # The logits of a batch of 512 tokens.
         return Need(weights, (3 * GIB // 4 if gpus else GIB // 2) + shape.vocabulary * 512 * 4 + states, per_token)

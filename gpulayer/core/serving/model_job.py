@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from gpulayer.core.placement.fit import count_fitting, left_of
 from gpulayer.core.serving.choice import Asked, Chosen
 from gpulayer.core.serving.engines import BUILT_IN, INSTALLED, Engine
-from gpulayer.core.serving.memory import KV_ELEMENT_BYTES
+from gpulayer.core.serving.memory import GIB, KV_ELEMENT_BYTES
 from gpulayer.core.serving.sizing import MIB, SHORTEST_CONTEXT, Size, Wishes
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import Requirements
@@ -123,6 +123,8 @@ def _script(parts: Sequence[Part], names: Sequence[str], chosen: Chosen, argumen
         "fraction": f"{size.fraction:.4g}",
         # The part for the weights and the KV cache.
         "static_fraction": f"{size.fraction - size.need.working / (size.hardware.memory_mib * MIB):.3f}",
+        # An unknown architecture has no estimate.
+        "cache_bytes": int(size.tokens * size.need.per_token) or GIB,
         "batch": min(size.context or _BATCH_TOKENS_MAX, _BATCH_TOKENS_MAX),
         "rank": next((each for each in _LORA_RANKS if each >= rank), rank),
         "adapters": " ".join(f"{shlex.quote(each.name)}={directories[at]}" for at, each in enumerate(parts) if at),

@@ -92,7 +92,8 @@ def sizes_on(hardware: Hardware, facts: ModelFacts, engine: Engine, wishes: Wish
             ):
                 break
             rank = 3 if is_tight else 0 if is_share else 1 if context >= min(longest, GOOD_CONTEXT) else 2
-            tokens = max(context, min(room // 1024 * 1024, _PROMISED_CONTEXTS * context)) if is_pool else context
+            contexts = _PROMISED_CONTEXTS if engine.memory == "pool" else 1
+            tokens = max(context, min(room // 1024 * 1024, contexts * context))
             yield Size(rank, milli, hardware, fraction, need, context, tokens)
             break
 

@@ -1,9 +1,12 @@
 """The engine, the GPUs and the context that `serve` chooses."""
 
+import re
+
 import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.serving.choice import Asked, choose
+from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.serving.memory import GIB
 from gpulayer.core.serving.model_job import Part, job_for, notes_on, wishes_of
 from gpulayer.core.serving.sizing import Wishes
@@ -107,3 +110,27 @@ def test_the_engines_arguments_count():
     arguments = ["--max_model_len", "32K", "-tp", "2", "--kv-cache-dtype=fp8_e4m3"]
     assert wishes_of(arguments, None, None) == Wishes(2000, 32768, 1)
     assert wishes_of(["--max-model-len", "auto"], 500, None) == Wishes(500)
+
+
+@pytest.mark.parametrize("shape", [SHAPE, None])
+def test_vllm_on_a_cpu_gets_a_cache_within_the_reservation(shape):
+    """Without a size, it fills 92 % of the host's memory."""
+    request, nodes = asked(1, shape)._replace(engine=BUILT_IN["vllm"]), [node(0, 0, labels=INSTALLED)]
+    chosen = choose(request, nodes)
+    job = job_for([Part("m", "hf://org/m", request.facts)], ["m"], chosen, (), nodes)
+    cache = int(re.search(r"--kv-cache-memory-bytes (\d+)", job["command"][2])[1])
+    assert 0 < cache < job["memory_mib"] * 2**20 - GIB
+    if shape is not None:
+        # --dtype float32 doubles the size of a token.
+        assert cache > 2 * chosen.size.context * chosen.size.need.per_token
+
+
+def test_a_context_is_refused_for_an_engine_that_has_no_such_option():
+    with pytest.raises(Refused, match="transformers has no option for the context length"):
+        choose(asked(1, wishes=wishes_of(["--max-model-len", "512"], None, None)), [node(0, 0)])
+
+
+def test_the_threads_of_transformers_do_not_spin_unless_the_user_asks():
+    request, nodes = asked(1), [node(0, 0)]
+    job = job_for([Part("m", "hf://org/m", request.facts)], ["m"], choose(request, nodes), (), nodes)
+    assert 'export OMP_WAIT_POLICY="${OMP_WAIT_POLICY:-PASSIVE}"' in job["command"][2]
