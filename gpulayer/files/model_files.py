@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import json
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -16,7 +16,7 @@ from gpulayer.model.model_facts import Format, ModelFacts, Task
 
 Read = Callable[[str, int, int], bytes]
 
-_PART = re.compile(r"-\d{5}-of-\d{5}")
+_PART = re.compile(r"-\d{5}-of-(\d{5})")
 _QUANTIZATION = re.compile(
     r"(?:^|[-_./])((?:UD-)?(?:I?Q\d|TQ\d|MXFP4|B?F16|F32)(?:_[A-Z0-9]+)*)(?=[-./])", re.IGNORECASE
 )
@@ -28,6 +28,8 @@ _WEIGHTS: Mapping[Format, tuple[str, str]] = {
     "pytorch": ("pytorch_model", ".bin"),
 }
 _GGUF_POOLING_OF_RERANKERS = 4
+_LFS_POINTER = b"version https://git-lfs"
+_LFS_POINTER_BYTES_MAX = 1024
 
 
 def describe(sizes: Mapping[str, int], read: Read, quantization: str = "", *, is_filtered: bool = False) -> ModelFacts:
@@ -36,7 +38,8 @@ def describe(sizes: Mapping[str, int], read: Read, quantization: str = "", *, is
     `is_filtered` means that there are further files, which a pattern such as *.json might match.
     """
     files = _Files(sizes, read, is_filtered)
-    ggufs = [path for path in sizes if path.lower().endswith(".gguf") and "mmproj" not in path.lower()]
+    # macOS writes a file ._NAME beside each file on other systems' disks.
+    ggufs = [path for path in sizes if path.lower().endswith(".gguf") and not re.search(r"(?i)mmproj|(^|/)\._", path)]
     if quantization or (ggufs and not files.weights()[1]):
         return files.gguf(ggufs, quantization)
     return files.adapter() if "adapter_config.json" in sizes and "config.json" not in sizes else files.checkpoint()
@@ -46,9 +49,19 @@ def _malformed(path: str, problem: object) -> InvalidRequest:
     return InvalidRequest(f"{path!r:.200} is malformed: {problem}", hint="replace the file, or use another revision")
 
 
+def _incomplete(problem: str) -> InvalidRequest:
+    return InvalidRequest(f"its weights are incomplete: {problem}", hint="finish the download or the copy, and retry")
+
+
+def _require_all_parts(paths: Sequence[str]) -> None:
+    if (part := _PART.search(paths[0])) and len(paths) < int(part[1]):
+        raise _incomplete(f"{paths[0]!r:.200} is one of {int(part[1])} parts, of which it has {len(paths)}")
+
+
 class _Files:
     def __init__(self, sizes: Mapping[str, int], read: Read, is_filtered: bool) -> None:
         self._sizes, self._read, self._is_filtered = sizes, read, is_filtered
+        self._indexes: dict[str, set[str]] = {}
 
     def gguf(self, paths: list[str], wanted: str) -> ModelFacts:
         parts: dict[str, list[str]] = {}
@@ -64,6 +77,8 @@ class _Files:
                 else "remove the colon and what follows"
             )
             raise InvalidRequest(f"it has no GGUF file for {wanted or 'a usual quantization':.80}", hint=hint)
+        _require_all_parts(parts[stem])
+        self._refuse_pointers(parts[stem])
         main = parts[stem][0]
         try:
             metadata = read_metadata(partial(self._read, main), self._sizes[main])
@@ -109,7 +124,11 @@ class _Files:
         if not config or not weights:
             hint = "name a model with config.json and weights, or a GGUF file; for other files, use submit --weights"
             raise InvalidRequest(f"it has no {'weights' if config else 'config.json'}", hint=hint)
-        for path in {weights[0], weights[-1]} if format == "safetensors" else ():
+        self._require_complete(format, weights)
+        self._refuse_pointers(weights)
+        # Each header costs two requests to a hub. A part that was cut off is likely the smallest before the last.
+        smallest = min(weights[:-1] or weights, key=self._sizes.__getitem__)
+        for path in sorted({weights[0], smallest, weights[-1]}) if format == "safetensors" else ():
             self._check_safetensors(path)
         # sentence-transformers keeps its pooling and projection in directories.
         modules = self._document("modules.json", list)
@@ -140,12 +159,34 @@ class _Files:
             if main := [path for path in found if path.startswith(stem or usual)]:
                 # A repository may have variants, such as model.fp16.safetensors, or the same weights in other parts.
                 whole = f"{stem or usual}{suffix}"
-                index = {} if whole in main else self._document(f"{whole}.index.json").get("weight_map")
-                listed = set(map(str, index.values())) if isinstance(index, dict) else set()
+                listed = () if whole in main else self._listed(whole)
                 return format, [whole] if whole in main else [path for path in found if path in listed] or main
             if found and format == "safetensors" and not stem:
                 return format, found
         return "safetensors", []
+
+    def _listed(self, whole: str) -> set[str]:
+        """Return the parts that the index of a file names."""
+        if whole not in self._indexes:
+            index = self._document(f"{whole}.index.json").get("weight_map")
+            self._indexes[whole] = set(map(str, index.values())) if isinstance(index, dict) else set()
+        return self._indexes[whole]
+
+    def _require_complete(self, format: Format, weights: Sequence[str]) -> None:
+        if (whole := "".join(_WEIGHTS[format])) in weights:
+            return
+        # Converted models may still have the index of their source.
+        if (listed := self._listed(whole)).isdisjoint(weights):
+            _require_all_parts(weights)
+        elif missing := sorted(listed - self._sizes.keys()):
+            raise _incomplete(f"it lacks {len(missing)} of {len(listed)} parts, such as {missing[0]!r:.200}")
+
+    def _refuse_pointers(self, paths: Sequence[str]) -> None:
+        path = min(paths, key=self._sizes.__getitem__)
+        size = self._sizes[path]
+        if 0 < size <= _LFS_POINTER_BYTES_MAX and self._read(path, 0, size).startswith(_LFS_POINTER):
+            hint = "run git lfs pull in its directory, or use the model's name on the hub"
+            raise InvalidRequest(f"{path!r:.200} is a Git LFS pointer, not the weights", hint=hint)
 
     def _task(self, architecture: str, *, has_modules: bool) -> Task:
         if architecture.endswith("ForSequenceClassification"):
@@ -177,7 +218,9 @@ class _Files:
 
     def _check_safetensors(self, path: str) -> None:
         size = self._sizes[path]
-        start = 8 + int.from_bytes(self._read(path, 0, 8), "little") if size >= 8 else 0
+        start = 8 + int.from_bytes(self._read(path, 0, 8), "little") if size >= 8 else 8
+        if size < start <= HEADER_BYTES_MAX:
+            raise _malformed(path, f"it ends inside its header, after {size} bytes")
         for name, tensor in self._json(path, 8, start).items():
             match tensor:
                 case {"data_offsets": [int(first), int(last)]} if 0 <= first <= last <= size - start:

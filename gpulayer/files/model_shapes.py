@@ -32,6 +32,7 @@ def shape_of_config(config: Mapping[str, Any]) -> Shape | None:
         # Some models have a value for each layer.
         found = next((keys[name] for name in names if keys.get(name)), 0)
         found = max(found) if isinstance(found, list) else found
+        found = int(found) if isinstance(found, float) and found.is_integer() else found
         if not isinstance(found, int):
             raise TypeError(names[0])
         return found

@@ -35,7 +35,7 @@ def directory_of(reference: Reference) -> str:
 
 
 def sizes_in(reference: Reference) -> dict[str, int]:
-    """Return the size of each selected file. Links to files are followed, as a snapshot of a hub's cache has them."""
+    """Return the size of each selected file. Links are followed, as a snapshot of a hub's cache has them."""
     root, sizes = directory_of(reference), dict[str, int]()
     if "\0" in root or not os.path.isdir(root):
         hint = "check the path, or name a model of a hub as hf://ORG/NAME"
@@ -45,8 +45,10 @@ def sizes_in(reference: Reference) -> dict[str, int]:
         raise error
 
     with _readable():
-        for parent, directories, names in os.walk(root, onerror=fail):
-            directories[:] = sorted(name for name in directories if name not in _SKIPPED)
+        for parent, directories, names in os.walk(root, onerror=fail, followlinks=True):
+            directories[:] = sorted(
+                name for name in directories if name not in _SKIPPED and not _leads_back(root, parent, name)
+            )
             for path in (os.path.relpath(os.path.join(parent, name), root) for name in sorted(names)):
                 if reference.selects(path) and stat.S_ISREG((found := os.stat(os.path.join(root, path))).st_mode):
                     sizes[path] = found.st_size
@@ -54,6 +56,15 @@ def sizes_in(reference: Reference) -> dict[str, int]:
                 break
     validate_files((File(path, 0, "0" * 64) for path in sizes), root)
     return sizes
+
+
+def _leads_back(root: str, parent: str, name: str) -> bool:
+    """Return whether a link names a directory that contains one on the way to it, which would never end."""
+    if not os.path.islink(path := os.path.join(parent, name)):
+        return False
+    target, parts = os.path.join(os.path.realpath(path), ""), os.path.relpath(parent, root).split(os.sep)
+    above = (os.path.realpath(os.path.join(root, *parts[:count])) for count in range(len(parts) + 1))
+    return any(os.path.join(each, "").startswith(target) for each in above)
 
 
 @contextmanager
@@ -80,5 +91,6 @@ def _readable() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        hint = "fix its permissions, or leave it out with #!PATTERN"
+        fix = "restore the file or its link's target" if isinstance(error, FileNotFoundError) else "fix its permissions"
+        hint = f"{fix}, or leave it out with #!PATTERN"
         raise InvalidRequest(f"weights: cannot read {error.filename}: {error.strerror}", hint=hint) from error

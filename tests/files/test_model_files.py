@@ -8,9 +8,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gpulayer.files.model_files import describe
+from gpulayer.files.weight_scan import sizes_in
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.weights import Reference
 from tests.fakes.hub import LLAMA, chat_model, gguf, safetensors
+
+PARTS = {number: f"model-0000{number}-of-00003.safetensors" for number in (1, 2, 3)}
+INDEX = {"model.safetensors.index.json": json.dumps({"weight_map": PARTS}).encode()}
+
+
+def in_parts(*numbers):
+    return {"config.json": json.dumps(LLAMA).encode()} | {PARTS[number]: safetensors() for number in numbers}
 
 
 def described(files, quantization=""):
@@ -71,7 +79,13 @@ def test_tasks_are_told_apart(files, task):
     [
         (chat_model() | {"model.safetensors": struct.pack("<Q", 2**40)}, "and the limit is"),
         (chat_model() | {"model.safetensors": safetensors()[:-1]}, "is not inside the file"),
-        (chat_model() | {"model.safetensors": b"version https://git-lfs"}, "malformed"),
+        (chat_model() | {"model.safetensors": b"version https://git-lfs"}, "is a Git LFS pointer"),
+        ({"a.gguf": b"version https://git-lfs"}, "is a Git LFS pointer"),
+        (chat_model() | {"model.safetensors": safetensors()[:20]}, "ends inside its header"),
+        (in_parts(1, 3) | INDEX, "lacks 1 of 3 parts, such as 'model-00002-of"),
+        (in_parts(1, 3), "is one of 3 parts, of which it has 2"),
+        (in_parts(1, 2, 3) | {PARTS[2]: safetensors()[:500]}, "00002-of-00003.safetensors' is malformed"),
+        ({"a-00001-of-00002.gguf": gguf()}, "is one of 2 parts, of which it has 1"),
         (chat_model() | {"model.safetensors": b""}, "malformed"),
         (chat_model() | {"config.json": b"[" * 10**5}, "JSON is invalid"),
         (chat_model() | {"config.json": b"[]"}, "not an object"),
@@ -83,6 +97,22 @@ def test_tasks_are_told_apart(files, task):
 def test_malformed_files_are_refused(files, problem):
     with pytest.raises(InvalidRequest, match=problem):
         described(files)
+
+
+def test_harmless_oddities_are_accepted():
+    assert described(chat_model(max_position_embeddings=4096.0)).shape.context == 4096
+    assert selected({"m-Q4_K_M.gguf": gguf(), "._m-Q4_K_M.gguf": b"\0\5\x16\7"}) == ["m-Q4_K_M.gguf"]
+    converted = in_parts() | INDEX | {"model-00001-of-00001.safetensors": safetensors()}
+    assert described(converted).weight_bytes == len(safetensors())
+
+
+def test_links_to_directories_are_followed_unless_they_lead_back(tmp_path):
+    for name in ("model", "tokenizer"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "a.json").write_text("{}")
+    for link, target in {"model/linked": "tokenizer", "tokenizer/back": "model", "model/up": "."}.items():
+        (tmp_path / link).symlink_to(tmp_path / target)
+    assert sizes_in(Reference("file", str(tmp_path / "model"))) == {"a.json": 2, "linked/a.json": 2}
 
 
 VALUES = st.recursive(st.none() | st.integers(-2, 2**70) | st.floats() | st.text(max_size=3), st.lists, max_leaves=3)

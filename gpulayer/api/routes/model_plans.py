@@ -79,6 +79,7 @@ async def plan_model(request: Request, body: ModelPlanBody) -> ModelPlanJson:
     wishes = wishes_of(body.arguments, needs.gpus_milli if is_sized else None, engine)
     if model.facts.shape is None and wishes.gpus_milli is None:
         text = f"cannot size {model.name}: its architecture {model.facts.architecture!r} is unknown"
+        text += ", or its configuration lacks a number such as the layers, the heads or the context length"
         raise InvalidRequest(
             text, hint="say what it needs with --gpus N, or use --gpus 0 for the CPU", code="unknown_architecture"
         )
