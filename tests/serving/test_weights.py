@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ import gpulayer as gl
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.fakes.hub import FakeHub, chat_model
 from tests.integration.conftest import cancel_live_jobs
-from tests.integration.daemon import Daemon, wait_for
+from tests.integration.daemon import WAIT_SECONDS, Daemon, wait_for
 from tests.integration.leaks import command_lines
 from tests.integration.local_cluster import SLEEP, Hosts
 from tests.integration.programs import sh
@@ -165,6 +166,44 @@ def test_changed_files_are_fetched_again_and_the_hubs_cache_is_used(hosts, hub):
     (path := Path(directory, "model.safetensors")).chmod(0o644)
     path.write_bytes(b"x" * (MIB + 1))
     assert run(node, CHECKSUM, weights=["hf://org/cached"], node="n2") == [checksum(files)]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("damage", [Path.unlink, partial(os.truncate, length=9)], ids=["deleted", "truncated"])
+def test_a_node_that_has_lost_a_file_stops_offering_it(hosts, hub, damage):
+    repository = hub.add("org/lost", files := chat_model(MIB))
+    run(hosts[1], ["true"], weights=[reference := f"hf://org/lost@{repository.commit}"], node="n2")
+    (blob := hosts[2].data_dir / "weights/blobs" / repository.entries[-1]["lfs"]["oid"]).chmod(0o644)
+    damage(blob)
+    assert run(hosts[1], CHECKSUM, weights=[reference], node="n3") == [checksum(files)]
+
+
+def test_a_small_model_does_not_wait_for_a_large_one_with_a_common_file(hosts, hub):
+    common = {"LICENSE": os.urandom(2000)}
+    hub.add("org/large", chat_model(4 * MIB) | common), hub.add("org/small", files := chat_model(MIB // 2) | common)
+    node, hub.pause_at = hosts[1], MIB
+    large = node.batch(["true"], weights=["hf://org/large"], node="n3")
+    assert hub.paused.wait(WAIT_SECONDS)
+    assert run(node, CHECKSUM, weights=["hf://org/small"], node="n3") == [checksum(files)]
+    hub.resumed.set()
+    assert node.wait_ended(large)["state"] == "succeeded"
+
+
+@pytest.mark.full
+def test_jobs_whose_weights_do_not_fit_together_run_one_after_the_other(hosts, hub):
+    node, hub.pause_at = hosts[1], MIB
+    for name in "xyz":
+        hub.add(f"org/{name}", chat_model(25 * MIB))
+    # Even a pull that is under way gives up its room.
+    node.client().pull_weights("hf://org/z", "n2")
+    assert hub.paused.wait(WAIT_SECONDS)
+    jobs = [node.batch(["true"], weights=[f"hf://org/{name}"], node="n2") for name in "xy"]
+    wait_for(lambda: hub.bytes_of("org/x") >= MIB, seconds=30)
+    waiting_reason(node, jobs[1], "weights_unavailable")
+    node.client().remove_weights("org/z")
+    hub.resumed.set()
+    # A node without space otherwise waits for a minute.
+    wait_for(lambda: all(node.job(job)["state"] == "succeeded" for job in jobs), seconds=30)
 
 
 def test_bad_input_gets_its_cause(hosts, hub):

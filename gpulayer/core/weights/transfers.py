@@ -7,7 +7,7 @@ so no node sends more than one copy. Only the first asks the hub, and only while
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -43,6 +43,13 @@ class Progress:
     """The last failure, until the transfer advances again."""
     failures: int = 0
     retry_at: float = 0.0
+    is_required: bool = False
+    """Whether the latest attempt began as a required copy. Only those may evict the spare copies of other jobs."""
+    has_begun: bool = False
+
+    @property
+    def is_unstorable(self) -> bool:
+        return self.failure is not None and self.failure.code in NODE_FAILURES
 
     @property
     def seconds_left(self) -> float | None:
@@ -61,20 +68,20 @@ class Transfers:
     def __init__(self) -> None:
         self.progress: dict[tuple[str, NodeId], Progress] = {}
         """By reference and node, in the order in which they began, which is that of the chains."""
+        self._kept: set[tuple[str, NodeId]] = set()
+        """The copies that nodes could not evict in the last round."""
 
-    def failed(self, now: Instant) -> set[tuple[str, NodeId]]:
-        """Return what nodes could not store, and will not try again yet."""
+    def failed(self, now: Instant) -> dict[tuple[str, NodeId], bool]:
+        """Return what nodes could not store and will not try again yet, and whether it was required."""
         return {
-            key
-            for key, each in self.progress.items()
-            if each.failure is not None and each.failure.code in NODE_FAILURES and now < each.retry_at
+            key: each.is_required for key, each in self.progress.items() if each.is_unstorable and now < each.retry_at
         }
 
     def under_way(self) -> set[tuple[str, NodeId]]:
         return {key for key, each in self.progress.items() if each.failure is None}
 
     def tasks(
-        self, wants: Iterable[Want], holders: Mapping[str, Collection[NodeId]], leader: NodeId, now: Instant
+        self, wants: Collection[Want], holders: Mapping[str, Collection[NodeId]], leader: NodeId, now: Instant
     ) -> dict[NodeId, list[Task]]:
         """Return each node's tasks. `wants` has only live nodes, and `holders` those that have each reference."""
         missing = {(want.reference, want.node): want for want in wants if want.node not in holders[want.reference]}
@@ -87,13 +94,15 @@ class Transfers:
             for key, each in self.progress.items()
             if key in missing or (now < each.retry_at and key[1] not in holders.get(key[0], ()))
         }
+        self._end_backoffs(wants, holders, now)
         counts, active = Counter[NodeId](), set()
         for key in sorted(missing, key=lambda key: (not missing[key].is_required, key not in self.progress)):
             is_due = key not in self.progress or now >= self.progress[key].retry_at
             if is_due and counts[key[1]] < PER_NODE_MAX:
                 counts[key[1]] += 1
                 active.add(key)
-                self.progress.setdefault(key, Progress())
+                if not (progress := self.progress.setdefault(key, Progress())).has_begun:
+                    progress.has_begun, progress.is_required = True, missing[key].is_required
         chains: dict[str, list[NodeId]] = {}
         found: dict[NodeId, list[Task]] = {}
         for key in sorted((key for key in self.progress if key in active), key=self._is_offline):
@@ -103,6 +112,17 @@ class Transfers:
             found.setdefault(node, []).append(Task(missing[key], sources, may_download=not sources))
             chain.append(node)
         return found
+
+    def _end_backoffs(self, wants: Collection[Want], holders: Mapping[str, Collection[NodeId]], now: Instant) -> None:
+        """Retry at once where a node that had no space may evict more than it could then."""
+        required = {(want.reference, want.node) for want in wants if want.is_required}
+        freed = {node for _, node in self._kept - required}
+        self._kept = {(reference, node) for reference, node in required if node in holders[reference]}
+        for key, each in list(self.progress.items()):
+            if each.is_unstorable and each.is_required and key[1] in freed:
+                each.retry_at = min(each.retry_at, now)
+            elif each.is_unstorable and not each.is_required and not each.has_begun and key in required:
+                del self.progress[key]
 
     def _is_offline(self, key: tuple[str, NodeId]) -> bool:
         failure = self.progress[key].failure if key in self.progress else None
@@ -129,7 +149,11 @@ class Transfers:
         step = max(failures, 3 if failure.code in NODE_FAILURES else 1)
         retry_at = now + RETRY_SECONDS[min(step, len(RETRY_SECONDS)) - 1]
         self.progress[reference, node] = Progress(
-            total_bytes=progress.total_bytes, failure=failure, failures=failures, retry_at=retry_at
+            total_bytes=progress.total_bytes,
+            failure=failure,
+            failures=failures,
+            retry_at=retry_at,
+            is_required=progress.is_required,
         )
 
     def reason(self, references: Collection[str], names: Mapping[NodeId, str]) -> Reason | None:

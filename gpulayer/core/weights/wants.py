@@ -60,9 +60,12 @@ class Wants:
         placeable: Mapping[NodeId, str],
         *,
         under_way: Collection[tuple[str, NodeId]],
-        failed: Collection[tuple[str, NodeId]],
+        failed: Mapping[tuple[str, NodeId], bool],
     ) -> None:
-        """`under_way` and `failed` have the references that nodes are fetching, and could not store just now."""
+        """`under_way` and `failed` have the references that nodes are fetching, and could not store just now.
+
+        A value of `failed` is whether the copy was required. A node without space for a spare copy can still make room.
+        """
         self._planner, self._state, self._placeable = planner, state, placeable
         self._under_way, self._failed = set(under_way), failed
         self._open = [
@@ -94,6 +97,8 @@ class Wants:
             self._want(job, [placed[each] for each in waiting if each in placed], is_required=True)
             refusals = next(filter(None, map(plan.refusals.get, reversed(waiting))), ())
             if count := self._where_room_is(job, refusals, sum(each not in placed for each in waiting), len(group)):
+                # The nodes with room are among the best again, but are already meant for other replicas.
+                count += sum(isinstance(each, MissingWeights) for each in refusals)
                 want = partial(self._want, job, is_required=position < WAITING_REQUIRED_MAX)
                 want(self._best(job, self._after(job, partial(_may_displace, job)), count))
                 turning = self._after(job, lambda other: other.spec.kind == "batch" or _may_yield(other))
@@ -127,7 +132,7 @@ class Wants:
     def _spare_copies(self, job: Job) -> None:
         references = dict.fromkeys(each for spec in live_specs(job) for each in spec.requirements.weights)
         for upload in (each for each in references if each.startswith("upload://")):
-            nodes = [node.id for node in self._open if (upload, node.id) not in self._failed]
+            nodes = [node.id for node in self._open if not self._failed.get((upload, node.id))]
             # Closed nodes keep their copies, but do not count: they may be about to leave.
             holders = [id for id, node in self._state.nodes.items() if key_of(upload) in node.capabilities.weights]
             chosen = self._best(job, nodes, COPIES, [upload])
@@ -135,7 +140,9 @@ class Wants:
             self._want(job, chosen if is_safe else [*chosen, *holders], is_required=True, references=[upload])
         if job.spec.kind == "service" and not (job.is_parked or job.stopping) and job.spec.requirements.weights:
             count = max(WAKING_COPIES, 2 * (job.spec.max_replicas or 0)) if job.spec.is_autoscaled else COPIES
-            self._want(job, self._best(job, self._able(job), count), is_required=False)
+            weights = job.spec.requirements.weights
+            nodes = [node for node in self._able(job) if not any((each, node) in self._failed for each in weights)]
+            self._want(job, self._best(job, nodes, count), is_required=False)
 
     def _able(self, job: Job) -> list[NodeId]:
         """Return the open nodes that could run a replica if they were empty and had the weights."""
@@ -146,7 +153,7 @@ class Wants:
                 node.id
                 for node in self._open
                 if job.spec.node in (None, node.name)
-                and not any((each, node.id) in self._failed for each in needs.weights)
+                and not any(self._failed.get((each, node.id)) for each in needs.weights)
                 and isinstance(fit(plain, node, left_of(node)), Choice)
             ]
         return self._able_by_needs[key]

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 import structlog
@@ -34,8 +35,11 @@ ORDER_SECONDS = 60.0
 EMPTY_RESPONSES_MAX = 5
 SOURCES_PAUSE_SECONDS = 0.2
 WRONG_CHECKSUMS_MAX = 3
+# Two transfers that have less than this part in common run side by side, and each fetches the common files.
+SHARED_PART = 0.1
 # Unwritten data delays the next fsync of the Raft log on the same disk.
 SYNC_BYTES = 32 * 2**20
+_FREE_SPACE = "free space on the node, raise storage.weights_max, or see gpulayer model list"
 _check = trio.from_thread.check_cancelled
 
 
@@ -48,6 +52,8 @@ class _Fetch:
     """Cancelled when the node starts or stops being the one that downloads."""
     ended: trio.Event = field(default_factory=trio.Event)
     missing: dict[str, File] = field(default_factory=dict)
+    owned: frozenset[str] = frozenset()
+    """The digests whose partial files it writes, from which peers copy."""
     wrong_checksums: int = 0
     failure: Reason | None = None
 
@@ -90,9 +96,24 @@ class WeightFetcher:
             if self.store.sets is not before:
                 self._on_change()
 
-    async def make_room(self, *, is_required: bool, extra_bytes: int = 0) -> None:
-        needed = await self._needed()
-        await self.in_thread(partial(self.store.make_room, needed, is_required=is_required, extra_bytes=extra_bytes))
+    async def make_room(self, manifest: Manifest, *, is_required: bool, extra_bytes: int = 0) -> None:
+        """Make room for an arriving set. A required one also takes the room of spare copies that are under way."""
+        while True:
+            needed = await self._needed()
+            others = (each for each in self._running if is_required and each.manifest.key != manifest.key)
+            spares = [each for each in others if not each.order.is_required]
+            work = partial(
+                self.store.make_room,
+                is_required=is_required,
+                extra_bytes=extra_bytes,
+                yielding_bytes=sum(size for each in spares for size in each.manifest.blobs.values()),
+            )
+            if await self.in_thread(work, manifest, needed):
+                return
+            spare, text = spares[-1], "too little disk space: a job needs the room for other weights"
+            spare.failure = Reason(code="disk_full", text=text, hint=_FREE_SPACE)
+            spare.scope.cancel()
+            await spare.ended.wait()
 
     async def follow(self, orders: Sequence[FetchOrder]) -> list[FetchReport]:
         """Make these the only transfers, and report on each. A failure is reported once; the next order retries."""
@@ -120,18 +141,12 @@ class WeightFetcher:
         return FetchReport(done_bytes=await self.in_thread(self.store.bytes_of, fetch.manifest))
 
     async def _run(self, fetch: _Fetch) -> None:
-        manifest = fetch.manifest
-        # Only one task writes a blob.
-        earlier = [
-            each
-            for each in self._running
-            if each.manifest.key == manifest.key or each.manifest.blobs.keys() & manifest.blobs.keys()
-        ]
+        manifest, earlier = fetch.manifest, list(self._running)
         self._running.append(fetch)
         try:
             with fetch.scope, self.store.arriving(manifest):
-                for each in earlier:
-                    await each.ended.wait()
+                while any(_waits_for(fetch, each) for each in earlier):  # noqa: ASYNC110
+                    await trio.sleep(SOURCES_PAUSE_SECONDS)
                 if manifest.key not in self.store.sets:
                     await (self._fetch(fetch) if manifest.files else self._install(fetch))
                     await self.in_thread(self.store.commit, manifest)
@@ -144,13 +159,15 @@ class WeightFetcher:
             fetch.ended.set()
 
     async def _install(self, fetch: _Fetch) -> None:
-        await self.make_room(is_required=fetch.order.is_required, extra_bytes=environments.EXPECTED_BYTES)
+        extra_bytes = environments.EXPECTED_BYTES
+        await self.make_room(fetch.manifest, is_required=fetch.order.is_required, extra_bytes=extra_bytes)
         with _storage_errors():
             packages = parse_reference(fetch.manifest.reference).name
             await environments.install(packages, self.store.directory(fetch.manifest.key), self._env)
 
     async def _fetch(self, fetch: _Fetch) -> None:
-        await self.make_room(is_required=fetch.order.is_required)
+        await self.make_room(fetch.manifest, is_required=fetch.order.is_required)
+        fetch.owned = frozenset(fetch.manifest.blobs).difference(*(each.owned for each in self._running))
         # The largest first, so that the parallel transfers end together.
         for file in sorted({each.digest: each for each in fetch.manifest.files}.values(), key=lambda each: -each.size):
             if not await self.in_thread(self.store.adopt, file, fetch.manifest, self.hub.cache, _check):
@@ -159,6 +176,12 @@ class WeightFetcher:
             with trio.CancelScope() as fetch.phase:
                 await (self._download(fetch) if fetch.order.may_download else self._copy_all(fetch))
 
+    def _partial(self, fetch: _Fetch, file: File) -> Path:
+        """Return a path to which no other task writes."""
+        return self.store.partial(
+            file.digest if file.digest in fetch.owned else f"{fetch.manifest.key}.{file.digest}.shared"
+        )
+
     async def _download(self, fetch: _Fetch) -> None:
         reference = parse_reference(fetch.manifest.reference)
         if reference.scheme != "hf":
@@ -166,10 +189,10 @@ class WeightFetcher:
             raise Refused("no reachable node has the uploaded files", hint=hint)
 
         async def on_done(file: File) -> None:
-            is_good = await self.in_thread(self.store.accept, file, self.store.partial(file.digest), _check)
+            is_good = await self.in_thread(self.store.accept, file, self._partial(fetch, file), _check)
             self._count(fetch, file, is_good=is_good, source="the hub")
 
-        targets = [(file, self.store.partial(file.digest)) for file in fetch.missing.values()]
+        targets = [(file, self._partial(fetch, file)) for file in fetch.missing.values()]
         await self.hub.download(reference, fetch.order.token, targets, on_done)
 
     def _count(self, fetch: _Fetch, file: File, *, is_good: bool, source: str) -> None:
@@ -212,7 +235,7 @@ class WeightFetcher:
             while held or queue:
                 held[:] = held or [queue.pop(0)]
                 with _storage_errors():
-                    is_good = await link.run(partial(self._copy, link, held[0]))
+                    is_good = await link.run(partial(self._copy, link, held[0], self._partial(fetch, held[0])))
                 if is_good is None:
                     return False
                 self._count(fetch, held[0], is_good=is_good, source="another node")
@@ -222,9 +245,8 @@ class WeightFetcher:
                 held.clear()
         return True
 
-    def _copy(self, link: BlobLink, file: File) -> bool | None:
+    def _copy(self, link: BlobLink, file: File, path: Path) -> bool | None:
         """Return whether the complete file is right, or None if the source has no more of it. Blocks."""
-        path = self.store.partial(file.digest)
         with open(path, "ab") as partial_file:
             # Hashing what is already there would be wasted on a source that has nothing to add.
             hasher = None
@@ -243,9 +265,25 @@ class WeightFetcher:
             while (at := partial_file.tell()) < file.size:
                 length = link.read(file.digest, at, file.size - at, take)
                 empty = 0 if length else empty + 1
+                if length < 0:
+                    link.report_corrupt(file.digest)  # it may still list a set whose files were deleted
                 if length < 0 or empty >= EMPTY_RESPONSES_MAX:
                     return None
         return self.store.accept(file, path, _check, hasher.hexdigest() if hasher else None)
+
+
+def _waits_for(fetch: _Fetch, earlier: _Fetch) -> bool:
+    """Return whether an earlier transfer on this node brings so much of the same that it should end first."""
+    if earlier.ended.is_set():
+        return False
+    if earlier.manifest.key == fetch.manifest.key:
+        return True
+    # The earlier one may be copying from a node that waits for this download.
+    if fetch.order.may_download and not earlier.order.may_download:
+        return False
+    own, other = fetch.manifest.blobs, earlier.manifest.blobs
+    shared = sum(size for digest, size in own.items() if digest in other)
+    return shared > SHARED_PART * sum(own.values())
 
 
 @contextmanager
@@ -254,6 +292,6 @@ def _storage_errors() -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            hint = "free space on the node, raise storage.weights_max, or see gpulayer model list"
-            raise StorageFailed(f"too little disk space: {error.strerror}", hint=hint, code="disk_full") from error
+            text = f"too little disk space: {error.strerror}"
+            raise StorageFailed(text, hint=_FREE_SPACE, code="disk_full") from error
         raise StorageFailed(f"cannot store the weights: {error.strerror or error}", hint="check the disk") from error

@@ -2,6 +2,7 @@
 
 weights/blobs/DIGEST      each content once, verified
 weights/partial/DIGEST    the beginning of a content that is being fetched
+weights/partial/KEY.*     the same, but only for one set, and not served to peers
 weights/sets/KEY/         what a job sees: hard links to blobs
 weights/sets/KEY.json     the manifest, written last. Its modification time is that of the last use.
 """
@@ -16,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -72,6 +74,8 @@ class WeightStore:
         self.sets: Mapping[str, Stored] = dict(self._read_sets())
         """Replaced as a whole, so that the event loop reads it without the lock."""
         self._arriving: dict[object, Manifest] = {}
+        self._admitted: set[object] = set()
+        """The arrivals for which room has been made."""
         self._lock = threading.RLock()
 
     def _read_sets(self) -> Iterator[tuple[str, Stored]]:
@@ -106,12 +110,13 @@ class WeightStore:
 
     @contextmanager
     def arriving(self, manifest: Manifest) -> Iterator[None]:
-        """Keep a set's blobs, and count its missing bytes as used, while it is fetched. This does not block."""
+        """Keep a set's blobs, and the room that is made for it, while it is fetched. This does not block."""
         self._arriving[token := object()] = manifest
         try:
             yield
         finally:
             del self._arriving[token]
+            self._admitted.discard(token)
 
     def adopt(self, file: File, manifest: Manifest, hub_cache: Path | None, check: Callable[[], None]) -> bool:
         """Return whether a verified blob is here, after trying another set's and the Hugging Face cache."""
@@ -131,8 +136,8 @@ class WeightStore:
             with suppress(OSError):
                 os.link(cached.resolve(), blob)
                 return True
-        shutil.copyfile(cached, self.partial(file.digest))
-        return self.accept(file, self.partial(file.digest), check)
+        shutil.copyfile(cached, path := self.partial(f"{manifest.key}.{file.digest}"))
+        return self.accept(file, path, check)
 
     def accept(self, file: File, path: Path, check: Callable[[], None], digest: str | None = None) -> bool:
         """Make `path` a blob if it has the right content, and otherwise delete it. `digest` saves reading it."""
@@ -142,10 +147,11 @@ class WeightStore:
         with open(path, "rb") as content:
             os.fchmod(content.fileno(), 0o444)
             os.fsync(content.fileno())
-        if self._is_known_good(file.digest):
-            path.unlink()  # other sets link to the existing one
-        else:
-            path.replace(self.blob(file.digest))
+        with self._lock:
+            if self._is_known_good(file.digest):
+                path.unlink()  # other sets link to the existing one
+            else:
+                path.replace(self.blob(file.digest))
         return True
 
     def _has_digest(self, path: Path, file: File, check: Callable[[], None]) -> bool:
@@ -206,7 +212,7 @@ class WeightStore:
         return is_intact
 
     def verify(self, digest: str) -> None:
-        """Read a blob that a peer found corrupt, and discard it if that is so."""
+        """Read a blob that a peer found corrupt or missing, and discard it if that is so."""
         files = (file for each in self.sets.values() for file in each.manifest.files if file.digest == digest)
         if (file := next(files, None)) is not None and not self._has_digest(self.blob(digest), file, lambda: None):
             self.discard(digest)
@@ -236,42 +242,62 @@ class WeightStore:
         manifests = (*(each.manifest for each in self.sets.values()), *self._arriving.values())
         return {file.digest for each in manifests for file in each.files}
 
-    def make_room(self, needed: Needed, *, is_required: bool, extra_bytes: int = 0) -> None:
-        """Delete what is necessary for the arriving sets to fit. Raises OSError with ENOSPC if they cannot."""
+    def make_room(
+        self, manifest: Manifest, needed: Needed, *, is_required: bool, extra_bytes: int = 0, yielding_bytes: int = 0
+    ) -> bool:
+        """Delete what is necessary for an arriving set to fit beside those that already have room.
+
+        Return False if it fits only once transfers of `yielding_bytes` have been stopped. Raises OSError with ENOSPC if
+        even that is not enough.
+        """
         with self._lock:
+            tokens = {
+                token: each
+                for token, each in self._arriving.copy().items()
+                if token in self._admitted or each.key == manifest.key
+            }
+            arriving = list(tokens.values())
             for directory in (self.root, *(self.root / name for name in ("blobs", "partial", "sets"))):
                 directory.resolve().mkdir(mode=0o700, parents=True, exist_ok=True)
             self._remove_leftovers(time.time() - LEFTOVER_SECONDS, needed.required)
-            if self._shortage(is_required, extra_bytes)[0] > 0:
+            if self._shortage(manifest, arriving, is_required, extra_bytes)[0] > 0:
                 self._remove_leftovers(time.time(), needed.required)
-            short, text = self._shortage(is_required, extra_bytes)
+            short, text = self._shortage(manifest, arriving, is_required, extra_bytes)
             used_at = {key: self.used_at_utc(key) for key in self.sets}
             uploads = (key for key, each in self.sets.items() if each.manifest.reference.startswith("upload://"))
             recent = {key for key in uploads if time.time() - used_at[key] < RECENT_SECONDS}
-            keys = victims(
+            choose = partial(
+                victims,
                 [(key, self.sets[key].blobs) for key in sorted(used_at, key=used_at.__getitem__)],
                 spared_blobs={digest for each in list(self._arriving.values()) for digest in each.blobs},
-                bytes_short=short,
-                sets_short=len(self.sets) + len(self._arriving) - SETS_PER_NODE_MAX,
+                sets_short=len(self.sets) + len(arriving) - SETS_PER_NODE_MAX,
                 needed=Needed(required=needed.required | recent, wanted=needed.wanted),
                 is_required=is_required,
             )
-            if keys is None:
+            if (keys := choose(bytes_short=short)) is None:
+                if choose(bytes_short=short - yielding_bytes) is not None:
+                    return False
                 raise OSError(errno.ENOSPC, text if short > 0 else f"jobs need all its {SETS_PER_NODE_MAX} sets")
             for key in keys:
                 log.info("weights.evicted", weights=self.sets[key].manifest.reference)
                 self.remove(key)
+            self._admitted.update(token for token in tokens if token in self._arriving)
+            return True
 
-    def _shortage(self, is_required: bool, extra_bytes: int) -> tuple[int, str]:
+    def _shortage(
+        self, manifest: Manifest, arriving: Collection[Manifest], is_required: bool, extra_bytes: int
+    ) -> tuple[int, str]:
         """Return how many bytes must be freed, and a description."""
-        sizes = {digest: size for each in list(self._arriving.values()) for digest, size in each.blobs.items()}
-        here = sum(_size(self.blob(digest)) or _size(self.partial(digest)) for digest in sizes)
-        missing, disk = sum(sizes.values()) - here + extra_bytes, shutil.disk_usage(self.root)
+        sizes = {digest: size for each in arriving for digest, size in each.blobs.items()}
+        left = {each: size - (_size(self.blob(each)) or _size(self.partial(each))) for each, size in sizes.items()}
+        missing = sum(left.pop(digest, 0) for digest in manifest.blobs) + extra_bytes
+        disk = shutil.disk_usage(self.root)
         used = sum(_size(path) for name in ("blobs", "partial") for path in (self.root / name).iterdir())
         used += sum(each.environment_bytes for each in self.sets.values())
         most = int(disk.total * DISK_SHARE) if self._bytes_max is None else self._bytes_max
         free = disk.free - max(self._reserve_bytes, 0 if is_required else int(disk.total * SPARE_FREE_SHARE))
         room, limit = min((most - used, "storage.weights_max"), (free, "its disk"))
+        room -= sum(left.values())  # what the other transfers still need
         return missing - room, f"it needs {format_bytes(missing)}, and {limit} leaves {format_bytes(max(0, room))}"
 
     def _remove_leftovers(self, before_utc: float, in_use: Collection[str]) -> None:

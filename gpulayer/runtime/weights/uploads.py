@@ -91,7 +91,7 @@ class WeightUploads:
         manifest, in_thread = upload.manifest, self._fetcher.in_thread
         try:
             with self._store.arriving(manifest):
-                await self._fetcher.make_room(is_required=True)
+                await self._fetcher.make_room(manifest, is_required=True)
                 for file in {each.digest: each for each in manifest.files}.values():
                     # A user sends every byte, which proves that they have it.
                     if is_user or not await in_thread(self._store.adopt, file, manifest, None, _check):
