@@ -3,7 +3,8 @@
 TRACE is a file in Mooncake's format, or one of two generated workloads: `chat` (conversations with one system prompt)
 and `documents` (single questions about documents of unequal popularity). Each line of a file has `timestamp` (ms),
 `input_length`, `output_length` and `hash_ids` (one for each 512 prompt tokens). The default is $GPULAYER_MOONCAKE, or
-shared/data/mooncake/conversation_trace.jsonl next to this repository.
+shared/data/mooncake/conversation_trace.jsonl next to this repository. `training` and `held-out` run the cases of
+routing_traces.py, which set their own replicas, caches and speeds.
 
 Each request becomes a chat completion body, which the product's `routing_hints` and `Balancer` route to the replicas of
 inference_model.py. The balancer is not told the size of their caches. Requests enter at a random gateway. A chooser is
@@ -13,7 +14,6 @@ gateway 0: the others wait a round trip for its choice, and it learns of their f
 from __future__ import annotations
 
 import argparse
-import json
 import math
 import os
 import statistics
@@ -24,22 +24,12 @@ from functools import lru_cache
 from pathlib import Path
 from random import Random
 
-from gpulayer.core.gateway.balancer import NO_HINTS, Balancer, Lease, RoutingHints
+from gpulayer.core.gateway.balancer import Balancer, Lease
 from gpulayer.core.gateway.request_body import routing_hints
 from gpulayer.model.gateway import Policy, Target
 from gpulayer.model.replica import Endpoint
 from tests.bench.inference_model import BLOCK_TOKENS, BlockCache, Clock, Generation, Replica
-
-TRACE = os.environ.get("GPULAYER_MOONCAKE", Path(__file__).parents[3] / "shared/data/mooncake/conversation_trace.jsonl")
-
-
-@dataclass(slots=True)
-class Request:
-    seconds: float
-    blocks: list[int]
-    input_tokens: int
-    output_tokens: int
-    hints: RoutingHints = NO_HINTS
+from tests.bench.routing_traces import HELD_OUT, MOONCAKE, TRAINING, Case, Request, chat, documents, read_trace
 
 
 @dataclass(frozen=True)
@@ -60,11 +50,14 @@ class Result:
     busiest: float
 
 
+SHARED_CACHE = Rule("one shared cache", None, has_one_cache=True)
+
+
 def rules(gateways: int) -> list[Rule]:
     return [
         Rule("round-robin", "round-robin"),
         Rule("SGLang's rule", None),
-        Rule("one shared cache", None, has_one_cache=True),
+        SHARED_CACHE,
         Rule("least", "least"),
         Rule(f"SGLang's rule, {gateways} gateways", None, gateways),
         Rule("prefix"),
@@ -160,49 +153,6 @@ def simulate(
     )
 
 
-def read_trace(path: Path) -> list[Request]:
-    requests = []
-    for number, line in enumerate(path.read_text().splitlines(), 1):
-        try:
-            if line.strip():
-                row = json.loads(line)
-                tokens = max(1, int(row["input_length"])), int(row["output_length"])
-                requests.append(Request(row["timestamp"] / 1000, [int(id) for id in row["hash_ids"]], *tokens))
-        except (ValueError, KeyError, TypeError) as error:
-            raise SystemExit(f"{path}:{number}: not a request in Mooncake's format: {error!r}") from None
-    if not requests:
-        raise SystemExit(f"{path}: the trace is empty")
-    return requests
-
-
-def chat(count: int, random: Random) -> list[Request]:
-    """Return conversations of 6 turns on average, with a system prompt of 2,048 tokens; 12 requests a second."""
-    requests, start, last_id = [], 0.0, 3
-    while len(requests) < count:
-        seconds = start = start + random.expovariate(2)
-        blocks = [0, 1, 2, 3]
-        while True:
-            added = random.randint(1, 3)
-            blocks = [*blocks, *range(last_id + 1, last_id + 1 + added)]
-            last_id += added
-            requests.append(Request(seconds, blocks, len(blocks) * BLOCK_TOKENS, random.randint(50, 400)))
-            seconds += 5 + random.expovariate(1 / 30)
-            if random.random() < 1 / 6:
-                break
-    return requests
-
-
-def documents(count: int, random: Random) -> list[Request]:
-    """Return questions about 2,000 documents of 8,192 tokens with Zipf popularity; 6 requests a second."""
-    requests, seconds = [], 0.0
-    chosen = random.choices(range(2000), [1 / rank for rank in range(1, 2001)], k=count)
-    for number, document in enumerate(chosen):
-        seconds += random.expovariate(6)
-        blocks = [*range(16 * document, 16 * document + 16), -1 - number]
-        requests.append(Request(seconds, blocks, len(blocks) * BLOCK_TOKENS, random.randint(50, 400)))
-    return requests
-
-
 @lru_cache(maxsize=4096)
 def _text_of(block: int) -> bytes:
     return b"%015d " % block * (BLOCK_TOKENS // 4)
@@ -238,9 +188,29 @@ def report_cpu() -> None:
         print(f"choose and release, {policy}, {replicas} replicas: {micros:.1f} µs")
 
 
+def report_cases(cases: list[Case], rule: Rule, trip_seconds: float) -> None:
+    """Print each case's mean time to first token under `rule`, and its excess over one shared cache."""
+    print(f"{'':16}replicas  cache blocks  load    shared    prefix   excess")
+    ratios = []
+    for case in cases:
+        requests = case.trace()
+        requests = prepared(requests, case.speed_of(requests))
+        shared, routed = (
+            simulate(requests, each, case.replicas, case.cache_blocks, trip_seconds).mean_seconds
+            for each in (SHARED_CACHE, rule)
+        )
+        ratios.append(routed / shared)
+        print(
+            f"{case.name:16}{case.replicas:8}{case.cache_blocks:14}{case.load:6.2f}"
+            f"{shared:8.3f} s{routed:8.3f} s{routed / shared - 1:+9.1%}"
+        )
+    print(f"Geometric mean: {statistics.geometric_mean(ratios) - 1:+.1%}.", end=" ")
+    print(f"{sum(ratio <= 1.15 for ratio in ratios)} of {len(ratios)} cases are within the target of 15 %.")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("trace", nargs="?", default=str(TRACE))
+    parser.add_argument("trace", nargs="?", default=str(MOONCAKE))
     parser.add_argument("--speed", type=float, default=1.0, help="how many times faster the requests arrive")
     parser.add_argument("--replicas", type=int, default=8)
     parser.add_argument("--cache-blocks", type=int, default=2000, help="blocks of 512 tokens in each replica's cache")
@@ -251,14 +221,18 @@ def main() -> None:
     options = parser.parse_args()
     if options.cpu:
         return report_cpu()
+    trip_seconds = options.round_trip_ms / 1000
+    if cases := {"training": TRAINING, "held-out": HELD_OUT}.get(options.trace):
+        return report_cases(cases, Rule("prefix", gateways=options.gateways, has_chooser=True), trip_seconds)
     if generate := {"chat": chat, "documents": documents}.get(options.trace):
         requests = generate(8000, Random(options.seed))
     elif os.path.isfile(options.trace):
         requests = read_trace(Path(options.trace))
     else:
-        parser.error(f"{options.trace} is not a file; give the path of a trace, `chat` or `documents`")
+        parser.error(
+            f"{options.trace} is not a file; give a trace's path, `chat`, `documents`, `training` or `held-out`"
+        )
     requests = prepared(requests, options.speed)
-    trip_seconds = options.round_trip_ms / 1000
     results = {
         rule.name: simulate(requests, rule, options.replicas, options.cache_blocks, trip_seconds, options.seed)
         for rule in rules(options.gateways)

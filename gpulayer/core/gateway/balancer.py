@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
+from math import inf
 from operator import attrgetter
 from typing import Final
 
@@ -25,9 +26,15 @@ from gpulayer.model.gateway import Policy, Target
 
 REQUEST_TOKENS: Final = 100
 """A request in flight counts as this many waiting prompt tokens."""
-MISS_WEIGHT: Final = 6
+MISS_WEIGHT: Final = 4
 """An uncached token of the new request counts this many times: it also delays later requests and evicts a token."""
-STARVED_ROUNDS: Final = 4
+BRANCH_DISCOUNT: Final = 0.4
+"""Each earlier branch from a prefix lowers its miss weight toward 1, because later requests will use a second copy."""
+SATURATION_TOKENS: Final = 1000
+"""The miss weight rises by 1 for each this many tokens in the shortest backlog: a full service needs every hit."""
+LONG_PROMPT_TOKENS: Final = 50_000
+"""A backlog counts twice for a prompt with this many new tokens, because later requests wait for both."""
+STARVED_ROUNDS: Final = 5
 """A replica that was passed over for this many requests per replica is offered the shared prefixes that it lacks."""
 GPU_IDLE_WEIGHT: Final = 50
 """Added to the utilization, which is seconds old: an idle replica gets at most 3 times the requests of a busy one."""
@@ -35,6 +42,7 @@ GPU_IDLE_WEIGHT: Final = 50
 REPLICA_BLOCKS_MAX: Final = 1 << 14
 SERVICE_BLOCKS_MAX: Final = 1 << 18
 _CHOSEN_AT: Final = attrgetter("chosen_at")
+_SENT: Final = attrgetter("sent")
 _MASK: Final = (1 << 64) - 1
 
 
@@ -159,23 +167,46 @@ class Balancer:
         # Ties go to the replica that has waited longest: a rotation could give every new conversation to one replica.
         order.sort(key=_CHOSEN_AT)
         blocks = hints.blocks[: len(BLOCK_ENDS) - 1]
-        matches = [each.sent.match(blocks) for each in order]
+        matches = SentPrefixes.match_each(map(_SENT, order), blocks)
         longest = max(matches)
         is_shared = self._shared.note(blocks, longest)
         if is_partial:
-            savings = self._savings_by_hash(order, blocks)
+            savings = zip(order, self._savings_by_hash(order, blocks), strict=True)
+            costs = [each.pending + REQUEST_TOKENS * each.load - saved for each, saved in savings]
+            index = costs.index(min(costs))
         else:
-            # Without this offer, the first replicas to cache a system prompt would get every later request.
-            starved_at = self._turn - STARVED_ROUNDS * len(order)
-            savings = [
-                MISS_WEIGHT * BLOCK_ENDS[longest if is_shared and each.chosen_at <= starved_at else match]
-                for each, match in zip(order, matches, strict=True)
-            ]
-        costs = [each.pending + REQUEST_TOKENS * each.load - saved for each, saved in zip(order, savings, strict=True)]
-        index = costs.index(min(costs))
-        uncached = max(0, hints.tokens - BLOCK_ENDS[matches[index]])
+            earlier = self._shared.branches(blocks[longest - 1]) - 1 if longest else 0
+            index = self._least_work(order, matches, longest, hints.tokens, earlier, is_shared)
+        cached = BLOCK_ENDS[matches[index]]
+        uncached = hints.tokens - cached if hints.tokens > cached else 0
         order[index].sent.add(blocks, uncached, self._blocks_max)
         return self._lease(order[index], uncached)
+
+    def _least_work(
+        self, order: list[_Replica], matches: list[int], longest: int, tokens: int, branches: int, is_shared: bool
+    ) -> int:
+        """Return the index of the replica at which a prompt adds the least delay, to itself and to later requests."""
+        # Plain loops, because they are faster than min, sum and zip for a few replicas.
+        total_load, shortest = 0, order[0].pending
+        for each in order:
+            total_load += each.load
+            if each.pending < shortest:
+                shortest = each.pending
+        known = BLOCK_ENDS[longest]
+        new_tokens = tokens - known if tokens > known else 0
+        per_pending = 1 + new_tokens / LONG_PROMPT_TOKENS
+        # Requests in flight predict follow-up requests, which would wait for this prompt's new tokens.
+        per_request = REQUEST_TOKENS + new_tokens / (1 + total_load / len(order))
+        per_hit = 1 + (MISS_WEIGHT - 1) / (1 + BRANCH_DISCOUNT * branches) + shortest / SATURATION_TOKENS
+        # Without this offer, the first replicas to cache a system prompt would get every later request.
+        starved_at = self._turn - STARVED_ROUNDS * len(order)
+        best, lowest = 0, inf
+        for index, each in enumerate(order):
+            cached = known if is_shared and each.chosen_at <= starved_at else BLOCK_ENDS[matches[index]]
+            cost = per_pending * each.pending + per_request * each.load - per_hit * cached
+            if cost < lowest:
+                best, lowest = index, cost
+        return best
 
     def _savings_by_hash(self, order: list[_Replica], blocks: Sequence[int]) -> list[int]:
         """Return each replica's likely cached tokens, if all balancers hash the first block that is not shared."""

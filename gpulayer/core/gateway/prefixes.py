@@ -5,7 +5,7 @@ A prompt is a sequence of chained block hashes, so a replica that holds a block 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 
@@ -21,6 +21,8 @@ BLOCK_ENDS: Final = _block_ends()
 CACHE_TOKENS: Final = 4_000_000
 """The assumed size of a replica's cache. Too high a guess costs little, and too low a guess loses hits."""
 BRANCHES_MAX: Final = 4096
+BRANCH_COUNT_MAX: Final = 64
+"""The count at which a prefix stops gaining popularity, unless it needs more to be shared."""
 
 
 class SentPrefixes:
@@ -48,11 +50,27 @@ class SentPrefixes:
                 high = middle
         return low
 
+    @staticmethod
+    def match_each(replicas: Iterable[SentPrefixes], blocks: Sequence[int]) -> list[int]:
+        """Return `match` for each replica. Most hold the same blocks, so the previous result is tried first."""
+        matches = []
+        count, last, following = 0, None, blocks[0] if blocks else None
+        for each in replicas:
+            sent_at, oldest = each._sent_at, each._clock - CACHE_TOKENS
+            if (last is not None and sent_at.get(last, oldest) <= oldest) or (
+                following is not None and sent_at.get(following, oldest) > oldest
+            ):
+                count = each.match(blocks)
+                last, following = blocks[count - 1] if count else None, blocks[count] if count < len(blocks) else None
+            matches.append(count)
+        return matches
+
     def add(self, blocks: Sequence[int], uncached_tokens: int, blocks_max: int) -> None:
         """Note that a prompt was sent."""
         self._clock += uncached_tokens + 1
         self._sent_at.update(dict.fromkeys(blocks, self._clock))
-        self.trim(blocks_max)
+        if len(self._sent_at) > blocks_max:
+            self.trim(blocks_max)
 
     def trim(self, blocks_max: int) -> None:
         """Forget the oldest quarter of the blocks if there are more than `blocks_max`."""
@@ -76,8 +94,14 @@ class SharedPrefixes:
         if len(self._branches) >= BRANCHES_MAX:
             self._branches = {block: count // 2 for block, count in self._branches.items() if count > 1}
         last = blocks[known - 1]
-        count = self._branches[last] = min(self._branches.get(last, 0) + 1, 2 * _BRANCHES_NEEDED[known])
+        count = self._branches.get(last, 0)
+        if count < _COUNTS_MAX[known]:
+            count = self._branches[last] = count + 1
         return count >= _BRANCHES_NEEDED[known]
+
+    def branches(self, block: int) -> int:
+        """Return the number of recent prompts whose known prefix ended with this block."""
+        return self._branches.get(block, 0)
 
     def match(self, blocks: Sequence[int]) -> int:
         """Return the number of blocks in the longest shared prefix of a prompt."""
@@ -87,3 +111,4 @@ class SharedPrefixes:
 
 # A long prefix needs more evidence: it costs more to copy, and several short turns can end within its last block.
 _BRANCHES_NEEDED: Final = [4 + tokens // 512 for tokens in BLOCK_ENDS]
+_COUNTS_MAX: Final = [max(BRANCH_COUNT_MAX, 2 * needed) for needed in _BRANCHES_NEEDED]

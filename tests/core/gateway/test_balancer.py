@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from gpulayer.core.gateway import balancer as module
 from gpulayer.core.gateway.balancer import NO_HINTS, Balancer, RoutingHints
-from gpulayer.core.gateway.prefixes import BLOCK_ENDS, BRANCHES_MAX, CACHE_TOKENS
+from gpulayer.core.gateway.prefixes import BLOCK_ENDS, BRANCHES_MAX, CACHE_TOKENS, SentPrefixes
 from gpulayer.model.gateway import Policy, Target
 from gpulayer.model.replica import Endpoint
 from tests.bench import bench_routing
@@ -115,6 +115,42 @@ def test_a_shared_system_prompt_is_spread_over_all_replicas(replicas, concurrenc
             balancer.release(in_flight.popleft())
     assert len(counts) == replicas
     assert min(counts.values()) > 60
+
+
+@pytest.mark.parametrize(("earlier", "is_copied"), [(1, False), (6, True)])
+def test_only_a_popular_prefix_is_copied_to_avoid_a_short_backlog(earlier, is_copied):
+    balancer = balancer_of("prefix", 2)
+    (home,) = {served(balancer, prompt((-1, 40), (number, 2))) for number in range(earlier)}
+    balancer.assign(home, 3 * BLOCK_ENDS[40])
+    assert (served(balancer, prompt((-1, 40), (99, 2))) != home) == is_copied
+
+
+@pytest.mark.parametrize(("backlog", "stays"), [(0, False), (20_000, True)])
+def test_a_hit_is_worth_a_longer_wait_when_every_replica_has_a_backlog(backlog, stays):
+    balancer = balancer_of("prefix", 2)
+    home = served(balancer, prompt((1, 10)))
+    for key in (target(0).key, target(1).key):
+        balancer.assign(key, backlog + (5000 if key == home else 0))
+    assert (served(balancer, prompt((1, 11))) == home) == stays
+
+
+@pytest.mark.parametrize(("tokens", "index"), [(100, 0), (20_000, 1)])
+def test_a_long_new_prompt_avoids_the_replica_with_many_requests(tokens, index):
+    balancer = balancer_of("prefix", 2)
+    for _ in range(5):
+        balancer.assign(target(0).key, 0)
+    balancer.assign(target(1).key, 2000)
+    assert served(balancer, RoutingHints((), tokens)) == target(index).key
+
+
+@given(st.lists(st.tuples(st.integers(0, 6), st.booleans())), st.integers(0, 5))
+def test_matching_all_replicas_at_once_finds_each_replicas_blocks(held, length):
+    replicas = [SentPrefixes() for _ in held]
+    for sent, (count, is_evicted) in zip(replicas, held, strict=True):
+        sent.add(range(count), 0, 100)
+        sent.add((), CACHE_TOKENS * is_evicted, 100)
+    expected = [0 if is_evicted else min(count, length) for count, is_evicted in held]
+    assert SentPrefixes.match_each(replicas, range(length)) == expected
 
 
 def test_a_new_replica_gets_its_share_of_a_system_prompt():
