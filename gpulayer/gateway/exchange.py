@@ -21,7 +21,6 @@ from gpulayer.core.gateway.tally import Tally
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
 from gpulayer.core.gateway.websocket import CLOSE_FOR_RESTART, Frames
 from gpulayer.gateway import rewrite
-from gpulayer.gateway.call import Call
 from gpulayer.gateway.client import Client
 from gpulayer.gateway.destination import Destination
 from gpulayer.gateway.messages import CHUNKED, UNTIL_CLOSE, ChunkedBody, Malformed, RequestHead, ResponseHead, chunk
@@ -29,6 +28,7 @@ from gpulayer.gateway.model_list import Listing
 from gpulayer.gateway.plan import Plan
 from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply
 from gpulayer.gateway.router import model_in_query
+from gpulayer.gateway.service import Call
 from gpulayer.gateway.upstream import Pool, Upstream
 
 # A body up to this size is read before a replica is chosen. A longer one is streamed over a new connection.

@@ -24,12 +24,12 @@ from gpulayer.core.gateway.request_body import (
 )
 from gpulayer.core.gateway.tally import BYTES_PER_TOKEN, Tally
 from gpulayer.gateway import affinity
-from gpulayer.gateway.call import Call
 from gpulayer.gateway.destination import Destination, searching
 from gpulayer.gateway.inference import Inference, is_charged
 from gpulayer.gateway.keys import Grant
 from gpulayer.gateway.messages import RequestHead, ResponseHead
 from gpulayer.gateway.metering import Metering, limit_headers
+from gpulayer.gateway.service import Call
 from gpulayer.gateway.upstream import Pool
 from gpulayer.model.gateway import GatewayKey
 

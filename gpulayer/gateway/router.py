@@ -11,7 +11,6 @@ from urllib.parse import parse_qs, unquote
 from msgspec.structs import replace
 
 from gpulayer.core.gateway.balancer import Balancer
-from gpulayer.core.gateway.model_routes import Leaf, Resolver, in_order
 from gpulayer.gateway.destination import RESPONSE_PATH, Destination, searching
 from gpulayer.gateway.inference import ENGINE_PATHS
 from gpulayer.gateway.keys import Grant, Keys, check_model, cookie_header, covers, is_same_origin
@@ -22,6 +21,7 @@ from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply, json_reply, s
 from gpulayer.gateway.service import Context, Service
 from gpulayer.model.gateway import ExposedService, GatewayKey
 from gpulayer.model.ids import JobId
+from gpulayer.model.model_route import Leaf, Resolver, in_order
 from gpulayer.wire.gateway import Routes
 
 _SERVICE_PATH = re.compile(rb"/s/([^/?.]*)(?:\.(\d{1,6}))?(?=[/?]|\Z)")

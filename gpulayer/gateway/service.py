@@ -20,12 +20,11 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from gpulayer.core.gateway.balancer import Balancer, Lease
+from gpulayer.core.gateway.balancer import NO_HINTS, Balancer, Lease, RoutingHints
 from gpulayer.core.gateway.ejection import Ejection
 from gpulayer.core.gateway.fair_queue import FairQueue
 from gpulayer.core.gateway.load import LoadMeter
 from gpulayer.core.gateway.traffic import TrafficMeter
-from gpulayer.gateway.call import Call
 from gpulayer.gateway.chooser_link import ChooserLink, Dialer
 from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.replies import Refusal
@@ -70,6 +69,57 @@ class Context:
     @property
     def is_leaderless(self) -> bool:
         return self.leaderless_since is not None and self.loop.now - self.leaderless_since > LEADERLESS_SECONDS
+
+
+class Call:
+    """One HTTP request or TCP connection on its way to a replica."""
+
+    __slots__ = (
+        *("active_at", "arrived_at", "hints", "is_counted", "is_socket", "lease", "model", "replica", "sent_at"),
+        *("flow", "is_background", "is_queued", "pool", "preferred", "service", "ticket"),
+    )
+
+    def __init__(self) -> None:
+        self.service: Service | None = None
+        """Set between `Service.begin` and `Service.end`."""
+        self.hints: RoutingHints = NO_HINTS
+        self.replica: int | None = None
+        """The index of the only replica that may serve it."""
+        self.model: str | None = None
+        self.lease: Lease | None = None
+        self.ticket = 0
+        """Its name at the chooser; 0 if the chooser does not know it."""
+        self.arrived_at = self.sent_at = 0.0
+        self.active_at = 0.0
+        """When its replica last sent something, or when a WebSocket last carried a message."""
+        self.pool: Pool | None = None
+        self.preferred: int | None = None
+        """The index of the replica that serves it, if that one is ready."""
+        self.flow = ""
+        """The id of its key, if it is a request for a model."""
+        self.is_background = self.is_queued = False
+        self.is_counted = True
+        """False while it is no use of the service: a request for the check's path, or an idle WebSocket."""
+        self.is_socket = False
+
+    def send_to(self, pool: Pool) -> None:
+        """Connect to the chosen replica. Raises OSError."""
+        raise NotImplementedError
+
+    def refuse(self, refusal: Refusal) -> None:
+        """Tell the client that the call has failed, and call `Service.end`."""
+        raise NotImplementedError
+
+    def can_go_elsewhere(self) -> bool:
+        """Return whether another service or replica is ready to take the call if this one refuses it."""
+        return False
+
+    def replica_lost(self, refusal: Refusal) -> None:
+        self.refuse(refusal)
+
+    def close_socket(self) -> None:
+        """Ask the client of a WebSocket to connect again, and call `Service.end`."""
+        raise NotImplementedError
 
 
 class Service:

@@ -1,8 +1,12 @@
-"""A route: a model name that stands for other models, with weights and fallbacks."""
+"""Routes, which are model names that stand for other models, and the services that they lead to."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
+
 from msgspec import Struct
+
+from gpulayer.model.ids import JobId
 
 # Also bounds the recursion through a chain of routes.
 ROUTES_MAX = 200
@@ -17,3 +21,75 @@ class ModelRoute(Struct, frozen=True, kw_only=True):
     targets: tuple[tuple[str, int], ...]
     """Each with its weight."""
     fallbacks: tuple[str, ...] = ()
+
+
+class Leaf(Struct, frozen=True):
+    job: JobId
+    model: str
+    """The name by which the service knows the model."""
+    share: float
+    """Of the route's requests. 0 for a fallback."""
+
+
+class Resolver:
+    """Takes linear time for each route, whatever the routes are."""
+
+    def __init__(self, routes: Iterable[ModelRoute], services: Iterable[tuple[JobId, str, Sequence[str]]]) -> None:
+        """Each service comes with its name and its models."""
+        self.routes: Mapping[str, ModelRoute] = {route.name: route for route in routes}
+        self.cycle: tuple[str, ...] = ()
+        """The names along a cycle that `leaves` has met."""
+        self._by_name = {name: (job, models) for job, name, models in services if models}
+        self._by_model = {model: job for job, models in self._by_name.values() for model in models}
+        self._leaves: dict[str, tuple[Leaf, ...]] = {}
+        self._path: list[str] = []
+
+    def is_missing(self, route: str, target: str) -> bool:
+        return not self._is_route(route, target) and target not in self._by_model and target not in self._by_name
+
+    def leaves(self, name: str) -> tuple[Leaf, ...]:
+        """Return the weighted targets of a route, and then its fallbacks. Those that are gone are left out."""
+        if name in self._path:
+            self.cycle = (*self._path[self._path.index(name) :], name)
+            return ()
+        if name not in self._leaves:
+            route, shares = self.routes[name], dict[tuple[JobId, str], float]()
+            self._path.append(name)
+            # A target with the weight 0 gets nothing, but may still be part of a cycle.
+            weighted = [(self._resolve(name, target), weight) for target, weight in route.targets]
+            found = [each for each in weighted if each[1]] + [
+                (self._resolve(name, each), 0) for each in route.fallbacks
+            ]
+            self._path.pop()
+            for leaves, weight in found:
+                for leaf in leaves:
+                    shares[leaf.job, leaf.model] = shares.get((leaf.job, leaf.model), 0.0) + weight * leaf.share
+            total = sum(shares.values())
+            ordered = sorted(shares.items(), key=lambda item: not item[1])
+            self._leaves[name] = tuple(
+                Leaf(*key, share / total if total else float(at == 0)) for at, (key, share) in enumerate(ordered)
+            )
+        return self._leaves[name]
+
+    def _is_route(self, route: str, target: str) -> bool:
+        """Within a route, its own name means the model that it hides."""
+        return target != route and target in self.routes
+
+    def _resolve(self, route: str, target: str) -> tuple[Leaf, ...]:
+        if self._is_route(route, target):
+            return self.leaves(target)
+        if target in self._by_model:
+            return (Leaf(self._by_model[target], target, 1.0),)
+        if target in self._by_name:
+            job, models = self._by_name[target]
+            return (Leaf(job, route if route in models else models[0], 1.0),)
+        return ()
+
+
+def in_order(leaves: Sequence[Leaf], draw: float) -> list[Leaf]:
+    """Return the leaves in the order in which a request tries them. `draw` is a random number from 0 to 1."""
+    left = draw * sum(leaf.share for leaf in leaves)
+    for leaf in leaves:
+        if (left := left - leaf.share) < 0:
+            return [leaf, *(other for other in leaves if other is not leaf)]
+    return list(leaves)

@@ -1,11 +1,12 @@
-"""Measure the gateway beside HAProxy, nginx and sglang-router: `python -m tests.bench.bench_gateway [--only ROW]`.
+"""Measure the gateway beside other proxies: `python -m tests.bench.bench_gateway [--only ROW]`.
 
     request   the proxy's CPU time per 1 KB chat completion, with 32 connections
     chunk     its CPU time per SSE event, with 500 streams of 20 events a second
     latency   the median latency that it adds on one connection, also when another gateway chooses the replica
     streams   lost streams and peak memory of one worker, with 1,500 streams of 5 events a second
 
-The gateway checks a key, routes by model, and balances two replicas by prefix. Every prompt is different. The proxies
+The gateway checks a key with all four limits, routes by model, balances two replicas by prefix, and counts tokens.
+Release 0.2.0 does the same without limits and counts. Every prompt is different. The proxies
 run in a shuffled order in each round; a line has the median and the range of the rounds. A starved proxy merges events
 and so looks cheap: rounds with merged or late events are not counted. This needs wrk and nginx.
 """
@@ -16,6 +17,7 @@ import argparse
 import json
 import os
 import resource
+import shlex
 import signal
 import statistics
 import subprocess
@@ -23,14 +25,17 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 from typing import TypeVar
+from unittest import mock
 
 from gpulayer.model.address import Address
+from gpulayer.model.keys import Limits
 from tests.bench.proxies import PATH, TOKEN_STREAM, Processes, Proxy, program
-from tests.gateway.harness import KEY, Gateway, make_trust, route
+from tests.compat.release import extract
+from tests.gateway.harness import KEY, Gateway, key_of, make_trust, route
 from tests.own_ports import free_port
 
 T = TypeVar("T")
@@ -119,21 +124,28 @@ def gateway(
     directory = Path(tempfile.mkdtemp(dir=bench.directory))
     worker = Gateway(directory, trust=bench.trust)
     processes.callback(worker.end)
+    worker.default_key = key_of(KEY, **dict.fromkeys(Limits.__struct_fields__[:4], 10**12))
     worker.set_routes(route("llm", *replicas, chooser=chooser, models=("m",), policy="prefix"))
     name = "gpulayer" if chooser is None else "gpulayer, another chooses"
     return Proxy(name, worker.port, worker.process.pid, KEY), worker.address
 
 
 def contenders(bench: Bench, processes: Processes, replicas: list[int]) -> list[Proxy]:
-    return [gateway(bench, processes, replicas)[0], *processes.peers(replicas, bench.sglang_python)]
+    python = bench.directory / "python-0.2.0"
+    python.write_text(f'#!/bin/sh\nexec {shlex.join(extract("0.2.0", bench.directory).python)} "$@"\n')
+    python.chmod(0o755)
+    with mock.patch.object(sys, "executable", str(python)):
+        released = replace(gateway(bench, processes, replicas)[0], name="gpulayer 0.2.0")
+    return [gateway(bench, processes, replicas)[0], released, *processes.peers(replicas, bench.sglang_python)]
 
 
 def request_row(bench: Bench) -> None:
     with Processes(bench.directory, is_stream=False) as processes:
         processes.static_replicas(replicas := [free_port(), free_port()])
         proxies = contenders(bench, processes, replicas)
+        proxies += processes.litellm(replicas, bench.sglang_python)
         results = bench.in_turns(proxies, lambda proxy: bench.post(proxy, 32)[0])
-    report("CPU µs per request. Target: below sglang-router's, and at most 4 times HAProxy's.", results)
+    report("CPU µs per request. Target: below sglang-router's, and at most 0.2.0's.", results)
 
 
 def chunk_row(bench: Bench) -> None:
@@ -141,6 +153,8 @@ def chunk_row(bench: Bench) -> None:
         processes.streaming_replicas(replicas := [free_port(), free_port()], 20)
         proxies = contenders(bench, processes, replicas)
         results = bench.in_turns(proxies, lambda proxy: bench.stream(proxy, 500))
+        for proxy in processes.litellm(replicas, bench.sglang_python):  # it cannot keep up with more streams
+            print(f"LiteLLM, with 20 streams: {bench.stream(proxy, 20)['cpu_micros']:.0f} µs per event")
     valid: dict[str, list[float]] = {name: [] for name in results}
     for name, runs in results.items():
         for run in runs:
@@ -149,7 +163,7 @@ def chunk_row(bench: Bench) -> None:
                 valid[name].append(run["cpu_micros"])
             else:
                 print(f"not counted: {name}: " + ", ".join(f"{key} {value:.6g}" for key, value in run.items()))
-    report("CPU µs per SSE event. Target: at most 1.6 times HAProxy's.", valid)
+    report("CPU µs per SSE event. Target: below sglang-router's, and at most 0.2.0's.", valid)
 
 
 def latency_row(bench: Bench) -> None:
@@ -188,7 +202,7 @@ def main() -> None:
     parser.add_argument(
         "--sglang-python",
         default=os.environ.get("GPULAYER_SGLANG_PYTHON"),
-        help="a Python that has sglang-router; default: $GPULAYER_SGLANG_PYTHON",
+        help="a Python that has sglang-router, and perhaps litellm[proxy]; default: $GPULAYER_SGLANG_PYTHON",
     )
     options = parser.parse_args()
     if missing := [name for name in ("wrk", "nginx") if not program(name)]:

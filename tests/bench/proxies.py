@@ -18,8 +18,14 @@ from tests.own_ports import free_port
 
 PATH = "/v1/chat/completions"
 ANSWER = {"id": "c", "object": "chat.completion", "choices": [{"message": {"content": "word " * 60}}]}
+ANSWER |= {"usage": {"prompt_tokens": 250, "completion_tokens": 60, "total_tokens": 310}}
 TOKEN_STREAM = [sys.executable, "-I", "-S", str(Path(__file__).with_name("token_stream.py"))]
 START_SECONDS_MAX = 60.0
+OFFLINE = {
+    "HF_HUB_OFFLINE": "1",
+    "LITELLM_LOCAL_MODEL_COST_MAP": "True",
+    "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS": "True",
+}
 
 
 @dataclass(frozen=True)
@@ -67,7 +73,7 @@ class Processes(ExitStack):
         environment = {key: value for key, value in os.environ.items() if not key.lower().endswith("_proxy")}
         with log.open("w") as output:
             process = subprocess.Popen(
-                [str(word) for word in command], stdout=output, stderr=output, env=environment | {"HF_HUB_OFFLINE": "1"}
+                [str(word) for word in command], stdout=output, stderr=output, env=environment | OFFLINE
             )
         self.callback(process.wait)
         self.callback(process.kill)
@@ -103,6 +109,18 @@ class Processes(ExitStack):
         else:
             print("skipped sglang-router: --sglang-python does not name a Python that has it")
         return started
+
+    def litellm(self, replicas: Sequence[int], python: str | None) -> list[Proxy]:
+        """Start LiteLLM's proxy, without a database and so without keys or limits, if it is beside `python`."""
+        if not python or not (command := Path(python).with_name("litellm")).exists():
+            print("skipped LiteLLM: it is not installed")
+            return []
+        targets = [
+            {"model": "openai/m", "api_key": "none", "api_base": f"http://127.0.0.1:{each}/v1"} for each in replicas
+        ]
+        config, port = self._directory / "litellm.yaml", free_port()
+        config.write_text(json.dumps({"model_list": [{"model_name": "m", "litellm_params": each} for each in targets]}))
+        return [self.start("LiteLLM", [command, "--config", config, "--host", "127.0.0.1", "--port", port], port)]
 
     def _haproxy(self, replicas: Sequence[int], port: int) -> Proxy:
         lines = [

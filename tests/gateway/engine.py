@@ -6,9 +6,9 @@ Every prompt has 10 tokens, of which 4 are cached, and an answer has `max_tokens
 
 import json
 import os
-import threading
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 from tests.gateway.replica import Handler, Replica
 
@@ -20,7 +20,8 @@ class Engine(Replica):
         super().__init__(name, port, host)
         self.RequestHandlerClass = EngineHandler
         self.bodies, self.stored, self.is_strict = [], set(), False
-        self.slots = threading.Semaphore(slots)
+        self.slots = ThreadPoolExecutor(slots)
+        """Serves the pauses in the order of their arrival."""
 
 
 class EngineHandler(Handler):
@@ -37,20 +38,19 @@ class EngineHandler(Handler):
             return self.answer({"error": {"message": server.name}}, server.status if server.status != 200 else 400)
         if body.get("previous_response_id", "") not in ("", *server.stored):
             return self.answer({"error": {"message": "not found"}}, 404)
-        with server.slots:
-            time.sleep(body.get("pause", 0))
-            if body.get("hold") and not body.get("stream") and not self.pause(server.gate):
+        server.slots.submit(time.sleep, body.get("pause", 0)).result()
+        if body.get("hold") and not body.get("stream") and not self.pause(server.gate):
+            return None
+        whole, events = self.shapes(body, body.get("max_tokens", 3), body.get("say", os.environ.get("SAY", "a")))
+        if not body.get("stream"):
+            return self.answer(whole | {"replica": server.name, "model": body.get("model")})
+        self.start(200, {"Content-Type": "text/event-stream", "Transfer-Encoding": "chunked"})
+        for index, event in enumerate(events):
+            if index == 2 and body.get("hold") and not self.pause(server.gate):
                 return None
-            whole, events = self.shapes(body, body.get("max_tokens", 3), body.get("say", os.environ.get("SAY", "a")))
-            if not body.get("stream"):
-                return self.answer(whole | {"replica": server.name, "model": body.get("model")})
-            self.start(200, {"Content-Type": "text/event-stream", "Transfer-Encoding": "chunked"})
-            for index, event in enumerate(events):
-                if index == 2 and body.get("hold") and not self.pause(server.gate):
-                    return None
-                data = f"data: {event if isinstance(event, str) else json.dumps(event)}\n\n".encode()
-                self.wfile.write(b"%x\r\n%b\r\n" % (len(data), data))
-            return self.wfile.write(b"0\r\n\r\n")
+            data = f"data: {event if isinstance(event, str) else json.dumps(event)}\n\n".encode()
+            self.wfile.write(b"%x\r\n%b\r\n" % (len(data), data))
+        return self.wfile.write(b"0\r\n\r\n")
 
     def shapes(self, body, count, text):
         """Return the whole response, and its events."""
@@ -78,4 +78,5 @@ class EngineHandler(Handler):
 
 
 if __name__ == "__main__":
-    Engine(os.environ["GPULAYER_JOB_NAME"], int(os.environ["PORT"]), os.environ["HOST"]).serve_forever()
+    address = int(os.environ["PORT"]), os.environ["HOST"]
+    Engine(os.environ["GPULAYER_JOB_NAME"], *address, slots=int(os.environ.get("SLOTS", "1000"))).serve_forever()

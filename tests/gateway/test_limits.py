@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from gpulayer.core.usage.calendar import day_of
+from gpulayer.model.calendar import day_of
 from gpulayer.model.keys import KeyLevel, UseUpdate
 from gpulayer.model.token_counts import Spent
 from tests.gateway.engine import CHAT

@@ -3,6 +3,8 @@
 import http.client
 import socket
 import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -71,6 +73,29 @@ def test_new_settings_replace_the_workers_on_the_same_port_and_streams_go_on(mak
         assert request(port, "GET", "/x", None, {"Host": "web.gpu.test"}).json["path"] == "/x"
     wait_for(lambda: not old & daemon.gateway_workers())
     assert len(daemon.gateway_workers()) == 1
+
+
+def test_a_relayed_port_stays_open_while_its_worker_is_replaced(make_daemon):
+    daemon, port = make_daemon().start(), free_port()
+    daemon.wait_ready(daemon.submit(SERVER, name="web", expose_port=port))
+    gateway_port(daemon)
+    old, is_replaced = daemon.gateway_workers(), threading.Event()
+
+    def connect():
+        while not is_replaced.wait(0.002):
+            socket.create_connection(("127.0.0.1", port)).close()
+
+    with ThreadPoolExecutor(1) as clients:
+        connecting = clients.submit(connect)
+        try:
+            daemon.stop()
+            daemon.config_path.write_text(daemon.config_path.read_text() + '\n[gateway]\ndomain = "gpu.test"\n')
+            daemon.start()
+            wait_for(lambda: not old & daemon.gateway_workers())
+        finally:
+            is_replaced.set()
+    assert not isinstance(connecting.exception(), ConnectionRefusedError)
+    assert request(port, "GET", "/x").json["path"] == "/x"
 
 
 @pytest.mark.full

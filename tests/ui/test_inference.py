@@ -25,7 +25,7 @@ def test_an_owner_chats_makes_a_key_and_opens_a_private_service(make_daemon, pag
         expect(region(page, "Routes")).to_contain_text("25%")
 
         follow(page, "Playground")
-        page.get_by_label("Model").select_option("org/llm")
+        page.get_by_role("combobox").select_option("org/llm")
         page.get_by_label("Message").fill("Hello")
         page.keyboard.press("Enter")
         expect(page.get_by_role("log")).to_contain_text("3 tokens, the first after")

@@ -55,7 +55,7 @@ def open_app(make_daemon, browser, tmp_path):
     context.close()
 
 
-def test_gradio(open_app):
+def test_gradio_answers_through_the_gateway_and_at_its_endpoint(open_app):
     page, job = open_app("Gradio", GRADIO)
     for number, url in enumerate([job.url()] * 3 + [f"http://{job.endpoints()[0]}/"]):
         expect(page.get_by_role("button", name="Submit")).to_be_visible()
@@ -65,7 +65,7 @@ def test_gradio(open_app):
         expect(page.get_by_label("output")).to_have_value(f"Hello number {number}")
 
 
-def test_streamlit(open_app):
+def test_streamlit_takes_an_upload(open_app):
     page, _ = open_app("Streamlit", STREAMLIT)
     for number in range(3):  # an upload fails on any replica but that of the page's WebSocket
         page.locator("input[type=file]").set_input_files(
@@ -75,6 +75,6 @@ def test_streamlit(open_app):
         page.reload()
 
 
-def test_tensorboard(open_app):
+def test_tensorboard_loads_below_its_prefix(open_app):
     page, _ = open_app("TensorBoard")
     expect(page.get_by_text("No dashboards are active")).to_be_visible()

@@ -322,10 +322,10 @@ JOB_SCHEMAS: dict[str, Json] = {
             for each in (
                 _ALONE_OR_TOGETHER,
                 _EXPOSED_OR_NOT,
-                _PRIVATE_OR_NOT,
                 _AUTOSCALED_OR_NOT,
                 _WITH_OR_WITHOUT_PORT,
                 _PROCESS_OR_CONTAINER,
+                _PRIVATE_OR_NOT,
             )
         ]
     },

@@ -16,11 +16,10 @@ from gpulayer.core.activity.merge import JOBS_MAX, RECENT_STEPS
 from gpulayer.core.activity.rows import Row, traffic_summary
 from gpulayer.core.cluster.commands import RemoveRoute, SetRoute
 from gpulayer.core.cluster.model_routes import names_in, resolver_of
-from gpulayer.core.gateway.model_routes import Resolver
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId
-from gpulayer.model.model_route import TARGETS_MAX, WEIGHT_MAX, ModelRoute
+from gpulayer.model.model_route import TARGETS_MAX, WEIGHT_MAX, ModelRoute, Resolver
 from gpulayer.wire.api.limits import ModelName
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.inference import RecentTraffic, RouteJson, RoutesJson

@@ -18,7 +18,7 @@ from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
 from gpulayer.api.routes.quotas import Gpus, quota_of
 from gpulayer.core.cluster.commands import CreateToken, RevokeToken, SetLimits
-from gpulayer.core.usage.calendar import day_of, spent_in
+from gpulayer.model.calendar import day_of, spent_in
 from gpulayer.model.cluster import ROLES, ClusterState, Role, Token
 from gpulayer.model.errors import NotFound, PermissionDenied, Refused
 from gpulayer.model.features import level_of
@@ -42,7 +42,7 @@ _NO_LIMITS = dict.fromkeys(LimitsBody.__struct_fields__, _NULL)
 class TokenRequestBody(LimitsBody, frozen=True, kw_only=True):
     SCHEMA: ClassVar[Json] = {
         "anyOf": [
-            {"properties": {"role": {"const": "invoke"}, "max_gpus": _NULL}},
+            {"properties": {"role": {"const": "invoke"}, "user": {}, "lasts_seconds": {}, "max_gpus": _NULL}},
             {
                 "properties": {"role": {"const": "user"}, "job": _NULL, "user": {"type": "string"}} | _NO_LIMITS,
                 "required": ["user"],

@@ -77,7 +77,7 @@ def route_remove(name: str, /, *, connection: Connection = LOCAL) -> None:
 
 
 def print_routes(routes: Sequence[RouteJson]) -> None:
-    headers = ("ROUTE", "SHARE", "JOB", "MODEL", "REQUESTS", "ERRORS", "P50", "P95", "FIRST BYTE")
+    headers = ("ROUTE", "SHARE", "JOB", "MODEL", "REQUESTS", "ERRORS", "MEDIAN", "95TH", "FIRST BYTE")
     rows = [
         (
             route["name"],

@@ -7,9 +7,8 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import RemoveRoute, SetRoute
 from gpulayer.core.cluster.exposure import catalog_overflow
-from gpulayer.core.gateway.model_routes import Resolver
 from gpulayer.model.cluster import ClusterState
-from gpulayer.model.model_route import ROUTES_MAX, ModelRoute
+from gpulayer.model.model_route import ROUTES_MAX, ModelRoute, Resolver
 
 
 def resolver_of(state: ClusterState) -> Resolver:

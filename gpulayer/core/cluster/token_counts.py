@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of
 from gpulayer.core.cluster.commands import CountTokens
-from gpulayer.core.usage.calendar import day_of, month_start, spent_in, with_more
+from gpulayer.model.calendar import day_of, month_start, spent_in, with_more
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import TokenId
 from gpulayer.model.token_counts import (

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from gpulayer.core.usage.calendar import day_of, renews_at_utc, spent_in
+from gpulayer.model.calendar import day_of, renews_at_utc, spent_in
 from gpulayer.model.gateway import GatewayKey
 from gpulayer.model.keys import Batch, KeyUse, Limits, UseReport, UseUpdate
 from gpulayer.model.token_counts import Account, Spent, tokens_of

@@ -1,4 +1,4 @@
-"""The UTC days and months of token budgets. A day is a number of days since 1970. Pure."""
+"""The UTC days and months of token budgets. A day is a number of days since 1970."""
 
 from __future__ import annotations
 
