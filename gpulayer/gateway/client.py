@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from gpulayer.gateway.connection import STALL_SECONDS, Connection
 from gpulayer.gateway.loop import Loop
-from gpulayer.gateway.messages import HEAD_BYTES_MAX, Malformed, RequestHead
+from gpulayer.gateway.messages import HEAD_BYTES_MAX, Malformed, Memo, RequestHead
 from gpulayer.gateway.replies import Refusal
 from gpulayer.gateway.router import Router
 
@@ -95,7 +95,7 @@ class Clients:
 
 
 class Client(Connection):
-    __slots__ = ("_backlog", "_has_served", "_head", "address", "clients", "exchange", "is_secure")
+    __slots__ = ("_backlog", "_has_served", "_head", "_memo", "address", "clients", "exchange", "is_secure")
     # A client that has closed its side has left, and its request must end even while it is not being read.
     EVENTS_WHILE_PAUSED = EPOLLRDHUP
 
@@ -105,6 +105,7 @@ class Client(Connection):
         self.exchange: Request | None = None
         self.deadline = loop.now + HEAD_SECONDS
         self._head: RequestHead | None = None
+        self._memo: Memo | None = None
         self._backlog = b""
         """Input after the current request."""
         self._has_served = False
@@ -142,7 +143,7 @@ class Client(Connection):
             data = data.lstrip(b"\r\n")
             if not data:
                 return
-            head = RequestHead()
+            head = RequestHead(self._memo)
         try:
             rest = head.feed(data)
             if rest is None:
@@ -153,7 +154,7 @@ class Client(Connection):
         except Malformed as error:
             self._reject(Refusal(error.status, "invalid_request", str(error)), head)
             return
-        self._head = None
+        self._head, self._memo = None, head.memo
         self.deadline = self.loop.now + BODY_SECONDS
         exchange = self.exchange = self.clients.make_request(self, head)
         exchange.start(rest)

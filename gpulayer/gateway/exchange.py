@@ -17,13 +17,22 @@ import math
 from contextlib import suppress
 
 from gpulayer.core.gateway.request_body import NO_FIELDS, Fields, fields_of, model_of_multipart
-from gpulayer.core.gateway.tally import Tally
+from gpulayer.core.gateway.tally import COUNT_MARK, Tally
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
 from gpulayer.core.gateway.websocket import CLOSE_FOR_RESTART, Frames
 from gpulayer.gateway import rewrite
 from gpulayer.gateway.client import Client
 from gpulayer.gateway.destination import Destination
-from gpulayer.gateway.messages import CHUNKED, UNTIL_CLOSE, ChunkedBody, Malformed, RequestHead, ResponseHead, chunk
+from gpulayer.gateway.messages import (
+    CHUNK_STARTS,
+    CHUNKED,
+    UNTIL_CLOSE,
+    ChunkedBody,
+    Malformed,
+    RequestHead,
+    ResponseHead,
+    chunk,
+)
 from gpulayer.gateway.model_list import Listing
 from gpulayer.gateway.plan import Plan
 from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply
@@ -46,6 +55,7 @@ SILENCE_SECONDS = 3600.0
 class Exchange(Call):
     __slots__ = (
         *("_body", "_buffered", "_chunks", "_client", "_destination", "_fields", "_grant", "_plan", "_tally"),
+        *("_is_between_events", "_plain_events"),
         *("_failure", "_first_byte_at", "_status", "_frames", "_left", "_check_at"),
         *("_is_rechunked", "_is_responding", "_is_reusable", "_is_reused", "_was_sent"),
         *("_request", "_response", "_response_chunks", "_response_left", "_stripped", "_upstream", "awaits_body"),
@@ -76,6 +86,7 @@ class Exchange(Call):
         self._response_left = 0
         self._response_chunks: ChunkedBody | None = None
         self._tally: Tally | None = None
+        self._is_between_events, self._plain_events = False, 0
         # For the traffic meter.
         self._status, self._first_byte_at = 0, 0.0
         self._failure: Failure | None = None
@@ -306,9 +317,21 @@ class Exchange(Call):
     def from_replica(self, data: bytes) -> None:
         client, upstream, head = self._client, self._upstream, b""
         assert upstream is not None
+        # Most reads of a stream are one chunk with one event, and need neither the parser nor new framing.
+        is_event = data[-4:] == b"\n\n\r\n"
+        if (
+            self._is_between_events
+            and is_event
+            and data.startswith(CHUNK_STARTS.get(len(data), ()))
+            and COUNT_MARK not in data
+        ):
+            client.write(data)
+            self._plain_events += 1
+            return self._relayed(upstream)
+        self._is_between_events = False
         try:
             if not self._is_responding:
-                rest = self._read_response_head(data)
+                rest = self._read_response_head(data, upstream.pool)
                 if rest is None:
                     return
                 if self._is_passed_over(upstream, rest):
@@ -330,6 +353,9 @@ class Exchange(Call):
             self._fail(upstream.pool, 502, f"sent an invalid response ({error})")
             return
         has_content = bool(data)
+        # Framing never contains two line feeds, so the read has ended with a chunk. What follows a count is fed.
+        if is_event and self._response_chunks is not None and self._is_rechunked:
+            self._is_between_events = data[-2:] == b"\n\n" and COUNT_MARK not in data
         if (tally := self._tally) is not None:
             data = tally.feed(data) + tally.rest() if is_complete else tally.feed(data)
         if output := head + (chunk(data, is_complete) if self._is_rechunked else data):
@@ -343,12 +369,15 @@ class Exchange(Call):
             self.service.responding(self)
         if self.is_socket:
             self._follow_frames(1, data)
-        else:
-            self.active_at = client.loop.now
-            upstream.deadline = self.active_at + SILENCE_SECONDS
-        if client.unsent:
+        return self._relayed(upstream)
+
+    def _relayed(self, upstream: Upstream) -> None:
+        if not self.is_socket:
+            self.active_at = now = upstream.loop.now
+            upstream.deadline = now + SILENCE_SECONDS
+        if self._client.unsent:
             upstream.pause()
-            client.rearm()
+            self._client.rearm()
 
     def _follow_frames(self, direction: int, data: bytes) -> None:
         assert self._frames is not None
@@ -376,13 +405,14 @@ class Exchange(Call):
         if self._upstream is not None:
             self._upstream.resume()
 
-    def _read_response_head(self, data: bytes) -> bytes | None:
+    def _read_response_head(self, data: bytes, pool: Pool) -> bytes | None:
         """Return the data after the final response's head, or None if that has not arrived."""
         while True:
-            response = self._response = self._response or ResponseHead()
+            response = self._response = self._response or ResponseHead(pool.memo)
             rest = response.feed(data)
             if rest is None:
                 return None
+            pool.memo = response.memo
             if self._request.method == b"HEAD":
                 response.length = 0
             if response.status == 101 and not self._request.is_websocket:
@@ -491,6 +521,8 @@ class Exchange(Call):
             self.service.end(self, is_complete=is_complete)
         if (plan := self._plan) is not None:
             self._plan, times = None, (self.arrived_at, self._first_byte_at, self._client.loop.now)
+            if self._tally is not None:
+                self._tally.events += self._plain_events
             # Nothing is charged for an error, unless the client has left, or was cut off, while a replica worked.
             is_charged = self._was_sent and self._status < 300
             plan.end(self._client.clients.router.metering, times, is_charged, is_complete)

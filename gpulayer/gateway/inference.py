@@ -51,9 +51,9 @@ class Inference:
         return with_fields(body, {"stream_options": options | {"include_usage": True}}) if self.asks_usage else body
 
     def begin_response(self, response: ResponseHead) -> Tally:
-        headers = response.passed.lower()
+        headers = response.passed.lower() if response.length < 0 else b""
         is_stream = b"text/event-stream" in headers and b"content-encoding:" not in headers
-        self.tally = Tally(is_stream, self.asks_usage and is_stream and response.length < 0)
+        self.tally = Tally(is_stream, self.asks_usage and is_stream)
         return self.tally
 
     def charge(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import ClassVar
+from typing import Any, ClassVar, TypeAlias
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser, HttpResponseParser
 
@@ -21,8 +21,16 @@ _HOP_BY_HOP = b"connection|content-length|transfer-encoding|keep-alive|proxy-con
 _CREDENTIALS = b"authorization|cookie|x-api-key|api-key|x-gpulayer-key"
 _FORWARDED = b"forwarded|x-forwarded-(?:for|host|proto|prefix)"
 _SEPARATORS = {b"cookie": b"; "}
+_LENGTH = re.compile(rb"(?i)\r\ncontent-length: (\d+)(?=\r\n)")
+_MEMO_BYTES_MAX = 4096
+# By the size of a read: how it begins if it is exactly one chunk.
+CHUNK_STARTS = {len(start := b"%x\r\n" % size) + size + 2: start for size in range(2, 2048)}
 _URL = re.compile(rb"(?i)https?://([^/?#@]+)(?:/|(?=\?)|\Z)(.*)")
 _FIELD = rb"(?i)\r\n(%b):[ \t]*([^\r]*)"
+
+
+Memo: TypeAlias = tuple[bytes, bytes, dict[bytes, bytes], bytes, tuple[Any, ...]]
+"""A head before and after the value of its Content-Length, and what was read from it."""
 
 
 class Malformed(Exception):
@@ -37,9 +45,10 @@ class _Head:
     """`fields` has the headers that the gateway removes or rewrites, by lowercase name. `passed` has all other lines.
 
     The parser only validates. One regular expression then splits the head, at half the cost of a callback per header.
+    A peer's heads usually differ only in their Content-Length, so one that matches the previous is not parsed again.
     """
 
-    __slots__ = ("_parser", "_received", "fields", "is_reusable", "length", "passed")
+    __slots__ = ("_parser", "_received", "fields", "is_reusable", "length", "memo", "passed")
     _parser_type: ClassVar[type[HttpRequestParser] | type[HttpResponseParser]]
     _field: ClassVar[re.Pattern[bytes]]
     fields: dict[bytes, bytes]
@@ -49,8 +58,10 @@ class _Head:
     is_reusable: bool
     """Whether the sender keeps the connection open."""
 
-    def __init__(self) -> None:
-        self._parser = self._parser_type(None)
+    def __init__(self, memo: Memo | None = None) -> None:
+        self.memo = memo
+        """Of the peer's previous head, and once this one is complete, for its next."""
+        self._parser: HttpRequestParser | HttpResponseParser | None = None
         self._received: bytearray | None = None
 
     @property
@@ -61,6 +72,13 @@ class _Head:
     def feed(self, data: bytes) -> bytes | None:
         """Return the data after the head, or None if the head is incomplete. Raises Malformed."""
         start = 0
+        if self._received is None and (memo := self.memo) is not None and data.startswith(memo[0]):
+            before, after, fields, self.passed, first_line = memo
+            digits, found, rest = data[len(before) :].partition(after)
+            if found and len(digits) < 16 and digits.isdigit():
+                self.fields, self.length = {**fields, b"content-length": digits}, int(digits)
+                self._restore(first_line)
+                return rest
         if self._received is not None:
             start = len(self._received)
             self._received += data
@@ -75,6 +93,8 @@ class _Head:
             self._validate((head + end)[start:])
             if end:
                 self._read(head)
+                if self.length > 0 and len(head) <= _MEMO_BYTES_MAX and (length := _LENGTH.search(head := head + end)):
+                    self.memo = head[: length.start(1)], head[length.end(1) :], self.fields, self.passed, self._saved()
                 return rest
         except Malformed:
             self._received = bytearray(head[:16])
@@ -88,6 +108,7 @@ class _Head:
         return b"" if start < 0 else self.passed[start + len(name) + 1 : self.passed.index(b"\r", start)].strip()
 
     def _validate(self, data: bytes) -> None:
+        self._parser = self._parser or self._parser_type(None)
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade:
@@ -119,6 +140,13 @@ class _Head:
         """Read the request line or the status line, and set `is_reusable` for its HTTP version."""
         raise NotImplementedError
 
+    def _saved(self) -> tuple[Any, ...]:
+        """Return what `_restore` needs to set the attributes of the first line, and `is_reusable`."""
+        raise NotImplementedError
+
+    def _restore(self, saved: tuple[Any, ...]) -> None:
+        raise NotImplementedError
+
     def _read_connection(self, value: bytes) -> None:
         if value == b"keep-alive":
             self.is_reusable = True
@@ -138,6 +166,12 @@ class RequestHead(_Head):
     is_modern: bool
     """Whether the client speaks HTTP/1.1."""
     is_websocket: bool
+
+    def _saved(self) -> tuple[Any, ...]:
+        return self.method, self.target, self.is_modern, self.is_reusable, False
+
+    def _restore(self, saved: tuple[Any, ...]) -> None:
+        self.method, self.target, self.is_modern, self.is_reusable, self.is_websocket = saved
 
     def _read_first_line(self, line: bytes) -> None:
         parts, fields = line.split(), self.fields
@@ -167,6 +201,12 @@ class ResponseHead(_Head):
     _field = re.compile(_FIELD % (_HOP_BY_HOP + b"|location|x-gpulayer-replica"))
     status: int
     reason: bytes
+
+    def _saved(self) -> tuple[Any, ...]:
+        return self.status, self.reason, self.is_reusable
+
+    def _restore(self, saved: tuple[Any, ...]) -> None:
+        self.status, self.reason, self.is_reusable = saved
 
     def _read_first_line(self, line: bytes) -> None:
         if not line.startswith((b"HTTP/1.1 ", b"HTTP/1.0 ")) or not b"100" <= line[9:12] <= b"999":

@@ -73,5 +73,5 @@ def limit_headers(meter: Meter, now: float) -> bytes:
     for bucket, lines in ((meter.requests, _REQUESTS), (meter.tokens, _TOKENS)):
         if bucket is not None:
             most, left = bucket.per_minute, bucket.left(now)
-            headers += lines % (most, left if left > 0 else 0, -((left - most) * 60 // most))
+            headers += lines % (most, int(left) if left > 0 else 0, -int((left - most) * 60 // most))
     return headers

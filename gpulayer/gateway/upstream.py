@@ -10,6 +10,7 @@ from typing import Protocol
 
 from gpulayer.gateway.connection import Connection, dial
 from gpulayer.gateway.loop import Loop
+from gpulayer.gateway.messages import Memo
 from gpulayer.model.gateway import Target
 from gpulayer.model.replica import Endpoint
 
@@ -35,6 +36,7 @@ class Pool:
         self.target, self.key = target, target.key
         self.header = b"X-Gpulayer-Replica: %b.%d\r\n" % (service.encode(), target.replica)
         self.idle: list[Upstream] = []
+        self.memo: Memo | None = None
         self.load = 0
         """This worker's calls at the replica."""
         self._loop, self._is_listed = loop, True

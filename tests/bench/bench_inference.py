@@ -2,7 +2,7 @@
 
     budget    by how many seconds of traffic a key exceeds its budget, with 2 clients at each gateway
     loss      how many seconds of its counts are lost when a node's daemon and gateway are killed
-    fairness  a light key's wait for a model with 4 slots and requests of 0.5 s, while 64 clients of another key flood it
+    fairness  a light key's wait for a model with 4 slots, while 64 clients of another key send requests of 0.5 s
 
 The model is tests/gateway/engine.py.
 """

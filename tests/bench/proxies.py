@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import secrets
 import shutil
 import subprocess
 import sys
@@ -67,7 +68,7 @@ class Processes(ExitStack):
         super().__init__()
         self._directory, self._is_stream = directory, is_stream
 
-    def start(self, name: str, command: Sequence[object], port: int) -> Proxy:
+    def start(self, name: str, command: Sequence[object], port: int, key: str = "unused") -> Proxy:
         """Start a server, and wait until it has answered a request."""
         log = self._directory / f"{port}.log"
         environment = {key: value for key, value in os.environ.items() if not key.lower().endswith("_proxy")}
@@ -77,7 +78,7 @@ class Processes(ExitStack):
             )
         self.callback(process.wait)
         self.callback(process.kill)
-        proxy, deadline = Proxy(name, port, process.pid), time.monotonic() + START_SECONDS_MAX
+        proxy, deadline = Proxy(name, port, process.pid, key), time.monotonic() + START_SECONDS_MAX
         while proxy.status(is_stream=self._is_stream) != 200:
             if process.poll() is not None or time.monotonic() > deadline:
                 raise SystemExit(f"{name} did not start:\n{log.read_text()[-2000:]}")
@@ -111,7 +112,7 @@ class Processes(ExitStack):
         return started
 
     def litellm(self, replicas: Sequence[int], python: str | None) -> list[Proxy]:
-        """Start LiteLLM's proxy, without a database and so without keys or limits, if it is beside `python`."""
+        """Start LiteLLM's proxy, with one key and without a database or limits, if it is beside `python`."""
         if not python or not (command := Path(python).with_name("litellm")).exists():
             print("skipped LiteLLM: it is not installed")
             return []
@@ -119,8 +120,9 @@ class Processes(ExitStack):
             {"model": "openai/m", "api_key": "none", "api_base": f"http://127.0.0.1:{each}/v1"} for each in replicas
         ]
         config, port = self._directory / "litellm.yaml", free_port()
-        config.write_text(json.dumps({"model_list": [{"model_name": "m", "litellm_params": each} for each in targets]}))
-        return [self.start("LiteLLM", [command, "--config", config, "--host", "127.0.0.1", "--port", port], port)]
+        models, key = [{"model_name": "m", "litellm_params": each} for each in targets], f"sk-{secrets.token_hex(32)}"
+        config.write_text(json.dumps({"model_list": models, "general_settings": {"master_key": key}}))
+        return [self.start("LiteLLM", [command, "--config", config, "--host", "127.0.0.1", "--port", port], port, key)]
 
     def _haproxy(self, replicas: Sequence[int], port: int) -> Proxy:
         lines = [

@@ -20,6 +20,9 @@ EVENT_BYTES_MAX: Final = 65536
 # The part of a response that is not text, for an estimate.
 ENVELOPE_BYTES: Final = 200
 
+COUNT_MARK: Final = b"_token"
+"""Every object with counts has this. A caller may add whole events without it to `events`, and not feed them."""
+
 _Count: TypeAlias = Annotated[int, Meta(ge=0, le=10**9)] | None
 
 
