@@ -19,7 +19,7 @@ from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.node_view import NodeView
 from gpulayer.model.replica import Reason
-from gpulayer.wire.api.jobs import job_summary
+from gpulayer.wire.api.jobs import gateway_to_json, job_summary
 from gpulayer.wire.api.nodes import load_to_json, node_fields
 from gpulayer.wire.api.overview import GpuUseJson, OverviewJobJson, OverviewJson, OverviewNodeJson, RequestRateJson
 
@@ -124,7 +124,12 @@ def _inputs_of(seen: NodeView, node: Node, holders: list[Holder]) -> tuple[Any, 
 def _job_document(current: ClusterView, job: Job) -> OverviewJobJson:
     view = current.view(job, suggest_explain=False)
     names = sorted({replica.node for replica in view.replicas if replica.node})
-    return {**job_summary(view, job.spec), "node_names": names, "fingerprint": _fingerprint(view)}
+    return {
+        **job_summary(view, job.spec),
+        "gateway": gateway_to_json(job.spec),
+        "node_names": names,
+        "fingerprint": _fingerprint(view),
+    }
 
 
 def _waiting_of(job: Job) -> tuple[tuple[JobId, int], ...]:

@@ -5,8 +5,8 @@ Invariant: between `begin` and `end`, a call is in exactly one place: held, wait
 Held calls leave in the order of their arrival, each to a replica with a free slot. Once no further replica is expected,
 slots only pace the backlog: each new call pushes out the oldest, and all leave if no slot has been freed for a while.
 
-The requests for a model that several keys use, and those of background keys, are queued: they always wait for one of
-this worker's slots, and the keys take turns.
+The requests for a model that several keys use, and those of background keys, are queued: they always wait for
+this worker's share of the slots, and the keys take turns.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.gateway.balancer import NO_HINTS, Balancer, Lease, RoutingHints
 from gpulayer.core.gateway.ejection import Ejection
-from gpulayer.core.gateway.fair_queue import FairQueue
+from gpulayer.core.gateway.fair_queue import FairQueue, share_of
 from gpulayer.core.gateway.load import LoadMeter
 from gpulayer.core.gateway.traffic import TrafficMeter
 from gpulayer.gateway.chooser_link import ChooserLink, Dialer
@@ -63,6 +63,7 @@ class Context:
     notify: Callable[..., None]
     """Logs an event with details."""
     on_held: Callable[[], None]
+    demand_elsewhere: Callable[[str, float], int] = lambda _job, _now: 0
     leaderless_since: float | None = -math.inf
     has_daemon: bool = False
 
@@ -265,17 +266,23 @@ class Service:
         return self._wake()
 
     def _queue(self, call: Call) -> None:
-        excluded, full = self._excluded(call), self._taken()
+        excluded, full = self._excluded(call), self._taken(call)
         if len(excluded) == len(self.pools) or (not self.held.size and len(excluded | full) < len(self.pools)):
             self._dispatch(call, may_ask=not full, full=full)
+        elif not call.is_background and self.held.is_idle(call.flow):
+            self._dispatch(call, may_ask=False)  # a key's only request waits at the engine, and not also here
         else:
             self._enqueue(call)
             self._wake()
 
-    def _taken(self) -> frozenset[str]:
+    def _taken(self, call: Call) -> frozenset[str]:
         """Return the replicas that have no slot for a queued call."""
-        slots = (self.spec.slots or TARGET_CONCURRENCY) - len(self._asking)
-        return frozenset([key for key, pool in self.pools.items() if pool.load >= slots])
+        slots, asking = self.spec.slots or TARGET_CONCURRENCY, len(self._asking)
+        if elsewhere := self._context.demand_elsewhere(self.spec.job, self._loop.now):
+            share = share_of(slots * len(self.pools), self.meter.in_flight, elsewhere, is_background=call.is_background)
+            if len(self._leased) + asking >= share:
+                return frozenset(self.pools)
+        return frozenset([key for key, pool in self.pools.items() if pool.load + asking >= slots])
 
     def socket_used(self, call: Call) -> None:
         call.active_at = self._loop.now
@@ -481,10 +488,9 @@ class Service:
         slots = self.spec.slots or (TARGET_CONCURRENCY if expects_more else 0)
         full = frozenset(key for key in self.pools if 0 < slots <= self.balancer.load(key))
         is_stalled = not expects_more and now - self._progress_at >= STALLED_SECONDS
-        taken = self._taken()
         for calls in self.held.flows() if self.pools else ():
             for call in calls:
-                excluded, without_slot = self._excluded(call), taken if call.is_queued else full
+                excluded, without_slot = self._excluded(call), self._taken(call) if call.is_queued else full
                 if len(excluded | without_slot) < len(self.pools):
                     self._progress_at = now
                     return call, without_slot

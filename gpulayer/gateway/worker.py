@@ -90,6 +90,7 @@ class Worker:
         self._authorized_at_utc = time.time()
         self._inherited_ports: frozenset[int] = frozenset()
         self._limiter = self.router.metering.limiter
+        self._context.demand_elsewhere = self._limiter.demand_elsewhere
         self._started_at, self._idle_since = loop.now, math.inf
         self._notices_left = NOTICES_PER_REPORT
         self._early_report_at = -math.inf
@@ -172,10 +173,13 @@ class Worker:
             self._daemon.send(status)
 
     def _report_use(self) -> None:
-        if self._daemon is not None and (
-            report := self._limiter.report(self.loop.now, is_last=self._exit_at is not None)
-        ):
-            self._daemon.send(wire.UseTaken(report))
+        if self._daemon is not None:
+            services = self.router.services.items()
+            demand = {
+                str(job): each.meter.in_flight for job, each in services if each.spec.is_shared and each.meter.in_flight
+            }
+            if (report := self._limiter.report(self.loop.now, demand, is_last=self._exit_at is not None)) is not None:
+                self._daemon.send(wire.UseTaken(report))
 
     def _take_use(self, update: UseUpdate) -> None:
         self._limiter.update(update, self.loop.now)

@@ -66,7 +66,7 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     owner: str = ""
     is_private: bool = False
     is_shared: bool = False
-    """More than one key has used its models within the last hour or two."""
+    """More than one key has used its models within the last days."""
     reports_usage: bool = False
     """Its streams have token counts, whether or not a request asks for them."""
 

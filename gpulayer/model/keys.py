@@ -67,6 +67,8 @@ class UseReport(Struct, frozen=True, kw_only=True):
     """A random id, which lasts as long as the process."""
     keys: tuple[KeyUse, ...] = ()
     batch: Batch | None = None
+    demand: Mapping[str, int] = {}
+    """By the job of a shared model: the requests that are in flight or waiting, except those in the background."""
     wants_all: bool = False
     """The worker may have missed updates."""
 
@@ -85,5 +87,7 @@ class UseUpdate(Struct, frozen=True, kw_only=True):
     keys: Mapping[str, KeyLevel] = {}
     counted: Mapping[str, int] = {}
     """By worker: the number of its last batch that is committed, and so included in `spent`."""
+    demand: Mapping[str, Mapping[str, int]] = {}
+    """By job, then by worker."""
     is_complete: bool = False
     """It has every key with limits."""

@@ -42,6 +42,8 @@ class TokenLedger(Struct, frozen=True, kw_only=True):
     """By the id of a key that exists."""
     workers: Mapping[str, tuple[int, int]] = {}
     """By gateway worker: the number of its last batch, and the hour in which that was counted."""
+    users: Mapping[str, tuple[str, int]] = {}
+    """By live job: the key that used it last, and the hour until which it counts as shared between keys."""
 
 
 def tokens_of(counts: Counts) -> int:

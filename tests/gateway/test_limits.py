@@ -114,19 +114,42 @@ def test_a_key_in_basic_authentication_or_api_key_is_accepted_and_removed(gatewa
 def test_keys_take_turns_at_a_saturated_model_and_a_background_key_comes_last(gateway, serve):
     keys = key_of("gpl_flood"), key_of("gpl_light"), key_of("gpl_spare", background=True)
     engine = serve(*keys, slots=1, is_shared=True)
-    with ThreadPoolExecutor(7) as clients:
+    with ThreadPoolExecutor(8) as clients:
         results = [clients.submit(ask, gateway, "flood", hold=True, who="flood")]
         wait_for(lambda: engine.bodies)
         try:
             results += [clients.submit(ask, gateway, who, who=who) for who in ("spare", "flood", "flood", "flood")]
             wait_for(lambda: gateway.load("llm").held == 3)
+            assert ask(gateway, "light", who="only").status == 200
+            results.append(clients.submit(ask, gateway, "light", hold=True, who="first"))
+            wait_for(lambda: len(engine.bodies) == 3)
             results.append(clients.submit(ask, gateway, "light", who="light"))
             wait_for(lambda: gateway.load("llm").held == 4)
-            assert len(engine.bodies) == 1
+            assert len(engine.bodies) == 3
         finally:
             engine.gate.set()
     order = [body["who"] for body in engine.bodies]
-    assert ({each.result().status for each in results}, order.index("light") <= 2, order[-1]) == ({200}, True, "spare")
+    assert ({each.result().status for each in results}, order.index("light") <= 4, order[-1]) == ({200}, True, "spare")
+
+
+def test_demand_at_other_gateways_leaves_a_share_of_the_slots_and_none_to_spare(gateway, serve):
+    keys, options = (key_of("gpl_flood"), key_of("gpl_spare", background=True)), {"slots": 2, "is_shared": True}
+    engine = serve(*keys, **options)
+
+    def is_waiting():
+        gateway.give(UseUpdate(demand={"j-llm": {"another": 100}}))
+        return gateway.load("llm").held == 1
+
+    is_waiting()
+    with ThreadPoolExecutor(3) as clients:
+        results = [clients.submit(ask, gateway, who, hold=True, who=who) for who in ("spare", "flood", "flood")]
+        try:
+            wait_for(is_waiting)
+            assert [body["who"] for body in engine.bodies] == ["flood"]
+        finally:
+            engine.gate.set()
+            gateway.give(UseUpdate(demand={"j-llm": {"another": 0}}))
+    assert {each.result().status for each in results} == {200}
 
 
 def test_one_key_alone_is_not_queued(gateway, serve):

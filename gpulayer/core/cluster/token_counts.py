@@ -34,6 +34,8 @@ HOUR_ROWS_MAX = 5000
 # A worker that is silent for longer than this, with a batch that was counted but not acknowledged, counts it twice.
 WORKER_HOURS = 7 * DAY_HOURS
 WORKERS_MAX = 5000
+# Covers a flood that begins on a Friday night.
+SHARED_HOURS = 3 * DAY_HOURS
 
 
 def count_tokens(state: ClusterState, command: CountTokens) -> Applied:
@@ -58,7 +60,11 @@ def count_tokens(state: ClusterState, command: CountTokens) -> Applied:
                 if 0 <= spent_in(spent[id], period, day) - budget < tokens:
                     text = f"key {id} of {key.rules.owner} has spent its budget of {budget} tokens per {period}"
                     events.append(event_of(state, "key.budget_spent", text, data=(("key", id),)))
-    ledger = TokenLedger(periods=_with_rows(ledger.periods, hour, rows), spent=spent, workers=workers)
+    users = {job: each for job, each in ledger.users.items() if job in state.job_table.active}
+    for id, _, _, job in sorted(rows):
+        last, until_hour = users.get(job, (id, 0))
+        users[job] = id, until_hour if id == last else hour + SHARED_HOURS
+    ledger = TokenLedger(periods=_with_rows(ledger.periods, hour, rows), spent=spent, workers=workers, users=users)
     return Applied(state=replace(state, token_ledger=ledger), result=Accepted(), events=tuple(events))
 
 

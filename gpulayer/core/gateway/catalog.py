@@ -22,7 +22,7 @@ _NO_RULES = KeyRules()
 def catalog_of(state: ClusterState) -> Catalog:
     jobs = [job for job in state.job_table.active.values() if job.spec.is_exposed and job.stopping is None]
     keys = [token for token in state.tokens.values() if token.role == "invoke"]
-    shared = _shared_jobs(state)
+    shared = {job for job, (_, until) in state.token_ledger.users.items() if until * HOUR_SECONDS > state.time_utc}
     return Catalog(
         services=tuple(_exposed(job, job.id in shared) for job in sorted(jobs, key=lambda job: job.name)),
         keys=tuple(_key(key) for key in sorted(keys, key=lambda key: key.id)),
@@ -33,13 +33,6 @@ def catalog_of(state: ClusterState) -> Catalog:
 def _key(token: Token) -> GatewayKey:
     rules, expiry = token.rules or _NO_RULES, token.expires_at_utc
     return GatewayKey(digest=token.digest, service=token.job, id=token.id, expires_at_utc=expiry, rules=rules)
-
-
-def _shared_jobs(state: ClusterState) -> set[str]:
-    """Return the jobs that more than one key has used in this hour or the previous one."""
-    recent = (each for each in state.token_ledger.periods[-2:] if (each.until_hour + 1) * HOUR_SECONDS > state.time_utc)
-    first: dict[str, str] = {}
-    return {job for each in recent for key, _, _, job in each.rows if first.setdefault(job, key) != key}
 
 
 def _exposed(job: Job, is_shared: bool) -> ExposedService:

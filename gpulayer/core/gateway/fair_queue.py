@@ -36,6 +36,9 @@ class FairQueue(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(self._waiting.values())
 
+    def is_idle(self, flow: str) -> bool:
+        return flow not in self._running and flow not in self._waiting
+
     def add(self, call: T) -> None:
         if call.flow not in self._waiting:
             # A flow that sends one call at a time goes to the back of the line each time.
@@ -72,3 +75,10 @@ class FairQueue(Generic[T]):
 
     def _rank(self, flow: str) -> tuple[bool, int, int]:
         return next(iter(self._waiting[flow])).is_background, self._running.get(flow, 0), self._served_at[flow]
+
+
+def share_of(slots: int, here: int, elsewhere: int, *, is_background: bool) -> int:
+    """Return how many of a service's slots one worker may fill, from the foreground requests that each side has."""
+    if is_background:
+        return slots - elsewhere
+    return max(1, -(-slots * here // (here + elsewhere))) if elsewhere else slots

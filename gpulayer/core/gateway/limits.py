@@ -9,7 +9,7 @@ Invariant: every count is in `_pending`, in `_batch`, or committed. A batch keep
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
@@ -116,6 +116,8 @@ class Limiter:
         self._pending: dict[Account, list[int]] = {}
         self._batch: Batch | None = None
         self._number = 0
+        self._demand: Mapping[str, int] = {}
+        self._others_demand: dict[str, tuple[int, float]] = {}
         self._is_urgent = False
         self._cut_at = self._sent_at = self._asked_at = -math.inf
 
@@ -150,7 +152,7 @@ class Limiter:
             if meter.tokens is not None:
                 meter.tokens.take(input + output, now)
 
-    def report(self, now: float, *, is_last: bool = False) -> UseReport | None:
+    def report(self, now: float, demand: Mapping[str, int] | None = None, *, is_last: bool = False) -> UseReport | None:
         """Return what to send to the leader, if anything. Call this every REPORT_SECONDS."""
         uses = []
         for id, meter in self.meters.items():
@@ -174,9 +176,16 @@ class Limiter:
             batch, self._sent_at = self._batch, now
         if asks := bool(self.wants_all and self.meters and now - self._asked_at >= RESEND_SECONDS):
             self._asked_at = now
-        if not (uses or batch or asks):
+        changed, self._demand = {**dict.fromkeys(self._demand, 0), **(demand or {})}, demand or {}
+        self._others_demand = {job: each for job, each in self._others_demand.items() if now - each[1] < STALE_SECONDS}
+        if not (uses or batch or asks or changed):
             return None
-        return UseReport(worker=self._worker, keys=tuple(uses), batch=batch, wants_all=asks)
+        return UseReport(worker=self._worker, keys=tuple(uses), batch=batch, demand=changed, wants_all=asks)
+
+    def demand_elsewhere(self, job: str, now: float) -> int:
+        """Return the requests for a shared model that the other workers have."""
+        count, at = self._others_demand.get(job, (0, now))
+        return count if now - at < STALE_SECONDS else 0
 
     def update(self, update: UseUpdate, now: float) -> None:
         self.wants_all &= not (update.is_complete and self.meters.keys() <= update.keys.keys())
@@ -185,6 +194,8 @@ class Limiter:
                 if (meter := self.meters.get(account[0])) is not None:
                     meter.uncounted = max(0, meter.uncounted - tokens_of(counts))
             self._batch = None
+        for job, counts_by_worker in update.demand.items():
+            self._others_demand[job] = sum(counts_by_worker.values()) - counts_by_worker.get(self._worker, 0), now
         for id, level in update.keys.items():
             if (meter := self.meters.get(id)) is not None:
                 meter.learn(sum(level.in_flight.values()) - level.in_flight.get(self._worker, 0), level.spent, now)

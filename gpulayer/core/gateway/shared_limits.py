@@ -33,12 +33,15 @@ class SharedLimits:
         self._batches: dict[str, tuple[NodeId, Batch]] = {}
         """By worker, until the batch is committed."""
         self._asking: set[NodeId] = set()
+        self._demand: dict[tuple[str, str], tuple[int, float]] = {}
+        """By job and worker, with the time of its report."""
 
     def receive(self, state: ClusterState, node: NodeId, report: UseReport, now: float) -> None:
         if report.batch is not None:
             self._batches[report.worker] = node, report.batch
         if report.wants_all:
             self._asking.add(node)
+        self._demand.update({(job, report.worker): (count, now) for job, count in report.demand.items()})
         for use in report.keys:
             if (limits := _limits_of(state, use.key)) is not None:
                 key = self._keys.setdefault(use.key, _Key())
@@ -67,8 +70,14 @@ class SharedLimits:
             self._changed.update(account[0] for account in batch.rows)
         numbers = {id: batch.number for id, (_, batch) in counted.items()}
         levels = self._levels(state, sorted(self._changed), now)
-        updates: list[tuple[NodeId | None, UseUpdate]] = [(None, UseUpdate(keys=levels, counted=numbers))]
-        if not levels:
+        demand: dict[str, dict[str, int]] = {}
+        for (job, worker), (count, at) in self._demand.items():
+            demand.setdefault(job, {})[worker] = count if now - at < STALE_SECONDS else 0
+        self._demand = {key: each for key, each in self._demand.items() if demand[key[0]][key[1]]}
+        updates: list[tuple[NodeId | None, UseUpdate]] = [
+            (None, UseUpdate(keys=levels, counted=numbers, demand=demand))
+        ]
+        if not levels and not demand:
             updates = [(node, UseUpdate(counted={id: batch.number})) for id, (node, batch) in counted.items()]
         if self._asking:
             whole = UseUpdate(keys=self._levels(state, list(state.tokens), now), is_complete=True)

@@ -77,7 +77,13 @@ function summary(job, address) {
         URL: address && [
           isLink ? h("a", { href: address.url, target: "_blank", rel: "noreferrer" }, address.url) : address.url,
           " ",
-          muted(address.public || !isLink ? "needs no key" : job.gateway.private ? "needs a key of its owner" : "needs a key"),
+          muted(
+            address.public || !isLink
+              ? "needs no key"
+              : job.gateway.private
+                ? "needs a key of its owner"
+                : "needs a key",
+          ),
           " ",
           isLink && !address.public && openButton(job, address.url),
         ],

@@ -76,7 +76,9 @@ function limitsOf({ limits }) {
 function spent({ limits, tokens_today: today, tokens_this_month: month }) {
   const [tokens, period] = limits.budget_period === "day" ? [today, "today"] : [month, "this month"];
   const budget = limits.budget_tokens;
-  return budget ? meter(tokens / budget, `${number(tokens)} of ${number(budget)} ${period}`) : `${number(month)} this month`;
+  return budget
+    ? meter(tokens / budget, `${number(tokens)} of ${number(budget)} ${period}`)
+    : `${number(month)} this month`;
 }
 
 const COLUMNS = [
@@ -123,20 +125,30 @@ export function keysTab(signal) {
     card(
       "Create a key",
       h("div.fields", FIELDS.map(field), hasRole("admin") && h("label.field", "Owner", ownerInput())),
-      h("label.check", h("input", { type: "checkbox", checked: Boolean(values.background), onchange }), "Use only spare capacity"),
+      h(
+        "label.check",
+        h("input", { type: "checkbox", checked: Boolean(values.background), onchange }),
+        "Use only spare capacity",
+      ),
       errorBox(draft.error),
       draft.made && h("div.field", "Copy the key now. It is not shown again.", copyable(draft.made.token)),
       h("div.buttons", h("button.primary", { type: "submit", "aria-busy": draft.isSent && "true" }, "Create")),
     );
   const ownerInput = () =>
-    h("input", { placeholder: "you", value: values.user ?? "", oninput: (event) => (values.user = event.target.value) });
+    h("input", {
+      placeholder: "you",
+      value: values.user ?? "",
+      oninput: (event) => (values.user = event.target.value),
+    });
 
   return () => {
     tokens.refreshOn(draft.made?.id ?? null);
     const keys = (found) => found.tokens.filter((each) => each.limits);
     return [
       hasRole("submit") && h("form", { onsubmit }, form()),
-      loaded(tokens, (found) => card("Keys", table(COLUMNS, keys(found), { key: (key) => key.id, empty: "No keys.", paging }))),
+      loaded(tokens, (found) =>
+        card("Keys", table(COLUMNS, keys(found), { key: (key) => key.id, empty: "No keys.", paging })),
+      ),
     ];
   };
 }

@@ -7,7 +7,19 @@ import { NONE, commandLine, duration, latency, number, percent, sentence, size }
 import { live } from "../live.js";
 import { go, pageUrl } from "../router.js";
 import { hasRole } from "../session.js";
-import { card, copyable, errorBox, jobBadge, jobLink, loaded, meter, nodeLink, reason, table, tabs } from "../widgets.js";
+import {
+  card,
+  copyable,
+  errorBox,
+  jobBadge,
+  jobLink,
+  loaded,
+  meter,
+  nodeLink,
+  reason,
+  table,
+  tabs,
+} from "../widgets.js";
 import { keysTab } from "./keys.js";
 import { playgroundTab } from "./playground.js";
 import { routesCard } from "./routes.js";
@@ -45,7 +57,11 @@ const LABELS = { "": "Served", playground: "Playground", usage: "Usage", keys: "
 
 export function modelsView(tab = "", signal) {
   const describe = Object.hasOwn(TABS, tab) ? TABS[tab](signal, tab) : () => h("p.empty", "This page does not exist.");
-  const entry = ([path, label]) => [label, path ? pageUrl("models", path) : pageUrl("models"), path === tab.split("-")[0]];
+  const entry = ([path, label]) => [
+    label,
+    path ? pageUrl("models", path) : pageUrl("models"),
+    path === tab.split("-")[0],
+  ];
   return () => [h("div.heading", h("h1", "Models")), tabs("Models", Object.entries(LABELS).map(entry)), describe()];
 }
 

@@ -33,7 +33,8 @@ export function playgroundTab(signal) {
     return new Map([...served.sort(), ...routed].filter(([, { job }]) => job));
   }
 
-  const canMakeKey = (job) => (job.owner === session.caller?.name ? hasRole("submit") : hasRole("admin") && !job.gateway.private);
+  const canMakeKey = (job) =>
+    job.owner === session.caller?.name ? hasRole("submit") : hasRole("admin") && !job.gateway.private;
 
   async function keyFor({ job, isRoute }) {
     if (values.key.trim() || !canMakeKey(job)) return values.key.trim();
@@ -54,7 +55,11 @@ export function playgroundTab(signal) {
     const stop = (running = new AbortController());
     [turns, values.message, error] = [[...turns, question, answer], "", null];
     try {
-      const body = { model, key: await keyFor(served), messages: messages.map(({ role, content }) => ({ role, content })) };
+      const body = {
+        model,
+        key: await keyFor(served),
+        messages: messages.map(({ role, content }) => ({ role, content })),
+      };
       const began = performance.now();
       await stream("/v1/chats", body, AbortSignal.any([signal, stop.signal]), (part) => {
         if (part.error) throw { message: part.error };
@@ -77,7 +82,10 @@ export function playgroundTab(signal) {
   function snippets(model, job) {
     if (!urls.has(job.id)) {
       urls.set(job.id, null);
-      request("GET", `/v1/jobs/${job.id}/url`).then((found) => (urls.set(job.id, found.base_url), redraw()), () => {});
+      request("GET", `/v1/jobs/${job.id}/url`).then(
+        (found) => (urls.set(job.id, found.base_url), redraw()),
+        () => {},
+      );
     }
     const url = urls.get(job.id);
     const messages = [{ role: "user", content: turns.at(-2)?.content ?? "Hello" }];
@@ -98,7 +106,8 @@ export function playgroundTab(signal) {
     );
   }
 
-  const input = (tag, key, more) => h(tag, { value: values[key], oninput: (event) => (values[key] = event.target.value), ...more });
+  const input = (tag, key, more) =>
+    h(tag, { value: values[key], oninput: (event) => (values[key] = event.target.value), ...more });
 
   return () => {
     const all = models();

@@ -10,7 +10,11 @@ const COLUMNS = [
   ["Job", (row) => (row.job ? jobLink(row.job_id, row.job) : NONE)],
   ["Model", (row) => row.model],
   ["Requests", (row) => number(row.traffic?.requests), "number"],
-  ["Errors", ({ traffic }) => (traffic?.requests ? `${number((100 * traffic.errors) / traffic.requests)}%` : NONE), "number"],
+  [
+    "Errors",
+    ({ traffic }) => (traffic?.requests ? `${number((100 * traffic.errors) / traffic.requests)}%` : NONE),
+    "number",
+  ],
   ["Median", (row) => latency(row.traffic?.latency_p50_seconds), "number"],
   ["95th percentile", (row) => latency(row.traffic?.latency_p95_seconds), "number"],
   ["First byte", (row) => latency(row.traffic?.first_byte_p50_seconds), "number"],

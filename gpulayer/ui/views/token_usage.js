@@ -11,8 +11,20 @@ const POLL_SECONDS = 10;
 const LINES_MAX = 8;
 const UTC = { timeZone: "UTC" };
 const WINDOWS = {
-  usage: { label: "Last 48 hours", by: "hour", seconds: 3600, count: 48, time: { weekday: "short", hour: "2-digit", minute: "2-digit" } },
-  "usage-month": { label: "Last 30 days", by: "day", seconds: 86400, count: 30, time: { month: "short", day: "numeric", ...UTC } },
+  usage: {
+    label: "Last 48 hours",
+    by: "hour",
+    seconds: 3600,
+    count: 48,
+    time: { weekday: "short", hour: "2-digit", minute: "2-digit" },
+  },
+  "usage-month": {
+    label: "Last 30 days",
+    by: "day",
+    seconds: 86400,
+    count: 30,
+    time: { month: "short", day: "numeric", ...UTC },
+  },
 };
 const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const COLUMNS = [
@@ -42,9 +54,15 @@ export function usageTab(signal, tab) {
       sums.get(label)[Math.max(0, (row.since_utc - since) / window.seconds)] += row.input_tokens + row.output_tokens;
     }
     const total = (values) => values.reduce((sum, value) => sum + value);
-    const lines = [...sums].map(([label, values]) => ({ label, values })).sort((a, b) => total(b.values) - total(a.values));
+    const lines = [...sums]
+      .map(([label, values]) => ({ label, values }))
+      .sort((a, b) => total(b.values) - total(a.values));
     const rest = lines.splice(LINES_MAX);
-    if (rest.length) lines.push({ label: "others", values: rest[0].values.map((_, at) => total(rest.map((each) => each.values[at]))) });
+    if (rest.length)
+      lines.push({
+        label: "others",
+        values: rest[0].values.map((_, at) => total(rest.map((each) => each.values[at]))),
+      });
     return plot({
       title: `Tokens per ${window.by}, by ${dimension}`,
       series: { start_utc: since, step_seconds: window.seconds },
@@ -55,12 +73,28 @@ export function usageTab(signal, tab) {
     });
   }
 
-  const estimates = ({ total }) => total.estimated_requests > 0 && muted(`estimated for ${number(total.estimated_requests)} of ${number(total.requests)} requests`);
+  const estimates = ({ total }) =>
+    total.estimated_requests > 0 &&
+    muted(`estimated for ${number(total.estimated_requests)} of ${number(total.requests)} requests`);
   return () => [
-    tabs("Window", Object.entries(WINDOWS).map(([path, { label }]) => [label, pageUrl("models", path), path === tab])),
-    loaded(steps, (report) => report.rows.length > 0 && card("History", h("div.plots", plotBy("owner", report), plotBy("model", report)))),
+    tabs(
+      "Window",
+      Object.entries(WINDOWS).map(([path, { label }]) => [label, pageUrl("models", path), path === tab]),
+    ),
+    loaded(
+      steps,
+      (report) =>
+        report.rows.length > 0 && card("History", h("div.plots", plotBy("owner", report), plotBy("model", report))),
+    ),
     loaded(totals, (report) =>
-      card(["Tokens", estimates(report)], table(COLUMNS, report.rows, { key: (row) => `${row.owner} ${row.model}`, empty: "No tokens are recorded.", paging })),
+      card(
+        ["Tokens", estimates(report)],
+        table(COLUMNS, report.rows, {
+          key: (row) => `${row.owner} ${row.model}`,
+          empty: "No tokens are recorded.",
+          paging,
+        }),
+      ),
     ),
   ];
 }

@@ -382,7 +382,7 @@ def full_status(
         **_job_fields(view, spec),
         "autoscaling": autoscaling,
         "expected_start_utc": expected_start_utc,
-        "gateway": _gateway_to_json(spec),
+        "gateway": gateway_to_json(spec),
         "command": list(spec.argv),
         "image": None if spec.image is None else {"reference": spec.image, "digest": image_digest(spec)},
         "on_replica_end": spec.on_replica_end,
@@ -435,7 +435,7 @@ def image_digest(spec: JobSpec) -> str | None:
     return None if spec.image_pin is None else str(spec.image_pin)
 
 
-def _gateway_to_json(spec: JobSpec) -> JobGateway | None:
+def gateway_to_json(spec: JobSpec) -> JobGateway | None:
     if not spec.is_exposed:
         return None
     return {

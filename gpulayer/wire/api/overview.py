@@ -6,7 +6,7 @@ An overview has five tables. A stream sends them whole once, and then only the r
 from collections.abc import Mapping
 from typing import Annotated, Any, TypeAlias, TypedDict, cast
 
-from gpulayer.wire.api.jobs import JobJson
+from gpulayer.wire.api.jobs import JobGateway, JobJson
 from gpulayer.wire.api.node_types import LoadPercent, NodeFields
 from gpulayer.wire.api.schema import Count, Utc, doc
 
@@ -24,6 +24,7 @@ class OverviewNodeJson(NodeFields):
 
 
 class OverviewJobJson(JobJson):
+    gateway: Annotated[JobGateway | None, doc("How the service is exposed; null if it is not.")]
     node_names: Annotated[list[str], doc("The nodes that its replicas are or were placed on.")]
     fingerprint: _Fingerprint
 
