@@ -34,6 +34,7 @@ from gpulayer.wire.api.jobs import (
     TaskIndicesJson,
     TasksJson,
 )
+from gpulayer.wire.api.limits import LimitsJson
 from gpulayer.wire.api.node_types import (
     AcceleratorFields,
     AwayNodeJson,
@@ -95,6 +96,15 @@ from gpulayer.wire.api.responses.explain import (
     NodeRefusal,
     NodeRoom,
     PastPlacement,
+)
+from gpulayer.wire.api.responses.inference import (
+    RecentTraffic,
+    RouteJson,
+    RouteService,
+    RouteTarget,
+    TokenCounts,
+    TokenRow,
+    TokenUsageJson,
 )
 from gpulayer.wire.api.responses.job_actions import (
     CancelledJson,
@@ -160,6 +170,7 @@ __all__ = [
     "JobStatusJson",
     "KeysJson",
     "LeaveProgress",
+    "LimitsJson",
     "ListedRevision",
     "ListedToken",
     "LoadPercent",
@@ -197,6 +208,7 @@ __all__ = [
     "QuotaJson",
     "ReadyEndpoint",
     "ReasonJson",
+    "RecentTraffic",
     "RecoveredJson",
     "RemainingReplica",
     "RemovedJson",
@@ -208,6 +220,9 @@ __all__ = [
     "RestartedJson",
     "RolledBack",
     "RolloutSettings",
+    "RouteJson",
+    "RouteService",
+    "RouteTarget",
     "ScaledJson",
     "ScalingDecision",
     "ScalingLoad",
@@ -221,6 +236,9 @@ __all__ = [
     "TargetGroup",
     "TaskIndicesJson",
     "TasksJson",
+    "TokenCounts",
+    "TokenRow",
+    "TokenUsageJson",
     "UpdatedJson",
     "UrlJson",
     "UsageGap",

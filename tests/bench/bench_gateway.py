@@ -29,7 +29,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 from typing import TypeVar
-from unittest import mock
+
+import pytest
 
 from gpulayer.model.address import Address
 from gpulayer.model.keys import Limits
@@ -134,7 +135,8 @@ def contenders(bench: Bench, processes: Processes, replicas: list[int]) -> list[
     python = bench.directory / "python-0.2.0"
     python.write_text(f'#!/bin/sh\nexec {shlex.join(extract("0.2.0", bench.directory).python)} "$@"\n')
     python.chmod(0o755)
-    with mock.patch.object(sys, "executable", str(python)):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "executable", str(python))
         released = replace(gateway(bench, processes, replicas)[0], name="gpulayer 0.2.0")
     return [gateway(bench, processes, replicas)[0], released, *processes.peers(replicas, bench.sglang_python)]
 

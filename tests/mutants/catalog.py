@@ -63,10 +63,26 @@ GUARDS = (
     Mutant(
         name="gateway-needs-no-key",
         file="gateway/keys.py",
-        old="return service.is_public or ALL_SERVICES",
-        new="return True or ALL_SERVICES",
+        old="return service.is_public or self.key_for",
+        new="return True or self.key_for",
         test="integration/test_gateway.py::test_an_exposed_service_is_served_with_a_key_through_a_daemon_restart",
         fails_at="None, {}).status == 401",
+    ),
+    Mutant(
+        name="private-service-takes-any-key",
+        file="gateway/keys.py",
+        old="if service.is_private or key.rules.is_own_only:",
+        new="if key.rules.is_own_only:",
+        test="gateway/test_limits.py::test_owners_decide_which_keys_open_a_service",
+        fails_at="== allowed.split()",
+    ),
+    Mutant(
+        name="user-lifts-an-admins-limits",
+        file="api/routes/tokens.py",
+        old="key.rules and key.rules.is_own_only and _owns",
+        new="key.rules and _owns",
+        test="api/http/test_own_keys.py::test_a_user_cannot_lift_the_limits_that_an_admin_has_set",
+        fails_at='role="alice").status == 403',
     ),
     Mutant(
         name="join-token-is-not-used-up",

@@ -168,7 +168,7 @@ def test_a_quota_comes_with_a_token_and_outlives_it(daemon):
         ({"role": "user", "user": "alice\n"}, 400),
         ({"role": "user", "user": "root"}, 409),
         ({"role": "user", "user": "alice", "max_gpus": -1}, 400),
-        ({"role": "invoke", "lasts_seconds": 60}, 400),
+        ({"role": "invoke", "max_gpus": 1}, 400),
     ],
 )
 def test_an_invalid_token_is_refused(daemon, body, status):
