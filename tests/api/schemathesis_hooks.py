@@ -25,6 +25,8 @@ OWN_TOKEN = os.environ["GPULAYER_TEST_OWN_TOKEN"]
 """Id of the token that all of this is asked with."""
 REPLICAS_MAX = 3
 RELAYED_PORT = free_port()
+# Their bodies have file trees, engine declarations and partial specifications, whose rules no schema states.
+_READ_AS_A_WHOLE = ("/v1/model-plans", "/v1/weight-uploads")
 
 
 @schemathesis.deserializer("application/x-ndjson")
@@ -55,6 +57,10 @@ def filter_failure(
     """A word that is right in itself may be the beginning of several jobs' names by now, and is refused then."""
     if isinstance(failure, RejectedPositiveData) and case.operation.label == "POST /v1/chunks/{digest}":
         return False  # no schema can require that the body has the digest in the path
+    if isinstance(failure, RejectedPositiveData) and case.path in _READ_AS_A_WHOLE:
+        return False
+    if isinstance(failure, RejectedPositiveData) and b"weight is above 0" in response.content:
+        return False  # the weights are compared with one another
     if isinstance(failure, RejectedPositiveData) and b"is after until_utc" in response.content:
         return False  # no schema can compare two parameters
     is_submit = case.operation.label == "POST /v1/jobs"

@@ -63,7 +63,7 @@ def test_every_dashboard_query_returns_data_and_facts_count_once(hosts, tmp_path
     url = "http://" + hosts[2].client().prometheus_targets()[1]["targets"][0]
     with Prometheus(tmp_path / "prometheus", first, url) as prometheus:
         check = {"path": "/", "interval_seconds": 0.5}
-        job = first.submit(SERVER, name="llm", gpus=1, replicas=3, expose=True, public=True, check=check, **DECLARED)
+        job = first.submit(SERVER, name="llm", gpus=1, replicas=3, model="m", public=True, check=check, **DECLARED)
         first.wait_ready(job)
         assert_all_are_scraped_and_no_replica_gets_the_token(prometheus)
         first.wait_ended(first.batch(["true"]))
@@ -75,6 +75,7 @@ def test_every_dashboard_query_returns_data_and_facts_count_once(hosts, tmp_path
         def has_data(query):
             for port in ports:
                 sent.extend(request(port, "GET", path, None, {}).status for path in ("/s/llm/fail", "/s/llm/", "/s/x/"))
+                sent.append(request(port, "POST", "/v1/completions", {"model": "m"}, {}).status)
             return prometheus.query(query)
 
         options = variables_of(prometheus)

@@ -20,7 +20,7 @@ from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.ids import NodeId
 from gpulayer.model.job import Requirements
-from gpulayer.model.weights import FILES_MAX, REFERENCE_CHARS_MAX, File, key_of, parse_reference
+from gpulayer.model.weights import FILES_MAX, REFERENCE_CHARS_MAX, REFERENCE_PATTERN, File, key_of, parse_reference
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.weights.uploads import manifest_of_upload
 from gpulayer.wire.api.fields import Json
@@ -40,7 +40,9 @@ _Reference = Annotated[str, Meta(min_length=1, max_length=REFERENCE_CHARS_MAX)]
 
 
 class PullBody(Struct, frozen=True):
-    reference: Annotated[_Reference, doc("Such as hf://ORG/NAME.")]
+    reference: Annotated[
+        _Reference, doc("Such as hf://ORG/NAME."), Meta(extra_json_schema={"pattern": f"^{REFERENCE_PATTERN}$"})
+    ]
     nodes: Annotated[
         tuple[str, ...], Meta(min_length=0, max_length=4096), doc("Names. Default: every schedulable node.")
     ] = ()
