@@ -36,7 +36,6 @@ from gpulayer.gateway.messages import (
 from gpulayer.gateway.model_list import Listing
 from gpulayer.gateway.plan import Plan
 from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply
-from gpulayer.gateway.router import model_in_query
 from gpulayer.gateway.service import Call
 from gpulayer.gateway.upstream import Pool, Upstream
 
@@ -219,7 +218,7 @@ class Exchange(Call):
                 raise Refusal(413, "too_large", text, "send it to /s/NAME/v1/, which has no limit")
             if self.awaits_body:
                 return None
-            model = model_in_query(request.target)
+            return router.by_query(request.target, self._grant)
         return router.by_model(model, request.target, self._grant)
 
     def _joined(self) -> bytes:

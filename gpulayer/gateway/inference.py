@@ -14,7 +14,7 @@ ENGINE_PATHS = frozenset(
     b"/generate /infill /invocations /pooling /rerank /reranking /responses /score /tokenize /v2/embed "
     b"/v2/rerank".split()
 )
-# Any other POST to a service with models is charged, so that no spelling of a path avoids a budget.
+# Any other POST or PUT to a service with models is charged, so that no spelling of a request avoids a budget.
 _FREE = frozenset(
     b"/apply-template /tokenize /detokenize /v1/tokenize /v1/detokenize /v1/messages/count_tokens "
     b"/v1/responses/input_tokens".split()
@@ -24,7 +24,7 @@ _WITHOUT_OUTPUT = (b"/embeddings", b"/embedding", b"/embed", b"/encode", b"/pool
 
 def is_charged(method: bytes, path: bytes) -> bool:
     return (
-        method == b"POST"
+        method in (b"POST", b"PUT")
         and path not in _FREE
         and not (path.startswith(b"/v1/responses/") and path.endswith(b"/cancel"))
     )

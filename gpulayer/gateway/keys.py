@@ -75,6 +75,13 @@ def check_model(key: GatewayKey | None, model: str) -> None:
         raise Refusal(403, "model_not_allowed", f"this key may not use the model {shown(model)}", "see /v1/models")
 
 
+def check_all_models(key: GatewayKey | None, service: ExposedService, hint: str) -> None:
+    """Raise Refusal unless the key may use every model of a service, as an unread body could name any of them."""
+    allowed = () if key is None else key.rules.limits.models
+    if allowed and not (service.models and all(model in allowed for model in service.models)):
+        raise Refusal(403, "model_not_allowed", f"this key may not use all of {service.name}", hint)
+
+
 class Keys:
     def __init__(self, keys: Iterable[GatewayKey] = ()) -> None:
         self._by_digest = {key.digest: key for key in keys}

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gpulayer.core.gateway.balancer import Balancer
 from gpulayer.gateway.destination import RESPONSE_PATH, Destination, searching
 from gpulayer.gateway.inference import ENGINE_PATHS
-from gpulayer.gateway.keys import Grant, Keys, check_model, cookie_header, covers, is_same_origin
+from gpulayer.gateway.keys import Grant, Keys, check_all_models, check_model, cookie_header, covers, is_same_origin
 from gpulayer.gateway.messages import RequestHead
 from gpulayer.gateway.metering import Metering
 from gpulayer.gateway.model_list import ContextLengths, Listing
@@ -110,6 +110,14 @@ class Router:
         first, *others = (Destination(self.services[each.job], target, model=each.model) for each in leaves)
         return replace(first, others=tuple(others))
 
+    def by_query(self, target: bytes, grant: Grant) -> Destination:
+        """Route a /v1/ request in whose body the gateway found no model, though an engine might. Raises Refusal."""
+        first = self.by_model(model_in_query(target), target, grant)
+        for spec in (each.service.spec for each in (first, *first.others)):
+            if len(spec.models) > 1:
+                check_all_models(grant.key_for(spec), spec, "name the model in the body, as JSON in UTF-8")
+        return first
+
     def _leaves(self, model: str, grant: Grant) -> list[Leaf]:
         """Return where a model name may lead with one of the request's keys. Raises Refusal."""
         if (leaves := self.routes.get(model)) is None:
@@ -180,11 +188,7 @@ class Router:
         if prefix and head.target[len(prefix) : len(prefix) + 1] != b"/":
             return Reply(308, b"Location: %b/%b\r\n" % (prefix, head.target[len(prefix) :]))
         if grant.allows(spec):
-            allowed = () if (key := grant.key_for(spec)) is None else key.rules.limits.models
-            # The gateway does not read every body on this path, so the request could name any of the models.
-            if allowed and not (spec.models and all(model in allowed for model in spec.models)):
-                text = f"this key may not use all of {spec.name}"
-                raise Refusal(403, "model_not_allowed", text, "send the request to /v1/ with its model")
+            check_all_models(grant.key_for(spec), spec, "send the request to /v1/ with its model")
             if spec.models and destination.replica is None and RESPONSE_PATH.match(destination.target):
                 return searching([destination]) or destination
             is_down = spec.is_idle or (spec.failed_start and not destination.service.pools)
@@ -219,8 +223,17 @@ class Router:
     def _targets(self, model: str, grant: Grant) -> list[tuple[Service, str]]:
         return [(self.services[leaf.job], leaf.model) for leaf in self._leaves(model, grant)]
 
+    def _may_use_a_model(self, grant: Grant, spec: ExposedService) -> bool:
+        if not spec.models or not grant.allows(spec):
+            return False
+        allowed = () if (key := grant.key_for(spec)) is None else key.rules.limits.models
+        return not allowed or any(
+            any(leaf.job == spec.job for leaf in self.routes[name]) if name in self.routes else name in spec.models
+            for name in allowed
+        )
+
     def _stored_response(self, head: RequestHead, grant: Grant) -> Destination:
-        services = (each for each in self._by_name.values() if each.spec.models and grant.allows(each.spec))
+        services = (each for each in self._by_name.values() if self._may_use_a_model(grant, each.spec))
         found = searching(Destination(each, head.target) for each in services)
         if found is None:
             raise Refusal(
