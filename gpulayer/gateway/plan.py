@@ -89,8 +89,9 @@ class Plan:
                 if fields.stream and self._may_ask_usage:
                     body = inference.asking_for_usage(body, fields)
             if key is not None:
-                call.flow, call.is_background = key.id, key.rules.limits.background
-                call.is_counted = not call.is_background
+                call.flow = key.id
+        if key is not None and key.rules.limits.background and spec.models:
+            call.flow, call.is_background, call.is_counted = key.id, True, False
         if not self._others and not (self.inference is not None and self.inference.asks_usage):
             self.body = None
         return body

@@ -136,6 +136,9 @@ class Service:
         self._leased: set[Call] = set()
         self._asking: set[Call] = set()
         """The queued calls that wait for the chooser. Each may take a slot of any replica."""
+        self._background = 0
+        """The queued calls of background keys, whether they wait or not."""
+        self._background_name = f"{self.spec.job} background"
         self._last_flow: str | None = None
         self._shared_until = -math.inf
         self._chooser: Address | None = None
@@ -157,6 +160,11 @@ class Service:
         held = [call.arrived_at for call in self.held if call.is_counted]
         busy = {call.pool.target.replica for call in self._leased if call.is_counted and call.pool is not None}
         return self.meter.report(now, len(held), now - min(held, default=now), tuple(sorted(busy)))
+
+    def demand(self) -> dict[str, int]:
+        """Return the foreground and background calls by which the gateways divide a shared model's slots."""
+        counts = (str(self.spec.job), self.meter.in_flight), (self._background_name, self._background)
+        return {name: count for name, count in counts if count and self.spec.is_shared}
 
     # --- routes ---
 
@@ -254,6 +262,7 @@ class Service:
             call.is_background or (self.spec.slots > 0 and (self.spec.is_shared or now < self._shared_until))
         )
         if call.is_queued:
+            self._background += call.is_background
             return self._queue(call)
         if not self.held.size or not call.is_counted or len(self._excluded(call)) == len(self.pools):
             return self._dispatch(call)
@@ -278,15 +287,18 @@ class Service:
     def _taken(self, call: Call) -> frozenset[str]:
         """Return the replicas that have no slot for a queued call."""
         slots, asking = self.spec.slots or TARGET_CONCURRENCY, len(self._asking)
-        if elsewhere := self._context.demand_elsewhere(self.spec.job, self._loop.now):
-            share = share_of(slots * len(self.pools), self.meter.in_flight, elsewhere, is_background=call.is_background)
-            if len(self._leased) + asking >= share:
-                return frozenset(self.pools)
+        total, here = slots * len(self.pools), self.meter.in_flight
+        elsewhere = rivals = self._context.demand_elsewhere(self.spec.job, self._loop.now)
+        if call.is_background:
+            total, here = total - elsewhere, self._background
+            rivals = self._context.demand_elsewhere(self._background_name, self._loop.now)
+        if (elsewhere or rivals) and len(self._leased) + asking >= share_of(total, here, rivals):
+            return frozenset(self.pools)
         return frozenset([key for key, pool in self.pools.items() if pool.load + asking >= slots])
 
     def socket_used(self, call: Call) -> None:
         call.active_at = self._loop.now
-        if not call.is_counted:
+        if not call.is_counted and not call.is_background:
             call.is_counted = True
             self.meter.arrived(call.active_at)
 
@@ -325,6 +337,8 @@ class Service:
         self._release(call)
         if call.is_counted:
             self.meter.ended(self._loop.now, self._loop.now - call.sent_at if is_complete else None)
+        elif call.is_background and call.is_queued:
+            self._background -= 1
         if self.held.size and self.pools and not self._is_waking:
             self._loop.deferred.append(self._wake)
 

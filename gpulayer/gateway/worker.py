@@ -174,10 +174,7 @@ class Worker:
 
     def _report_use(self) -> None:
         if self._daemon is not None:
-            services = self.router.services.items()
-            demand = {
-                str(job): each.meter.in_flight for job, each in services if each.spec.is_shared and each.meter.in_flight
-            }
+            demand = {name: count for each in self.router.services.values() for name, count in each.demand().items()}
             if (report := self._limiter.report(self.loop.now, demand, is_last=self._exit_at is not None)) is not None:
                 self._daemon.send(wire.UseTaken(report))
 

@@ -84,6 +84,7 @@ class Gateway:
     def __init__(self, directory: Path, **settings):
         self.notices, self.statuses = [], []
         self.batches, self.acknowledges = {}, True
+        self.demand = {}
         self.default_key = key_of(KEY)
         self.is_frozen = False
         """Sends no heartbeats, like a daemon that hangs."""
@@ -111,6 +112,7 @@ class Gateway:
                     self._send(None)
 
     def _take_use(self, report):
+        self.demand |= report.demand
         if report.batch is not None:
             self.batches[report.batch.number] = report.batch.rows
             if self.acknowledges:

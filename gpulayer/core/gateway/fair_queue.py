@@ -77,8 +77,6 @@ class FairQueue(Generic[T]):
         return next(iter(self._waiting[flow])).is_background, self._running.get(flow, 0), self._served_at[flow]
 
 
-def share_of(slots: int, here: int, elsewhere: int, *, is_background: bool) -> int:
-    """Return how many of a service's slots one worker may fill, from the foreground requests that each side has."""
-    if is_background:
-        return slots - elsewhere
-    return max(1, -(-slots * here // (here + elsewhere))) if elsewhere else slots
+def share_of(slots: int, here: int, elsewhere: int) -> int:
+    """Return how many of the slots one worker may fill, from the requests that each side has."""
+    return max(1, -(-slots * here // (here + elsewhere))) if elsewhere and slots > 0 else slots
