@@ -36,6 +36,8 @@ from gpulayer.model.gateway import GatewayKey
 _MODEL_PARAMETER = re.compile(rb"(?<=[?&]model=)[^&]*")
 # The estimate for a request that is too long to be read first. It is mostly images or sound.
 UNREAD_TOKENS_MAX = 2**18
+# About 30 tokens for a second of uncompressed speech.
+UPLOAD_BYTES_PER_TOKEN = 1024
 
 
 class Plan:
@@ -83,7 +85,9 @@ class Plan:
             inference = self.inference = Inference(spec, model, self._path)
             if body is None or fields is NO_FIELDS:
                 size = max(request.length, len(body or b""))
-                inference.estimated_input = min(size // BYTES_PER_TOKEN, UNREAD_TOKENS_MAX)
+                is_upload = request.header(b"content-type")[:10].lower() == b"multipart/"
+                per_token = UPLOAD_BYTES_PER_TOKEN if is_upload else BYTES_PER_TOKEN
+                inference.estimated_input = min(size // per_token, UNREAD_TOKENS_MAX)
             else:
                 inference.estimated_input = call.hints.tokens or estimated_tokens(body)
                 if fields.stream and self._may_ask_usage:

@@ -21,7 +21,7 @@ from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply, json_reply, s
 from gpulayer.gateway.service import Context, Service
 from gpulayer.model.gateway import ExposedService, GatewayKey
 from gpulayer.model.ids import JobId
-from gpulayer.model.model_route import Leaf, Resolver, in_order
+from gpulayer.model.model_route import Leaf, Resolver, Served, in_order
 from gpulayer.wire.gateway import Routes
 
 _SERVICE_PATH = re.compile(rb"/s/([^/?.]*)(?:\.(\d{1,6}))?(?=[/?]|\Z)")
@@ -63,7 +63,10 @@ class Router:
         self._by_model = {model: each for each in served for _, models in each.spec.past_models for model in models}
         self._by_model |= {model: service for service in served for model in service.spec.models}
         self.has_public_model = any(service.spec.is_public for service in self._by_model.values())
-        resolver = Resolver(routes.model_routes, ((each.spec.job, each.spec.name, each.spec.models) for each in served))
+        specs = [each.spec for each in served]
+        resolver = Resolver(
+            routes.model_routes, (Served(each.job, each.name, each.owner, each.models) for each in specs)
+        )
         self.routes = {name: resolver.leaves(name) for name in resolver.routes}
         self.lengths.keep_only(self.services)
 

@@ -68,7 +68,7 @@ class UseReport(Struct, frozen=True, kw_only=True):
     keys: tuple[KeyUse, ...] = ()
     batch: Batch | None = None
     demand: Mapping[str, int] = {}
-    """By the job of a shared model: the requests that are in flight or waiting, except those in the background."""
+    """The requests for a shared model that are in flight or waiting, by its job's id, or by `ID background`."""
     wants_all: bool = False
     """The worker may have missed updates."""
 
@@ -88,6 +88,6 @@ class UseUpdate(Struct, frozen=True, kw_only=True):
     counted: Mapping[str, int] = {}
     """By worker: the number of its last batch that is committed, and so included in `spent`."""
     demand: Mapping[str, Mapping[str, int]] = {}
-    """By job, then by worker."""
+    """As in UseReport, then by worker."""
     is_complete: bool = False
     """It has every key with limits."""

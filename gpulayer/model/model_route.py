@@ -21,6 +21,15 @@ class ModelRoute(Struct, frozen=True, kw_only=True):
     targets: tuple[tuple[str, int], ...]
     """Each with its weight."""
     fallbacks: tuple[str, ...] = ()
+    owners: tuple[str, ...] | None = None
+    """The owners of its services when it was set. Nobody else can capture its requests by using a target's name."""
+
+
+class Served(Struct, frozen=True):
+    job: JobId
+    name: str
+    owner: str
+    models: tuple[str, ...]
 
 
 class Leaf(Struct, frozen=True):
@@ -34,18 +43,23 @@ class Leaf(Struct, frozen=True):
 class Resolver:
     """Takes linear time for each route, whatever the routes are."""
 
-    def __init__(self, routes: Iterable[ModelRoute], services: Iterable[tuple[JobId, str, Sequence[str]]]) -> None:
-        """Each service comes with its name and its models."""
+    def __init__(self, routes: Iterable[ModelRoute], services: Iterable[Served]) -> None:
         self.routes: Mapping[str, ModelRoute] = {route.name: route for route in routes}
         self.cycle: tuple[str, ...] = ()
         """The names along a cycle that `leaves` has met."""
-        self._by_name = {name: (job, models) for job, name, models in services if models}
-        self._by_model = {model: job for job, models in self._by_name.values() for model in models}
+        self._by_name = {each.name: each for each in services if each.models}
+        self._by_model = {model: each for each in self._by_name.values() for model in each.models}
         self._leaves: dict[str, tuple[Leaf, ...]] = {}
         self._path: list[str] = []
 
     def is_missing(self, route: str, target: str) -> bool:
-        return not self._is_route(route, target) and target not in self._by_model and target not in self._by_name
+        return not self._is_route(route, target) and self.service_of(route, target) is None
+
+    def service_of(self, route: str, target: str) -> Served | None:
+        """Return the service that a target names, unless it names a route."""
+        owners, found = self.routes[route].owners, (self._by_model.get(target), self._by_name.get(target))
+        allowed = (each for each in found if each is not None and (owners is None or each.owner in owners))
+        return None if self._is_route(route, target) else next(allowed, None)
 
     def leaves(self, name: str) -> tuple[Leaf, ...]:
         """Return the weighted targets of a route, and then its fallbacks. Those that are gone are left out."""
@@ -78,12 +92,13 @@ class Resolver:
     def _resolve(self, route: str, target: str) -> tuple[Leaf, ...]:
         if self._is_route(route, target):
             return self.leaves(target)
-        if target in self._by_model:
-            return (Leaf(self._by_model[target], target, 1.0),)
-        if target in self._by_name:
-            job, models = self._by_name[target]
-            return (Leaf(job, route if route in models else models[0], 1.0),)
-        return ()
+        if (service := self.service_of(route, target)) is None:
+            return ()
+        return (
+            Leaf(
+                service.job, next((each for each in (target, route) if each in service.models), service.models[0]), 1.0
+            ),
+        )
 
 
 def in_order(leaves: Sequence[Leaf], draw: float) -> list[Leaf]:

@@ -186,6 +186,7 @@ class Daemon:
             host=self._host,
             placeable=self._placeable,
             usage=usage,
+            gateway=self._gateway,
             changes=self._changes,
         )
 

@@ -78,6 +78,15 @@ def test_a_client_that_leaves_is_charged_an_estimate(gateway, engine):
     assert (requests, input, output in (1, 2), estimated) == (1, pytest.approx(100, abs=10), True, 1)
 
 
+def test_an_uploaded_sound_is_not_estimated_as_text(gateway, make_replica):
+    gateway.set_routes(route("llm", make_replica("a").port, models=("m",)))
+    gateway.batches.clear()
+    gateway.request(
+        "POST", "/s/llm/v1/audio/transcriptions", bytes(2**19), AUTHORIZED | {"Content-Type": "multipart/form-data"}
+    )
+    assert counted(gateway)[1] == 512
+
+
 def test_an_error_is_not_charged(gateway, engine):
     engine.status = 500
     assert gateway.request("POST", CHAT, {"model": "m"}).status == 500

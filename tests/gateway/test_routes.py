@@ -83,6 +83,16 @@ def test_an_alias_renames_the_model_in_a_form_and_in_a_query(gateway, web):
     assert gateway.get("/v1/realtime?model=a&x=1").json["path"] == "/v1/realtime?model=org/m&x=1"
 
 
+def test_another_owner_cannot_take_over_a_route_by_naming_a_model_like_its_target(gateway, make_engine):
+    hers = route("llm", make_engine("hers").port, models=("m",), owner="alice")
+    his = route("other", make_engine("his").port, models=("llm",), owner="bob")
+    routes = (ModelRoute(name="chat", targets=(("llm", 1),), owners=("alice",)),)
+    gateway.set_routes(hers, his, model_routes=routes)
+    assert ask(gateway).json["replica"] == "hers"
+    gateway.set_routes(his, model_routes=routes)
+    assert ask(gateway).status == 404
+
+
 def test_a_route_whose_targets_are_gone_says_so(gateway):
     gateway.set_routes(model_routes=(FALLBACK,))
     assert "none of the targets" in ask(gateway).json["error"]["message"]

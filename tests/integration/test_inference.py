@@ -118,3 +118,17 @@ def test_counts_are_exact_through_three_gateways_when_the_leader_is_killed(hosts
         line.split()[:3] for line in survivor.cli("usage", "--tokens").stdout.splitlines()
     ]
     wait_for(lambda: b'model="org/old",type="output"}' in survivor.request("GET", "/metrics")[1])
+
+
+def test_a_node_that_leaves_hands_over_its_last_counts(hosts, ports):  # noqa: F811
+    leader = hosts.leader()
+    key, node = new_key(leader, ports), next(each for each in hosts.all if each is not leader)
+    for job in ("old", "new"):
+        leader.call("POST", f"/v1/jobs/{job}/cancel", {})
+    leader.wait_ready(leader.submit(ENGINE, name="last", model="last", env=ENV, node=leader.name))
+    leader.wait_ended("old"), leader.wait_ended("new")
+    wait_for(lambda: ask(gateway_port(node), key, "last").status == 200)
+    wait_for(lambda: row_of(leader, key))
+    assert ask(gateway_port(node), key, "last").status == 200
+    assert node.request("POST", "/v1/leave", {})[0] == 200
+    assert row_of(leader, key)["requests"] == 2

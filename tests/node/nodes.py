@@ -147,6 +147,9 @@ class Node:
     def has_vote(self, node: NodeId) -> bool:
         return node == self.node_id and self.voter is not None
 
+    async def close_gateway(self) -> None:
+        pass
+
     async def hand_over(self) -> None:
         raise AssertionError("there is one voter")
 

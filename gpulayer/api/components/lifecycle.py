@@ -28,6 +28,10 @@ class Lifecycle(Protocol):
         """Start stopping all local replicas. Only for a removed node, which no leader manages any more."""
         ...
 
+    async def close_gateway(self) -> None:
+        """Stop the gateway for some seconds, and wait briefly until the leader has its last token counts."""
+        ...
+
     async def hand_over(self) -> None:
         """Transfer leadership and wait for the new leader. Raises Refused if no node can take over."""
         ...

@@ -182,6 +182,8 @@ async def _step(node: NodeFacade, stop_all: bool) -> Json:
             with trio.move_on_after(WAIT_SECONDS):
                 await node.changes.wait(node.changes.version)
             return {"state": "stopping", "left": len(live)}
+    if stop_all or not node.replicas.running:  # otherwise the leader refuses
+        await node.lifecycle.close_gateway()
     return await _ask(node, stop_all)
 
 

@@ -17,7 +17,7 @@ DEFAULT_SERVICE_PORTS = range(20000, 30000)
 # Nor can it decode a specification with more models than this.
 OLD_MODELS_MAX = 8
 # The most that each takes in the catalog, without the names of models.
-_SERVICE_BYTES, _KEY_BYTES, _RULES_BYTES, _ROUTE_BYTES = 1300, 180, 330, 100
+_SERVICE_BYTES, _KEY_BYTES, _RULES_BYTES, _ROUTE_BYTES = 1300, 180, 330, 110
 
 
 def check_relayed_port(port: int | None, service_ports: range, feature_level: int) -> None:
@@ -74,7 +74,9 @@ def catalog_overflow(state: ClusterState, job: JobId | None = None, spec: JobSpe
         if key.role == "invoke":
             size += _KEY_BYTES + (0 if key.rules is None else _RULES_BYTES + _bytes_of(key.rules.limits.models))
     for route in state.routes.values():
-        size += _ROUTE_BYTES + _bytes_of((route.name, *route.fallbacks, *(name for name, _ in route.targets)))
+        size += _ROUTE_BYTES + _bytes_of(
+            (route.name, *route.fallbacks, *(route.owners or ()), *(name for name, _ in route.targets))
+        )
     if size <= CATALOG_BYTES_MAX:
         return None
     message = f"the gateways' list of models, keys and routes would exceed {CATALOG_BYTES_MAX} bytes"

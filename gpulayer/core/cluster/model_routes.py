@@ -8,12 +8,12 @@ from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import RemoveRoute, SetRoute
 from gpulayer.core.cluster.exposure import catalog_overflow
 from gpulayer.model.cluster import ClusterState
-from gpulayer.model.model_route import ROUTES_MAX, ModelRoute, Resolver
+from gpulayer.model.model_route import ROUTES_MAX, ModelRoute, Resolver, Served
 
 
 def resolver_of(state: ClusterState) -> Resolver:
     jobs = (job for job in state.job_table.active.values() if job.stopping is None)
-    return Resolver(state.routes.values(), ((job.id, job.name, job.spec.models) for job in jobs))
+    return Resolver(state.routes.values(), (Served(job.id, job.name, job.owner, job.spec.models) for job in jobs))
 
 
 def set_route(state: ClusterState, command: SetRoute) -> Applied:
@@ -35,6 +35,8 @@ def set_route(state: ClusterState, command: SetRoute) -> Applied:
     if resolver.cycle:
         problem = f"the routes would form a cycle: {' -> '.join(resolver.cycle)}"
         return rejected(state, "refused", problem, "name a service as the target instead of its model")
+    owners = {each.owner for name in names_in(route) if (each := resolver.service_of(route.name, name)) is not None}
+    changed = replace(state, routes={**state.routes, route.name: replace(route, owners=tuple(sorted(owners)))})
     if (full := catalog_overflow(changed)) is not None:
         return Applied(state=state, result=full)
     text = f"route {route.name} set to " + ", ".join(f"{name} (weight {weight})" for name, weight in route.targets)

@@ -14,6 +14,7 @@ from gpulayer.model.member import DISK_LOW
 from gpulayer.node.components.cluster import RaftCluster
 from gpulayer.node.components.peers import MeshPeers
 from gpulayer.node.config import Config
+from gpulayer.node.gateway.manager import Gateway
 from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.membership.wipe import note_left
 from gpulayer.node.node_context import NodeContext
@@ -41,6 +42,7 @@ class NodeLifecycle:
     host: ReplicaHost
     placeable: Placeable
     usage: UsageLedger
+    gateway: Gateway
     changes: Changes
     is_ready: bool = False
     has_left: bool = False
@@ -97,6 +99,9 @@ class NodeLifecycle:
         assert self.removal_notice, "only a removed node may drop its assignments"
         if self.context.leader_session is not None:
             self.context.leader_session.forget_orders()
+
+    async def close_gateway(self) -> None:
+        await self.gateway.close_for_now()
 
     async def hand_over(self) -> None:
         raft = self.context.raft

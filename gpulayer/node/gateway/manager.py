@@ -48,6 +48,8 @@ PAUSE_FACTOR = 9.0
 SETTLE_SECONDS_MAX = 2.0
 START_SECONDS_MAX = 10.0
 RETRY_SECONDS = 2.0
+# For a node that leaves: how long it waits for its workers, and when they start again if it is still there.
+CLOSE_SECONDS_MAX, CLOSED_SECONDS = 3.0, 10.0
 # How long `status` mentions a worker that hung.
 WARNING_SECONDS = 600.0
 # A smaller range of service ports has none to spare for the chooser.
@@ -78,7 +80,7 @@ class Gateway:
         self._workers_changed: Watch[int] = Watch(0)
         self._port = config.gateway.port
         self._problem = ""
-        self._hung_at = -math.inf
+        self._hung_at = self._closed_until = -math.inf
         self._inherited_ports: frozenset[int] = frozenset()
         self._facts = GatewayFacts()
 
@@ -99,6 +101,17 @@ class Gateway:
                 await self._replace_workers(nursery)
                 await trio.sleep_until(started_at + RETRY_SECONDS)
                 await self._workers_changed.wait_for(lambda _: bool(self._missing()))
+                while trio.current_time() < self._closed_until:  # noqa: ASYNC110  # a deadline, which may be extended
+                    await trio.sleep_until(self._closed_until)
+
+    async def close_for_now(self) -> None:
+        """Retire the workers, so that the leader gets their last token counts while this node is still a member."""
+        self._closed_until = trio.current_time() + CLOSED_SECONDS
+        if serving := [worker for worker in self._workers if not worker.is_retired]:
+            for worker in serving:
+                worker.retire()
+            with trio.move_on_after(CLOSE_SECONDS_MAX):
+                await self._workers_changed.wait_for(lambda _: not self._workers)
 
     # --- routes ---
 
