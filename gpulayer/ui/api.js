@@ -22,11 +22,12 @@ function asApiError(error) {
   return new ApiError(0, { message: `${server} at ${location.host} ${what}` });
 }
 
-async function open(method, path, { body, headers, signal }) {
+async function open(method, path, { body, headers, signal, keepalive }) {
   const token = session.token;
   const response = await fetch(path, {
     method,
     signal,
+    keepalive,
     cache: "no-store",
     body: body && JSON.stringify(body),
     headers: {
@@ -42,10 +43,10 @@ async function open(method, path, { body, headers, signal }) {
 }
 
 /** Return the JSON response, or throw an ApiError. */
-export async function request(method, path, { body, headers, signal } = {}) {
+export async function request(method, path, { body, headers, signal, keepalive } = {}) {
   const signals = [AbortSignal.timeout(RESPONSE_SECONDS_MAX * 1000), signal].filter(Boolean);
   try {
-    const response = await open(method, path, { body, headers, signal: AbortSignal.any(signals) });
+    const response = await open(method, path, { body, headers, keepalive, signal: AbortSignal.any(signals) });
     return response.status === 204 ? null : await response.json();
   } catch (error) {
     throw asApiError(error);

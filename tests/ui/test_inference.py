@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 from tests.integration.daemon import wait_for
 from tests.integration.test_inference import ENGINE, ENV
 from tests.integration.traffic import SERVER
-from tests.ui.browser import relay
+from tests.ui.browser import relay, sign_in
 from tests.ui.test_tour import MARKUP, act, assert_shows_markup_as_text, follow, region
 
 
@@ -57,3 +57,28 @@ def test_an_owner_chats_makes_a_key_and_opens_a_private_service(make_daemon, pag
             page.get_by_role("button", name="Open").click()
         expect(opened.value).to_have_url(re.compile(r"/s/web/$"))
         expect(opened.value.locator("body")).to_contain_text('"replica"')
+
+
+def test_the_playground_revokes_its_key_on_a_reload(make_daemon, page):
+    daemon = make_daemon().start()
+    daemon.wait_ready(daemon.submit(ENGINE, name="llm", model="org/llm", env=ENV))
+    with relay(daemon) as served:
+        page.goto(served["link"])
+        follow(page, "Models")
+        follow(page, "Playground")
+        page.get_by_label("Message").fill("Hello")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("log")).to_contain_text("3 tokens")
+        page.reload()
+        wait_for(lambda: not daemon.client().tokens())
+
+
+def test_the_playground_says_where_to_paste_a_key(make_daemon, page):
+    daemon = make_daemon().start()
+    daemon.wait_ready(daemon.submit(ENGINE, name="llm", model="org/llm", env=ENV))
+    sign_in(page, daemon, role="submit", user="alice")
+    follow(page, "Models")
+    follow(page, "Playground")
+    page.get_by_label("Message").fill("Hello")
+    page.keyboard.press("Enter")
+    expect(region(page, "Chat").get_by_role("alert")).to_contain_text("field Key")

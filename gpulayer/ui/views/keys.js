@@ -29,7 +29,8 @@ export async function temporaryKey(label, job, seconds) {
   return key;
 }
 
-export const removeKey = (id) => request("DELETE", `/v1/tokens/${id}`);
+/** The request outlives the page. */
+export const removeKey = (id) => request("DELETE", `/v1/tokens/${id}`, { keepalive: true });
 
 /** A button that opens a service in a new tab, signed in with a key that only this service accepts. */
 export function openButton(job, url) {
@@ -118,6 +119,7 @@ export function keysTab(signal) {
   const field = ([key, label, placeholder]) => {
     const kind = TEXTS.includes(key) ? { spellcheck: "false" } : { type: "number", min: 1 };
     const oninput = (event) => (values[key] = event.target.value);
+    if (key === "job" && !hasRole("admin")) placeholder = "all of yours";
     return h("label.field", label, h("input", { ...kind, placeholder, value: values[key] ?? "", oninput }));
   };
   const onchange = (event) => (values.background = event.target.checked);

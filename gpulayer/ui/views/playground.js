@@ -20,7 +20,12 @@ export function playgroundTab(signal) {
   let turns = [];
   let running = null;
   let error = null;
-  signal.addEventListener("abort", () => keys.forEach((key) => removeKey(key.id).catch(() => {})));
+  function removeKeys() {
+    keys.forEach((key) => removeKey(key.id).catch(() => {}));
+    keys.clear();
+  }
+  signal.addEventListener("abort", removeKeys);
+  addEventListener("pagehide", removeKeys, { signal });
 
   /** Return each model's name with the job that serves it. For a route, that is its first. */
   function models() {
@@ -37,7 +42,13 @@ export function playgroundTab(signal) {
     job.owner === session.caller?.name ? hasRole("submit") : hasRole("admin") && !job.gateway.private;
 
   async function keyFor({ job, isRoute }) {
-    if (values.key.trim() || !canMakeKey(job)) return values.key.trim();
+    if (values.key.trim()) return values.key.trim();
+    if (!canMakeKey(job)) {
+      if (job.gateway.public) return "";
+      const giver = `${job.owner ?? "its owner"}${job.gateway.private ? "" : " or an admin"}`;
+      const hint = `ask ${giver} for one, and paste it in the field Key`;
+      throw { message: `the service ${job.name} needs a key`, hint };
+    }
     const scope = isRoute ? null : job.name;
     if (!(keys.get(scope)?.renewAt > Date.now())) {
       const key = await temporaryKey("playground", scope, KEY_SECONDS);
