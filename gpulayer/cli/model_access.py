@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import ssl
+import time
 from contextlib import suppress
 from typing import ClassVar
 from urllib.parse import urlsplit
@@ -15,6 +16,8 @@ from gpulayer.model.errors import GpulayerError, StorageFailed
 from gpulayer.model.redaction import WithSecrets
 
 _HANDSHAKE_SECONDS_MAX = 5.0
+_KEY_SECONDS_MAX = 3.0
+_WIDE_KEY_SECONDS = 12 * 3600.0
 
 
 class ModelAccess(WithSecrets, frozen=True):
@@ -41,18 +44,44 @@ class ModelAccess(WithSecrets, frozen=True):
         return path
 
 
-def access_to(client: Client, job: str, *, label: str, key: str | None = None) -> ModelAccess:
-    """Unless there is a `key` or the service is public, create one that only this service accepts."""
+def access_to(client: Client, job: str, *others: str, label: str, key: str | None = None) -> ModelAccess:
+    """Unless there is a `key` or the services are public, create one that only this service accepts.
+
+    A key cannot name several services. With `others`, it opens all that the caller's keys can, and therefore expires.
+    """
     found = client.job(job).url_document()
     url, key_id, problem = found["base_url"] or found["url"].rstrip("/") + "/v1", "", ""
-    if key is None and not found["public"]:
+    if key is None and not (found["public"] and all(client.job(each).url_document()["public"] for each in others)):
+        scope, seconds = (None, _WIDE_KEY_SECONDS) if others else (found["name"], None)
         try:
-            created = client.create_token("invoke", label, job=found["name"])
+            created = client.create_token("invoke", label, job=scope, lasts_seconds=seconds)
             key, key_id = created["token"], created["id"]
         except GpulayerError:
-            command = f"gpulayer token create --role invoke --job {found['name']}"
-            problem = f"requests need a key from its owner or an admin: {command}"
-    return ModelAccess(url, key, key_id, problem, _authority_of(client, url))
+            command = "gpulayer token create --role invoke" + (f" --job {scope}" if scope else "")
+            is_private = (gateway := client.job(job).status().get("gateway")) and gateway.get("private")
+            problem = f"requests need a key from its owner{'' if is_private else ' or an admin'}: {command}"
+    access = ModelAccess(url, key, key_id, problem, _authority_of(client, url))
+    if key_id and found["base_url"]:
+        _wait_for_key(access)
+    return access
+
+
+def _wait_for_key(access: ModelAccess) -> None:
+    """Wait until the gateway accepts a new key, which reaches it shortly after the commit."""
+    import httpx
+
+    deadline = time.monotonic() + _KEY_SECONDS_MAX
+    with (
+        suppress(httpx.HTTPError),
+        httpx.Client(
+            headers={"Authorization": f"Bearer {access.key}"},
+            verify=ssl.create_default_context(cadata=access.authority or None),
+            timeout=_KEY_SECONDS_MAX,
+            trust_env=False,
+        ) as gateway,
+    ):
+        while gateway.get(f"{access.base_url}/models").status_code == 401 and time.monotonic() < deadline:
+            time.sleep(0.05)
 
 
 def _authority_of(client: Client, url: str) -> str:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from gpulayer.cli.model_access import access_to
 from tests.gateway.engine import CHAT
 from tests.gateway.harness import request
 from tests.integration.daemon import wait_for
@@ -86,6 +87,35 @@ def test_a_route_changes_without_a_restart_and_bad_ones_are_refused(hosts, ports
         assert (refused.returncode != 0, cause in refused.stderr) == (True, True), refused.stderr
     node.client().remove_route("team"), node.client().remove_route("chat")
     assert node.cli_json("route", "list") == []
+
+
+def test_chat_follows_a_route(hosts, ports):  # noqa: F811
+    node = hosts[1]
+    node.client().set_route("team", {"old": 1, "new": 1})
+    try:
+        keys = len(node.client().tokens())
+        done = node.cli("chat", "team", "Hello")
+        assert (done.stdout, len(node.client().tokens())) == ("aaa\n", keys), done.stderr
+        assert "team" in node.cli("chat", "none", "Hello").stderr
+    finally:
+        node.client().remove_route("team")
+
+
+def test_a_new_key_is_handed_out_only_when_the_gateway_has_it(hosts, ports):  # noqa: F811
+    for node, port in list(zip(hosts.all, ports, strict=True)) * 5:
+        key = access_to(node.client(), "old", label="test").key
+        assert ask(port, {"token": key}).status == 200
+
+
+def test_a_key_for_an_unknown_name_comes_with_a_note(hosts, ports):  # noqa: F811
+    def notes(*arguments):
+        return [line for line in hosts[1].cli("token", *arguments).stderr.splitlines() if line.startswith("note:")]
+
+    create = "create", "--role", "invoke"
+    assert notes(*create, "--job", "old", "--model", "org/old") == []
+    assert "olf" in notes(*create, "--job", "olf")[0]
+    assert "org/old" in notes(*create, "--model", "old")[0]
+    assert "org/olf" in notes("update", new_key(hosts[1], ports)["id"], "--model", "org/olf")[0]
 
 
 def test_the_playgrounds_relay_needs_a_key(hosts, ports):  # noqa: F811

@@ -32,15 +32,15 @@ def chat(model: str, /, *message: str, system: str | None = None, connection: Co
     Parameters
     ----------
     model
-        The name of a model, or of its job.
+        The name of a model, of its job, or of a route.
     message
         Send only this message.
     system
         The system prompt.
     """
     client = connection.client()
-    job, name = _find(client, model)
-    access = access_to(client, job, label="gpulayer chat", key=os.environ.get(KEY_VARIABLE) or None)
+    jobs, name = _find(client, model)
+    access = access_to(client, *jobs, label="gpulayer chat", key=os.environ.get(KEY_VARIABLE) or None)
     if access.problem:
         raise PermissionDenied(access.problem, hint=f"put it in ${KEY_VARIABLE}")
     history = [{"role": "system", "content": system}] if system else []
@@ -61,19 +61,26 @@ def chat(model: str, /, *message: str, system: str | None = None, connection: Co
                 client.revoke_token(access.key_id)
 
 
-def _find(client: Client, wanted: str) -> tuple[str, str]:
-    """Return the job and the model's name."""
+def _find(client: Client, wanted: str) -> tuple[list[str], str]:
+    """Return the jobs that can answer, and the name to ask for. A route hides a model, as at the gateway."""
+    routes: dict[str, list[str]] = {}
+    with suppress(NotFound):  # an earlier release has no routes
+        routes = {route["name"]: [each["job_id"] for each in route["services"]] for route in client.routes()}
+    if wanted in routes:
+        if not routes[wanted]:
+            raise NotFound(f"the route {wanted} has no target left", hint="see gpulayer route list")
+        return list(dict.fromkeys(routes[wanted])), wanted
     services = [each["name"] for each in client.jobs() if each["kind"] == "service"]
-    served: list[str] = []
+    served = list(routes)
     for name in sorted(services, key=lambda each: each not in (wanted, name_for(wanted))):
         status = client.job(name).status()
         models = gateway["models"] if (gateway := status.get("gateway")) else []
         if wanted in models or (models and name == wanted):
             if not any(each["state"] == "ready" for each in status["replicas"]):
                 note(f"{name} has no ready replica, so the first answer waits for one")
-            return name, wanted if wanted in models else models[0]
+            return [name], wanted if wanted in models else models[0]
         served += models
-    others = f"use one of {', '.join(served):.400}; or " if served else ""
+    others = f"use one of {', '.join(dict.fromkeys(served)):.400}; or " if served else ""
     hint = f"{others}serve it with: gpulayer serve {wanted:.120}"
     raise NotFound(f"no service has the model {wanted!r:.120}", hint=hint)
 

@@ -113,9 +113,27 @@ def token_create(
     scope += "" if made.get("max_gpus") is None else f", with a GPU quota of {made['max_gpus']:g}"
     scope += f", until {utc(expiry)}" if (expiry := made.get("expires_at_utc")) else ""
     note(f"role {made['role']}{scope}; revoke it with: gpulayer token revoke {made['id']}")
+    _note_unknown_names(client, job, given.get("models", []))
     if user is not None and role != "invoke":
         with suppress(GpulayerError):  # the token exists, so the command has succeeded
             _print_how_to_connect(client, user)
+
+
+def _note_unknown_names(client: Client, job: str | None, models: list[str]) -> None:
+    """A key may precede its service or model, but an unknown name is more often a mistake."""
+    if job is None and not models:
+        return
+    with suppress(GpulayerError):  # the key exists, so the command has succeeded
+        services = [each for each in client.jobs() if each["kind"] == "service"]
+        if job is not None and all(each["name"] != job for each in services):
+            note(f"note: no service is named {job} now; see gpulayer job list")
+        known = {route["name"] for route in client.routes()}
+        for each in services:
+            if not known.issuperset(models) and (gateway := client.job(each["id"]).status().get("gateway")):
+                known.update(gateway["models"])
+        if unknown := [each for each in models if each not in known]:
+            others = f"; the cluster has {', '.join(sorted(known)):.400}" if known else ""
+            note(f"note: no model or route is named {' or '.join(unknown):.400} now{others}")
 
 
 def _services_of(client: Client, job: str | None) -> str:
@@ -228,8 +246,10 @@ def token_update(
     """
     if not (given := limits.given()):
         raise InvalidRequest("nothing to change", hint="add a limit, such as --rpm 60")
-    changed = connection.client().update_token(token_id, **given)
+    client = connection.client()
+    changed = client.update_token(token_id, **given)
     print_json(changed) if json else note(f"key {token_id}: {limits_text(changed) or 'no limits'}")
+    _note_unknown_names(client, None, given.get("models", []))
 
 
 def token_revoke(token_id: str, /, *, connection: Connection = LOCAL) -> None:
