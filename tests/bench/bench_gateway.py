@@ -214,7 +214,7 @@ def main() -> None:
     print(f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f}")
     for name in options.only or ROWS:
         with tempfile.TemporaryDirectory(prefix="gpulayer-bench-") as directory:
-            rounds, seconds = (1, 1) if options.quick else (3 if name == "streams" else 5, 2)
+            rounds, seconds = (1, 1) if options.quick else (3 if name == "streams" else 9, 2)
             ROWS[name](Bench(Path(directory), rounds, seconds, options.sglang_python, make_trust(Path(directory))))
 
 
