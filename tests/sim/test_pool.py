@@ -438,7 +438,9 @@ def test_past_gpu_time_counts_until_it_has_faded(days_later, first):
 
 
 @pytest.mark.randomized
-@pytest.mark.parametrize("seed", [101, *range(suite.SEED + 1000, suite.SEED + suite.sized(gate=1002, full=1030))])
+@pytest.mark.parametrize(
+    "seed", [101, 1021753278, *range(suite.SEED + 1000, suite.SEED + suite.sized(gate=1002, full=1030))]
+)
 def test_invariants_hold_in_random_bursts(seed):
     random = Random(seed)
     world = World(*(random.choice((2, 2, 4)) for _ in range(random.randint(1, 3))))

@@ -23,7 +23,7 @@ from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.pool import is_settled, may_preempt, surplus
 from gpulayer.model.quota import held_by_owner, is_exempt, milli_of, stopping_by_owner
 from gpulayer.model.replica import Assignment, Reason
-from gpulayer.model.units import format_duration
+from gpulayer.model.units import MILLI, format_duration
 
 # How many of its latest victims a job remembers, for `job explain`.
 VICTIMS_KEPT = 8
@@ -79,9 +79,26 @@ def make_room(state: ClusterState, command: MakeRoom) -> Applied:
             return rejected(state, "refused", f"{victim.name} no longer gives way to {job.name}")
         events += more
     after = with_gangs_stopped(after, {attempt.replica.job for attempt in command.victims})
+    if _is_taken(after, command):
+        return rejected(state, "refused", f"the room for {job.name} has meanwhile been given to another job")
     after = with_job(after, with_claims(after, after.jobs[job.id], (command.claim,)))
     after = replace(after, claimed_at=state.index)
     return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=tuple(events))
+
+
+def _is_taken(state: ClusterState, command: MakeRoom) -> bool:
+    """Return whether instances that stay hold the claimed GPUs, as after a plan that was committed just before."""
+    staying = (
+        copy
+        for copy in state.assignments(command.claim.node)
+        if not (copy.withdrawn or copy.makes_room_for or copy.id in command.victims)
+        and state.jobs[copy.replica.job].replica(copy.replica.index).outcome is None
+    )
+    held = [share for copy in staying for share in copy.devices]
+    return any(
+        claimed.milli + sum(each.milli for each in held if each.uuid == claimed.uuid) > MILLI
+        for claimed in command.claim.devices
+    )
 
 
 def has_quota_after(state: ClusterState, job: Job, victims: Iterable[AttemptId]) -> bool:
