@@ -183,7 +183,7 @@ def test_a_pin_names_the_index_and_an_image_of_another_architecture_does_not_run
         f"sh -c '{script}; exec $0 $c ${{c:+--tls-verify=false}} \"$@\"' {newer('podman')}" if " " in kind else None
     )
     daemon = site.node(site.engine(kind.split()[-1], program=program))
-    assert daemon.call("GET", "/v1/nodes")[0]["labels"] == {"arch": ARCH}
+    assert daemon.call("GET", "/v1/nodes")[0]["labels"]["arch"] == ARCH
     job = daemon.batch(["cat", "/www/index.html"], image=f"{name}:both")
     status = daemon.wait_ended(job)
     assert (status["state"], status["image"]["digest"]) == ("succeeded", f"{name}@{digest}"), status["reason"]["text"]

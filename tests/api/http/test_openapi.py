@@ -312,4 +312,4 @@ def test_schemathesis_finds_nothing_against_it(own_daemon: Daemon, tmp_path: Pat
     assert done.returncode == 0, done.stdout[-8000:] + done.stderr[-2000:]
     # It leaves out the one by which it got the document.
     assert f"{len(OPERATIONS) - 1} selected / {len(OPERATIONS) - 1} total" in done.stdout
-    assert daemon.status("goes-on")["state"] == "running"
+    daemon.wait_for("goes-on", lambda status: status["state"] == "running")  # its replica may have just been replaced
