@@ -11,14 +11,12 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.configs import clean_environment, undisturbed
-from tests.fakes.hub import FakeHub
 
 # Of anything that is waited for: on a machine that does much else it may take long.
 SECONDS_MAX = 60.0
@@ -155,11 +153,6 @@ class Daemon:
         self.process.wait(SECONDS_MAX)
 
 
-@cache
-def _empty_hub() -> FakeHub:
-    return FakeHub()
-
-
 def start_daemon(data_dir: Path, *arguments: str) -> Daemon:
     config = data_dir.parent / f"{data_dir.name}.toml"
     config.write_text(undisturbed(CONFIG))
@@ -167,8 +160,6 @@ def start_daemon(data_dir: Path, *arguments: str) -> Daemon:
     ready = data_dir / "api.json"
     ready.unlink(missing_ok=True)
     environment = clean_environment() | {"GPULAYER_GATEWAY_PORT": "0"}
-    # Generated requests name models and packages, which must not be looked up outside this host.
-    environment |= _empty_hub().env(data_dir.parent / "hf") | {"UV_OFFLINE": "1", "PIP_NO_INDEX": "1"}
     command = [sys.executable, "-m", "gpulayer", "up", "--data-dir", str(data_dir), *arguments]
     process = subprocess.Popen(
         [*command, "--api-port", "0", "--peer-port", "0", "--config", str(config)],

@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -19,6 +20,7 @@ from gpulayer.api.http.application import openapi_document as document
 from gpulayer.api.http.operations import operation as declare
 from gpulayer.wire.api.job_spec import SPEC_KEYS
 from tests.api.http.test_bad_requests import WRONG_KEYS
+from tests.fakes.hub import FakeHub
 from tests.suite import seed_from
 
 if TYPE_CHECKING:
@@ -277,7 +279,17 @@ def test_what_the_daemon_refuses_is_not_valid(keys: Json) -> None:
 # --- schemathesis -----------------------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def empty_hub(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
+    """Generated requests name models and packages, which the daemon must not look up outside this host."""
+    with closing(FakeHub()) as hub:
+        for name, value in (hub.env(tmp_path / "hf") | {"UV_OFFLINE": "1", "PIP_NO_INDEX": "1"}).items():
+            monkeypatch.setenv(name, value)
+        yield
+
+
 @pytest.mark.full
+@pytest.mark.usefixtures("empty_hub")
 def test_schemathesis_finds_nothing_against_it(own_daemon: Daemon, tmp_path: Path) -> None:
     """All of its checks, over TCP with an admin's token. What it must not do, and why, is in schemathesis_hooks.py."""
     daemon = own_daemon
