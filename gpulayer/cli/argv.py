@@ -23,6 +23,7 @@ SUBMIT_FLAGS = frozenset(
         "--private",
         "--keep-prefix",
         "--preemptible",
+        "--interactive",
         "--keep-warm",
         "--no-move",
         "--detach",

@@ -59,6 +59,7 @@ _FORMS: Mapping[str, tuple[Any, str, str]] = {
     "labels": (REPEATED, "K=V", " Repeatable."),
     "env": (REPEATED, "K=V", " K alone takes its value from this shell. Repeatable."),
 }
+_PLACEHOLDERS = {"indices": "LIST", "checkpoint": "DIR"}
 
 
 class Flag(Struct, frozen=True, kw_only=True):
@@ -78,6 +79,7 @@ def _flags_of(option: Option) -> Iterator[Flag]:
             yield Flag(key=key, option=option, type=value_type, metavar=metavar, help=help, default_text=default)
         return
     value_type, metavar, addition = _FORMS.get(option.kind, (str, "NAME", ""))
+    metavar = _PLACEHOLDERS.get(option.attribute, metavar)
     if option.kind == "choice":
         value_type, metavar = Literal[option.choices], "CHOICE"
     help = (option.cli_help or option.help) + addition

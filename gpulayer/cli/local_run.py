@@ -67,8 +67,8 @@ def run_locally(
             hint="add --spread any",
             code="never_fits",
         )
-    if spec.after or (spec.nodes or 1) > 1:
-        option = "--after" if spec.after else f"--nodes {spec.nodes}"
+    if spec.dependencies or (spec.nodes or 1) > 1:
+        option = "--after" if spec.dependencies else f"--nodes {spec.nodes}"
         hint = "start a daemon with `gpulayer up`, or remove the option"
         raise InvalidRequest(f"{option} needs a cluster, but this job would run locally", hint=hint)
     with Signals() as signals:

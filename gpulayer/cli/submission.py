@@ -20,6 +20,7 @@ from gpulayer.cli.urls import url_lines
 from gpulayer.client.calls import files_of
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
+from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.exposure import GROUPS
 from gpulayer.model.job import OPTIONS, REPLICAS_MAX, JobSpec
@@ -217,7 +218,8 @@ def _follow(
         from gpulayer.cli.follow import until_ended, until_ready
 
         if request.spec.kind == "batch":
-            return until_ended(job, wait_seconds, replicas=request.spec.replicas, tasks=request.spec.completions)
+            tasks = ranges.count(request.spec.task_indices) or None
+            return until_ended(job, wait_seconds, replicas=request.spec.replicas, tasks=tasks)
         until_ready(job, wait_seconds, restarts_forever=_restarts_forever(request), json=json, on_ready=on_ready)
         return 0
     except KeyboardInterrupt:

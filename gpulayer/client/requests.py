@@ -38,6 +38,7 @@ from gpulayer.model.job import (
     JobKind,
     JobSpec,
     RestartWhen,
+    StopTarget,
     build_spec,
     checked_gpu_models,
     checked_names,
@@ -218,6 +219,8 @@ def service(
     cpu_limit: int | float | str | None = None,
     pids_limit: int | None = None,
     weights: _Path | Iterable[_Path] = (),
+    after_any: JobName | Iterable[JobName] = (),
+    stop_target: StopTarget | None = None,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -246,6 +249,8 @@ def service(
     - `weights` takes one or several of "hf://ORG/NAME" and local directories. The first is in $GPULAYER_WEIGHTS.
     - A relative `workdir` or `bundle` is resolved against the current directory.
     - `after` takes one or several batch jobs, or their names. The job starts when they have succeeded.
+    - `after_any` does the same, whatever their outcome.
+    - With `stop_target="top"`, the stop signal goes to the job's program first, and to its children after it.
     - A `preemptible` job returns to the queue when a job of higher `priority` needs its resources.
     """
     return request_of("service", locals())
@@ -302,11 +307,17 @@ def batch(
     cpu_limit: int | float | str | None = None,
     pids_limit: int | None = None,
     weights: _Path | Iterable[_Path] = (),
+    after_any: JobName | Iterable[JobName] = (),
+    stop_target: StopTarget | None = None,
     completions: int | None = None,
     parallelism: int | None = None,
     retries: int = 0,
     max_failures: int | None = None,
     nodes: int | None = None,
+    indices: str | None = None,
+    checkpoint: str | None = None,
+    checkpoint_every_seconds: float | None = None,
+    interactive: bool = False,
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 
@@ -316,6 +327,10 @@ def batch(
       at a time, and the array stops early when `max_failures` of them have failed.
     - `nodes` makes a gang: one replica on each of that many nodes, with the variables that torchrun reads.
     - `retries` is how often a task, replica or gang starts again after it failed or its node was lost.
+    - `indices`, such as "3,7,10-20", makes an array of only those tasks.
+    - `checkpoint` is a directory in the sandbox that the next attempt finds, on any node. `checkpoint_every_seconds`
+      also copies it to another node while the job runs.
+    - `interactive` runs the command in a terminal, for `gpulayer job attach`.
     """
     return request_of("batch", locals())
 

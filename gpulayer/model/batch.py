@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from functools import lru_cache
 
+from gpulayer.model import ranges
 from gpulayer.model.options import InvalidOption, Option, Setting
 
 COMPLETIONS_MAX = 100_000
@@ -12,14 +15,48 @@ PARALLELISM_MAX = 2_000
 RETRIES_MAX = 100
 # MASTER_PORT is between the default range of $PORT and the kernel's ephemeral ports.
 MASTER_PORTS = range(30000, 32768)
-_RELATED = ("completions", "parallelism", "max_failures", "nodes", "replicas", "on_replica_end", "spread", "node")
+_RUN = r"[0-9]{1,5}(?:-[0-9]{1,5}(?::[1-9][0-9]{0,4})?)?"
+INDICES_PATTERN = rf"{_RUN}(?:,{_RUN}){{0,9999}}"
+_RELATED = (
+    *("completions", "parallelism", "max_failures", "nodes", "replicas", "on_replica_end", "spread", "node"),
+    *("indices", "checkpoint", "checkpoint_every_seconds", "workdir", "interactive"),
+)
+
+
+@lru_cache(maxsize=16)
+def indices_of(text: str, option: Option) -> ranges.Ranges:
+    """Parse a text such as `3,7,10-20,30-90:10`. Raises InvalidOption."""
+    if not re.fullmatch(INDICES_PATTERN, text):
+        hint = f"use numbers below {COMPLETIONS_MAX} and ranges, such as {option.example}"
+        raise InvalidOption(option, ": {value!r:.80} is malformed", hint=hint, value=text)
+    chosen = bytearray(COMPLETIONS_MAX)
+    for run in text.split(","):
+        bounds, _, step = run.partition(":")
+        first, last = int(bounds.partition("-")[0]), int(bounds.rpartition("-")[2])
+        if last < first:
+            raise InvalidOption(option, ": the range {run} is empty", hint="put the lower index first", run=run)
+        chosen[first : last + 1 : int(step or 1)] = b"\1" * len(range(first, last + 1, int(step or 1)))
+    return tuple(bound for found in re.finditer(b"\1+", chosen) for bound in found.span())
 
 
 def validate_batch(spec: object, options: Mapping[str, Option]) -> None:
     """Raise InvalidOption if a specification's options for an array or a gang contradict each other."""
     given = {name: value for name in _RELATED if (value := getattr(spec, name)) != options[name].default}
+    if "indices" in given:
+        _refuse_others(given, options, "indices", ("nodes", "replicas", "on_replica_end", "interactive"))
+        if (end := indices_of(given["indices"], options["indices"])[-1]) > given.get("completions", 0):
+            problem, hint = ": task {last} is not below {other}", "remove {other}"
+            raise InvalidOption(options["indices"], problem, hint=hint, last=end - 1, other=options["completions"])
     if "completions" in given:
-        _refuse_others(given, options, "completions", ("nodes", "replicas", "on_replica_end"))
+        _refuse_others(given, options, "completions", ("nodes", "replicas", "on_replica_end", "interactive"))
+    if "interactive" in given:
+        _refuse_others(given, options, "interactive", () if "nodes" in given else ("replicas",))
+    if "checkpoint" in given:
+        _refuse_others(given, options, "checkpoint", ("workdir",))
+    elif "checkpoint_every_seconds" in given:
+        example = Setting(options["checkpoint"], "checkpoints")
+        hint = "add {example}, or remove {field}"
+        raise InvalidOption(options["checkpoint_every_seconds"], " needs a directory", hint=hint, example=example)
     for name in () if "completions" in given else ("parallelism", "max_failures"):
         if name in given:
             example = Setting(options["completions"], 20)
@@ -47,6 +84,7 @@ def _refuse_others(
 
 
 _HINTS = {
+    ("checkpoint", "workdir"): "remove {other}: a checkpoint is a directory in the job's sandbox",
     ("completions", "replicas"): "remove {other}; {parallelism} limits how many tasks run at a time",
     ("completions", "on_replica_end"): "remove {other}; the other tasks go on unless {max_failures} is reached",
     ("nodes", "replicas"): "remove {other}; a gang has one replica on each node",

@@ -240,7 +240,7 @@ class Job(Struct, frozen=True, kw_only=True):
     tasks: Tasks | None = None
     """Set for an array."""
     awaited: tuple[tuple[JobId, str], ...] = ()
-    """The id and name of each job in `spec.after` that has not succeeded."""
+    """The id and name of each job in `spec.after` that has not succeeded, and in `spec.after_any` that is live."""
     dependents: tuple[JobId, ...] = ()
     """The jobs that were submitted to start after this one."""
     preempted: tuple[str, ...] = ()

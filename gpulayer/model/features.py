@@ -180,6 +180,11 @@ FEATURES: tuple[Feature, ...] = (
     Feature(
         level=2, name="token counts", formats=("ClusterState.token_ledger", "CountTokens", "UseReport", "UseUpdate")
     ),
+    Feature(level=2, name="task indices", formats=("JobSpec.indices",)),
+    Feature(level=2, name="dependencies on any outcome", formats=("JobSpec.after_any",)),
+    Feature(level=2, name="checkpoints", formats=("JobSpec.checkpoint", "JobSpec.checkpoint_every_seconds")),
+    Feature(level=2, name="stop targets", formats=("JobSpec.stop_target",)),
+    Feature(level=2, name="interactive jobs", formats=("JobSpec.interactive",)),
     # Add new features above this line.
 )
 

@@ -15,7 +15,14 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import force_setattr
 
-from gpulayer.model.batch import COMPLETIONS_MAX, PARALLELISM_MAX, RETRIES_MAX, validate_batch
+from gpulayer.model.batch import (
+    COMPLETIONS_MAX,
+    INDICES_PATTERN,
+    PARALLELISM_MAX,
+    RETRIES_MAX,
+    indices_of,
+    validate_batch,
+)
 from gpulayer.model.check import HealthCheck
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.exposure import validate_exposure
@@ -41,6 +48,7 @@ JobKind = Literal["service", "batch"]
 RestartWhen = Literal["always", "on_failure", "never"]
 GpuIds = Literal["auto", "uuid", "index"]
 GPU_IDS: tuple[str, ...] = ("auto", "uuid", "index")
+StopTarget = Literal["top", "all"]
 # The failover delays for a daemon that is down on a running host, and for an unreachable host.
 LOST_AFTER_SECONDS = 60.0
 LOST_AFTER_SILENT_SECONDS = 10.0
@@ -79,6 +87,9 @@ RESERVED_ON_NODES = (*RESERVED_WITH_PORT, *RESERVED_ALWAYS, "CUDA_DEVICE_ORDER",
 NODE_ENV_BYTES_MAX = 64 * 1024
 
 PRE_STOP_SECONDS = 30.0
+# A relative path without `.` or `..`.
+_NAME_IN_PATH = r"\.?[A-Za-z0-9_+=@-][A-Za-z0-9_.+=@-]{0,99}"
+CHECKPOINT_PATTERN = rf"(?:\./)?{_NAME_IN_PATH}(?:/{_NAME_IN_PATH}){{0,7}}/?"
 SIGNALS: tuple[str, ...] = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL")
 
 _ADDED_IN_PLACE: Mapping[str, Any] = {"service_only": True, "in_place": True, "added": True}
@@ -805,6 +816,73 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     """Sorted by variable."""
     secret_pins: tuple[tuple[str, int], ...] = ()
     """Not an option: each secret's name, with the index of this revision's version (core/cluster/secrets.py)."""
+    indices: Annotated[
+        str | None,
+        option(
+            "text",
+            "Run an array of only these tasks, such as 3,7,10-20 or 0-90:10.",
+            pattern=INDICES_PATTERN,
+            example="3,7,10-20",
+            updatable=False,
+            **_OF_BATCHES,
+        ),
+    ] = None
+    after_any: Annotated[
+        tuple[str, ...],
+        option(
+            "names",
+            "Start when this batch job has ended, whatever its outcome.",
+            group="policy",
+            updatable=False,
+            in_place=True,
+            added=True,
+        ),
+    ] = ()
+    """Names or ids in a request, and ids in the log."""
+    checkpoint: Annotated[
+        str | None,
+        option(
+            "text",
+            "Directory in the sandbox that follows the job: the next attempt finds its files, on any node.",
+            pattern=CHECKPOINT_PATTERN,
+            example="checkpoints",
+            updatable=False,
+            **_OF_BATCHES,
+        ),
+    ] = None
+    checkpoint_every_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "Also copy the checkpoint to another node this often, so that it survives the loss of its host.",
+            least=1,
+            updatable=False,
+            default_text="only when the job moves",
+            **_OF_BATCHES,
+        ),
+    ] = None
+    stop_target: Annotated[
+        StopTarget | None,
+        option(
+            "choice",
+            "top signals the job's program, and its children only after it has exited. all signals every process.",
+            group="process",
+            added=True,
+            default_text="top with a checkpoint, else all",
+        ),
+    ] = None
+    interactive: Annotated[
+        bool,
+        option(
+            "flag",
+            "Run the command in a terminal that clients can attach to.",
+            cli_help="Run the command in a terminal, and attach to it. Also -it.",
+            group="process",
+            batch_only=True,
+            updatable=False,
+            added=True,
+        ),
+    ] = False
 
     def __post_init__(self) -> None:
         checked_name(self.name)
@@ -915,6 +993,21 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         return renamed
 
     @property
+    def task_indices(self) -> tuple[int, ...]:
+        """The tasks of an array, as in model/ranges.py."""
+        if self.completions is None:
+            return ()
+        return (0, self.completions) if self.indices is None else indices_of(self.indices, OPTIONS["indices"])
+
+    @property
+    def dependencies(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((*self.after, *self.after_any)))
+
+    @property
+    def stops_top_first(self) -> bool:
+        return self.stop_target == "top" or (self.stop_target is None and self.checkpoint is not None)
+
+    @property
     def shares_nodes(self) -> bool:
         """Whether several replicas may run on one node."""
         return self.spread == "any" or self.completions is not None
@@ -968,7 +1061,7 @@ OPTIONS: Mapping[str, Option] = {each.attribute: each for each in options_of(Job
 
 _VERSIONS = tuple(name for name, each in OPTIONS.items() if each.kind in ("version", "capability"))
 _WHICH_GPUS = ("gpu_models", "gpu_memory_mib", "vendor", *_VERSIONS)
-_BOUNDED = [each for each in OPTIONS.values() if each.choices or each.most]
+_BOUNDED = [each for each in OPTIONS.values() if each.choices or each.most or each.pattern]
 _OF_REQUIREMENTS = tuple(each for each in _BOUNDED if each.part)
 _OF_THE_SPEC = tuple(each for each in _BOUNDED if not each.part)
 _SERVICE_ONLY = tuple(each for each in OPTIONS.values() if each.service_only)
@@ -983,6 +1076,8 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
         raise for_services_only(OPTIONS["port"])
     if given["nodes"] is not None and given["replicas"] == 1 and 1 <= given["nodes"] <= TOGETHER_MAX:
         given["replicas"] = given["nodes"]
+    if kind == "batch" and given["indices"] is not None and given["completions"] is None:
+        given["completions"] = indices_of(given["indices"], OPTIONS["indices"])[-1]
     needs = {name: given.pop(name) for name in Requirements.__struct_fields__ if name in OPTIONS}
     spec = JobSpec(kind=kind, requirements=Requirements(**needs), **given)
     _validate_request(spec)
@@ -1023,6 +1118,11 @@ def _validate_declared(struct: Struct, options: Iterable[Option]) -> None:
     for each in options:
         value = getattr(struct, each.attribute)
         if value is each.default:
+            continue
+        if each.pattern:
+            if not re.fullmatch(each.pattern, value):
+                hint = "use a value such as {example}"
+                raise InvalidOption(each, ": {value!r:.80} is malformed", hint=hint, value=value, example=each.example)
             continue
         if each.choices and value not in each.choices:
             choices = ", ".join(each.choices)

@@ -67,6 +67,9 @@ class Option(Struct, frozen=True, kw_only=True):
     least: float = 0
     most: float = 0
     choices: tuple[str, ...] = ()
+    pattern: str = ""
+    """For a text: the regular expression that all of it matches. `example` is such a text, for the hint."""
+    example: str = ""
     default_text: str = ""
     """The default as the help shows it, where the value alone does not say it."""
     batch_default: Any = UNSET

@@ -211,7 +211,7 @@ def _accepted(option: Option) -> Json:
     """Return the schema of the values that a request may have."""
     match option.kind:
         case "text":
-            return text()
+            return text(pattern=f"^{option.pattern}$") if option.pattern else text()
         case "shell":
             return text(pattern=_SHELL_LINE, minLength=1, maxLength=STRING_BYTES_MAX)
         case "name":

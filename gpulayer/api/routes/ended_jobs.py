@@ -67,10 +67,11 @@ async def rerun(request: Request, body: RerunBody) -> RerunJson:
     if tasks and body.failed and not indices:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
     owner = job.owner or caller_of_request(request).name
-    spec = resolved(state, replace(job.spec, after=dependencies_of_rerun(state, job, owner)), owner)
+    after, after_any = (dependencies_of_rerun(state, job, ids, owner) for ids in (job.spec.after, job.spec.after_any))
+    spec = resolved(state, replace(job.spec, after=after, after_any=after_any), owner)
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
     document = await commit_job(node, command)
-    return {**document, "rerun_of": job.id, "tasks": ranges.count(indices) or spec.completions}
+    return {**document, "rerun_of": job.id, "tasks": ranges.count(indices or spec.task_indices) or None}
 
 
 @operation("POST", "/v1/prune", role="submit", users="all", errors=(404, 409, 507))

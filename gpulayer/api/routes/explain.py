@@ -66,10 +66,14 @@ def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
     if spec.nodes is not None and spec.nodes > len(state.nodes):
         message = f"nodes: the gang needs {spec.nodes} nodes, but the cluster has {len(state.nodes)}"
         raise Refused(message, hint=f"use at most {len(state.nodes)}, or join more nodes", field="nodes")
-    if not spec.after:
+    if not spec.dependencies:
         return spec
     try:
-        spec = replace(spec, after=tuple(sorted({resolve_job(state, name, owner).id for name in spec.after})))
+        after, after_any = (
+            tuple(sorted({resolve_job(state, name, owner).id for name in names}))
+            for names in (spec.after, spec.after_any)
+        )
+        spec = replace(spec, after=after, after_any=after_any)
     except (NotFound, InvalidRequest) as error:
         raise type(error)(f"after: {error.message}", hint=error.hint, field="after") from None
     if (obstacle := obstacle_to_wait(state, spec)) is not None:
@@ -87,7 +91,7 @@ async def resources_fits(request: Request) -> FitsJson:
     node, spec = node_of(request), parse_submit(body_of(request)).spec
     require_pinned_node(node.cluster.state, spec)
     caller = caller_of_request(request)
-    job = _as_submitted(node.cluster.state, for_user(replace(spec, after=()), caller.user), caller.name)
+    job = _as_submitted(node.cluster.state, for_user(replace(spec, after=(), after_any=()), caller.user), caller.name)
     nodes: list[NodeRoom] = [
         {"node": name, "replicas": found, "refusal": None}
         if isinstance(found, int)
@@ -125,7 +129,8 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
         verdict_text = f"{job.size - starting} of {job.size} would wait: {why}"
     if job.awaited:
         ended = [name for id, name in job.awaited if not state.jobs[id].is_live]
-        first = f"fail, because {ended[0]} did not succeed" if ended else f"wait for {job.awaited[0][1]} to succeed"
+        waits = f"wait for {job.awaited[0][1]} to {'succeed' if job.awaited[0][0] in spec.after else 'end'}"
+        first = f"fail, because {ended[0]} did not succeed" if ended else waits
         fits, verdict_text = False, f"would {first}; otherwise, {verdict_text}"
     return {
         "fits": fits,

@@ -59,7 +59,7 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
     return await _updated(
         request,
         job,
-        replace(spec_from_json(document), after=job.spec.after),
+        replace(spec_from_json(document), after=job.spec.after, after_any=job.spec.after_any),
         body,
         revision=body.revision,
         renews=body.renew,

@@ -70,7 +70,7 @@ def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
 
 def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Ranges = (), *, owner: str = "") -> Job:
     """Return a job as it is submitted to `state`, which must have its dependencies."""
-    others = (state.jobs[JobId(each)] for each in dict.fromkeys(spec.after))
+    others = (state.jobs[JobId(each)] for each in spec.dependencies)
     return Job(
         id=id,
         name=spec.name,
@@ -80,16 +80,18 @@ def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Range
         submitted_at_utc=state.time_utc,
         submitted_at_index=state.index,
         replicas=() if spec.completions else tuple(Replica(index=index) for index in range(spec.replicas)),
-        tasks=Tasks(pending=indices or (0, spec.completions)) if spec.completions else None,
+        tasks=Tasks(pending=indices or spec.task_indices) if spec.completions else None,
         awaited=tuple(
-            (each.id, each.name) for each in others if not each.outcome or each.outcome.result != "succeeded"
+            (each.id, each.name)
+            for each in others
+            if not each.outcome or (each.outcome.result != "succeeded" and each.id in spec.after)
         ),
     )
 
 
 def obstacle_to_wait(state: ClusterState, spec: JobSpec) -> Rejected | None:
-    """Return why a job cannot wait for the jobs whose ids are in `spec.after`."""
-    for id in spec.after:
+    """Return why a job cannot wait for the jobs whose ids are in `spec.dependencies`."""
+    for id in spec.dependencies:
         other = state.jobs.get(JobId(id))
         if other is None:
             return Rejected(code="not_found", message=f"after: job {id} not found", hint="see gpulayer job list --all")

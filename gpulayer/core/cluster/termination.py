@@ -107,9 +107,9 @@ def finish(state: ClusterState, job: Job, events: tuple[Event, ...]) -> Applied:
 
 
 def after_end_of(state: ClusterState, ended: Job, dependent: Job) -> tuple[Job, tuple[Event, ...]]:
-    """Stop waiting for a job that has succeeded, or else fail the job that depends on it."""
+    """Stop waiting for a job that has ended, or fail the job that needed it to succeed."""
     assert ended.outcome is not None
-    if ended.outcome.result == "succeeded":
+    if ended.outcome.result == "succeeded" or ended.id not in dependent.spec.after:
         return replace(dependent, awaited=tuple(each for each in dependent.awaited if each[0] != ended.id)), ()
     how = "failed" if ended.outcome.result == "failed" else f"was {ended.outcome.result}"
     # Quoting each link of a chain would make the text grow with it.

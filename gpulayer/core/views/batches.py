@@ -66,7 +66,8 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
         names = ", ".join(name for _, name in job.awaited[:_NAMED_MAX])
         more = f" and {len(job.awaited) - _NAMED_MAX} more" if len(job.awaited) > _NAMED_MAX else ""
         hint = f"see `gpulayer job status {job.awaited[0][1]}`"
-        return Reason(code="dependency", text=f"waiting for {names}{more} to succeed", hint=hint)
+        verb = "succeed" if all(id in job.spec.after for id, _ in job.awaited) else "end"
+        return Reason(code="dependency", text=f"waiting for {names}{more} to {verb}", hint=hint)
     if replica.retry_at_utc and replica.last_failure is not None:
         if job.waits_for_image(replica):
             return replica.last_failure

@@ -49,14 +49,14 @@ def newest_named(state: ClusterState, name: str, owners: Container[str] | None =
     return max(named, key=lambda job: (job.submitted_at_index, job.id), default=None)
 
 
-def dependencies_of_rerun(state: ClusterState, job: Job, owner: str) -> tuple[str, ...]:
-    """Return the ids that a rerun of `job` for `owner` waits for: the latest run of each of its dependencies.
+def dependencies_of_rerun(state: ClusterState, job: Job, ids: tuple[str, ...], owner: str) -> tuple[str, ...]:
+    """Return the ids that a rerun of `job` for `owner` waits for: the latest run of each dependency in `ids`.
 
     A later job with a dependency's name is a run of it only if it has the same owner. A dependency that succeeded and
     has since been removed is left out. Raises NotFound if another one was removed, and `owner` has no such job.
     """
     awaited, found = dict(job.awaited), set()
-    for id in map(JobId, job.spec.after):
+    for id in map(JobId, ids):
         if (first := state.jobs.get(id)) is not None:
             found.add((newest_named(state, first.name, {first.owner, first.owner or owner}) or first).id)
         elif id in awaited:

@@ -102,3 +102,9 @@ class Specification(TypedDict):
     pull: str
     secrets: list[str]
     weights: list[str]
+    indices: str | None
+    after_any: list[str]
+    checkpoint: str | None
+    checkpoint_every_seconds: float | None
+    stop_target: str | None
+    interactive: bool
