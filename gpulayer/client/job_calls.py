@@ -247,7 +247,7 @@ def update(
     `labels` it removes that name. Alternatively pass a whole `request`, with no other change than `replicas`. `renew`
     also replaces processes whose specification is unchanged, such as after a file that they read has changed.
 
-    A batch job accepts only `parallelism`, `priority` and `preemptible`, which stop nothing.
+    A batch job accepts only `parallelism`, `priority`, `preemptible` and `timeout_seconds`, which stop nothing.
 
     Raises Refused if the job is no longer at `revision`, or has ended.
     """

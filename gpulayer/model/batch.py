@@ -19,7 +19,7 @@ _RUN = r"[0-9]{1,5}(?:-[0-9]{1,5}(?::[1-9][0-9]{0,4})?)?"
 INDICES_PATTERN = rf"{_RUN}(?:,{_RUN}){{0,9999}}"
 _RELATED = (
     *("completions", "parallelism", "max_failures", "nodes", "replicas", "on_replica_end", "spread", "node"),
-    *("indices", "checkpoint", "checkpoint_every_seconds", "workdir", "interactive"),
+    *("indices", "checkpoint", "checkpoint_every_seconds", "workdir", "reuse", "interactive"),
 )
 
 
@@ -52,7 +52,7 @@ def validate_batch(spec: object, options: Mapping[str, Option]) -> None:
     if "interactive" in given:
         _refuse_others(given, options, "interactive", () if "nodes" in given else ("replicas",))
     if "checkpoint" in given:
-        _refuse_others(given, options, "checkpoint", ("workdir",))
+        _refuse_others(given, options, "checkpoint", ("workdir", "reuse"))
     elif "checkpoint_every_seconds" in given:
         example = Setting(options["checkpoint"], "checkpoints")
         hint = "add {example}, or remove {field}"
@@ -84,6 +84,7 @@ def _refuse_others(
 
 
 _HINTS = {
+    ("checkpoint", "reuse"): "remove {other}, which would give the checkpoint to another job",
     ("checkpoint", "workdir"): "remove {other}: a checkpoint is a directory in the job's sandbox",
     ("completions", "replicas"): "remove {other}; {parallelism} limits how many tasks run at a time",
     ("completions", "on_replica_end"): "remove {other}; the other tasks go on unless {max_failures} is reached",

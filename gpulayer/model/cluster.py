@@ -24,7 +24,7 @@ from gpulayer.model.model_route import ModelRoute
 from gpulayer.model.node import Node
 from gpulayer.model.owners import token_owner
 from gpulayer.model.policy import ClusterPolicy, PastUse
-from gpulayer.model.replica import Assignment, DeviceShare, Outcome, Reason
+from gpulayer.model.replica import Assignment, DeviceShare, Outcome, Reason, Saved
 from gpulayer.model.secret import Secret
 from gpulayer.model.token_counts import TokenLedger
 from gpulayer.model.trust import Authority, JoinToken, KeyRing
@@ -84,6 +84,8 @@ class Replica(Struct, frozen=True, kw_only=True):
     preemptions: int = 0
     preempted_by: str = ""
     """The name of the job that preempted it last."""
+    checkpoints: tuple[Saved, ...] = ()
+    """The sandbox that has its checkpoint, followed by the latest copy if there is one."""
 
     def failed_nodes(self, time_utc: float) -> list[NodeId]:
         """Return the nodes that it recently left for failing, one entry per move."""

@@ -182,7 +182,17 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(level=2, name="task indices", formats=("JobSpec.indices",)),
     Feature(level=2, name="dependencies on any outcome", formats=("JobSpec.after_any",)),
-    Feature(level=2, name="checkpoints", formats=("JobSpec.checkpoint", "JobSpec.checkpoint_every_seconds")),
+    Feature(
+        level=2,
+        name="checkpoints",
+        formats=(
+            *("JobSpec.checkpoint", "JobSpec.checkpoint_every_seconds", "Replica.checkpoints", "CheckpointCopied"),
+            *("Assignment.checkpoints", "Assignment.first_rank"),
+        ),
+    ),
+    Feature(level=2, name="start gates", formats=("Assignment.gate", "ReplicaPrepared")),
+    Feature(level=2, name="ports for torchrun", formats=("Assignment.master_port",)),
+    Feature(level=2, name="changing a batch job's timeout", formats=("UpdateBatch.timeout_seconds",)),
     Feature(level=2, name="stop targets", formats=("JobSpec.stop_target",)),
     Feature(level=2, name="interactive jobs", formats=("JobSpec.interactive",)),
     # Add new features above this line.

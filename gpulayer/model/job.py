@@ -371,7 +371,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             batch_default=0,
             nullable=True,
             in_place=True,
-            default_text="10, or 0 for a batch",
+            default_text="10, or 0 for a batch whose checkpoint is not copied",
         ),
     ] = 10
     spread: Annotated[
@@ -1078,6 +1078,8 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
         given["replicas"] = given["nodes"]
     if kind == "batch" and given["indices"] is not None and given["completions"] is None:
         given["completions"] = indices_of(given["indices"], OPTIONS["indices"])[-1]
+    if given["checkpoint_every_seconds"] is not None and not given["retry_max_attempts"]:
+        given["retry_max_attempts"] = OPTIONS["retry_max_attempts"].default  # the copies are for a lost host
     needs = {name: given.pop(name) for name in Requirements.__struct_fields__ if name in OPTIONS}
     spec = JobSpec(kind=kind, requirements=Requirements(**needs), **given)
     _validate_request(spec)

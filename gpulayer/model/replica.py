@@ -89,6 +89,10 @@ REASON_CODES: tuple[str, ...] = (
     "yielded",
     "start_failed",
     "idle_timeout",
+    "restoring",
+    "checkpoint_unavailable",
+    "checkpoint_lost",
+    "waiting_for_ranks",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
 DRAIN_REASONS = ("replaced", "scaled_down", "moved", "yielded")
@@ -170,6 +174,19 @@ class Gang(Struct, frozen=True, kw_only=True):
     master_port: int
 
 
+class Saved(Struct, frozen=True, kw_only=True):
+    """A place that has a replica's checkpoint (core/cluster/checkpoints.py)."""
+
+    node: NodeId
+    attempt: int
+    """The attempt that wrote the files."""
+    serial: int = 0
+    """0 is that attempt's sandbox. Its copies have increasing numbers."""
+    at_utc: float = 0.0
+    is_final: bool = False
+    """A copy that was made after the attempt had ended."""
+
+
 class Assignment(Struct, frozen=True, kw_only=True):
     """The assignment of one attempt of a replica to a node."""
 
@@ -214,6 +231,14 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """It is preemptible, and uses room that is reserved for this job, which may preempt it at any priority."""
     makes_room_for: JobId | None = None
     """It moves to another node, so that this job fits (core/cluster/moves.py)."""
+    gate: Literal["open", "closed", "prepared"] = "open"
+    """The command starts only when this is open (core/cluster/gates.py)."""
+    checkpoints: tuple[Saved, ...] = ()
+    """Where to find the checkpoint that it starts with, best first."""
+    first_rank: Saved | None = None
+    """For the other ranks of a gang with a checkpoint: the sandbox of rank 0, whose files they get too."""
+    master_port: int = 0
+    """For a batch with GPUs that is no gang: a port for torchrun that no other instance on its node has."""
 
     @property
     def id(self) -> AttemptId:

@@ -41,6 +41,7 @@ from gpulayer.node.activity.collector import SeriesCollector
 from gpulayer.node.activity.monitor import ActivityMonitor
 from gpulayer.node.bootstrap import bootstrap, raise_level_if_only_member
 from gpulayer.node.bundle_upkeep import evict_chunks, restore_copies
+from gpulayer.node.checkpoint_upkeep import CheckpointUpkeep
 from gpulayer.node.components.cluster import RaftCluster
 from gpulayer.node.components.lifecycle import NodeLifecycle
 from gpulayer.node.components.peers import MeshPeers
@@ -66,6 +67,9 @@ from gpulayer.node.worker.health_flags import watch_disk, watch_supervision
 from gpulayer.node.worker.leader_session import LeaderSession, SessionTransport
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.replica_host import ReplicaHost
+from gpulayer.runtime.checkpoints import transfer
+from gpulayer.runtime.checkpoints.restore import Restorer
+from gpulayer.runtime.checkpoints.store import CheckpointStore
 from gpulayer.runtime.net.blob_links import BlobLinks
 from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.net.peer_sockets import PeerSockets
@@ -123,6 +127,7 @@ class Daemon:
             provide_bundle=lambda digest, work: self.facade.bundles.provide(digest, work),
             weights=self._weights,
             on_change=changes.notify,
+            checkpoints=self._checkpoints,
         )
         self._peers = MeshPeers(config.name, context, host.own_record, host.agent)
         self._cluster = RaftCluster(config, context, host.own_record, self._peers, changes)
@@ -155,7 +160,10 @@ class Daemon:
             bytes_max=None if config.weights_max_mib is None else config.weights_max_mib * 2**20,
             reserve_bytes=2 * reserve_bytes,  # clear of the level at which the node reports a low disk
         )
-        self._blobs = BlobLinks(self._context.open_blob_stream, self._chunks, store)
+        saved = CheckpointStore(path, 2 * reserve_bytes)
+        saved.remove_incomplete()
+        self._blobs = BlobLinks(self._context.open_blob_stream, self._chunks, store, partial(transfer.serve, saved))
+        self._checkpoints = Restorer(saved, self._blobs, self._node, self._name_of, self._is_up)
         self._weights = WeightFetcher(
             store,
             self._blobs,
@@ -163,6 +171,14 @@ class Daemon:
             needed=lambda: needed_by(self.facade, self._node),
             on_change=lambda: self._host.own_record.publish(),  # the host is made later
         )
+
+    def _name_of(self, node: NodeId) -> str:
+        seen = self._peers.table().nodes.get(node)
+        return node if seen is None else seen.name
+
+    def _is_up(self, node: NodeId) -> bool:
+        seen = self._peers.table().nodes.get(node)
+        return seen is not None and seen.state not in ("silent", "lost", "left")
 
     def _make_gateway(self) -> None:
         self._use = UseCollector(self._context, self._cluster)
@@ -303,6 +319,7 @@ class Daemon:
                 nursery.start_soon(evict_chunks, self.facade)
                 nursery.start_soon(keep_filling_gaps, self.facade)
             nursery.start_soon(self._host.own_record.run)
+            nursery.start_soon(CheckpointUpkeep(self.facade, self._checkpoints, self._host.supervisor.note).run)
             nursery.start_soon(self.facade.metrics.loop_lag.run)
             nursery.start_soon(self._monitor.run)
             nursery.start_soon(self._planning.run)

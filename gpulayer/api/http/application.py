@@ -36,6 +36,7 @@ from gpulayer.api.routes import (
     audit,
     bundles,
     ca,
+    checkpoints,
     cluster,
     connectivity,
     ended_jobs,
@@ -81,6 +82,7 @@ BODY_SECONDS_MAX = 30.0
 STREAMS_MAX = 448
 OPERATIONS = operations_in(
     liveness,
+    checkpoints,
     ca,
     jobs,
     explain,

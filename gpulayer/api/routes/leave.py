@@ -19,6 +19,7 @@ from gpulayer.api.http.ndjson import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.core.cluster import checkpoints
 from gpulayer.core.cluster.commands import RemoveNode, StopJob
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.errors import NotFound, Refused, Unreachable
@@ -223,6 +224,7 @@ async def peer_leave(request: Request, body: _StepBody) -> Json:
     known = node.cluster.state.nodes[leaving]
     _check_may_stop(_live_on(node.cluster.state, leaving), stop_all, known)
     node.placeable.keep_empty(leaving, KEPT_EMPTY_SECONDS)
+    await _stop(node, _live_on(node.cluster.state, leaving))
     with trio.move_on_after(WAIT_SECONDS):
         while node.cluster.state.assignments(leaving) or node.cluster.has_vote(leaving):
             seen, live = node.changes.version, _live_on(node.cluster.state, leaving)
@@ -275,6 +277,8 @@ def _describe_job(job: Job, leaving: Node | None) -> str:
     if leaving is None:
         return job.name
     here = sum(_is_on(each, leaving.id) for each in job.replicas)
+    if not here:
+        return f"{job.name}, whose checkpoint is only here"
     if here == job.size:
         return job.name
     return f"{job.name} with {here} of its {job.size} replicas"
@@ -292,8 +296,9 @@ def _live(state: ClusterState) -> list[Job]:
 
 
 def _live_on(state: ClusterState, node: NodeId) -> list[Job]:
-    """Return the jobs that hold resources on the node."""
-    return [job for job in _live(state) if any(_is_on(replica, node) for replica in job.replicas)]
+    """Return the jobs that hold resources on the node, or whose checkpoint is only there."""
+    saved = {job.id for job, _ in checkpoints.left_on(state, node)}
+    return [job for job in _live(state) if job.id in saved or any(_is_on(replica, node) for replica in job.replicas)]
 
 
 def _is_on(replica: Replica, node: NodeId) -> bool:

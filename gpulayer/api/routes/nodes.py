@@ -9,6 +9,7 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, node_of, view_of
+from gpulayer.core.cluster import checkpoints
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
 from gpulayer.core.leader.node_loss import loss_commands, recorded_outcomes
 from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_replica
@@ -36,6 +37,11 @@ class BlockBody(Struct, frozen=True):
 
 class UnblockBody(Struct, frozen=True):
     gpu: Annotated[str | None, doc(f"{_ONE_GPU} Default: the node and all of its GPUs.")] = None
+
+
+_CHECKPOINT_HERE = Reason(
+    code="checkpoint_unavailable", text="its checkpoint is only on this node", hint="a drain copies it to another node"
+)
 
 
 class DrainBody(Struct, frozen=True):
@@ -216,6 +222,18 @@ def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJso
                         "waits_for": reason_to_json(waits),
                     }
                 )
+    for job, replica in checkpoints.left_on(current.state, named):
+        if checkpoints.targets(current.state, job, replica):
+            left.append(
+                {
+                    "job": job.id,
+                    "name": job.name,
+                    "replica": replica.index,
+                    "kind": job.spec.kind,
+                    "stopping": True,
+                    "waits_for": reason_to_json(_CHECKPOINT_HERE),
+                }
+            )
     left.sort(key=lambda each: (each["name"], each["replica"]))
     return {
         "name": node.name,

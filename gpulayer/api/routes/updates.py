@@ -38,7 +38,7 @@ _History: TypeAlias = Annotated[list[ListedRevision], Meta(title="History")]
 async def update(request: Request, body: UpdateBody) -> UpdatedJson:
     """Start a rolling update of a service. If nothing differs, no revision is created.
 
-    A batch job accepts changes of `parallelism`, `priority` and `preemptible`, which stop nothing.
+    A batch job accepts changes of `parallelism`, `priority`, `preemptible` and `timeout_seconds`, which stop nothing.
     """
     job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     if body.spec is not None:
@@ -68,9 +68,12 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
 
 
 async def _updated_batch(node: NodeFacade, job: Job, spec: JobSpec) -> UpdatedJson:
-    await node.cluster.propose(
-        UpdateBatch(job=job.id, parallelism=spec.parallelism, priority=spec.priority, preemptible=spec.preemptible)
+    command = UpdateBatch(
+        job=job.id, parallelism=spec.parallelism, priority=spec.priority, preemptible=spec.preemptible
     )
+    if spec.timeout_seconds != job.spec.timeout_seconds:
+        command = replace(command, timeout_seconds=spec.timeout_seconds or 0.0)
+    await node.cluster.propose(command)
     changed, revision = _changed(job.spec, spec), job.revision
     return {"id": job.id, "name": job.name, "revision": revision, "was": revision, "changed": changed, "warning": None}
 

@@ -215,6 +215,8 @@ def _why_left(left: RemainingReplica, until: str) -> str:
     waits_for = left["waits_for"]
     if waits_for is not None and waits_for["code"] == "draining":
         return f"is draining: {reason_sentence(waits_for)}"
+    if waits_for is not None and waits_for["code"] == "checkpoint_unavailable":
+        return "has stopped, and its checkpoint is being copied to another node"
     if left["stopping"]:
         return "is stopping"
     if waits_for is not None and waits_for["code"] == "queued":
@@ -225,4 +227,4 @@ def _why_left(left: RemainingReplica, until: str) -> str:
         return "is moving"
     if not until:
         return "runs to its end"
-    return f"runs to its end or until {until}, when it is stopped and queued to start over"
+    return f"runs to its end or until {until}, when it is stopped and queued again"

@@ -62,7 +62,7 @@ def job_update(
     Options that are not given keep their values. A repeatable option such as --model replaces its whole list, except
     --env, --label and --secret. If a new replica fails, the service is rolled back and the command exits with 1.
 
-    A batch job accepts --parallelism, --priority and --preemptible, which stop nothing.
+    A batch job accepts --parallelism, --priority, --preemptible and --timeout, which stop nothing.
 
     Parameters
     ----------

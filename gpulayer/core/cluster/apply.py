@@ -19,9 +19,11 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import (
     arrays,
     autoscaling,
+    checkpoints,
     credentials,
     eviction,
     feature_levels,
+    gates,
     holds,
     idle_gpus,
     images,
@@ -157,6 +159,10 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return _replica_accepted(state, command)
         case cmd.ImagePulled():
             return images.image_pulled(state, command)
+        case cmd.ReplicaPrepared():
+            return gates.replica_prepared(state, command)
+        case cmd.CheckpointCopied():
+            return checkpoints.copied(state, command)
         case cmd.MarkLost():
             return lost_nodes.mark_lost(state, command)
         case cmd.Reconcile():
@@ -460,6 +466,8 @@ def _replica_refused(state: ClusterState, command: cmd.ReplicaRefused) -> Applie
     job, more = images.after_refusal(state, with_replica(job, freed), assignment, command.reason)
     if command.reason.code == "device_unavailable":  # such as memory that the previous instance has not yet freed
         job = inheriting(state, job)
+    if command.reason.code in checkpoints.REFUSALS:
+        job, more = checkpoints.after_refusal(state, job, assignment, command.reason)
     applied = finish(state, job, events + more)
     return replace(applied, events=applied.events + observed_events)
 

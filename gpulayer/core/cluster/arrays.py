@@ -42,7 +42,7 @@ def _recorded(job: Job) -> Job:
         group = "failed" if _has_failed(replica) else replica.outcome.result
         alike = [each for each in tasks.records if _has_failed(each) == _has_failed(replica)]
         dropped = alike[0] if len(alike) >= RECORDS_KEPT else None
-        record = replace(replica, weighed="", lost=(), failed_placements=(), retry_at_utc=0.0)
+        record = replace(replica, weighed="", lost=(), failed_placements=(), retry_at_utc=0.0, checkpoints=())
         tasks = replace(
             tasks,
             records=(*(each for each in tasks.records if each is not dropped), record),

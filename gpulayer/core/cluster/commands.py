@@ -19,7 +19,7 @@ from gpulayer.model.keys import Batch, KeyRules, Limits
 from gpulayer.model.model_route import ModelRoute
 from gpulayer.model.node import Accelerator, Capabilities
 from gpulayer.model.ranges import Ranges
-from gpulayer.model.replica import DeviceShare, Outcome, Reason
+from gpulayer.model.replica import DeviceShare, Outcome, Reason, Saved
 from gpulayer.model.secret import Sealed
 from gpulayer.model.trust import Authority, GossipKey
 
@@ -132,6 +132,8 @@ class UpdateBatch(Struct, frozen=True, kw_only=True):
     parallelism: int | None
     priority: int
     preemptible: bool
+    timeout_seconds: float | None = None
+    """None keeps the timeout, and 0 removes it."""
 
 
 class EndBackoff(Struct, frozen=True, kw_only=True):
@@ -409,6 +411,22 @@ class ImagePulled(Struct, frozen=True, kw_only=True):
     failure: Reason | None = None
 
 
+class ReplicaPrepared(Struct, frozen=True, kw_only=True):
+    """Report that an attempt has its bundle, image, setup and checkpoint, and waits at its gate."""
+
+    job: JobId
+    replica: int
+    attempt: int
+
+
+class CheckpointCopied(Struct, frozen=True, kw_only=True):
+    """Report that another node has stored a whole copy of a replica's checkpoint."""
+
+    job: JobId
+    replica: int
+    copy: Saved
+
+
 class MarkLost(Struct, frozen=True, kw_only=True):
     """Declare these attempts lost with their node, and reschedule the replicas that have retries left.
 
@@ -644,6 +662,8 @@ Command: TypeAlias = (
     | WithdrawUnaccepted
     | ReplicaAccepted
     | ImagePulled
+    | ReplicaPrepared
+    | CheckpointCopied
     | MarkLost
     | Reconcile
     | KeepCopy

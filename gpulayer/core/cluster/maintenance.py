@@ -92,10 +92,11 @@ def _live_instances(state: ClusterState, nodes: Collection[NodeId]) -> list[Assi
 
 def _drained_event(state: ClusterState, copy: Assignment, node: Node) -> Event:
     job, index = state.jobs[copy.replica.job], copy.replica.index
+    then = "starts over" if job.spec.checkpoint is None else "gets its checkpoint"
     return event_of(
         state,
         "replica.drained",
-        f"{job.name}.{index} stopped by the drain of {node.name}; it starts over when rescheduled",
+        f"{job.name}.{index} stopped by the drain of {node.name}; it {then} when rescheduled",
         job=job.id,
         replica=index,
         node=node.name,

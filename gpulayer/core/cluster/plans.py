@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from functools import reduce
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import checkpoints, gates
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.claims import trimmed
-from gpulayer.core.cluster.gangs import with_rendezvous
+from gpulayer.core.cluster.gangs import free_master_port, master_port_of, with_rendezvous
 from gpulayer.core.cluster.instances import (
     with_job,
     with_primary,
@@ -29,6 +30,8 @@ from gpulayer.model.quota import held_by_owner, is_exempt
 from gpulayer.model.replica import Assignment
 from gpulayer.model.units import MILLI, format_gpus
 
+_OWN_PORT_LEVEL = level_of("Assignment.master_port")
+
 
 @dataclass(slots=True)
 class _Held:
@@ -39,12 +42,14 @@ class _Held:
     memory_mib: Counter[NodeId] = field(default_factory=Counter)
     disk_mib: Counter[NodeId] = field(default_factory=Counter)
     replicas: Counter[tuple[NodeId, JobId]] = field(default_factory=Counter)
+    ports: defaultdict[NodeId, set[int]] = field(default_factory=lambda: defaultdict(set))
     by_owner: Counter[str] = field(default_factory=Counter)
     """GPUs in the whole cluster. Only valid for owners with a quota."""
 
     def add(self, assignment: Assignment) -> None:
         for share in assignment.devices:
             self.gpu_milli[assignment.node, share.uuid] += share.milli
+        self.ports[assignment.node].add(master_port_of(assignment))
         self.cpus_milli[assignment.node] += assignment.cpus_milli
         self.memory_mib[assignment.node] += assignment.memory_mib
         self.disk_mib[assignment.node] += assignment.disk_mib
@@ -86,6 +91,9 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
             dropped.append(placement)
             continue
         assignment = _assignment(placement, job, replica, state)
+        is_alone = job.spec.kind == "batch" and job.spec.nodes is None
+        if is_alone and assignment.devices and state.feature_level >= _OWN_PORT_LEVEL:
+            assignment = replace(assignment, master_port=free_master_port(state, held.ports[node.id]))
         held.add(assignment)
         held.by_owner[job.owner] += job.spec.requirements.gpus_milli
         replica = replace(replica, attempts=placement.attempt, weighed=placement.weighed, carried_restarts=0)
@@ -208,6 +216,8 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: Clu
         carried_restarts=replica.carried_restarts,
         placed_at_utc=state.time_utc if state.feature_level >= level_of("Assignment.placed_at_utc") else 0.0,
         borrowed_from=placement.borrowed_from,
+        gate=gates.first_state(state, job),
+        checkpoints=checkpoints.sources(state, replica, placement.node),
     )
 
 

@@ -23,7 +23,7 @@ from gpulayer.model.shared_map import shared
 from gpulayer.model.units import counted
 
 # The options that can change while a batch job is live.
-BATCH_UPDATES = ("parallelism", "priority", "preemptible")
+BATCH_UPDATES = ("parallelism", "priority", "preemptible", "timeout_seconds")
 
 
 def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
@@ -109,6 +109,9 @@ def update_batch(state: ClusterState, command: cmd.UpdateBatch) -> Applied:
         how = "is stopping" if job.is_live else "has ended"
         return rejected(state, "refused", f"job {job.name} {how}", f"run it again with gpulayer job rerun {job.name}")
     wanted: dict[str, Any] = {name: getattr(command, name) for name in BATCH_UPDATES}
+    wanted["timeout_seconds"] = job.spec.timeout_seconds if command.timeout_seconds is None else None
+    if command.timeout_seconds:
+        wanted["timeout_seconds"] = command.timeout_seconds
     try:
         spec = replace(job.spec, **wanted)
         spec.__post_init__()  # older versions of msgspec skip it in `replace`

@@ -6,6 +6,7 @@ therefore wait up to one backoff longer. core/cluster/retries.py applies the com
 
 from __future__ import annotations
 
+from gpulayer.core.cluster.checkpoints import is_stranded
 from gpulayer.core.cluster.commands import EndBackoff
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId
@@ -21,12 +22,18 @@ class Backoffs:
         self._due: dict[JobId, dict[float, Instant]] = {}
         """For each job, when to propose the end of each of its backoffs."""
         self.deadline: Instant = NEVER
+        self._state = ClusterState()
 
     def follow(self, before: ClusterState, after: ClusterState, now: Instant) -> None:
         """Process a newer state."""
+        self._state = after
         for old, job in differences(before.jobs, after.jobs):
             known = self._due.pop(old.id, {}) if old is not None else {}
-            if job is None or not (job.spec.retries or job.spec.image) or job.stopping is not None:
+            if (
+                job is None
+                or not (job.spec.retries or job.spec.image or job.spec.checkpoint)
+                or job.stopping is not None
+            ):
                 continue
             ends = {each.retry_at_utc for each in job.replicas} - {0.0}
             if due := {end: known.get(end, Instant(now + end - after.time_utc)) for end in ends}:
@@ -40,7 +47,14 @@ class Backoffs:
         found = []
         for job, due in sorted(self._due.items()):
             if ends := [end for end, at in due.items() if at <= now]:
-                found.append(EndBackoff(job=job, until_utc=max(ends)))
+                if not self._is_futile(job, max(ends)):
+                    found.append(EndBackoff(job=job, until_utc=max(ends)))
                 due |= dict.fromkeys(ends, Instant(now + RETRY_SECONDS))
         self.deadline = min((at for due in self._due.values() for at in due.values()), default=NEVER)
         return found
+
+    def _is_futile(self, id: JobId, until_utc: float) -> bool:
+        """Return whether the replicas would take GPUs, and perhaps preempt others, only to miss their checkpoints."""
+        job = self._state.jobs[id]
+        stranded = [is_stranded(self._state, each) for each in job.replicas if 0 < each.retry_at_utc <= until_utc]
+        return bool(stranded) and (any(stranded) if job.starts_together else all(stranded))

@@ -10,7 +10,14 @@ from typing import ClassVar, TypeAlias
 from msgspec import Struct
 
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.commands import ImagePulled, ReplicaAccepted, ReplicaEnded, ReplicaRefused, ReplicaReleased
+from gpulayer.core.cluster.commands import (
+    ImagePulled,
+    ReplicaAccepted,
+    ReplicaEnded,
+    ReplicaPrepared,
+    ReplicaRefused,
+    ReplicaReleased,
+)
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, NodeId
@@ -55,7 +62,7 @@ class Reported(Struct, frozen=True, kw_only=True):
     """A report for the log. `serial` pairs it with its ReportAnswered."""
 
     serial: int
-    report: ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled
+    report: ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled | ReplicaPrepared
 
 
 class Returned(Struct, frozen=True, kw_only=True):

@@ -7,11 +7,18 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import ImagePulled, ReplicaAccepted, ReplicaEnded, ReplicaRefused, ReplicaReleased
+from gpulayer.core.cluster.commands import (
+    ImagePulled,
+    ReplicaAccepted,
+    ReplicaEnded,
+    ReplicaPrepared,
+    ReplicaRefused,
+    ReplicaReleased,
+)
 from gpulayer.core.replica.messages import AttemptEffect, Report, ReportAccepted, ReportRefused, ReportReleased
 from gpulayer.model.replica import HOST_FAULT_REASONS
 
-LogReport: TypeAlias = ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled
+LogReport: TypeAlias = ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled | ReplicaPrepared
 
 
 def report_of(effect: AttemptEffect) -> LogReport | None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.placement.claims import Claims
 from gpulayer.core.placement.fit import Choice, Free, fit
+from gpulayer.core.placement.home import home_of
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.making_room import RoomMaker
 from gpulayer.core.placement.preemption import Room
@@ -199,6 +200,8 @@ class Draft:
         if starting:
             waiting.sort(key=starting.__contains__)
         claims, first = self.claims.release(job), len(self.placements)
+        if len(starting) == len(waiting):  # no rank may take the node to which another returns
+            waiting.sort(key=lambda index: not self._at_home(job, index, own))
         admitted = self.shares.admitted(job, waiting, starting)
         left = sorted({*waiting}.difference(admitted)) if admitted is not waiting else []
         starting = frozenset() if left else starting
@@ -251,10 +254,11 @@ class Draft:
             return 0
         placed = 0
         for replica in replicas:
-            failed = job.replica(replica).failed_nodes(self._index.state.time_utc)
+            home = self._at_home(job, replica, own)
+            failed = [] if home else job.replica(replica).failed_nodes(self._index.state.time_utc)
             alike = failed and _with_no_newer_cuda(self._index.state, job.replica(replica), failed)
             elsewhere = (alike and self.best_except(job, own, alike)) or (failed and self.best_except(job, own, failed))
-            found = elsewhere or self._best(job, own)
+            found = home or elsewhere or self._best(job, own)
             if not found:
                 break
             node = found[0][1]
@@ -268,6 +272,13 @@ class Draft:
         if is_new and not placed and job.spec.node is None:
             self._refused.add(key)
         return placed
+
+    def _at_home(self, job: Job, replica: int, own: Mapping[NodeId, int]) -> list[tuple[Score, NodeId]]:
+        """Return the node that has the files of the replica's previous attempt, if it has room."""
+        if job.spec.checkpoint is None and job.spec.reuse is None:
+            return []
+        nodes = (node for node in home_of(self._index.state, job, job.replica(replica)) if node not in own)
+        return next(filter(None, (self._ranked(job, own, [node]) for node in nodes)), [])
 
     def _is_explained(self, job: Job) -> bool:
         return self._why_of is None or job.id in self._why_of

@@ -50,7 +50,7 @@ from gpulayer.model.units import format_gpus
 # How many placements of earlier jobs an explanation works through.
 EXPLAINED_AHEAD_MAX = 4 * PLACEMENTS_MAX
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
-RULES = 12
+RULES = 13
 # How many jobs at the head of the queue may have replicas moved for them.
 DEFRAGMENTED_MAX = 16
 

@@ -77,6 +77,7 @@ class Launching(Struct, frozen=True, kw_only=True):
     cancelled: Reason | None = None
     pull: str = ""
     """The progress of the pull that it waits for."""
+    delay: Reason | None = None
 
 
 class Starting(Struct, frozen=True, kw_only=True):
@@ -162,6 +163,7 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     timeout_at: Instant = NEVER
     """When --timeout expires, counted from the first exec. The shim stops a live run, even without a daemon; this
     deadline only unlists that run, or ends the wait for a restart."""
+    first_started: Instant | None = None
     has_been_ready: bool = False
     """A run has been ready, or may have been under a previous daemon."""
     start_failed: str = ""
@@ -354,6 +356,9 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
             return _warned(life, warning)
         case msg.PullProgressed(text=text, is_next=is_next):
             return _pull_progressed(life, text, is_next=is_next), []
+        case msg.StartDelayed(reason=delay):
+            is_launching = isinstance(phase := life.phase, Launching)
+            return replace(life, phase=replace(phase, delay=delay)) if is_launching else life, []
         case msg.Withdrawn(reason=reason, drain_seconds=seconds, grace_seconds_max=limit):
             life = replace(life, grace_seconds_max=limit)
             return _drained(life, reason, seconds, now) if seconds else _withdrawn(life, reason, now)
@@ -461,10 +466,9 @@ def _started(life: Lifecycle, event: msg.RunStarted, now: Instant) -> Step:
 
 
 def _with_time(life: Lifecycle, first_started: Instant) -> Lifecycle:
-    limit = life.spec.timeout_seconds
-    if limit is None or life.timeout_at != NEVER:
-        return life
-    return replace(life, timeout_at=Instant(first_started + limit))
+    """Set the deadline from the current timeout. Only the first call's `first_started` counts."""
+    limit, since = life.spec.timeout_seconds, first_started if life.first_started is None else life.first_started
+    return replace(life, first_started=since, timeout_at=NEVER if limit is None else Instant(since + limit))
 
 
 def _starting(life: Lifecycle, process: Process, counted_from: Instant) -> Starting:
@@ -560,6 +564,8 @@ def _check_reported(life: Lifecycle, event: msg.CheckReported, now: Instant) -> 
 def _amended(life: Lifecycle, order: msg.Order, now: Instant) -> Step:
     before, check = life.spec.check, order.spec.check
     life = replace(life, order=order)
+    if life.first_started is not None:
+        life = _with_time(life, life.first_started)
     if check != before:
         is_loading = isinstance(life.phase, Starting) and life.health.stage == "starting"
         if check is None or is_loading or not isinstance(life.phase, Starting | Ready | Unready):
@@ -1310,8 +1316,8 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
     match life.phase:
         case Launching(cancelled=None, pull=pull) if pull:
             return "starting", Reason(code="pulling", text=pull), None
-        case Launching(cancelled=None):
-            return "starting", Reason(code="starting", text=f"starting run {life.run}"), None
+        case Launching(cancelled=None, delay=delay):
+            return "starting", delay or Reason(code="starting", text=f"starting run {life.run}"), None
         case Launching(cancelled=reason):
             return "stopping", reason, None
         case Starting(process=process, reason=reason):
@@ -1389,6 +1395,7 @@ def _run_of(
     event: msg.RunStarted
     | msg.StartFailed
     | msg.StartRefused
+    | msg.StartDelayed
     | msg.RunExited
     | msg.TreeGone
     | msg.ListenerFound

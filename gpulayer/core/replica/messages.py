@@ -127,6 +127,13 @@ class PullProgressed(Struct, frozen=True, kw_only=True):
     is_next: bool = False
 
 
+class StartDelayed(Struct, frozen=True, kw_only=True):
+    """The run that is starting waits for its checkpoint or for other ranks. None: it no longer does."""
+
+    run: int
+    reason: Reason | None
+
+
 class Withdrawn(Struct, frozen=True, kw_only=True):
     """The assignment was withdrawn: stop the attempt and release its resources."""
 
@@ -165,6 +172,7 @@ ReplicaEvent: TypeAlias = (
     | DevicesNotClear
     | RunWarning
     | PullProgressed
+    | StartDelayed
     | Withdrawn
     | RestartRequested
     | Tick

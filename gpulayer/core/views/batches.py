@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.model import ranges
 from gpulayer.model.cluster import Job, Replica
+from gpulayer.model.ids import NodeId
 from gpulayer.model.image import IMAGE_FAILURES
 from gpulayer.model.replica import Reason
 
@@ -28,6 +29,21 @@ class TasksView(Struct, frozen=True, kw_only=True):
     retries: int
     parallelism: int | None
     """None if as many run as fit."""
+
+
+class CheckpointView(Struct, frozen=True, kw_only=True):
+    node: str
+    copy_node: str | None = None
+    copied_at_utc: float | None = None
+
+
+def checkpoint_view(job: Job, replica: Replica, node_names: Mapping[NodeId, str]) -> CheckpointView | None:
+    if not replica.checkpoints:
+        return None
+    own, *copies = (node_names.get(each.node, each.node) for each in replica.checkpoints)
+    if not copies or job.stopping is not None:
+        return CheckpointView(node=own)
+    return CheckpointView(node=own, copy_node=copies[0], copied_at_utc=replica.checkpoints[1].at_utc)
 
 
 def tasks_view(job: Job) -> TasksView | None:
@@ -69,7 +85,7 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
         verb = "succeed" if all(id in job.spec.after for id, _ in job.awaited) else "end"
         return Reason(code="dependency", text=f"waiting for {names}{more} to {verb}", hint=hint)
     if replica.retry_at_utc and replica.last_failure is not None:
-        if job.waits_for_image(replica):
+        if job.waits_for_image(replica) or replica.last_failure.code == "checkpoint_unavailable":
             return replica.last_failure
         text = f"retry {replica.retries} of {job.spec.retries} after: {replica.last_failure.text}"
         return Reason(code="retrying", text=text)
@@ -83,7 +99,9 @@ def next_while_waiting(replica: Replica, reason: Reason | None, now_utc: float) 
     """Return what happens next, if one of this module's reasons decides that."""
     match reason.code if reason is not None else "":
         case "dependency":
-            return "starts when these jobs have succeeded, and fails if one does not"
+            return "starts when these jobs have ended, and fails if one that --after names does not succeed"
+        case "checkpoint_unavailable":
+            return "starts when a node can get its checkpoint"
         case code if code == "retrying" or (code in IMAGE_FAILURES and replica.retry_at_utc):
             return f"returns to the queue in {max(1, math.ceil(replica.retry_at_utc - now_utc))} s"
         case _:

@@ -109,12 +109,17 @@ HINTS: dict[str, str] = {
     "gang_restart": "no action needed: all replicas start again together",
     "dependency": "wait for the jobs that --after names",
     "dependency_failed": "fix that job and run it again, then run this one with `RERUN`",
-    "preempted": "no action needed: the replica starts over when resources are free, and uses no retry",
+    "preempted": "no action needed: the replica starts again when resources are free, and uses no retry",
     "preempting": "wait for those replicas to stop, which takes at most their --stop-grace; their owner or an "
     "administrator can kill them with `gpulayer job cancel --force`",
     "yielded": "no action needed: a request starts it again; --min-replicas 1 keeps a replica out of such swaps",
     "start_failed": "see `gpulayer job logs JOB`",
     "idle_timeout": "submit it again; a longer --idle-timeout allows longer pauses, and 0 any",
+    "restoring": "wait; the replica starts when its node has the checkpoint",
+    "checkpoint_unavailable": "bring that node back, or free disk space; to start without the checkpoint, "
+    "`gpulayer job cancel JOB` and then `RERUN`",
+    "checkpoint_lost": "`RERUN` starts without a checkpoint; --checkpoint-every keeps a copy on another node",
+    "waiting_for_ranks": "wait; `gpulayer job status JOB` shows what the other ranks are doing",
     "parked": "resume it with `gpulayer job scale JOB 1`",
     "idle": "no action needed: the next request through the gateway starts a replica",
     "scaled_down": "no action needed: the other replicas keep running; `gpulayer job scale JOB N` scales up again",

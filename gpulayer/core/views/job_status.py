@@ -15,7 +15,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.replica.reasons import restarts_used
-from gpulayer.core.views.batches import TasksView, next_while_waiting, reason_not_queued, shown_replicas, tasks_view
+from gpulayer.core.views.batches import (
+    CheckpointView,
+    TasksView,
+    checkpoint_view,
+    next_while_waiting,
+    reason_not_queued,
+    shown_replicas,
+    tasks_view,
+)
 from gpulayer.core.views.hints import for_user, hint_for, with_hint, with_job_hint
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import Job, Replica, Rollout
@@ -134,6 +142,7 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     """Set while its runs keep ending early."""
     retries: int = 0
     preemptions: int = 0
+    checkpoint: CheckpointView | None = None
 
 
 class RolledBack(Struct, frozen=True, kw_only=True):
@@ -297,6 +306,7 @@ def _replica_view(
         draining=_draining(job, replica, statuses, node_names),
         retries=replica.retries,
         preemptions=replica.preemptions,
+        checkpoint=checkpoint_view(job, replica, node_names),
     )
     if status is not None:
         base = _with_status(base, status)
@@ -604,6 +614,10 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return f"starts on {view.node}"
         case "starting" if view.reason is not None and view.reason.code == "pulling":
             return "starts when the image has been pulled"
+        case "starting" if view.reason is not None and view.reason.code == "restoring":
+            return "starts when its checkpoint has arrived"
+        case "starting" if view.reason is not None and view.reason.code == "waiting_for_ranks":
+            return "starts with the other ranks"
         case "starting" if _is_setting_up(view):
             return "starts its command when the setup has succeeded"
         case "starting" if spec.kind == "batch":

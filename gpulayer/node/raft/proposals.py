@@ -21,6 +21,8 @@ ENDING = (
     cmd.ReplicaRefused,
     cmd.ReplicaAccepted,
     cmd.ImagePulled,
+    cmd.ReplicaPrepared,
+    cmd.CheckpointCopied,
     cmd.MarkLost,
     cmd.Reconcile,
     cmd.KeepCopy,

@@ -33,6 +33,7 @@ from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.accelerators.exclude import is_excluded
 from gpulayer.runtime.accelerators.nvml import PciGpu, pci_gpus
 from gpulayer.runtime.accelerators.self_tests import SelfTestRunner, stored_self_tests
+from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.host.detect import detect_host
 from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.account_lookup import AccountSettings
@@ -55,11 +56,12 @@ class ReplicaHost:
         nofile: tuple[int, int],
         provide_bundle: Callable[[str, Path | None], Awaitable[None]],
         weights: WeightFetcher,
+        checkpoints: Restorer,
         on_change: Callable[[], None],
     ) -> None:
         """`nofile` is the open-files limit for replicas."""
         self._config, self._data, self._context, self._own_events = config, data, context, own_events
-        self._weights = weights
+        self._weights, self._checkpoints = weights, checkpoints
         self._nursery: trio.Nursery | None = None
         self._reports: list[LogReport] = []
         self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
@@ -138,6 +140,7 @@ class ReplicaHost:
             tethered=config.tethered,
             provide_bundle=provide_bundle,
             weights=self._weights,
+            checkpoints=self._checkpoints,
             engine=config.containers,
             engine_changed=self._publish,
             # A local run is its user's own process.

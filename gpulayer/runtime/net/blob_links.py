@@ -1,9 +1,11 @@
-"""Move the bytes of weights and bundles between nodes, in threads, so that they never pass through the event loop.
+"""Move the bytes of weights, bundles and checkpoints between nodes, in threads, away from the event loop.
 
 A link starts as any other stream between two nodes. After the hellos, each side continues the TLS session in a thread:
 
     request     kind (1 byte), digest (64, padded with spaces), offset (8)
     response    length (8, signed), and that many bytes. -1: the node does not have it. 0: not yet.
+
+A request of the kind `checkpoint` hands the link to runtime/checkpoints/transfer.py.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ T = TypeVar("T")
 OpenStream: TypeAlias = Callable[[NodeId], Awaitable[FrameStream]]
 
 _REQUEST, _LENGTH = struct.Struct(">B64sQ"), struct.Struct(">q")
-_CHUNK, _WEIGHTS, _VERIFY = range(3)
+_CHUNK, _WEIGHTS, _VERIFY, _CHECKPOINT = range(4)
 RANGE_BYTES_MAX = 64 * 2**20
 PIECE_BYTES = 256 * 1024
 # How long a request waits for a blob that is still arriving, and how often it looks.
@@ -90,38 +92,48 @@ class BlobLink:
 
     def chunks(self, digests: Sequence[str]) -> Iterator[tuple[str, bytes | None]]:
         """Yield each chunk, unverified, or None if the peer lacks it."""
-        self._send(b"".join(_REQUEST.pack(_CHUNK, digest.encode(), 0) for digest in digests))
+        self.send(b"".join(_REQUEST.pack(_CHUNK, digest.encode(), 0) for digest in digests))
         for digest in digests:
             length = self._length(CHUNK_BYTES)
-            yield digest, None if length < 0 else b"".join(map(bytes, self._pieces(length)))
+            yield digest, None if length < 0 else b"".join(map(bytes, self.pieces(length)))
 
     def read(self, digest: str, offset: int, most: int, take: Callable[[memoryview], None]) -> int:
         """Pass on the next bytes of a blob of weights, unverified, and return the response's length."""
-        self._send(_REQUEST.pack(_WEIGHTS, digest.ljust(64).encode(), offset))
+        self.send(_REQUEST.pack(_WEIGHTS, digest.ljust(64).encode(), offset))
         length = self._length(most)
-        for piece in self._pieces(length):
+        for piece in self.pieces(length):
             take(piece)
         return length
 
     def report_corrupt(self, digest: str) -> None:
-        self._send(_REQUEST.pack(_VERIFY, digest.ljust(64).encode(), 0))
+        self.send(_REQUEST.pack(_VERIFY, digest.ljust(64).encode(), 0))
 
-    def serve(self, chunks: ChunkStore, weights: WeightStore) -> None:
+    def begin_checkpoint(self) -> None:
+        self.send(_REQUEST.pack(_CHECKPOINT, b"0" * 64, 0))
+
+    def send_sized(self, content: bytes) -> None:
+        self.send(_LENGTH.pack(len(content)) + content)
+
+    def receive_sized(self, most: int) -> bytes:
+        return b"".join(map(bytes, self.pieces(self._length(most))))
+
+    def serve(self, chunks: ChunkStore, weights: WeightStore, checkpoint: Callable[[BlobLink], None]) -> None:
         """Answer requests until the link breaks."""
         while True:
-            kind, padded, offset = _REQUEST.unpack(b"".join(map(bytes, self._pieces(_REQUEST.size))))
+            kind, padded, offset = _REQUEST.unpack(b"".join(map(bytes, self.pieces(_REQUEST.size))))
             if not re.fullmatch("[0-9a-f]{64}|[0-9a-f]{40}", digest := padded.decode("latin-1").rstrip()):
                 raise LinkBroken("the digest is malformed")
             if kind == _WEIGHTS:
                 self._send_range(weights, digest, offset)
             elif kind == _VERIFY:
                 return weights.verify(digest)
+            elif kind == _CHECKPOINT:
+                return checkpoint(self)
             else:
                 try:
-                    content = chunks.read(digest.ljust(64, "0"))
-                    self._send(_LENGTH.pack(len(content)) + content)
+                    self.send_sized(chunks.read(digest.ljust(64, "0")))
                 except ChunksMissing:
-                    self._send(_LENGTH.pack(-1))
+                    self.send(_LENGTH.pack(-1))
 
     def _send_range(self, weights: WeightStore, digest: str, offset: int) -> None:
         deadline = time.monotonic() + WAIT_SECONDS
@@ -130,24 +142,24 @@ class BlobLink:
             for path in (weights.partial(digest), weights.blob(digest)):
                 with suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:
                     if (length := min(os.fstat(file.fileno()).st_size - offset, RANGE_BYTES_MAX)) > 0:
-                        self._send(_LENGTH.pack(length))
+                        self.send(_LENGTH.pack(length))
                         for at in range(offset, offset + length, PIECE_BYTES):
                             size = min(PIECE_BYTES, offset + length - at)
                             if len(piece := os.pread(file.fileno(), size, at)) != size:
                                 raise LinkBroken("the file has shrunk")
-                            self._send(piece)
+                            self.send(piece)
                         return None
             if not is_arriving or time.monotonic() >= deadline:
-                return self._send(_LENGTH.pack(0 if is_arriving else -1))
+                return self.send(_LENGTH.pack(0 if is_arriving else -1))
             time.sleep(POLL_SECONDS)
 
     def _length(self, most: int) -> int:
-        length: int = _LENGTH.unpack(b"".join(map(bytes, self._pieces(_LENGTH.size))))[0]
+        length: int = _LENGTH.unpack(b"".join(map(bytes, self.pieces(_LENGTH.size))))[0]
         if length > most:
             raise LinkBroken(f"it sent {length} bytes instead of at most {most}")
         return length
 
-    def _pieces(self, length: int) -> Iterator[memoryview]:
+    def pieces(self, length: int) -> Iterator[memoryview]:
         """Yield `length` bytes. Each piece is valid until the next."""
         buffer = memoryview(bytearray(min(max(length, 0), PIECE_BYTES)))
         for done in range(0, length, PIECE_BYTES):
@@ -158,7 +170,7 @@ class BlobLink:
                 raise LinkBroken(str(error)) from error
             yield piece
 
-    def _send(self, data: bytes) -> None:
+    def send(self, data: bytes) -> None:
         try:
             self._tls.send_all(data)
         except OSError as error:
@@ -171,8 +183,15 @@ class BlobLink:
 class BlobLinks:
     """Opens links to peers, and serves theirs."""
 
-    def __init__(self, open_stream: OpenStream, chunks: ChunkStore, weights: WeightStore) -> None:
+    def __init__(
+        self,
+        open_stream: OpenStream,
+        chunks: ChunkStore,
+        weights: WeightStore,
+        serve_checkpoint: Callable[[BlobLink], None] = lambda _: None,
+    ) -> None:
         self._open_stream, self._chunks, self._weights = open_stream, chunks, weights
+        self._serve_checkpoint = serve_checkpoint
         self._fetching, self._serving = trio.CapacityLimiter(THREADS_MAX), trio.CapacityLimiter(THREADS_MAX)
 
     @asynccontextmanager
@@ -188,6 +207,6 @@ class BlobLinks:
         link = BlobLink(stream, self._serving)
         try:
             with suppress(LinkBroken):
-                await link.run(lambda: link.serve(self._chunks, self._weights))
+                await link.run(lambda: link.serve(self._chunks, self._weights, self._serve_checkpoint))
         finally:
             link.close()

@@ -10,7 +10,7 @@ from typing import TypeAlias
 import structlog
 import trio
 
-from gpulayer.core.cluster.commands import ImagePulled
+from gpulayer.core.cluster.commands import ImagePulled, ReplicaPrepared
 from gpulayer.core.metrics.service_counts import CheckOutcome
 from gpulayer.core.replica.messages import Order, ReplicaEvent
 from gpulayer.model.errors import GpulayerError
@@ -19,6 +19,7 @@ from gpulayer.model.job import GpuIds
 from gpulayer.model.replica import DeviceShare, Reason
 from gpulayer.model.weights import key_of
 from gpulayer.runtime.accelerators.devices import Devices
+from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.containers.images import Images
 from gpulayer.runtime.pki.secret_keys import SecretKeys
@@ -68,10 +69,11 @@ class Services:
     images: Images
     accounts: NodeAccounts
     order: Callable[[AttemptId], Order | None]  # the latest one
-    report: Callable[[ImagePulled], None]
+    report: Callable[[ImagePulled | ReplicaPrepared], None]
     count_check: Callable[[AttemptId, CheckOutcome], None]
     secret_keys: SecretKeys = field(default_factory=SecretKeys)
     weights: WeightFetcher | None = None
+    checkpoints: Restorer | None = None
     isolates_gpus: bool = False
     cgroup_base: CgroupBase | None = None
     limit_groups: LimitGroups = field(default_factory=LimitGroups)

@@ -5,16 +5,19 @@ Pure, except that `with_user` reads the user database. docs/environment.md lists
 
 from __future__ import annotations
 
+import math
 import os
 import pwd
 import sys
+import zlib
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from types import MappingProxyType
 
 from gpulayer.core.replica.gpu_ids import GpuNames, cuda_uuid
 from gpulayer.core.replica.messages import Order
-from gpulayer.model.replica import Gang
+from gpulayer.model.batch import MASTER_PORTS
+from gpulayer.model.replica import Assignment, Gang
 from gpulayer.model.units import MILLI
 from gpulayer.model.weights import variables_of
 from gpulayer.runtime.net.interfaces import GangInterface
@@ -26,6 +29,7 @@ INHERITED_PREFIX = "LC_"
 PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _OF_THE_IMAGE = ("PATH", "LD_LIBRARY_PATH", "HOME")
 _UUIDS_ONLY = GpuNames()
+TORCHRUN_GRACE_SECONDS = 30
 # A job's account can often run the interpreter although it cannot enter the daemon's virtual environment.
 _PYTHON = os.path.realpath(sys.executable)
 
@@ -110,6 +114,13 @@ def run_environment(
         fixed["GPULAYER_ATTEMPT"] = str(assignment.attempt)
     if spec.completions is not None:
         fixed |= {"GPULAYER_INDEX": str(assignment.replica.index), "GPULAYER_COMPLETIONS": str(spec.completions)}
+    if spec.checkpoint is not None:
+        fixed["GPULAYER_CHECKPOINT"] = os.path.normpath(f"{sandbox}/work/{spec.checkpoint}")
+    # torchrun would kill its workers 30 s after the stop signal, whatever the grace period.
+    if spec.stop_grace_seconds > TORCHRUN_GRACE_SECONDS:
+        convenient["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(math.ceil(spec.stop_grace_seconds))
+    if assignment.gang is None and spec.kind == "batch" and held:
+        convenient |= _rendezvous(Gang(peers=(host,), master_port=_own_master_port(assignment)), 0, processes=len(held))
     if assignment.gang is not None:
         convenient |= _rendezvous(assignment.gang, assignment.replica.index, processes=len(held) or 1)
         if interface is not None:
@@ -147,6 +158,10 @@ def run_environment(
         return {**defaults, **convenient, **of_node, **dict(spec.env), **secrets, **fixed}
     fixed["GPULAYER_PYTHON"] = _PYTHON
     return {"PATH": PATH_DEFAULT, **inherited, **convenient, **node_env, **dict(spec.env), **secrets, **fixed}
+
+
+def _own_master_port(assignment: Assignment) -> int:
+    return assignment.master_port or MASTER_PORTS[zlib.crc32(str(assignment.id).encode()) % len(MASTER_PORTS)]
 
 
 def _rendezvous(gang: Gang, rank: int, *, processes: int) -> dict[str, str]:

@@ -11,6 +11,7 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.checkpoints import REFUSALS
 from gpulayer.core.orders.lease import lease_until
 from gpulayer.core.replica.engine_output import start_failure
 from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names, gpu_names_in_container, gpu_names_when_isolated
@@ -31,6 +32,7 @@ from gpulayer.runtime.process.run_account import NO_ACCOUNT
 from gpulayer.runtime.process.run_bundle import RunBundle
 from gpulayer.runtime.process.run_confinement import confinement
 from gpulayer.runtime.process.run_container import RunContainer, check_volumes, open_to_any_user, write_group_file
+from gpulayer.runtime.process.run_gate import pass_gate
 from gpulayer.runtime.process.run_image import RunImage
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
@@ -104,6 +106,11 @@ class RunStarter:
                 return gpus.error
             if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
                 return failure
+            if not effect.is_setup and (failure := await self._pass_gate(effect.run, order)):
+                if failure.code not in REFUSALS:
+                    return failure
+                context.emit(StartRefused(run=effect.run, reason=failure))
+                return None
             has_image_user = self.image.local is not None and not self.image.local.runs_as_root
             if has_image_user and not os.geteuid() and context.runs_as.account is None:
                 await trio.to_thread.run_sync(open_to_any_user, self._services.sandboxes.work(context.id))
@@ -134,6 +141,13 @@ class RunStarter:
         assert context.nursery is not None
         await context.nursery.start(self._launch, link, run, effect, order, command)
         return None
+
+    async def _pass_gate(self, run: int, order: Order) -> Reason | None:
+        lines: list[str] = []
+        failure = await pass_gate(self._context, order, run, lines)
+        for text in lines:
+            await self._notes.write(self._connection.link, text)
+        return failure
 
     async def _check_weights(self, order: Order) -> Reason | None:
         """Return why the replica must wait for its weights again."""

@@ -20,7 +20,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.agent.gpu_health import GpuProcess
-from gpulayer.core.cluster.commands import ImagePulled
+from gpulayer.core.cluster.commands import ImagePulled, ReplicaPrepared
 from gpulayer.core.metrics.service_counts import CheckOutcome
 from gpulayer.core.replica.messages import (
     AttemptEffect,
@@ -42,6 +42,7 @@ from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
 from gpulayer.model.job import GpuIds
 from gpulayer.model.replica import SandboxState
 from gpulayer.runtime.accelerators.devices import Devices
+from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.containers.images import Images
 from gpulayer.runtime.containers.settings import EngineSettings
@@ -121,11 +122,12 @@ class Supervisor:
         tethered: bool = False,
         provide_bundle: ProvideBundle = no_bundles,
         weights: WeightFetcher | None = None,
+        checkpoints: Restorer | None = None,
         engine: EngineSettings = NO_ENGINE,
         engine_changed: Callable[[], None] = lambda: None,
         accounts: AccountSettings = NO_ACCOUNT_SETTINGS,
         accounts_changed: Callable[[], None] = lambda: None,
-        report: Callable[[ImagePulled], None] = lambda _: None,
+        report: Callable[[ImagePulled | ReplicaPrepared], None] = lambda _: None,
         count_check: Callable[[AttemptId, CheckOutcome], None] = lambda *_: None,
     ) -> None:
         """Configure the supervisor.
@@ -184,6 +186,7 @@ class Supervisor:
             boot_id=linux.boot_id(),
             provide_bundle=provide_bundle,
             weights=weights,
+            checkpoints=checkpoints,
             images=self.images,
             accounts=self.accounts,
             limit_groups=self.limit_groups,
@@ -226,6 +229,11 @@ class Supervisor:
             self._attempts[effect.attempt].watch_connections(effect.effect)
         elif isinstance(effect.effect, PullNext) and effect.attempt in self._attempts:
             self._attempts[effect.attempt].pull_next(effect.effect)
+
+    def note(self, attempt: AttemptId, text: str) -> None:
+        """Write a line to the log of an attempt that has not been released."""
+        if attempt in self._attempts:
+            self._attempts[attempt].enqueue(Note(text=text), None)
 
     def check_status(self, attempt: AttemptId) -> CheckStatus | None:
         """Return the attempt's latest health check status; None if it is not being checked."""
@@ -481,7 +489,8 @@ class Supervisor:
             self._ended_since_pruning, self._pruning_due = 0, trio.Event()
             if is_periodic := trio.current_time() >= due_at:
                 due_at = trio.current_time() + HOUSEKEEPING_SECONDS
-            kept = _Union(self._wanted(), self._attempts)
+            restorer = self._services.checkpoints
+            kept = _Union(self._wanted(), self._attempts, () if restorer is None else restorer.store)
             prune = partial(self._services.sandboxes.prune, kept, measure_again=is_periodic)
             if removed := await trio.to_thread.run_sync(prune, abandon_on_cancel=True):
                 log.info("sandboxes.pruned", count=len(removed), attempts=list(map(str, removed[:PRUNED_LOGGED_MAX])))

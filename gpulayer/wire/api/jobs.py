@@ -86,6 +86,12 @@ class DrainingInstance(TypedDict):
     reason: ReasonJson | None
 
 
+class CheckpointJson(TypedDict):
+    node: Annotated[str, doc("The node whose sandbox has the checkpoint.")]
+    copy_node: Annotated[str | None, doc("The node that has its latest copy.")]
+    copied_at_utc: Utc | None
+
+
 class ReplicaJson(TypedDict):
     index: Count
     state: ReplicaState
@@ -118,6 +124,7 @@ class ReplicaJson(TypedDict):
     last_lines: list[str]
     retries: Annotated[Count, doc("How many of a batch job's retries it has used.")]
     preemptions: Count
+    checkpoint: Annotated[CheckpointJson | None, doc("Null without `checkpoint`, and before the first start.")]
 
 
 class TasksJson(TypedDict):
@@ -487,6 +494,9 @@ def replica_status(
         "last_lines": list(last_lines),
         "retries": view.retries,
         "preemptions": view.preemptions,
+        "checkpoint": None
+        if (saved := view.checkpoint) is None
+        else {"node": saved.node, "copy_node": saved.copy_node, "copied_at_utc": saved.copied_at_utc},
     }
 
 

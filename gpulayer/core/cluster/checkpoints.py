@@ -1,0 +1,112 @@
+"""Track which nodes have each replica's checkpoint, and decide what happens when none can provide it.
+
+A replica's checkpoint is in the sandbox of its latest attempt that passed its gate (gates.py), and may have one copy on
+another node. A replica that has a checkpoint never starts without it: it waits, or it fails.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Applied, rejected
+from gpulayer.core.cluster.commands import CheckpointCopied
+from gpulayer.core.cluster.instances import failed_on, with_replica
+from gpulayer.core.cluster.termination import by_policy, finish
+from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.event import Event
+from gpulayer.model.ids import NodeId
+from gpulayer.model.replica import Assignment, Outcome, Reason, Saved
+
+UNAVAILABLE, LOST = REFUSALS = ("checkpoint_unavailable", "checkpoint_lost")
+# By the number of recent failures. The first is short, because another node may have the disk space.
+RETRY_SECONDS = (1.0, 5.0, 15.0, 60.0)
+
+
+def sources(state: ClusterState, replica: Replica, node: NodeId) -> tuple[Saved, ...]:
+    """Return where an attempt on `node` looks for its checkpoint. An older copy comes first only after a loss."""
+    if len(replica.checkpoints) < 2:
+        return replica.checkpoints
+    sandbox, copy = replica.checkpoints
+    is_same = copy.is_final and copy.attempt == sandbox.attempt
+    if not _is_present(state, sandbox.node) or (is_same and sandbox.node != node):
+        return copy, sandbox
+    return sandbox, copy
+
+
+def is_stranded(state: ClusterState, replica: Replica) -> bool:
+    """Return whether only lost nodes have the checkpoint, so that another attempt would be of no use."""
+    members = [each.node for each in replica.checkpoints if each.node in state.nodes]
+    return bool(members) and not any(_is_present(state, node) for node in members)
+
+
+def _is_present(state: ClusterState, node: NodeId) -> bool:
+    return node in state.nodes and state.nodes[node].lost_at_utc is None
+
+
+def copied(state: ClusterState, command: CheckpointCopied) -> Applied:
+    job, copy = state.jobs.get(command.job), command.copy
+    replica = job.find_replica(command.replica) if job is not None and job.stopping is None else None
+    if job is None or replica is None or replica.outcome is not None or not replica.checkpoints:
+        return rejected(state, "refused", f"{command.job}.{command.replica} needs no checkpoint any more")
+    sandbox, *older = replica.checkpoints
+    if copy.attempt != sandbox.attempt or any((e.attempt, e.serial) > (copy.attempt, copy.serial) for e in older):
+        return rejected(state, "refused", f"{job.name}.{replica.index} has a newer checkpoint")
+    return finish(state, with_replica(job, replace(replica, checkpoints=(sandbox, copy))), ())
+
+
+def after_refusal(state: ClusterState, job: Job, copy: Assignment, reason: Reason) -> tuple[Job, tuple[Event, ...]]:
+    """Delay or fail a replica whose node could not restore its checkpoint. `job` no longer has `copy`."""
+    replica = job.replica(copy.replica.index)
+    if job.stopping is not None or copy.withdrawn is not None or replica.outcome is not None or replica.assignment:
+        return job, ()
+    if replica.checkpoints and not any(each.node in state.nodes for each in replica.checkpoints):
+        reason = Reason(code=LOST, text="the only node that had its checkpoint has been removed from the cluster")
+    if reason.code == LOST and replica.checkpoints in (copy.checkpoints, copy.checkpoints[::-1]):
+        outcome = Outcome(result="failed", reason=reason)
+        job = with_replica(job, replace(replica, outcome=outcome, retries=job.spec.retries))
+        return by_policy(state, job, replica.index, outcome)
+    delay = RETRY_SECONDS[min(len(replica.failed_nodes(state.time_utc)), len(RETRY_SECONDS) - 1)]
+    waiting = replace(replica, retry_at_utc=state.time_utc + delay, last_failure=replace(reason, code=UNAVAILABLE))
+    return with_replica(job, failed_on(waiting, copy.node, state.time_utc)), ()
+
+
+def needed(job: Job, replica: Replica) -> set[Saved]:
+    """Return the sandboxes and copies that the nodes must keep."""
+    if job.stopping is not None or (replica.outcome is not None and job.spec.nodes is None):
+        return set()
+    return {*replica.checkpoints, *(each for copy in replica.copies for each in copy.checkpoints)}
+
+
+def needs_final_copy(state: ClusterState, job: Job, replica: Replica) -> bool:
+    """Return whether a waiting replica's checkpoint is to be copied: its job asks for copies, or its node drains."""
+    if not depends_on_sandbox(job, replica) or (node := state.nodes.get(replica.checkpoints[0].node)) is None:
+        return False
+    return job.spec.checkpoint_every_seconds is not None or "draining" in node.marks
+
+
+def depends_on_sandbox(job: Job, replica: Replica) -> bool:
+    """Return whether the sandbox of an ended attempt is the only place with a replica's latest checkpoint."""
+    if not replica.checkpoints or not needed(job, replica):
+        return False
+    sandbox, last = replica.checkpoints[0], replica.checkpoints[-1]
+    return replica.copy(sandbox.attempt) is None and not (last.is_final and last.attempt == sandbox.attempt)
+
+
+def left_on(state: ClusterState, node: NodeId) -> Iterator[tuple[Job, Replica]]:
+    """Yield the replicas that would lose progress if the node, on which they no longer run, were gone."""
+    for job in map(state.jobs.__getitem__, state.job_table.live_names.values()):
+        for replica in job.replicas if job.spec.checkpoint is not None else ():
+            if depends_on_sandbox(job, replica) and replica.checkpoints[0].node == node:
+                yield job, replica
+
+
+def targets(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:
+    """Return the nodes that may take a copy, best first. The last copy's node needs only the files that changed."""
+    own, last = replica.checkpoints[0].node, replica.checkpoints[-1].node
+    usable = (id for id, node in state.nodes.items() if id != own and node.lost_at_utc is None)
+    key = f"{job.id}.{replica.index}"
+    others = (id for id in usable if "draining" not in state.nodes[id].marks)
+    return sorted(others, key=lambda id: (id != last, zlib.crc32(f"{key} {id}".encode()), id))

@@ -1,0 +1,49 @@
+"""Hold back an attempt's command until the log has recorded that the attempt is prepared.
+
+    closed ── ReplicaPrepared ──> prepared ── every rank of the gang is prepared ──> open
+
+No rank therefore spends its rendezvous timeout on another's image or setup. And the cluster knows which sandbox has a
+replica's checkpoint before any program can change it.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Applied, rejected
+from gpulayer.core.cluster.commands import ReplicaPrepared
+from gpulayer.core.cluster.instances import running, with_copy, with_replica
+from gpulayer.core.cluster.termination import finish
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.features import level_of
+from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.replica import Saved
+
+_LEVEL = level_of("Assignment.gate")
+
+
+def first_state(state: ClusterState, job: Job) -> Literal["open", "closed"]:
+    has_gate = job.spec.checkpoint is not None or (job.spec.nodes or 1) > 1
+    return "closed" if has_gate and state.feature_level >= _LEVEL else "open"
+
+
+def replica_prepared(state: ClusterState, command: ReplicaPrepared) -> Applied:
+    found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
+    if found is None:
+        return rejected(state, "refused", f"attempt {command.attempt} of {command.job}.{command.replica} has ended")
+    job, replica, copy = found
+    if copy.gate != "closed":
+        return finish(state, job, ())
+    replica = with_copy(replica, replace(copy, gate="prepared"))
+    if job.spec.checkpoint is not None:
+        sandbox = Saved(node=copy.node, attempt=copy.attempt, at_utc=state.time_utc)
+        replica = replace(replica, checkpoints=(sandbox, *replica.checkpoints[1:]))
+    job = with_replica(job, replica)
+    ranks = [copy for each in (job.replicas if job.spec.nodes else (replica,)) for copy in each.copies]
+    if all(each.gate != "closed" for each in ranks if each.withdrawn is None):
+        for each in ranks:
+            if each.withdrawn is None:
+                job = with_replica(job, with_copy(job.replica(each.replica.index), replace(each, gate="open")))
+    return finish(state, job, ())

@@ -1,0 +1,21 @@
+"""Name the nodes to which a replica should return, because they have the files of its previous attempt."""
+
+from __future__ import annotations
+
+from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.ids import NodeId
+
+# A program that fails this often on one node tries another.
+FAILURES_MAX = 2
+# Failures of the program itself, as opposed to those of its node.
+_OF_THE_PROGRAM = ("exit_nonzero", "signal", "out_of_memory")
+
+
+def home_of(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:
+    """Return the nodes, best first. The end of a time limit is no reason to avoid one."""
+    nodes = [each.node for each in replica.checkpoints]
+    if job.spec.kind == "batch" and job.spec.reuse is not None and replica.last_node is not None:
+        nodes = [replica.last_node]
+    cause, failed = replica.last_failure and replica.last_failure.code, replica.failed_nodes(state.time_utc)
+    allowed = len(failed) + 1 if cause == "timeout" else FAILURES_MAX if cause in _OF_THE_PROGRAM else 1
+    return [node for node in nodes if node in state.nodes and failed.count(node) < allowed]

@@ -1,0 +1,128 @@
+"""Decide which files of a checkpoint directory are whole, and which a rank of a gang starts with. Pure.
+
+gpulayer cannot read a checkpoint, so it judges by the writes: a save is over when its files are closed and the
+directory has been quiet, and it may be half-written if the run was killed just after a write.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+from typing import Literal
+
+from msgspec import Struct
+
+from gpulayer.model.replica import Exit
+
+ENTRIES_MAX, DEPTH_MAX = 100_000, 32
+# The quiet time that a copy asks for at first, and the least that it accepts when the job saves very often.
+QUIET_SECONDS_MAX, QUIET_SECONDS_MIN = 5.0, 0.05
+# A file that changed this shortly before a kill may be incomplete.
+TORN_SECONDS = 2.0
+
+_LOG = re.compile(rb"(?s).*(?:\.(?:log|txt|csv|jsonl|out|err|wandb|lock)|(?:^|/)events\.out\.tfevents[^/]*)")
+_NUMBER = re.compile(rb"[0-9]+(?:\.[0-9]+)?")
+_TEMPORARY = re.compile(rb"(?s)(?:.*\.(?:tmp|part|partial)|\.?tmp.*)")
+
+
+class Entry(Struct, frozen=True, array_like=True):
+    path: bytes
+    kind: Literal["file", "directory", "link"]
+    size: int = 0
+    mtime_ns: int = 0
+    mode: int = 0o700
+    target: bytes = b""
+
+    @property
+    def top(self) -> bytes:
+        return self.path.partition(b"/")[0]
+
+    @property
+    def is_saved_state(self) -> bool:
+        """Whether it is a file other than a log, which stays open and is of use at any length."""
+        return self.kind == "file" and not _LOG.fullmatch(self.path)
+
+
+def quiet_seconds(interval: float, waited: float) -> float:
+    """Return how long a directory must be unchanged. It halves while the job keeps writing, so that copies go on."""
+    first = min(QUIET_SECONDS_MAX, interval / 8)
+    return max(QUIET_SECONDS_MIN, first * float(0.5 ** min(waited // first, 20)))
+
+
+def was_killed(exit: Exit) -> bool:
+    """Return whether the run had no chance to finish a write. An engine reports SIGKILL as 137."""
+    return exit.signal == 9 or exit.code == 137 or (exit.code is None and exit.signal is None)
+
+
+def torn(entries: Iterable[Entry], killed_at_utc: float) -> list[bytes]:
+    """Return the top-level names that were being written when the run was killed."""
+    since_ns = (killed_at_utc - TORN_SECONDS) * 1e9
+    return sorted({each.top for each in entries if each.is_saved_state and each.mtime_ns >= since_ns})
+
+
+def without_torn(entries: Sequence[Entry], names: Collection[bytes]) -> tuple[list[Entry], list[bytes]]:
+    """Leave out the newest of numbered saves, such as step-300 after step-200, and temporary files.
+
+    Return the rest, and the names that remain although they may be half-written.
+    """
+    newest: dict[bytes, int] = {}
+    for each in entries:
+        newest[each.top] = max(newest.get(each.top, 0), each.mtime_ns if each.kind == "file" else 0)
+    dropped = {name for name in names if _TEMPORARY.fullmatch(name)}
+    doubtful = {name for name in names if name not in dropped}
+    for series in {_series(name) for name in doubtful}:
+        members = sorted((name for name in newest if _series(name) == series), key=lambda name: (newest[name], name))
+        if len(members) > 1:
+            dropped.add(members[-1])
+            doubtful.difference_update(members)
+    return [each for each in entries if each.top not in dropped], sorted(doubtful)
+
+
+def for_rank(own: Sequence[Entry], first: Sequence[Entry]) -> tuple[list[Entry], list[Entry]]:
+    """Return which of its own files a rank keeps, and which of rank 0's it adds.
+
+    A numbered directory that rank 0 lacks is a save that rank 0 has deleted or lost, if both ranks write that series.
+    """
+    theirs = {each.path: each for each in first}
+    common = {_series(e.top) for e in own if e.kind == "directory" and e.path == e.top and e.path in theirs}
+    kept = [each for each in own if each.top in theirs or _series(each.top) not in common]
+    taken = {each.path: each.kind for each in kept}
+    added: list[Entry] = []
+    for each in first:
+        parent = each.path.rpartition(b"/")[0]
+        if each.path not in taken and (not parent or taken.get(parent) == "directory"):
+            taken[each.path] = each.kind
+            added.append(each)
+    return kept, added
+
+
+def written(entries: Sequence[Entry], received: Collection[Entry]) -> list[Entry]:
+    """Return the entries that a rank wrote itself, as opposed to those that it has `received` from rank 0."""
+    files = {each.path for each in entries if each.kind != "directory" and each not in received}
+    parents = {path[: found.start()] for path in files for found in re.finditer(b"/", path)}
+    return [each for each in entries if each.path in files or each.path in parents] if received else list(entries)
+
+
+def stays_inside(path: bytes, target: bytes) -> bool:
+    """Return whether a link stays in the tree. `..` may only come first, because a name before it could be a link."""
+    names = [name for name in target.split(b"/") if name not in (b"", b".")]
+    ups = names.count(b"..")
+    return bool(target) and not target.startswith(b"/") and ups <= path.count(b"/") and b".." not in names[ups:]
+
+
+def is_valid(entries: Sequence[Entry]) -> bool:
+    """Return whether every entry is below a directory that precedes it, and no link leads outside."""
+    kinds = {b"": "directory"}
+    for each in entries:
+        if {b"", b".", b".."} & set(each.path.split(b"/")) or b"\0" in each.path + each.target or each.path in kinds:
+            return False
+        if kinds.get(each.path.rpartition(b"/")[0]) != "directory" or each.size < 0 or abs(each.mtime_ns) >= 2**63:
+            return False
+        if each.kind == "link" and not stays_inside(each.path, each.target):
+            return False
+        kinds[each.path] = each.kind
+    return len(entries) <= ENTRIES_MAX
+
+
+def _series(name: bytes) -> bytes:
+    return _NUMBER.sub(b"\0", name)

@@ -1,0 +1,196 @@
+"""Copy this node's checkpoints to other nodes, and delete those that no replica needs any more.
+
+A running attempt is copied at its job's interval, and once more after it has ended if the leader asks for that.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.routes.checkpoints import REPLICAS_MAX, Query, Standing, ask_about
+from gpulayer.core.replica.checkpoint_files import QUIET_SECONDS_MIN, Entry, quiet_seconds, without_torn
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.replica import Saved
+from gpulayer.model.units import format_duration
+from gpulayer.runtime.checkpoints import transfer
+from gpulayer.runtime.checkpoints.restore import Restorer
+from gpulayer.runtime.checkpoints.store import Name
+from gpulayer.runtime.checkpoints.tree import Changed, Tree
+from gpulayer.runtime.net.blob_links import LinkBroken
+from gpulayer.runtime.ticks import next_tick
+
+log = structlog.get_logger()
+
+SWEEP_SECONDS = 2.0
+# A copy that has just arrived may not be committed yet.
+UNCOMMITTED_SECONDS = 60.0
+COPIES_AT_ONCE_MAX = 2
+# The job's log gets a warning when no copy has succeeded for two intervals, and at least this long.
+WARN_AFTER_SECONDS = 10.0
+
+
+class _NotCopied(Exception):
+    pass
+
+
+class CheckpointUpkeep:
+    def __init__(self, node: NodeFacade, restorer: Restorer, note: Callable[[AttemptId, str], None]) -> None:
+        """`note` writes a line to a running attempt's log."""
+        self._node, self._restorer, self._store, self._note = node, restorer, restorer.store, note
+        self._copying: set[AttemptId] = set()
+        self._slots = trio.CapacityLimiter(COPIES_AT_ONCE_MAX)
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_sweeping, nursery)
+            while True:
+                seen = self._node.changes.version
+                for id in self._node.replicas.orders().keys() - self._copying:
+                    if (interval := self._interval(id)) is not None:
+                        self._copying.add(id)
+                        nursery.start_soon(self._keep_copying, id, interval)
+                await self._node.changes.wait(seen)
+                await trio.sleep(0.2)
+
+    def _interval(self, id: AttemptId) -> float | None:
+        """Return how often an attempt is copied, or None if it is not running."""
+        order = self._node.replicas.orders().get(id)
+        is_running = order is not None and order.assignment.gate == "open" and order.assignment.withdrawn is None
+        return order.spec.checkpoint_every_seconds if order and is_running and not order.outcome_known else None
+
+    async def _keep_copying(self, id: AttemptId, interval: float) -> None:
+        sent: list[Entry] | None = None
+        due = whole_at = trio.current_time()
+        warned = ""
+        while self._interval(id) is not None:
+            await trio.sleep_until(min(due, trio.current_time() + SWEEP_SECONDS))
+            if (began := trio.current_time()) < due:
+                continue
+            try:
+                sent = await self._copy_running(id, interval, sent)
+                # Waiting for a quiet moment is part of the interval.
+                due, whole_at, warned = began + interval - 2 * quiet_seconds(interval, 0), began, ""
+            except (_NotCopied, GpulayerError, OSError) as error:
+                due, seconds = trio.current_time() + min(interval / 2, 30.0), round(trio.current_time() - whole_at)
+                if seconds > max(2 * interval, WARN_AFTER_SECONDS) and warned != (why := _why(error)):
+                    self._note(id, f"warning: the checkpoint has not been copied for {format_duration(seconds)}: {why}")
+                    warned = why
+        self._copying.discard(id)
+
+    async def _copy_running(self, id: AttemptId, interval: float, sent: list[Entry] | None) -> list[Entry] | None:
+        """Copy the directory at its next quiet moment, and return the entries of the latest copy."""
+        (standing,) = await ask_about(self._node, Query((_key(id.replica),)))
+        if not standing.checkpoints or standing.checkpoints[0].attempt != id.attempt:
+            raise _NotCopied("another attempt has taken over")
+        # Any copy that has files is better than one of a directory which the job has emptied for its next save.
+        has_copy = len(standing.checkpoints) > 1 and standing.checkpoints[1].node in standing.targets
+        async with self._slots:
+            with closing(await self._when_quiet(id, interval)) as tree:
+                if has_copy and (tree.entries == sent or not tree.entries):
+                    return sent
+                await self._copy(id, tree, standing, is_final=False)
+                return tree.entries
+
+    async def _when_quiet(self, id: AttemptId, interval: float) -> Tree:
+        began = since = trio.current_time()
+        before: list[tuple[bytes, int, int]] | None = None
+        while (now := trio.current_time()) < began + min(interval, 60.0) and self._interval(id) is not None:
+            needed = quiet_seconds(interval, now - began)
+            with suppress(Changed):
+                tree, _ = await trio.to_thread.run_sync(self._store.open, Name(id))
+                state = [(each.path, each.size, each.mtime_ns) for each in tree.entries if each.is_saved_state]
+                before, since = state, since if state == before else now
+                try:
+                    if not state or now - since >= needed:
+                        await trio.to_thread.run_sync(tree.hold)
+                        return tree
+                except BaseException:
+                    tree.close()
+                    raise
+                tree.close()
+            await trio.sleep(max(QUIET_SECONDS_MIN, needed / 2))
+        raise _NotCopied("its files keep changing, or one of them stays open for writing")
+
+    async def _copy(self, id: AttemptId, tree: Tree, standing: Standing, *, is_final: bool) -> None:
+        """Store the tree on another node, and commit that."""
+        last, at_utc = standing.checkpoints[-1], time.time()
+        name = Name(id, max(last.serial + 1, int(at_utc * 1000)))
+        keep = Name(AttemptId(id.replica, last.attempt), last.serial) if last.serial else None
+        problems = []
+        for target in standing.targets:
+            try:
+                async with self._restorer.links.to(target) as link:
+                    problem = await link.run(partial(transfer.push, link, tree, name, keep))
+            except (GpulayerError, LinkBroken):
+                problem = "the node is unreachable"
+            except Changed:
+                raise _NotCopied("the job changed a file while it was being copied") from None
+            if not problem:
+                copy = Saved(node=target, attempt=id.attempt, serial=name.serial, at_utc=at_utc, is_final=is_final)
+                await ask_about(self._node, Query((_key(id.replica),), copy))
+                return
+            problems.append(f"{self._restorer.name_of(target)}: {problem}")
+        raise _NotCopied("; ".join(problems) or "no other node is available")
+
+    async def _copy_ended(self, id: AttemptId, standing: Standing) -> None:
+        try:
+            async with self._slots:
+                tree, torn = await trio.to_thread.run_sync(self._store.open, Name(id))
+                with closing(tree):
+                    tree.entries, doubtful = without_torn(tree.entries, torn)
+                    last = standing.checkpoints[-1]
+                    if last.serial and last.attempt == id.attempt and (doubtful or not tree.entries):
+                        await ask_about(self._node, Query((_key(id.replica),), replace(last, is_final=True)))
+                    else:
+                        await self._copy(id, tree, standing, is_final=True)
+        except (_NotCopied, GpulayerError, OSError, Changed) as error:
+            log.warning("checkpoint.not_copied", attempt=str(id), reason=_why(error))
+            await trio.sleep(WARN_AFTER_SECONDS)
+        finally:
+            self._copying.discard(id)
+
+    async def _keep_sweeping(self, nursery: trio.Nursery) -> None:
+        while True:
+            await next_tick(SWEEP_SECONDS)
+            try:
+                # Most nodes have no such directory, and a thread would cost more than this call.
+                names = await trio.to_thread.run_sync(self._store.names) if self._store.is_in_use() else []
+                for start in range(0, len(names), REPLICAS_MAX):
+                    await self._sweep(names[start : start + REPLICAS_MAX], nursery)
+            except (GpulayerError, OSError) as error:
+                log.info("checkpoints.not_swept", reason=_why(error))
+
+    async def _sweep(self, names: list[Name], nursery: trio.Nursery) -> None:
+        # An attempt that is assigned now may become the replica's checkpoint while the leader is being asked.
+        assigned = set(self._node.replicas.orders())
+        names = [each for each in names if each.serial or each.attempt not in assigned]
+        query = Query(tuple(_key(each.attempt.replica) for each in names))
+        for name, standing in zip(names, await ask_about(self._node, query) if names else (), strict=True):
+            own = (self._node.node_id, name.attempt.attempt, name.serial)
+            if own not in {(each.node, each.attempt, each.serial) for each in standing.needed}:
+                if not (name.serial and standing.needed) or self._store.age_seconds(name) > UNCOMMITTED_SECONDS:
+                    await trio.to_thread.run_sync(self._store.remove, name)
+            elif not name.serial and standing.needs_final_copy and standing.targets:
+                is_latest = standing.checkpoints[0].attempt == name.attempt.attempt
+                if is_latest and name.attempt not in self._copying:
+                    self._copying.add(name.attempt)
+                    nursery.start_soon(self._copy_ended, name.attempt, standing)
+
+
+def _key(replica: ReplicaId) -> tuple[JobId, int]:
+    return replica.job, replica.index
+
+
+def _why(error: Exception) -> str:
+    if isinstance(error, GpulayerError):
+        return error.message
+    return transfer.describe(error) if isinstance(error, OSError) else str(error) or transfer.BUSY

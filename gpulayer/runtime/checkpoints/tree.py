@@ -1,0 +1,245 @@
+"""Read and write the directory of a checkpoint. Blocks.
+
+The daemon may be root, and the directory belongs to a job that is still changing it, so no link is ever followed.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import signal
+import stat
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, ENTRIES_MAX, Entry, stays_inside
+from gpulayer.runtime.storage.removal import remove_tree
+
+PIECE_BYTES = 256 * 1024
+# Writing to the disk begins after this many bytes, so that the final sync has little left to do.
+FLUSH_BYTES = 16 * 2**20
+# The largest files are opened at once, so that a job which replaces them meanwhile does not spoil the copy.
+HELD_MAX = 128
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+
+
+class Changed(Exception):
+    """The job has changed a file since it was listed."""
+
+
+def open_below(root: int, path: bytes, owner: tuple[int, int] | None = None, *, creates: bool = False) -> int:
+    """Open a directory without following links. With `creates`, missing directories are made for `owner`."""
+    fd = os.dup(root)
+    try:
+        for name in filter(None, path.split(b"/")):
+            if creates:
+                with suppress(FileExistsError):
+                    os.mkdir(name, 0o755, dir_fd=fd)
+                    os.chown(name, *(owner or (-1, -1)), dir_fd=fd, follow_symlinks=False)
+            above, fd = fd, os.open(name, _DIRECTORY, dir_fd=fd)
+            os.close(above)
+    except OSError:
+        os.close(fd)
+        raise
+    return fd
+
+
+class Tree:
+    """The entries of `path` below `root`, as they were at one moment. Raises OSError. Call `close`."""
+
+    def __init__(self, root: Path, path: str = "") -> None:
+        self.entries: list[Entry] = []
+        self.skipped: list[bytes] = []
+        """Links that lead outside, sockets and pipes."""
+        self._prefix = os.fsencode(os.path.normpath(root / path)) + b"/"
+        self._held: dict[bytes, int] = {}
+        self._fd: int | None = None
+        outer = os.open(root, _DIRECTORY)
+        try:
+            self._fd = open_below(outer, os.fsencode(path))
+            self._list(self._fd, b"")
+        except FileNotFoundError:
+            if self._fd is not None:
+                self.close()
+                raise Changed from None
+        except OSError:
+            self.close()
+            raise
+        finally:
+            os.close(outer)
+
+    def _list(self, fd: int, prefix: bytes) -> None:
+        for name in sorted(map(os.fsencode, os.listdir(fd))):
+            if len(self.entries) >= ENTRIES_MAX or prefix.count(b"/") >= DEPTH_MAX:
+                raise OSError(errno.EFBIG, f"it has more than {ENTRIES_MAX} entries or {DEPTH_MAX} levels")
+            path, found = prefix + name, os.lstat(name, dir_fd=fd)
+            if stat.S_ISREG(found.st_mode):
+                self.entries.append(Entry(path, "file", found.st_size, found.st_mtime_ns, found.st_mode & 0o777))
+            elif stat.S_ISDIR(found.st_mode):
+                self.entries.append(Entry(path, "directory", 0, found.st_mtime_ns, found.st_mode & 0o777))
+                inner = os.open(name, _DIRECTORY, dir_fd=fd)
+                try:
+                    self._list(inner, path + b"/")
+                finally:
+                    os.close(inner)
+            elif stat.S_ISLNK(found.st_mode) and (target := self._target(path, os.readlink(name, dir_fd=fd))):
+                self.entries.append(Entry(path, "link", target=target))
+            else:
+                self.skipped.append(path)
+
+    def _target(self, path: bytes, target: bytes) -> bytes:
+        if target.startswith(self._prefix):
+            target = b"../" * path.count(b"/") + target.removeprefix(self._prefix)
+        return target if stays_inside(path, target) else b""
+
+    def hold(self) -> None:
+        """Open the largest files. Raises Changed if any file other than a log is open for writing."""
+        for place, entry in enumerate(sorted(self.entries, key=lambda each: -each.size)):
+            if entry.is_saved_state:
+                fd = self._held[entry.path] = self._open(entry)
+                if _is_open_for_writing(fd):
+                    raise Changed
+                if place >= HELD_MAX:
+                    os.close(self._held.pop(entry.path))
+
+    def _open(self, entry: Entry) -> int:
+        assert self._fd is not None
+        parent, _, name = entry.path.rpartition(b"/")
+        try:
+            directory = open_below(self._fd, parent)
+            try:
+                fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=directory)
+            finally:
+                os.close(directory)
+        except FileNotFoundError:
+            raise Changed from None
+        if not _is_unchanged(fd, entry):
+            os.close(fd)
+            raise Changed
+        return fd
+
+    def read(self, entry: Entry) -> Iterator[bytes]:
+        """Yield exactly `entry.size` bytes, or raise Changed."""
+        fd = self._held.pop(entry.path) if entry.path in self._held else self._open(entry)
+        try:
+            for offset in range(0, entry.size, PIECE_BYTES):
+                size = min(PIECE_BYTES, entry.size - offset)
+                if len(piece := os.pread(fd, size, offset)) != size:
+                    raise Changed
+                yield piece
+            if not _is_unchanged(fd, entry):
+                raise Changed
+        finally:
+            os.close(fd)
+
+    def link(self, entry: Entry, directory: int) -> bool:
+        """Give a file a second name, at its path below `directory`. Return False if that is not possible."""
+        with suppress(OSError, Changed):
+            fd = self._open(entry)
+            try:
+                os.link(f"/proc/self/fd/{fd}", entry.path, dst_dir_fd=directory, follow_symlinks=True)
+                os.fsync(fd)
+                return True
+            finally:
+                os.close(fd)
+        return False
+
+    def close(self) -> None:
+        for fd in (*self._held.values(), *(() if self._fd is None else (self._fd,))):
+            os.close(fd)
+        self._held, self._fd = {}, None
+
+
+def _is_unchanged(fd: int, entry: Entry) -> bool:
+    found = os.fstat(fd)
+    is_same = (found.st_size, found.st_mtime_ns) == (entry.size, entry.mtime_ns)
+    return stat.S_ISREG(found.st_mode) and (is_same or (not entry.is_saved_state and found.st_size >= entry.size))
+
+
+def _is_open_for_writing(fd: int) -> bool:
+    """The kernel refuses a read lease on such a file. A file system without leases leaves only the quiet time."""
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)  # a writer would otherwise end this process with SIGIO
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    except OSError as error:
+        return error.errno == errno.EAGAIN
+    return False
+
+
+class NewTree:
+    """A tree that is built at `path`, which only the daemon can reach. Raises OSError. Call `close`."""
+
+    def __init__(self, path: Path, owner: tuple[int, int] | None = None) -> None:
+        self.path, self._owner = path, owner
+        self._directories: list[Entry] = []
+        self._fd = self._created()
+
+    def _created(self) -> int:
+        remove_tree(self.path)
+        self.path.mkdir(mode=0o755)
+        return os.open(self.path, _DIRECTORY)
+
+    def clear(self) -> None:
+        old, self._fd, self._directories = self._fd, self._created(), []
+        os.close(old)
+
+    def begin(self, entries: Sequence[Entry], alike: Tree | None, reserve_bytes: int) -> list[Entry]:
+        """Create the directories and links, link the files that `alike` has too, and return the other files.
+
+        The entries must be valid (core/replica/checkpoint_files.py).
+        """
+        known, wanted = set(alike.entries if alike else ()), list[Entry]()
+        for each in entries:
+            if each.kind == "directory":
+                os.mkdir(each.path, each.mode & 0o777 | 0o700, dir_fd=self._fd)
+                self._directories.append(each)
+            elif each.kind == "link":
+                os.symlink(each.target, each.path, dir_fd=self._fd)
+            elif alike is None or each not in known or not alike.link(each, self._fd):
+                wanted.append(each)
+                continue
+            self._give(each.path)
+        disk, size = os.statvfs(self._fd), sum(each.size for each in wanted)
+        if size and size > disk.f_bavail * disk.f_frsize - reserve_bytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return wanted
+
+    def write(self, entry: Entry, pieces: Iterable[bytes | memoryview]) -> None:
+        fd = os.open(entry.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=self._fd)
+        with open(fd, "wb") as file:
+            flushed = size = 0
+            for piece in pieces:
+                size += file.write(piece)
+                if size - flushed >= FLUSH_BYTES:
+                    os.posix_fadvise(fd, flushed, size - flushed, os.POSIX_FADV_DONTNEED)
+                    flushed = size
+            file.flush()
+            os.fchmod(fd, entry.mode & 0o777 | 0o400)
+            os.utime(fd, ns=(entry.mtime_ns, entry.mtime_ns))
+            os.fsync(fd)
+        self._give(entry.path)
+
+    def _give(self, path: bytes) -> None:
+        if self._owner is not None:
+            os.chown(path, *self._owner, dir_fd=self._fd, follow_symlinks=False)
+
+    def move_to(self, directory: int, name: bytes) -> None:
+        """Make the tree durable under a name that does not exist."""
+        for each in reversed(self._directories):
+            fd = os.open(each.path, _DIRECTORY, dir_fd=self._fd)
+            try:
+                os.utime(fd, ns=(each.mtime_ns, each.mtime_ns))
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+        self._give(b".")
+        os.fsync(self._fd)
+        os.rename(self.path, name, dst_dir_fd=directory)
+        os.fsync(directory)
+
+    def close(self) -> None:
+        os.close(self._fd)
+        remove_tree(self.path)

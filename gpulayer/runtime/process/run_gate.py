@@ -1,0 +1,44 @@
+"""Restore an attempt's checkpoint, and hold its command back until its gate is open (core/cluster/gates.py)."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+
+from gpulayer.core.cluster.commands import ReplicaPrepared
+from gpulayer.core.replica.messages import Order, StartDelayed
+from gpulayer.model.replica import Reason
+from gpulayer.runtime.process.attempt_context import AttemptContext
+
+REPORT_AGAIN_SECONDS = 2.0
+# The pause grows from the time of a commit to that of a slow peer's setup.
+POLL_SECONDS = (0.003, 0.1)
+
+
+async def pass_gate(context: AttemptContext, order: Order, run: int, notes: list[str]) -> Reason | None:
+    """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`."""
+    if order.assignment.gate == "open":
+        return None
+    return await context.until_stopped(run, partial(_pass, context, order, run, notes), "it was being prepared")
+
+
+async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str]) -> Reason | None:
+    services, id, account = context.services, context.id, context.runs_as.account
+    if order.spec.checkpoint is not None and services.checkpoints is not None:
+        if order.assignment.checkpoints:
+            context.emit(StartDelayed(run=run, reason=Reason(code="restoring", text="restoring its checkpoint")))
+        owner = None if account is None else (account.uid, account.gid)
+        if failure := await services.checkpoints.restore(order, owner, notes):
+            return failure
+    if order.assignment.gang is not None:
+        waiting = Reason(code="waiting_for_ranks", text="prepared; waiting for the other ranks")
+        context.emit(StartDelayed(run=run, reason=waiting))
+    pause, report_at = POLL_SECONDS[0], 0.0
+    while (latest := services.order(id)) is None or latest.assignment.gate != "open":
+        if latest is not None and latest.assignment.gate == "closed" and trio.current_time() >= report_at:
+            services.report(ReplicaPrepared(job=id.replica.job, replica=id.replica.index, attempt=id.attempt))
+            report_at = trio.current_time() + REPORT_AGAIN_SECONDS
+        await trio.sleep(pause)
+        pause = min(pause * 1.3, POLL_SECONDS[1])
+    return None
