@@ -10,7 +10,7 @@ an earlier release omits the keys that were added since. This module loads much 
 `TYPE_CHECKING` where start-up time matters.
 """
 
-from gpulayer.model.session import Copied
+from gpulayer.model.session import Collected, Copied, MissingTasks
 from gpulayer.wire.api.jobs import (
     AutoscalingJson,
     CheckResult,
@@ -20,6 +20,7 @@ from gpulayer.wire.api.jobs import (
     HeldDevice,
     JobFields,
     JobGateway,
+    JobGit,
     JobImage,
     JobJson,
     JobStatusJson,
@@ -144,6 +145,7 @@ __all__ = [
     "CheckSpecification",
     "CheckStatusJson",
     "ClusterJson",
+    "Collected",
     "ConnectivityJson",
     "ContainersJson",
     "Copied",
@@ -164,6 +166,7 @@ __all__ = [
     "Holder",
     "JobFields",
     "JobGateway",
+    "JobGit",
     "JobImage",
     "JobJson",
     "JobSeriesJson",
@@ -176,6 +179,7 @@ __all__ = [
     "LoadPercent",
     "LogMemberState",
     "LogState",
+    "MissingTasks",
     "ModelCapacity",
     "ModelPlanJson",
     "Named",

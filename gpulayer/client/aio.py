@@ -36,7 +36,7 @@ from gpulayer.client.session import Session
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
 from gpulayer.model.errors import Unreachable, WaitTimeout
-from gpulayer.model.session import Copied
+from gpulayer.model.session import Collected, Copied
 
 if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
@@ -317,12 +317,12 @@ class Job:
         response = await self._call(job_calls.cancel(self, force))
         return response if seconds is None else await self.wait(seconds)
 
-    async def rerun(self, failed: bool = False) -> Job:
+    async def rerun(self, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None) -> Job:
         """Submit this ended job again, and return the new job. Raises Refused if it has not ended.
 
-        With `failed`, an array runs only the tasks that did not succeed.
+        With `failed`, an array runs only the tasks that did not succeed. `bundle` is a directory with new code.
         """
-        response = await self.rerun_document(failed)
+        response = await self.rerun_document(failed, bundle=bundle)
         calls.warn_if_blocked(response)
         return Job(self._client, response["id"], response["name"])
 
@@ -358,6 +358,24 @@ class Job:
         """
         return await self._in_thread(
             lambda opener: hands_on.copy_from(opener, path, destination, replica, attempt, exclude, overwrite)
+        )
+
+    async def collect(
+        self,
+        path: str | os.PathLike[str],
+        destination: str | os.PathLike[str] = ".",
+        *,
+        exclude: str | Iterable[str] = (),
+        overwrite: bool = False,
+        on_progress: Callable[[int, int], None] | None = None,
+    ) -> Collected:
+        """Copy a file or directory of every task into `destination/INDEX/`, from its newest successful attempt.
+
+        Earlier runs of an array count too. Tasks that an earlier call has copied are skipped. Check `missing` in the
+        result: it lists the tasks that could not be copied. `on_progress` gets the numbers of done and of all tasks.
+        """
+        return await self._in_thread(
+            lambda opener: hands_on.collect(opener, path, destination, exclude, overwrite, on_progress)
         )
 
     async def copy_to(

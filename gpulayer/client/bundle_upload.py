@@ -15,7 +15,9 @@ from gpulayer.client.calls import Call, SubmitRetries
 from gpulayer.client.transport import IdleConnections, Transport
 from gpulayer.files.bundle_pack import PackedBundle
 from gpulayer.files.bundle_scan import scan
+from gpulayer.files.git_tree import git_state
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
+from gpulayer.model.git import GIT_HEADER
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.bundles import BundleJson
@@ -56,7 +58,8 @@ def with_bundle(
     body = cast(dict[str, Any], call.body)
     part = next((key for key in ("spec", "changes") if key in body), None)
     body = body | ({"bundle": digest} if part is None else {part: body[part] | {"bundle": digest}})
-    return replace(call, body=body, bundle=None)
+    git = None if call.bundle.script else git_state(call.bundle.directory)
+    return replace(call, body=body, bundle=None, headers={**call.headers, **({GIT_HEADER: git} if git else {})})
 
 
 def upload(source: BundleSource, transport: Transport, report: Callable[[UploadProgress], None]) -> str:

@@ -12,9 +12,10 @@ from gpulayer.client import validation
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.session import Session
 from gpulayer.client.waits import seconds_at_most
+from gpulayer.files.collection import CollectionReceiver
 from gpulayer.files.tree_copy import TreeReceiver, frames_of, name_of
 from gpulayer.model.errors import Refused, WaitTimeout
-from gpulayer.model.session import PAYLOAD_BYTES_MAX, Copied, Frame, Kind, malformed
+from gpulayer.model.session import PAYLOAD_BYTES_MAX, Collected, Copied, Frame, Kind, malformed
 
 OUTPUT_BYTES_MAX = 256 * 2**20
 
@@ -77,6 +78,25 @@ def copy_from(
                 is_complete = receiver.take(frame)
     if not is_complete:
         raise malformed("the copy ended early")
+    return receiver.result
+
+
+def collect(
+    open_session: Opener,
+    path: Path,
+    destination: Path,
+    exclude: str | Iterable[str],
+    overwrite: bool,
+    report: Callable[[int, int], None] | None,
+) -> Collected:
+    remote, local = validation.path("path", path), validation.path("destination", destination)
+    patterns = _patterns(exclude)
+    with closing(CollectionReceiver(local, remote, patterns, overwrite=overwrite, report=report)) as receiver:
+        present = [{"job": job, "tasks": tasks} for job, tasks in receiver.present().items()]
+        with closing(open_session("collect", {"path": remote, "exclude": patterns, "present": present})) as session:
+            while session.result is None:
+                for frame in session.poll()[0]:
+                    receiver.take(frame)
     return receiver.result
 
 

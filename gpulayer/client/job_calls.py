@@ -5,6 +5,7 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -185,9 +186,14 @@ def cancel(self: Handle, force: bool) -> Call[CancelledJson]:
     return post(f"{job_path(self.id)}/cancel", {"force": True} if force else None)
 
 
-def rerun_document(self: Handle, failed: bool = False) -> Call[RerunJson]:
+def rerun_document(
+    self: Handle, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None
+) -> Call[RerunJson]:
     """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
-    return post(f"{job_path(self.id)}/rerun", {"failed": failed})
+    from gpulayer.client.requests import bundle_source
+
+    source = None if bundle is None else bundle_source(bundle)
+    return Call(method="POST", path=f"{job_path(self.id)}/rerun", body={"failed": failed}, read=document, bundle=source)
 
 
 def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[RestartedJson]:

@@ -29,6 +29,7 @@ from gpulayer.client.validation import (
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.gateway import HOLD_SECONDS, Policy
 from gpulayer.model.image import Pull
+from gpulayer.model.inputs import checked_dependencies
 from gpulayer.model.job import (
     LOST_AFTER_SECONDS,
     OPTIONS,
@@ -41,7 +42,6 @@ from gpulayer.model.job import (
     StopTarget,
     build_spec,
     checked_gpu_models,
-    checked_names,
     checked_volumes,
     derived_name,
 )
@@ -249,7 +249,8 @@ def service(
     - `weights` takes one or several of "hf://ORG/NAME" and local directories. The first is in $GPULAYER_WEIGHTS.
     - A relative `workdir` or `bundle` is resolved against the current directory.
     - `after` takes one or several batch jobs, or their names. The job starts when they have succeeded.
-    - `after_any` does the same, whatever their outcome.
+    - `after_any` does the same, whatever their outcome. With "NAME:PATH", either also copies that path of the job to
+      $GPULAYER_INPUTS.
     - With `stop_target="top"`, the stop signal goes to the job's program first, and to its children after it.
     - A `preemptible` job returns to the queue when a job of higher `priority` needs its resources.
     """
@@ -394,7 +395,7 @@ def _read(option: Option, key: str, value: Any) -> Any:
         case "models":
             return texts(key, value, "a name", '"meta-llama/Llama-3.1-8B"')
         case "names":
-            return checked_names(key, job_names(key, value))
+            return checked_dependencies(key, job_names(key, value))
         case "volumes":
             return checked_volumes(key, texts(key, value, "a name", '"models"'))
         case "secrets":

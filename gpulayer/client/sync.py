@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
     from gpulayer.client.session import Session
-    from gpulayer.model.session import Copied
+    from gpulayer.model.session import Collected, Copied
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, SubmittedJson
 
@@ -300,12 +300,12 @@ class Job:
         response = self._call(job_calls.cancel(self, force))
         return response if seconds is None else self.wait(seconds)
 
-    def rerun(self, failed: bool = False) -> Job:
+    def rerun(self, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None) -> Job:
         """Submit this ended job again, and return the new job. Raises Refused if it has not ended.
 
-        With `failed`, an array runs only the tasks that did not succeed.
+        With `failed`, an array runs only the tasks that did not succeed. `bundle` is a directory with new code.
         """
-        response = self.rerun_document(failed)
+        response = self.rerun_document(failed, bundle=bundle)
         calls.warn_if_blocked(response)
         return Job(self._client, response["id"], response["name"])
 
@@ -346,6 +346,24 @@ class Job:
         return copy_from(
             partial(open_session, self._client, self.id), path, destination, replica, attempt, exclude, overwrite
         )
+
+    def collect(
+        self,
+        path: str | os.PathLike[str],
+        destination: str | os.PathLike[str] = ".",
+        *,
+        exclude: str | Iterable[str] = (),
+        overwrite: bool = False,
+        on_progress: Callable[[int, int], None] | None = None,
+    ) -> Collected:
+        """Copy a file or directory of every task into `destination/INDEX/`, from its newest successful attempt.
+
+        Earlier runs of an array count too. Tasks that an earlier call has copied are skipped. Check `missing` in the
+        result: it lists the tasks that could not be copied. `on_progress` gets the numbers of done and of all tasks.
+        """
+        from gpulayer.client.hands_on import collect
+
+        return collect(partial(open_session, self._client, self.id), path, destination, exclude, overwrite, on_progress)
 
     def copy_to(
         self,

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from gpulayer.files.git_tree import tracked_paths
 from gpulayer.files.ignore_patterns import IgnorePatterns
 from gpulayer.files.text import refuse_wide_encoding
 from gpulayer.model.bundle import BUNDLE_BYTES_MAX, ENTRIES_MAX, PATH_BYTES_MAX, Entry, stays_inside
@@ -27,6 +28,7 @@ class _Rules(NamedTuple):
     base: str
     """The directory of the ignore file, with a trailing slash."""
     patterns: IgnorePatterns
+    is_of_git: bool
 
 
 def scan(directory: str, only: str | None = None) -> list[Entry]:
@@ -64,12 +66,18 @@ def excluded_part(directory: str, path: str) -> str | None:
     """Return the outermost part of a relative path that the bundle of `directory` excludes. Raises InvalidRequest."""
     current = root = os.path.realpath(directory)
     try:
-        rules = _inherited_rules(root)
+        rules, tracked, is_ignored = _inherited_rules(root), tracked_paths(root), False
         for name in Path(path).parts:
             rules = rules + _rules_in(os.path.join(current, ""))
             current = os.path.join(current, name)
-            if name == ".git" or is_environment(current) or _is_ignored(current + "/" * os.path.isdir(current), rules):
-                return os.path.relpath(current, root)
+            part, marked = os.path.relpath(current, root), current + "/" * os.path.isdir(current)
+            is_ignored = is_ignored or _is_ignored(marked, rules)
+            if (
+                name == ".git"
+                or is_environment(current)
+                or (is_ignored and not _is_spared(marked, part in tracked, rules))
+            ):
+                return part
     except OSError as error:
         raise unreadable(error) from error
     return None
@@ -82,22 +90,25 @@ def _single(root: str, path: str) -> Iterator[Entry]:
 
 
 def _walk(root: str, inherited: list[_Rules]) -> Iterator[Entry]:
-    unvisited = [("", inherited)]
+    unvisited = [("", inherited, False)]
+    tracked = tracked_paths(root)
     while unvisited:
-        prefix, rules = unvisited.pop()
+        prefix, rules, is_below_ignored = unvisited.pop()
         directory = os.path.join(root, prefix)
         with os.scandir(directory) as listing:
             children = sorted(listing, key=lambda child: child.name)
         rules = rules + _rules_in(directory)
         for child in children:
             path, is_directory = prefix + child.name, child.is_dir(follow_symlinks=False)
-            if child.name == ".git" or _is_ignored(child.path + "/" * is_directory, rules):
+            marked = child.path + "/" * is_directory
+            is_ignored = is_below_ignored or _is_ignored(marked, rules)
+            if child.name == ".git" or (is_ignored and not _is_spared(marked, path in tracked, rules)):
                 continue
             if child.is_dir() and is_environment(child.path):
                 continue
             _check_name(path)
             if is_directory:
-                unvisited.append((path + "/", rules))
+                unvisited.append((path + "/", rules, is_ignored))
                 yield Entry(path, "directory")
             elif child.is_symlink():
                 _check_name(target := os.readlink(child.path))
@@ -153,15 +164,20 @@ def _rules_in(directory: str) -> list[_Rules]:
                 raise refusal(f"{path} contains NUL bytes", "save all of it as UTF-8; PowerShell's >> appends UTF-16")
             text = content.decode("utf-8-sig", "surrogateescape").replace("\r\n", "\n").replace("\r", "\n")
             try:
-                found.append(_Rules(directory, IgnorePatterns(text)))
+                found.append(_Rules(directory, IgnorePatterns(text), name == ".gitignore"))
             except ValueError as error:
                 raise refusal(f"{path} has an invalid pattern: {error}", "fix or remove that line") from None
     return found
 
 
+def _is_spared(path: str, is_tracked: bool, rules: list[_Rules]) -> bool:
+    """Return whether an ignored path is shipped anyway: .gitignore does not apply to what Git tracks."""
+    return is_tracked and not _is_ignored(path, [each for each in rules if not each.is_of_git])
+
+
 def _is_ignored(path: str, rules: list[_Rules]) -> bool:
     """Apply the innermost ignore file that has a matching pattern, as Git does."""
-    for base, patterns in reversed(rules):
+    for base, patterns, _ in reversed(rules):
         if (verdict := patterns.excludes(path[len(base) :])) is not None:
             return verdict
     return os.path.basename(path) == _IGNORED_BY_DEFAULT

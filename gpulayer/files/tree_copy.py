@@ -50,7 +50,7 @@ def frames_of(source: str, name: str, *, may_grow: bool, exclude: Sequence[str] 
 
     Below the top, it skips virtual environments, entries that have vanished, and names or paths that match `exclude`.
     """
-    with _explained("read", source):
+    with explained("read", source):
         source = os.path.realpath(source)
         pending = [(source, name)]
         while pending:
@@ -150,7 +150,7 @@ class TreeReceiver:
         if not os.path.isdir(parent) or (must_be_directory and not self._is_into):
             missing = destination if must_be_directory else parent
             raise NotFound(f"the directory {missing!r} does not exist", hint="create it, or choose another destination")
-        with _explained("write", parent):
+        with explained("write", parent):
             self._staging = os.path.realpath(tempfile.mkdtemp(prefix=".gpulayer-copy-", dir=parent))
         self._tree = f"{self._staging}/tree"
         self._name = name
@@ -161,7 +161,7 @@ class TreeReceiver:
 
     def take(self, frame: Frame) -> bool:
         """Handle the next frame, and return whether the copy is complete and in place."""
-        with _explained("write", self._destination):
+        with explained("write", self._destination):
             if frame.kind == Kind.DATA:
                 if self._file is None or len(frame.payload) > self._left:
                     raise malformed("a file is longer than its stated size")
@@ -264,7 +264,8 @@ def _moves(source: str, target: str) -> Iterator[tuple[str, str]]:
 
 
 @contextmanager
-def _explained(action: str, path: str) -> Iterator[None]:
+def explained(action: str, path: str) -> Iterator[None]:
+    """Report a failure to read or write `path` as a GpulayerError."""
     try:
         yield
     except UnicodeEncodeError:

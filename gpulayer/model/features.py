@@ -37,6 +37,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=0, name="join secrets", formats=("JoinRequest.secret_proof", "JoinAccepted.secret_proof")),
     Feature(level=0, name="naming who made a change", formats=("LogEntry.by", "RequestHead.user")),
     Feature(level=0, name="image identity across engines", formats=("ImagePin.content",)),
+    Feature(level=0, name="cached setups", formats=("Order.owner",)),
     Feature(level=1, name="feature levels", formats=("ClusterState.feature_level",)),
     Feature(
         level=1,
@@ -180,6 +181,8 @@ FEATURES: tuple[Feature, ...] = (
     Feature(
         level=2, name="token counts", formats=("ClusterState.token_ledger", "CountTokens", "UseReport", "UseUpdate")
     ),
+    Feature(level=2, name="inputs from other jobs", formats=("JobSpec.inputs",)),
+    Feature(level=2, name="Git commits", formats=("JobSpec.git",)),
     Feature(level=2, name="task indices", formats=("JobSpec.indices",)),
     Feature(level=2, name="dependencies on any outcome", formats=("JobSpec.after_any",)),
     Feature(

@@ -38,6 +38,7 @@ from gpulayer.model.image import (
     is_reference,
     repository_of,
 )
+from gpulayer.model.inputs import Input
 from gpulayer.model.node import ACCELERATOR_KINDS
 from gpulayer.model.options import InvalidOption, Option, Setting, option, options_of
 from gpulayer.model.secret import checked_references, variable_of
@@ -740,7 +741,8 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         tuple[str, ...],
         option(
             "names",
-            "Start when this batch job has succeeded, and fail if it does not.",
+            "Start when this batch job has succeeded, and fail if it does not. NAME:PATH also copies that path of "
+            "it to $GPULAYER_INPUTS.",
             group="policy",
             updatable=False,
             in_place=True,
@@ -816,6 +818,10 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     """Sorted by variable."""
     secret_pins: tuple[tuple[str, int], ...] = ()
     """Not an option: each secret's name, with the index of this revision's version (core/cluster/secrets.py)."""
+    inputs: tuple[Input, ...] = ()
+    """Not an option: the paths that a request gave in `after` and `after_any`."""
+    git: str | None = None
+    """Not an option: the state of the bundle's directory (model/git.py)."""
     indices: Annotated[
         str | None,
         option(
@@ -831,7 +837,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         tuple[str, ...],
         option(
             "names",
-            "Start when this batch job has ended, whatever its outcome.",
+            "Start when this batch job has ended, whatever its outcome. Also takes NAME:PATH.",
             group="policy",
             updatable=False,
             in_place=True,

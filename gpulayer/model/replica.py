@@ -23,6 +23,7 @@ REASON_CODES: tuple[str, ...] = (
     "bad_command",
     "bad_workdir",
     "bundle_unavailable",
+    "inputs_unavailable",
     "secret_unavailable",
     "fetching",
     "weights_unavailable",

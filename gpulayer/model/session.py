@@ -37,6 +37,10 @@ class Kind(IntEnum):
     """JSON: `bytes` more have been consumed. With 0, it is a heartbeat."""
     END = 6
     """JSON: the result, or an `error` with its `status`."""
+    PLAN = 7
+    """JSON: the size of a collection (files/collection.py)."""
+    TASK = 8
+    """JSON: the task whose tree follows, or the `tasks` that have a `problem`."""
 
 
 class Frame(NamedTuple):
@@ -74,6 +78,32 @@ class Copied(TypedDict):
     """The first paths that were excluded, were virtual environments or had vanished."""
 
 
+class MissingTasks(TypedDict):
+    """Tasks that a collection lacks for the same reason."""
+
+    tasks: str
+    """Such as 3,10-12."""
+    reason: str
+
+
+class Collected(TypedDict):
+    """The result of collecting a path from every task."""
+
+    tasks: int
+    copied: int
+    present: int
+    """The tasks that an earlier call has copied."""
+    files: int
+    bytes: int
+    jobs: dict[str, str]
+    """By the id of each run: the tasks whose result it has, cut after 200 characters."""
+    missing: list[MissingTasks]
+
+
+def task_frame(tasks: str, *, job: str = "", problem: str = "", code: str = "") -> Frame:
+    return Frame.of(Kind.TASK, {"tasks": tasks, "job": job, "problem": problem, "code": code})
+
+
 class FrameReader:
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -84,7 +114,7 @@ class FrameReader:
         buffer += data
         while len(buffer) >= _HEADER.size:
             kind, length = _HEADER.unpack_from(buffer)
-            if kind > Kind.END or length > PAYLOAD_BYTES_MAX:
+            if kind > Kind.TASK or length > PAYLOAD_BYTES_MAX:
                 raise malformed(f"a frame has kind {kind} and {length} bytes")
             if len(buffer) < (end := _HEADER.size + length):
                 break

@@ -25,6 +25,7 @@ from gpulayer.api.components.replicas import LocalReplicas
 from gpulayer.api.http.application import make_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, serve
 from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.remote.inputs import provide_inputs
 from gpulayer.api.remote.usage_gaps import keep_filling_gaps
 from gpulayer.api.remote.weight_sets import needed_by
 from gpulayer.core.consensus.configuration import Config as LogConfig
@@ -125,6 +126,7 @@ class Daemon:
             self._own_events,
             nofile=nofile,
             provide_bundle=lambda digest, work: self.facade.bundles.provide(digest, work),
+            provide_inputs=lambda spec, directory: provide_inputs(self.facade, spec, directory),
             weights=self._weights,
             on_change=changes.notify,
             checkpoints=self._checkpoints,

@@ -9,6 +9,7 @@ from gpulayer.model import check, secret, weights
 from gpulayer.model.gateway import HOLD_SECONDS, MODEL_BYTES_MAX, MODELS_MAX
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.image import REFERENCE_CHARS_MAX, REFERENCE_PATTERN, VARIABLE_PATTERN
+from gpulayer.model.inputs import DEPENDENCIES_MAX, PATH_PATTERN
 from gpulayer.model.job import (
     GPU_MODEL_CHARS_MAX,
     GPU_MODELS_MAX,
@@ -243,7 +244,7 @@ def _accepted(option: Option) -> Json:
             name = text(pattern=_MODEL, maxLength=MODEL_BYTES_MAX)
             return {"anyOf": [name, array(name, maxItems=MODELS_MAX, uniqueItems=True), {"type": "null"}]}
         case "names":
-            return array(_NAME, maxItems=VOLUMES_MAX)
+            return array(text(pattern=f"^{NAME_PATTERN.pattern}(?::{PATH_PATTERN})?$"), maxItems=DEPENDENCIES_MAX)
         case "volumes":
             return array(text(pattern=f"^{NAME_PATTERN.pattern}(?::r[ow])?$"), maxItems=VOLUMES_MAX)
         case "secrets":

@@ -28,7 +28,7 @@ from gpulayer.wire.peer.messages import RequestHead
 log = structlog.get_logger()
 
 # The headers that handlers read. Authorization is never forwarded.
-REQUEST_HEADERS = ("accept", "content-type", "idempotency-key", "last-event-id")
+REQUEST_HEADERS = ("accept", "content-type", "gpulayer-git", "idempotency-key", "last-event-id")
 RESPONSE_HEADERS = frozenset(
     {
         *("allow", "cache-control", "content-length", "content-type", "location", "retry-after"),

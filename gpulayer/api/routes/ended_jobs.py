@@ -10,11 +10,14 @@ from gpulayer.api.http.access import not_own
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.routes.explain import resolved
-from gpulayer.api.routes.jobs import commit_job, new_job_id
+from gpulayer.api.routes.jobs import GIT_HEADERS, commit_job, new_job_id, with_git
+from gpulayer.api.routes.user_jobs import check_bundle
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
 from gpulayer.core.leader.core import FORGET_BATCH
-from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
+from gpulayer.core.views.dependencies import spec_of_rerun
+from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
+from gpulayer.model.bundle import Digest
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.owners import OWNER_PATTERN
@@ -25,6 +28,7 @@ from gpulayer.wire.api.schema import doc
 
 class RerunBody(Struct, frozen=True):
     failed: Annotated[bool, doc("For an array: run only the tasks that did not succeed.")] = False
+    bundle: Annotated[Digest | None, doc("The digest of an uploaded bundle that replaces the job's.")] = None
 
 
 class PruneBody(Struct, frozen=True):
@@ -51,7 +55,9 @@ class PruneBody(Struct, frozen=True):
     dry_run: Annotated[bool, doc("List the jobs without removing them.")] = False
 
 
-@operation("POST", "/v1/jobs/{job}/rerun", role="submit", users="own", status=201, errors=(404, 409, 507))
+@operation(
+    "POST", "/v1/jobs/{job}/rerun", role="submit", users="own", headers=GIT_HEADERS, status=201, errors=(404, 409, 507)
+)
 async def rerun(request: Request, body: RerunBody) -> RerunJson:
     """Submit an ended job again, as a new job with the same name, owner and specification."""
     node = node_of(request)
@@ -67,8 +73,12 @@ async def rerun(request: Request, body: RerunBody) -> RerunJson:
     if tasks and body.failed and not indices:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
     owner = job.owner or caller_of_request(request).name
-    after, after_any = (dependencies_of_rerun(state, job, ids, owner) for ids in (job.spec.after, job.spec.after_any))
-    spec = resolved(state, replace(job.spec, after=after, after_any=after_any), owner)
+    spec = resolved(state, spec_of_rerun(state, job, owner), owner)
+    if body.bundle is not None:
+        if spec.workdir is not None:
+            raise Refused(f"job {job.name} runs in a --workdir, so it cannot have a bundle", hint="omit --bundle")
+        spec = with_git(request, replace(spec, bundle=body.bundle))
+        await check_bundle(request, spec)
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
     document = await commit_job(node, command)
     return {**document, "rerun_of": job.id, "tasks": ranges.count(indices or spec.task_indices) or None}

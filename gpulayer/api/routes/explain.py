@@ -19,8 +19,9 @@ from gpulayer.core.placement.refusal import Preempting, Refusal, code_of, summar
 from gpulayer.core.placement.refusal import explain as explain_refusal
 from gpulayer.core.placement.score import describe_score, read
 from gpulayer.core.views.batches import history_of
+from gpulayer.core.views.dependencies import with_dependency_ids
 from gpulayer.core.views.job_status import ReplicaView
-from gpulayer.core.views.resolve import resolve_job, resolve_job_or_replica
+from gpulayer.core.views.resolve import resolve_job_or_replica
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
@@ -69,11 +70,7 @@ def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
     if not spec.dependencies:
         return spec
     try:
-        after, after_any = (
-            tuple(sorted({resolve_job(state, name, owner).id for name in names}))
-            for names in (spec.after, spec.after_any)
-        )
-        spec = replace(spec, after=after, after_any=after_any)
+        spec = with_dependency_ids(state, spec, owner)
     except (NotFound, InvalidRequest) as error:
         raise type(error)(f"after: {error.message}", hint=error.hint, field="after") from None
     if (obstacle := obstacle_to_wait(state, spec)) is not None:

@@ -45,6 +45,7 @@ from gpulayer.model.batch import COMPLETIONS_MAX
 from gpulayer.model.cluster import Job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.features import level_of
+from gpulayer.model.git import GIT_HEADER, GIT_PATTERN
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.owners import OWNER_PATTERN
@@ -96,6 +97,12 @@ _KEY = {
     "pattern": f"^{IDEMPOTENCY_KEY.pattern}$",
     "description": "Repeating a request with the same key within 24 hours creates no second job.",
 }
+GIT_HEADERS = {
+    GIT_HEADER: {
+        "type": "string",
+        "description": "The commit of the bundle's directory, with -dirty if its files differ. Ignored if malformed.",
+    }
+}
 _SUBMIT_RESPONSES = {
     200: Content(json=(DryRunJson, SubmittedJson), description="A dry run, or a replayed result."),
     201: Content(json=SubmittedJson, headers=("Location",), description="The job is committed."),
@@ -146,7 +153,7 @@ class StopBody(Struct, frozen=True):
     role="submit",
     users="all",
     raw_body="Specification",
-    headers={"Idempotency-Key": _KEY},
+    headers={"Idempotency-Key": _KEY, **GIT_HEADERS},
     responses=_SUBMIT_RESPONSES,
     errors=(404, 409, 507),
 )
@@ -174,7 +181,7 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
         spec = await with_pinned_weights(node, spec, caller.name)
     command = SubmitJob(
         job=new_job_id(),
-        spec=spec,
+        spec=with_git(request, spec),
         name_is_derived=asked.name_is_derived,
         idempotency_key=key,
         request_digest=asked.digest if key else "",
@@ -182,6 +189,14 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
     )
     document = await commit_job(node, command)
     return json_response(document, 200 if document["replayed"] else 201, {"Location": f"/v1/jobs/{document['id']}"})
+
+
+def with_git(request: Request, spec: JobSpec) -> JobSpec:
+    """Return the specification with the Git state of the request's bundle, if the cluster can store that."""
+    state = request.headers.get(GIT_HEADER, "")
+    is_stored = spec.bundle is not None and node_of(request).cluster.state.feature_level >= level_of("JobSpec.git")
+    git = state if is_stored and GIT_PATTERN.fullmatch(state) else None
+    return spec if git == spec.git else replace(spec, git=git)
 
 
 def new_job_id() -> JobId:

@@ -14,7 +14,7 @@ from gpulayer.api.http.request_context import node_of
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.weight_sets import with_pinned_weights
 from gpulayer.api.routes.explain import require_pinned_node
-from gpulayer.api.routes.jobs import warning_of
+from gpulayer.api.routes.jobs import GIT_HEADERS, warning_of, with_git
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
@@ -34,7 +34,9 @@ from gpulayer.wire.api.updates import Pace, RollbackBody, UpdateBody
 _History: TypeAlias = Annotated[list[ListedRevision], Meta(title="History")]
 
 
-@operation("POST", "/v1/jobs/{job}/update", role="submit", users="own", status=202, errors=(404, 409, 507))
+@operation(
+    "POST", "/v1/jobs/{job}/update", role="submit", users="own", headers=GIT_HEADERS, status=202, errors=(404, 409, 507)
+)
 async def update(request: Request, body: UpdateBody) -> UpdatedJson:
     """Start a rolling update of a service. If nothing differs, no revision is created.
 
@@ -56,10 +58,11 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
         hint = "for any other change, cancel it and submit it again"
         raise Refused(f"{job.name} is a batch job, so only {', '.join(BATCH_UPDATES)} can change", hint=hint)
     # A dependency concerns only the job's first start.
+    spec = replace(spec_from_json(document), after=job.spec.after, after_any=job.spec.after_any, inputs=job.spec.inputs)
     return await _updated(
         request,
         job,
-        replace(spec_from_json(document), after=job.spec.after, after_any=job.spec.after_any),
+        replace(spec, git=job.spec.git) if spec.bundle == job.spec.bundle else with_git(request, spec),
         body,
         revision=body.revision,
         renews=body.renew,

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
+
+from cyclopts import Parameter
 
 from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.commands.jobs import job_handle
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import JobName, Json, whole_job
 from gpulayer.cli.render import note, print_json, print_line, reason_sentence
+from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted, parse_duration
@@ -19,6 +22,7 @@ def job_rerun(
     /,
     *,
     failed: bool = False,
+    bundle: Annotated[str | None, Parameter(metavar="DIR")] = None,
     wait: str | None = None,
     detach: bool = False,
     json: Json = False,
@@ -30,6 +34,8 @@ def job_rerun(
     ----------
     failed
         Run only the tasks of an array that did not succeed. They keep their indices.
+    bundle
+        Run the code in this local directory instead of the job's bundle.
     wait
         Wait up to this long, such as 5m. On a timeout, exit with 124 and leave the job running.
     detach
@@ -39,7 +45,8 @@ def job_rerun(
     """
     whole_job(job, "rerun")
     wait_seconds, client = wait_limit(wait, detach or json), connection.client()
-    response = job_handle(client, job).rerun_document(failed)
+    client.on_upload = UploadPrinter()
+    response = job_handle(client, job).rerun_document(failed, bundle=bundle)
     what = (
         response["name"] if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of {response['name']}"
     )

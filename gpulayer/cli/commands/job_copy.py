@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
+import time
 from typing import Annotated
 
 from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, job_and_replica
+from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, print_json
+from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted
 
@@ -27,11 +30,14 @@ def job_cp(
     recursive: Annotated[bool, Parameter(name="-r", show=False)] = False,
     json: Json = False,
     connection: Connection = LOCAL,
-) -> None:
+) -> int:
     """Copy a file or a directory from or to a replica, also after the job has ended.
 
     One side is JOB[.N]:PATH, with PATH relative to the replica's working directory. If the destination is a directory,
     the source is copied into it, and DIR/. copies only a directory's contents. A copy that fails changes nothing.
+
+    'JOB.*:PATH' collects every task that has succeeded into DESTINATION/INDEX/, and exits with 1 if any is missing.
+    Repeat it to resume.
 
     Parameters
     ----------
@@ -53,6 +59,11 @@ def job_cp(
             "exactly one of the source and the destination must be JOB[.N]:PATH",
             hint="for example: gpulayer job cp train:model.pt .",
         )
+    if remote[1].endswith(".*"):
+        if attempt is not None or not remote_source:
+            raise InvalidRequest("JOB.* can only be a source, and takes no --attempt", hint="name one task: JOB.N")
+        job = connection.client().job(remote[1].removesuffix(".*"))
+        return _collect(job, remote[2] or ".", destination, exclude, overwrite=overwrite, json=json)
     (name, replica), path = job_and_replica(remote[1]), remote[2] or "."
     if attempt is not None and not remote_source:
         raise InvalidRequest("--attempt is only for copying from a replica", hint="remove it")
@@ -69,3 +80,29 @@ def job_cp(
         note(f"copied {counted(copied['files'], 'file')}, {copied['bytes']:,} bytes")
         if skipped := copied["skipped"]:
             note(f"skipped {', '.join(skipped[:5])}{' and more' if len(skipped) > 5 else ''}")
+    return 0
+
+
+def _collect(job: Job, path: str, destination: str, exclude: tuple[str, ...], *, overwrite: bool, json: bool) -> int:
+    bar, shown_at = ProgressBar(), time.monotonic()
+
+    def show(done: int, total: int) -> None:
+        nonlocal shown_at
+        if time.monotonic() - shown_at >= (0.2 if bar.is_terminal else 5.0):
+            shown_at, text = time.monotonic(), f"collected {done} of {counted(total, 'task')}"
+            if not bar.show(done / max(1, total), text):
+                note(text)
+
+    found = job.collect(path, destination, exclude=exclude, overwrite=overwrite, on_progress=show)
+    bar.clear()
+    if json:
+        print_json(found)
+        return int(bool(found["missing"]))
+    present = f"; {found['present']} already there" if found["present"] else ""
+    size = f"{counted(found['files'], 'file')}, {found['bytes']:,} bytes"
+    note(f"copied {found['copied']} of {counted(found['tasks'], 'task')} ({size}){present}")
+    for id, tasks in found["jobs"].items() if list(found["jobs"]) != [job.id] else ():
+        note(f"from {id}: {tasks}")
+    for each in found["missing"]:
+        note(f"missing {each['tasks']}: {each['reason']}")
+    return int(bool(found["missing"]))

@@ -179,6 +179,8 @@ def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()
     if image := found.get("image"):  # absent from a 0.1.0 daemon's response
         digest = f" ({image['digest'].rpartition('@')[2][:19]})" if image["digest"] else ""
         print_line(f"image: {image['reference'] + digest}")
+    if git := found.get("git"):
+        print_line(f"git: {git['commit'][:12]}{' (dirty)' * git['dirty']}")
     if found["command"]:
         print_line(f"command: {shlex.join(found['command'])}")
     ended_text = f", ended {ago(found['ended_at_utc'])} ago" if found["ended_at_utc"] else ""

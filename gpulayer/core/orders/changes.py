@@ -15,6 +15,7 @@ from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Assignment
+from gpulayer.model.setup_cache import is_cached
 from gpulayer.model.shared_map import differences
 
 # An allowance for field names, ids and devices. A plain order encodes to about 400 bytes.
@@ -56,6 +57,7 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
             outcome_known=known,
             next_image=job.next_image(copy),
             secrets=assigned_secrets(state, job, job.spec_of(copy.revision)),
+            owner=job.owner if is_cached(job.spec_of(copy.revision).setup) else "",
         )
         for copy in replica.copies
     ]

@@ -334,6 +334,8 @@ class Order(Struct, frozen=True, kw_only=True):
     """The image of the revision that will replace this instance, which the node pulls ahead."""
     secrets: tuple[AssignedSecret, ...] = ()
     """The encrypted values for `spec.secrets`."""
+    owner: str = ""
+    """Set only for a cached setup, whose key has it."""
 
 
 class OrdersChanged(Struct, frozen=True, kw_only=True):

@@ -37,6 +37,7 @@ from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.host.detect import detect_host
 from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.account_lookup import AccountSettings
+from gpulayer.runtime.process.attempt_context import ProvideInputs
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.data_dir import DataDir
 from gpulayer.runtime.storage.known_devices import KnownDevices
@@ -55,13 +56,15 @@ class ReplicaHost:
         *,
         nofile: tuple[int, int],
         provide_bundle: Callable[[str, Path | None], Awaitable[None]],
+        provide_inputs: ProvideInputs,
         weights: WeightFetcher,
         checkpoints: Restorer,
         on_change: Callable[[], None],
     ) -> None:
         """`nofile` is the open-files limit for replicas."""
         self._config, self._data, self._context, self._own_events = config, data, context, own_events
-        self._weights, self._checkpoints = weights, checkpoints
+        self._weights, self._provide_inputs = weights, provide_inputs
+        self._checkpoints = checkpoints
         self._nursery: trio.Nursery | None = None
         self._reports: list[LogReport] = []
         self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
@@ -139,6 +142,7 @@ class ReplicaHost:
             is_withdrawn=self._context.is_withdrawn,
             tethered=config.tethered,
             provide_bundle=provide_bundle,
+            provide_inputs=self._provide_inputs,
             weights=self._weights,
             checkpoints=self._checkpoints,
             engine=config.containers,

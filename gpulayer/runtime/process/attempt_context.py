@@ -15,7 +15,7 @@ from gpulayer.core.metrics.service_counts import CheckOutcome
 from gpulayer.core.replica.messages import Order, ReplicaEvent
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.model.job import GpuIds
+from gpulayer.model.job import GpuIds, JobSpec
 from gpulayer.model.replica import DeviceShare, Reason
 from gpulayer.model.weights import key_of
 from gpulayer.runtime.accelerators.devices import Devices
@@ -40,6 +40,14 @@ ProvideBundle: TypeAlias = Callable[[str, Path | None], Awaitable[None]]
 
 async def no_bundles(digest: str, work: Path | None) -> None:
     raise GpulayerError("this supervisor has no chunk store")
+
+
+ProvideInputs: TypeAlias = Callable[[JobSpec, Path], Awaitable[None]]
+"""Copies a job's inputs into a new directory. Raises GpulayerError."""
+
+
+async def no_inputs(spec: JobSpec, directory: Path) -> None:
+    raise GpulayerError("this supervisor cannot reach other jobs")
 
 
 @dataclass(slots=True)
@@ -72,6 +80,7 @@ class Services:
     report: Callable[[ImagePulled | ReplicaPrepared], None]
     count_check: Callable[[AttemptId, CheckOutcome], None]
     secret_keys: SecretKeys = field(default_factory=SecretKeys)
+    provide_inputs: ProvideInputs = no_inputs
     weights: WeightFetcher | None = None
     checkpoints: Restorer | None = None
     isolates_gpus: bool = False

@@ -16,6 +16,8 @@ from types import MappingProxyType
 
 from gpulayer.core.replica.gpu_ids import GpuNames, cuda_uuid
 from gpulayer.core.replica.messages import Order
+from gpulayer.model.git import git_variables
+from gpulayer.model.inputs import INPUTS_DIRECTORY
 from gpulayer.model.batch import MASTER_PORTS
 from gpulayer.model.replica import Assignment, Gang
 from gpulayer.model.units import MILLI
@@ -137,7 +139,9 @@ def run_environment(
     for name in spec.requirements.volume_names:
         if name in volumes:
             fixed[f"GPULAYER_VOLUME_{name.upper().replace('-', '_')}"] = volumes[name]
-    fixed |= variables_of(weights)
+    fixed |= variables_of(weights) | git_variables(spec.git)
+    if spec.inputs:
+        fixed["GPULAYER_INPUTS"] = f"{sandbox}/work/{INPUTS_DIRECTORY}"
     if port is not None:
         convenient["HOST"] = host
         fixed["PORT"] = str(port)

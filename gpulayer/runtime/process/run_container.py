@@ -32,6 +32,7 @@ from gpulayer.runtime.containers.commands import (
     streams_of_session,
 )
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.run_setup import cache_directories
 from gpulayer.runtime.process.shim_link import Json
 from gpulayer.shim.account import Account
 from gpulayer.shim.containers import EXEC_VARIABLE, Mark, name_of_run
@@ -132,6 +133,7 @@ class RunContainer:
             path: Mount(os.path.realpath(path), path, is_read_only=True)
             for path in context.weight_directories(self._order)
         }
+        mounts |= {path: Mount(os.path.realpath(path), path) for path in cache_directories(context, self._order)}
         nvidia, files = [], dict[str, None]()
         for share in context.shares:
             if (device := inventory.device(share.uuid)) is not None and device.kind == "cuda":

@@ -34,7 +34,9 @@ from gpulayer.runtime.process.run_confinement import confinement
 from gpulayer.runtime.process.run_container import RunContainer, check_volumes, open_to_any_user, write_group_file
 from gpulayer.runtime.process.run_gate import pass_gate
 from gpulayer.runtime.process.run_image import RunImage
+from gpulayer.runtime.process.run_inputs import place_inputs
 from gpulayer.runtime.process.run_notes import RunNotes
+from gpulayer.runtime.process.run_setup import cache_directories, prepare_setup, setup_line, with_cache
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.sandbox_account import hand_over
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimLink, ShimSilent, SpawnFailed
@@ -105,6 +107,10 @@ class RunStarter:
             if (gpus := self._gpu_names(order)).error is not None:
                 return gpus.error
             if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
+                return failure
+            if failure := await place_inputs(context, order.spec, effect.run):
+                return failure
+            if failure := await prepare_setup(context, effect, order, self.image.local.id if self.image.local else ""):
                 return failure
             if not effect.is_setup and (failure := await self._pass_gate(effect.run, order)):
                 if failure.code not in REFUSALS:
@@ -191,7 +197,7 @@ class RunStarter:
         return await self._context.until_stopped(run, partial(self.image.provide, order), "its image was being pulled")
 
     def _command(self, run: Run, order: Order, shim_pid: int, *, is_setup: bool) -> Json:
-        argv = ["/bin/sh", "-c", order.spec.setup or ""] if is_setup else list(order.spec.argv)
+        argv = ["/bin/sh", "-c", setup_line(self._context, order)] if is_setup else list(order.spec.argv)
         if (container := self.container(run, order, shim_pid)) is not None:
             assert self.image.local is not None
             return container.start_request(argv, self.image.local)
@@ -202,7 +208,8 @@ class RunStarter:
         context = self._context
         if (account := context.runs_as.account) is None:
             return {}
-        shared = {"shared": context.content["weights"]} if "weights" in context.content else {}
+        paths = [*context.content.get("weights", ()), *cache_directories(context, self._services.order(context.id))]
+        shared = {"shared": paths} if paths else {}
         return {"account": account._asdict(), "sandbox": str(context.directory), **shared}
 
     def container(self, run: Run, order: Order, shim_pid: int) -> RunContainer | None:
@@ -402,7 +409,7 @@ class RunStarter:
 
     def environment(self, run: Run, order: Order) -> dict[str, str]:
         engine = self._services.images.engine
-        return run_environment(
+        env = run_environment(
             order,
             base=self._services.base_env,
             has_own_user=order.spec.image is not None and not (engine and engine.uid and engine.kind == "docker"),
@@ -419,6 +426,7 @@ class RunStarter:
             gpus=run.gpus or self._gpu_names(order),
             interface=None if order.assignment.gang is None else gang_interface(self._services.advertise),
         )
+        return with_cache(self._context, order, env)
 
     def _gpu_names(self, order: Order) -> GpuNames:
         services, shares = self._services, self._context.shares

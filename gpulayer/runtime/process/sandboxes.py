@@ -36,6 +36,7 @@ from gpulayer.model.replica import SandboxState
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
 from gpulayer.runtime.process.sandbox_account import account_in, hand_over
 from gpulayer.runtime.storage.removal import remove_tree, usage_below
+from gpulayer.runtime.storage.setup_cache import SetupCache
 from gpulayer.shim import linux, notes
 from gpulayer.shim.account import Account, parse_account
 
@@ -76,6 +77,7 @@ class Sandboxes:
     def __init__(self, data_dir: Path) -> None:
         self.root = data_dir / "sandboxes"
         self.reused = ReusedDirectories(self.root)
+        self.setups = SetupCache(self.root)
         self.states: dict[AttemptId, SandboxState] = {}
         """Whether each attempt with --reuse got a stopped sandbox's directory. Reading this does not block."""
         self._ended: dict[str, _Ended] = {}
@@ -146,6 +148,9 @@ class Sandboxes:
 
     def attempts(self) -> list[AttemptId]:
         return sorted(attempt for _, attempt in self._listed())
+
+    def attempts_of(self, jobs: Container[str]) -> list[AttemptId]:
+        return [attempt for _, attempt in self._listed(lambda name: name.partition(".")[0] in jobs)]
 
     def unfinished(self, replicas: Iterable[ReplicaId]) -> list[AttemptId]:
         """Return the attempts of `replicas`, and those whose shim is alive or died without cleaning up.
@@ -288,6 +293,11 @@ class Sandboxes:
             return self.path(attempt).stat().st_mtime
         except OSError:
             return 0.0
+
+
+def has_exited_well(run: notes.RunRecord) -> bool:
+    """Return whether the run has exited with 0 without being stopped."""
+    return run.exit is not None and (run.exit.get("code"), run.exit.get("ended_by")) == (0, "itself")
 
 
 def revision_in(sandbox: Path) -> int | None:

@@ -52,7 +52,7 @@ from gpulayer.runtime.process.abandoned_shims import abandoned_shims
 from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.runtime.process.adoption import OnDisk, found_dead_run, found_run
 from gpulayer.runtime.process.attempt import AttemptShell
-from gpulayer.runtime.process.attempt_context import ProvideBundle, Services, no_bundles
+from gpulayer.runtime.process.attempt_context import ProvideBundle, ProvideInputs, Services, no_bundles, no_inputs
 from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.ports import Ports
@@ -121,6 +121,7 @@ class Supervisor:
         is_withdrawn: Callable[[AttemptId], bool] = lambda _: False,
         tethered: bool = False,
         provide_bundle: ProvideBundle = no_bundles,
+        provide_inputs: ProvideInputs = no_inputs,
         weights: WeightFetcher | None = None,
         checkpoints: Restorer | None = None,
         engine: EngineSettings = NO_ENGINE,
@@ -185,6 +186,7 @@ class Supervisor:
             nofile=nofile,
             boot_id=linux.boot_id(),
             provide_bundle=provide_bundle,
+            provide_inputs=provide_inputs,
             weights=weights,
             checkpoints=checkpoints,
             images=self.images,
@@ -265,6 +267,10 @@ class Supervisor:
                 *self.accounts.warnings,
             )
         return self.accounts.warnings
+
+    @property
+    def sandboxes(self) -> Sandboxes:
+        return self._services.sandboxes
 
     def sandbox_path(self, attempt: AttemptId) -> Path:
         return self._services.sandboxes.path(attempt)
@@ -494,6 +500,8 @@ class Supervisor:
             prune = partial(self._services.sandboxes.prune, kept, measure_again=is_periodic)
             if removed := await trio.to_thread.run_sync(prune, abandon_on_cancel=True):
                 log.info("sandboxes.pruned", count=len(removed), attempts=list(map(str, removed[:PRUNED_LOGGED_MAX])))
+            live = [self.sandbox_path(attempt) for attempt in (*self._wanted(), *self._attempts)]
+            await trio.to_thread.run_sync(self.sandboxes.setups.prune, live, abandon_on_cancel=True)
 
 
 class _Union:

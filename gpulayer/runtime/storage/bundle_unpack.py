@@ -6,18 +6,21 @@ with an account cannot reach the tree until then, and gets its files because it 
 
 from __future__ import annotations
 
+import json
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from gpulayer.files.atomic import atomic_write
 from gpulayer.model.bundle import CHUNK_BYTES, Group, malformed
 from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.storage.removal import make_writable, remove_tree
 
 
 def unpack(store: ChunkStore, digest: str, work: Path, check_cancelled: Callable[[], None] = lambda: None) -> None:
-    """Raises ChunksMissing, InvalidRequest or OSError. Files in `work` that the bundle does not have are kept."""
+    """Raises ChunksMissing, InvalidRequest or OSError. Files in `work` that no bundle has brought are kept."""
     _, groups = store.manifest(digest)
     staged = work.with_name("bundle.new")
     remove_tree(staged)
@@ -30,9 +33,42 @@ def unpack(store: ChunkStore, digest: str, work: Path, check_cancelled: Callable
         if (owner := work.stat()).st_uid != os.geteuid():
             for group in groups:
                 _give_to(owner, group, staged)
+        if work.is_symlink():
+            _remove_earlier(work.resolve(), {e.path: e.kind == "directory" for group in groups for e in group.entries})
         _move_into(staged, work)
     finally:
         remove_tree(staged)
+
+
+def _remove_earlier(work: Path, paths: dict[str, bool]) -> None:
+    """Remove the previous bundle's entries that `paths` lacks from a reused directory, and record `paths` beside it.
+
+    The values tell whether a path is a directory. One that still has files of a job stays.
+    """
+    record = work.with_name("bundle.paths")
+    earlier: dict[str, bool] = {}
+    with suppress(FileNotFoundError, ValueError):
+        earlier = json.loads(record.read_bytes())
+    for path in sorted(earlier.keys() - paths.keys(), reverse=True):
+        *parents, name = path.split("/")
+        with suppress(OSError), ExitStack() as stack:
+            entry = _opened(stack, work, parents) / name
+            if earlier[path]:
+                remove_tree(_opened(stack, entry, ()) / "__pycache__")  # it would keep a deleted package importable
+                entry.rmdir()
+            else:
+                entry.unlink()
+    atomic_write(record, json.dumps(paths).encode())
+
+
+def _opened(stack: ExitStack, directory: Path, names: Iterable[str]) -> Path:
+    """Return a path to `directory/names…` that leads through no link, and is valid until the stack closes."""
+    for name in ("", *names):
+        make_writable(directory / name)
+        fd = os.open(directory / name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        stack.callback(os.close, fd)
+        directory = Path(f"/proc/self/fd/{fd}")
+    return directory
 
 
 def _contents(store: ChunkStore, group: Group, check_cancelled: Callable[[], None]) -> Iterator[memoryview]:

@@ -10,13 +10,13 @@ from msgspec import Struct
 
 from gpulayer.model import check
 from gpulayer.model.ids import checked_name
+from gpulayer.model.inputs import checked_dependencies, with_paths
 from gpulayer.model.job import (
     OPTIONS,
     JobKind,
     JobSpec,
     build_spec,
     checked_gpu_models,
-    checked_names,
     checked_volumes,
     derived_name,
 )
@@ -111,7 +111,7 @@ def _read(fields: Fields, option: Option) -> Any:
         case "models":
             return (fields.text(key),) if isinstance(fields.raw(key), str) else fields.texts(key)
         case "names":
-            return checked_names(key, fields.texts(key))
+            return checked_dependencies(key, fields.texts(key))
         case "volumes":
             return checked_volumes(key, fields.texts(key))
         case "secrets":
@@ -129,7 +129,10 @@ def _read(fields: Fields, option: Option) -> Any:
 
 def spec_to_json(spec: JobSpec) -> Json:
     """Return every key of a specification, as POST /v1/jobs takes it."""
-    return {"kind": spec.kind} | {each.json: _written(each, each.value_in(spec)) for each in OPTIONS.values()}
+    written = {each.json: _written(each, each.value_in(spec)) for each in OPTIONS.values()}
+    return (
+        {"kind": spec.kind} | written | {key: with_paths(written[key], spec.inputs) for key in ("after", "after_any")}
+    )
 
 
 def request_json(spec: JobSpec) -> Json:

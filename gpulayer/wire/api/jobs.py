@@ -19,6 +19,7 @@ from gpulayer.model.autoscaling import (
 )
 from gpulayer.model.check import CheckStage, status_to_json
 from gpulayer.model.cluster import Job
+from gpulayer.model.git import DIRTY
 from gpulayer.model.job import JobSpec
 from gpulayer.model.pool import expected_wait_seconds, max_wait_seconds
 from gpulayer.model.replica import DeviceShare, Exit, Reason, ReplicaState, SandboxState
@@ -231,6 +232,11 @@ class JobGateway(TypedDict):
     drain_timeout_seconds: float
 
 
+class JobGit(TypedDict):
+    commit: str
+    dirty: Annotated[bool, doc("Whether the bundle's directory had changed or untracked files.")]
+
+
 class JobImage(TypedDict):
     reference: str
     digest: Annotated[str | None, doc("What every replica of the revision runs; null until a node has the image.")]
@@ -244,6 +250,7 @@ class JobStatusJson(JobFields):
     ]
     command: Annotated[list[str], doc("Empty for a user who does not own the job, like all of its output.")]
     image: Annotated[JobImage | None, doc("null for a job that runs without a container.")]
+    git: Annotated[JobGit | None, doc("null unless the bundle came from a Git tree.")]
     on_replica_end: Literal["stop", "keep"]
     rollout: Annotated[RolloutSettings | None, doc("Set while an update is in progress.")]
     rolled_back: Annotated[RolledBack | None, doc("The failed revision, after an automatic rollback.")]
@@ -392,6 +399,7 @@ def full_status(
         "gateway": gateway_to_json(spec),
         "command": list(spec.argv),
         "image": None if spec.image is None else {"reference": spec.image, "digest": image_digest(spec)},
+        "git": None if spec.git is None else {"commit": spec.git.removesuffix(DIRTY), "dirty": DIRTY in spec.git},
         "on_replica_end": spec.on_replica_end,
         "rollout": None
         if rollout is None
@@ -428,7 +436,7 @@ def with_check_output(status: JobStatusJson) -> JobStatusJson:
 
 def without_private(status: JobStatusJson) -> JobStatusJson:
     """Remove the command and everything that the job has written."""
-    return {**status, "command": [], "replicas": [_without_output(each) for each in status["replicas"]]}
+    return {**status, "command": [], "git": None, "replicas": [_without_output(each) for each in status["replicas"]]}
 
 
 def _without_output(replica: ReplicaJson) -> ReplicaJson:

@@ -73,6 +73,7 @@ EXPECTED = {
     # An allowed caller learns that the replica is not running.
     **dict.fromkeys(("restart", "hold", "release", "forward_port"), Row(OWNERS, 409, {})),
     **dict.fromkeys(("download_files", "upload_files"), Row(OWNERS, 409, {"path": "."})),
+    "collect_results": Row(OWNERS, 409, {"path": "."}),  # the job is a service
     "exec_in_replica": Row(OWNERS, 409, {"command": ["true"]}),
     "list_secrets": Row(SUBMITTERS),
     "set_secret": change(SUBMITTERS, 200, {"value": "a value"}),

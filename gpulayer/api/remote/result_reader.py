@@ -1,0 +1,79 @@
+"""The process that reads one path from many sandboxes of this node, and writes the frames of files/collection.py.
+
+Standard input is the request in JSON. The sandbox of a job with an account is read by a child with that account, which
+sees no other sandbox.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from gpulayer.files.tree_copy import frames_of, inside, name_of
+from gpulayer.model.errors import GpulayerError, NotFound
+from gpulayer.model.session import Frame, task_frame
+from gpulayer.runtime.process.reused_directories import kept_in_place
+from gpulayer.runtime.process.sandbox_account import account_in, enter_sandbox
+
+
+def main(request: dict[str, Any]) -> None:
+    for name, workdir in request["sandboxes"]:
+        sandbox = Path(request["root"], name)
+        job, index, _ = name.split(".")
+        with ExitStack() as stack:
+            try:
+                has_account = account_in(sandbox) is not None
+                stack.enter_context(kept_in_place(sandbox / "work"))
+                os.stat(sandbox / "work")
+            except (OSError, ValueError):
+                _write(task_frame(index, problem="the directory has expired, or --reuse has passed it on"))
+                continue
+            arguments = index, job, workdir or str(sandbox / "work"), request
+            if not has_account:
+                _send(*arguments)
+                continue
+            sys.stdout.buffer.flush()
+            if not (child := os.fork()):
+                _send_as(sandbox, *arguments)
+            if os.waitpid(child, 0)[1]:
+                sys.exit(1)  # it may have written half of a frame
+    sys.stdout.buffer.flush()
+
+
+def _send_as(sandbox: Path, index: str, job: str, root: str, request: dict[str, Any]) -> None:
+    code = 1
+    try:
+        try:
+            enter_sandbox(sandbox)
+        except (OSError, ValueError) as error:
+            _write(task_frame(index, problem=f"cannot switch to the job's account: {error}"))
+        else:
+            _send(index, job, root, request)
+        sys.stdout.buffer.flush()
+        code = 0
+    finally:
+        os._exit(code)
+
+
+def _send(index: str, job: str, root: str, request: dict[str, Any]) -> None:
+    path = request["path"]
+    _write(task_frame(index, job=job))
+    try:
+        for frame in frames_of(inside(root, path), name_of(path), may_grow=True, exclude=request["exclude"]):
+            _write(frame)
+    except NotFound:
+        _write(task_frame(index, problem=f"{path!r} does not exist", code="no_path"))
+    except GpulayerError as error:
+        _write(task_frame(index, problem=error.message.replace(os.path.realpath(root), ".")))
+
+
+def _write(frame: Frame) -> None:
+    sys.stdout.buffer.write(frame.encoded())
+
+
+if __name__ == "__main__":
+    main(json.load(sys.stdin))

@@ -1,0 +1,110 @@
+"""Collect one path from every task of a batch job, and serve the other nodes' part of that (api/remote/results.py)."""
+
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.remote import results
+from gpulayer.api.sessions.duplex import Duplex, SessionResponse
+from gpulayer.core.results import RUNS_MAX
+from gpulayer.model import ranges
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.session import MEDIA_TYPE
+from gpulayer.runtime.process.sandboxes import attempt_id
+from gpulayer.wire.api.fields import Json, invalid
+from gpulayer.wire.api.schema import doc
+
+T = TypeVar("T")
+
+_INDICES = "^[0-9]{1,5}(?:-[0-9]{1,5})?(?:,[0-9]{1,5}(?:-[0-9]{1,5})?)*$"
+
+
+class PresentTasks(Struct, frozen=True):
+    job: Annotated[str, Meta(max_length=63)]
+    tasks: Annotated[str, Meta(pattern=_INDICES), doc("Ascending indices, such as 0-4,7.")]
+
+
+class CollectBody(Struct, frozen=True):
+    path: Annotated[str, Meta(max_length=4096), doc("Relative to each task's working directory.")]
+    exclude: Annotated[
+        tuple[Annotated[str, Meta(max_length=256)], ...],
+        Meta(min_length=0, max_length=64),
+        doc("Patterns of names or paths to skip."),
+    ] = ()
+    present: Annotated[
+        tuple[PresentTasks, ...],
+        Meta(min_length=0, max_length=RUNS_MAX),
+        doc("The tasks that the client already has, by the id of the job that they came from."),
+    ] = ()
+
+
+@operation(
+    "POST",
+    "/v1/jobs/{job}/collect",
+    role="submit",
+    users="own",
+    served_by="any_node",
+    is_duplex=True,
+    responses={200: Content(text=MEDIA_TYPE, description="The frames of a session.")},
+    errors=(404, 409),
+)
+async def collect_results(request: Request, body: CollectBody) -> Response:
+    """Copy a file or directory from the newest successful attempt of every task, across reruns."""
+    node, caller = node_of(request), caller_of_request(request)
+    plan = await results.find_plan(node, results.PlanRequest(request.path_params["job"], caller.name, caller.user))
+    if "\0" in body.path or ".." in body.path.split("/"):
+        raise invalid("path", "it leaves the working directory", "use a path below that directory")
+    present = {each.job: ranges.parsed(each.tasks) for each in body.present}
+
+    async def work(duplex: Duplex) -> Json:
+        emit: results.Emit = lambda frames: duplex.send(*frames)  # noqa: E731
+        await results.collect(node, plan, body.path, emit, exclude=body.exclude, present=present)
+        return {}
+
+    first = AttemptId(ReplicaId(plan.runs[0].job, 0), 1)
+    text = f"copied {body.path[:200]!r} from every task"
+    node.replicas.report_access(first, "replica.copied_from", text, by=caller.name, is_frequent=False)
+    return SessionResponse(work)
+
+
+@operation("POST", results.PLAN_PATH, role="peer", raw_body="internal")
+async def peer_result_plan(request: Request) -> Response:
+    """Return the run that has the result of each task."""
+    return _encoded(results.plan_here(node_of(request), _decoded(request, results.PlanRequest)))
+
+
+@operation("POST", results.LIST_PATH, role="peer", served_by="any_node", raw_body="internal")
+async def peer_result_list(request: Request) -> Response:
+    """List this node's sandboxes of some jobs."""
+    return _encoded(await results.list_here(node_of(request), _decoded(request, frozenset[JobId])))
+
+
+@operation("POST", results.READ_PATH, role="peer", served_by="any_node", raw_body="internal", is_duplex=True)
+async def peer_result_read(request: Request) -> Response:
+    """Send one path of some of this node's sandboxes."""
+    asked = _decoded(request, results.ReadRequest)
+    if not all(map(attempt_id, asked.sandboxes)):
+        raise InvalidRequest("malformed peer request: a name is not a sandbox", hint="upgrade the older node")
+
+    async def work(duplex: Duplex) -> Json:
+        await results.read_here(node_of(request), asked, lambda frames: duplex.send(*frames))
+        return {}
+
+    return SessionResponse(work)
+
+
+def _decoded(request: Request, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body_of(request), type=kind)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"malformed peer request: {error!s:.80}", hint="upgrade the older node") from error
+
+
+def _encoded(value: object) -> Response:
+    return Response(msgspec.json.encode(value), media_type="application/json")

@@ -1,0 +1,100 @@
+"""Decide which attempt holds the result of each task of a batch job, across its reruns. Pure.
+
+The replicated state says in which run a task succeeded, but keeps the node of only a few tasks. The nodes therefore
+list their sandboxes, and `choose` matches the two.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from msgspec import Struct
+
+from gpulayer.model import ranges
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.errors import Refused
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
+
+RUNS_MAX = 1000
+
+
+class Run(Struct, frozen=True, kw_only=True):
+    """One job, with the tasks whose result it provides."""
+
+    job: JobId
+    workdir: str | None
+    succeeded: ranges.Ranges
+    placed: dict[int, tuple[int, NodeId]]
+    """The last attempt and its node, where the state has them."""
+
+
+class Plan(Struct, frozen=True, kw_only=True):
+    name: str
+    is_single: bool
+    """The job has one replica, and is not an array."""
+    runs: tuple[Run, ...]
+    """Newest first."""
+    unsuccessful: ranges.Ranges
+    """The tasks that have succeeded in no run."""
+
+
+class Kept(Struct, frozen=True, array_like=True):
+    """A sandbox on a node."""
+
+    job: JobId
+    index: int
+    attempt: int
+    has_succeeded: bool
+
+
+class Source(Struct, frozen=True):
+    attempt: AttemptId
+    node: NodeId
+    workdir: str | None
+
+
+def plan_of(state: ClusterState, job: Job) -> Plan:
+    """Return the results of `job`, completed by earlier arrays with its owner and name. Raises Refused."""
+    if job.spec.kind != "batch":
+        raise Refused(f"{job.name} is a service, so it has no results", hint=f"copy from one replica: {job.name}.0")
+    earlier = [each for each in state.jobs.values() if _is_earlier_run(each, job)]
+    jobs = [job, *sorted(earlier, key=lambda each: -each.submitted_at_index)][:RUNS_MAX]
+    left = set(range(job.spec.replicas) if job.tasks is None else ())
+    for each in jobs:  # --indices adds to the array before it, whereas a whole array defines the tasks again
+        left.update(ranges.members(each.spec.task_indices))
+        if each.spec.indices is None:
+            break
+    runs = []
+    for each in jobs:
+        recorded = (*each.replicas, *(each.tasks.records if each.tasks else ()))
+        succeeded = {one.index for one in recorded if one.outcome is not None and one.outcome.result == "succeeded"}
+        succeeded = left & succeeded.union(ranges.members(each.tasks.succeeded if each.tasks else ()))
+        left -= succeeded
+        placed = {one.index: (one.shown_attempt, one.last_node) for one in recorded if one.last_node}
+        workdir = each.spec.workdir if each.spec.image is None else None
+        if succeeded or each is job:
+            runs.append(Run(job=each.id, workdir=workdir, succeeded=ranges.of(succeeded), placed=placed))
+    is_single = job.tasks is None and job.spec.replicas == 1
+    return Plan(name=job.name, is_single=is_single, runs=tuple(runs), unsuccessful=ranges.of(left))
+
+
+def _is_earlier_run(other: Job, job: Job) -> bool:
+    is_alike = (other.name, other.owner) == (job.name, job.owner) and None not in (other.tasks, job.tasks)
+    has_same_account = other.spec.requirements.user == job.spec.requirements.user
+    return is_alike and has_same_account and other.submitted_at_index < job.submitted_at_index
+
+
+def choose(plan: Plan, kept: Mapping[NodeId, Iterable[Kept]], *, any_outcome: bool) -> dict[int, Source]:
+    """Return the source of each task that has one. With `any_outcome`, that may be the newest run's failed attempt."""
+    runs, chosen = {run.job: run for run in plan.runs}, dict[int, Source]()
+    for node, sandboxes in kept.items():
+        for each in sandboxes:
+            run = runs[each.job]
+            if ranges.contains(run.succeeded, each.index):
+                last = run.placed.get(each.index)
+                is_wanted = each.has_succeeded if last is None else last == (each.attempt, node)
+            else:
+                is_wanted = any_outcome and run is plan.runs[0] and ranges.contains(plan.unsuccessful, each.index)
+            if is_wanted and (each.index not in chosen or chosen[each.index].attempt.attempt < each.attempt):
+                chosen[each.index] = Source(AttemptId(ReplicaId(each.job, each.index), each.attempt), node, run.workdir)
+    return chosen

@@ -1,0 +1,45 @@
+"""Resolve the jobs and paths in `after` and `after_any`. Pure."""
+
+from __future__ import annotations
+
+import posixpath
+
+from msgspec.structs import replace
+
+from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied
+from gpulayer.model.ids import JobId
+from gpulayer.model.inputs import Input
+from gpulayer.model.job import JobSpec
+
+
+def with_dependency_ids(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
+    """Replace each JOB[:PATH] with the job's id, and add the paths to `inputs`."""
+    inputs, ids = set(spec.inputs), {}
+    for text in spec.dependencies:
+        name, _, path = text.partition(":")
+        ids[text] = (job := resolve_job(state, name, owner)).id
+        if path:
+            inputs.add(Input(name=job.name, path=posixpath.normpath(path), job=job.id))
+    by_name: dict[str, JobId] = {}
+    for each in sorted(inputs):
+        if spec.requirements.user not in (None, state.jobs[each.job].spec.requirements.user):
+            message = f"after: the role user can read the files of its own jobs only, and {each.name} is not one"
+            raise PermissionDenied(message, hint="omit the path to wait for the job", field="after")
+        if by_name.setdefault(each.name, each.job) != each.job:
+            raise InvalidRequest(f"two jobs with paths are named {each.name}", hint="take files from one of them")
+    after, after_any = (tuple(sorted({ids[text] for text in texts})) for texts in (spec.after, spec.after_any))
+    return replace(spec, after=after, after_any=after_any, inputs=tuple(sorted(inputs)))
+
+
+def spec_of_rerun(state: ClusterState, job: Job, owner: str) -> JobSpec:
+    """Return the job's specification with the latest run of each dependency. Raises NotFound."""
+    after, after_any = (dependencies_of_rerun(state, job, ids, owner) for ids in (job.spec.after, job.spec.after_any))
+    inputs = []
+    for each in job.spec.inputs:
+        if not (latest := dependencies_of_rerun(state, job, (each.job,), owner)):
+            message = f"after: job {each.name} has been removed, so {each.path!r} cannot be copied from it"
+            raise NotFound(message, hint="submit both jobs again", field="after")
+        inputs.append(replace(each, job=JobId(latest[0])))
+    return replace(job.spec, after=after, after_any=after_any, inputs=tuple(inputs))

@@ -1,0 +1,157 @@
+"""Receive the trees of many tasks, each into its own directory. Blocks.
+
+The stream is a PLAN frame, and for each task a TASK frame followed by a tree (tree_copy.py). A TASK frame with a
+`problem` reports missing tasks instead, and abandons a tree that is incomplete.
+
+A task's directory appears when its tree is complete. The journal names it after that, so a copy that was interrupted
+never counts.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import chain
+
+from gpulayer.files.tree_copy import TreeReceiver, explained, name_of
+from gpulayer.model import ranges
+from gpulayer.model.errors import Refused
+from gpulayer.model.session import Collected, Frame, Kind, malformed
+
+JOURNAL = ".gpulayer-collected"
+_PARTIAL = ".gpulayer-partial"
+# Each task may have a reason of its own. Further reasons are merged.
+REASONS_MAX = 100
+
+
+class CollectionReceiver:
+    """Writes `path` of task N into `destination/N/`. Call `close`."""
+
+    def __init__(
+        self,
+        destination: str,
+        path: str,
+        exclude: Sequence[str] = (),
+        *,
+        overwrite: bool = False,
+        report: Callable[[int, int], None] | None = None,
+    ) -> None:
+        self._root, self._name, self._overwrite = destination, name_of(path), overwrite
+        self._report = report or (lambda done, total: None)
+        self._what = [os.path.normpath(path), sorted(exclude)]
+        self._tree: TreeReceiver | None = None
+        self._task, self._is_new = (0, ""), False
+        self._total = self._present = self._copied = self._files = self._bytes = 0
+        self._jobs: dict[str, str] = {}
+        self._missing: dict[str, list[ranges.Ranges]] = {}
+        self._earlier: dict[int, tuple[str, float]] = {}
+        """By task: the job that an earlier call copied it from, and when."""
+        with explained("write", destination):
+            os.makedirs(destination, exist_ok=True)
+            self._journal = open(f"{destination}/{JOURNAL}", "a+b", buffering=0)  # noqa: SIM115
+        try:
+            fcntl.flock(self._journal, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self._journal.close()
+            raise Refused(f"another copy is writing to {destination!r}", hint="wait for it to end") from None
+        except OSError:
+            pass  # some network file systems have no locks
+        self._journal.seek(0)
+        for line in self._journal.read().splitlines():
+            with suppress(ValueError, TypeError):
+                index, job, at_utc, name, what = json.loads(line)
+                if name == self._name:
+                    self._earlier[int(index)] = (str(job) if what == self._what else "", float(at_utc))
+
+    def present(self) -> dict[str, str]:
+        """Return the tasks that need no copy, by the job that they came from."""
+        found = defaultdict(list)
+        for index, (job, _) in self._earlier.items():
+            if job and not self._overwrite and os.path.lexists(f"{self._root}/{index}/{self._name}"):
+                found[job].append(index)
+        return {job: ranges.formatted(ranges.of(indices)) for job, indices in found.items()}
+
+    def take(self, frame: Frame) -> None:
+        with explained("write", self._root):
+            if frame.kind == Kind.PLAN:
+                self._total, self._present, self._jobs = frame.fields(tasks=int, present=int, jobs=dict)
+                self._report(self._present, self._total)
+            elif frame.kind == Kind.TASK:
+                self._begin(*frame.fields(tasks=str, job=str, problem=str))
+            elif self._tree is not None:
+                try:
+                    if self._tree.take(frame):
+                        self._commit(self._tree)
+                except Refused as error:
+                    self._begin(str(self._task[0]), "", f"{error.message}; {error.hint}")
+
+    def _begin(self, tasks: str, job: str, problem: str) -> None:
+        self._abandon()
+        try:
+            indices = ranges.parsed(tasks)
+            self._task = indices[0], job
+        except (ValueError, IndexError):
+            raise malformed(f"{tasks!r:.80} names no tasks") from None
+        if problem:
+            is_listed = problem in self._missing or len(self._missing) < REASONS_MAX
+            self._missing.setdefault(problem if is_listed else "further reasons", []).append(indices)
+            return
+        target = f"{self._root}/{indices[0]}"
+        self._is_new = not os.path.lexists(target) or self._is_unchanged_copy(indices[0])
+        if self._is_new:
+            shutil.rmtree(target := f"{self._root}/{_PARTIAL}", ignore_errors=True)
+            os.mkdir(target)
+        elif not os.path.isdir(target):
+            return self._begin(tasks, job, f"{target!r} exists, and is not a directory")
+        self._tree = TreeReceiver(target, name=self._name, protect="none" if self._overwrite else "newer")
+
+    def _is_unchanged_copy(self, index: int) -> bool:
+        """Return whether a task's tree is as an earlier call left it, so that a rerun's tree can replace all of it."""
+        target = f"{self._root}/{index}/{self._name}"
+        if index not in self._earlier or self._name == "." or not os.path.lexists(target):
+            return False
+        below = (f"{parent}/{name}" for parent, folders, files in os.walk(target) for name in (*folders, *files))
+        return all(os.lstat(each).st_ctime <= self._earlier[index][1] for each in chain([target], below))
+
+    def _commit(self, tree: TreeReceiver) -> None:
+        self._abandon()
+        (index, job), partial = self._task, f"{self._root}/{_PARTIAL}"
+        if self._is_new and os.path.lexists(target := f"{self._root}/{index}"):
+            os.rename(f"{target}/{self._name}", f"{partial}/{_PARTIAL}")
+            os.rename(f"{partial}/{self._name}", f"{target}/{self._name}")
+        elif self._is_new:
+            os.rename(partial, target)
+        self._journal.write(b"\n" + json.dumps([index, job, time.time(), self._name, self._what]).encode())
+        self._copied, self._files, self._bytes = self._copied + 1, self._files + tree.files, self._bytes + tree.size
+        self._report(self._present + self._copied, self._total)
+
+    def _abandon(self) -> None:
+        if self._tree is not None:
+            self._tree.close()
+            self._tree = None
+
+    def close(self) -> None:
+        self._abandon()
+        shutil.rmtree(f"{self._root}/{_PARTIAL}", ignore_errors=True)
+        self._journal.close()
+
+    @property
+    def result(self) -> Collected:
+        return {
+            "tasks": self._total,
+            "copied": self._copied,
+            "present": self._present,
+            "files": self._files,
+            "bytes": self._bytes,
+            "jobs": self._jobs,
+            "missing": [
+                {"tasks": ranges.formatted(ranges.joined(parts)), "reason": reason}
+                for reason, parts in self._missing.items()
+            ],
+        }

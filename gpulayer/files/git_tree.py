@@ -1,0 +1,46 @@
+"""Ask Git about a directory. Without Git, or outside a repository, nothing is tracked. Blocks."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+from gpulayer.model.git import DIRTY, GIT_PATTERN
+
+GIT_SECONDS_MAX = 30.0
+
+
+def tracked_paths(directory: str) -> set[str]:
+    """Return the relative paths of the tracked files below a directory, and of their parents."""
+    found: set[str] = set()
+    for path in (_git(directory, "ls-files", "-z", "--recurse-submodules") or "").split("\0"):
+        while path and path not in found:
+            found.add(path)
+            path = path.rpartition("/")[0]
+    return found
+
+
+def git_state(directory: str) -> str | None:
+    """Return the state as in model/git.py, or None unless a commit has files of this directory."""
+    if not _git(directory, "ls-tree", "HEAD", "."):
+        return None
+    commit = (_git(directory, "rev-parse", "HEAD") or "").strip()
+    changes = _git(directory, "status", "--porcelain", "--untracked-files=normal", "--", ".")
+    return commit + DIRTY * bool(changes) if changes is not None and GIT_PATTERN.fullmatch(commit) else None
+
+
+def _git(directory: str, *arguments: str) -> str | None:
+    root = Path(directory).resolve()
+    if not any(os.path.exists(each / ".git") for each in (root, *root.parents)):
+        return None
+    # In a Git hook, these name the hook's repository.
+    env = {key: value for key, value in os.environ.items() if key not in ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")}
+    command = ["git", "--no-optional-locks", "-c", "core.fsmonitor=", "-C", str(root), *arguments]
+    try:
+        done = subprocess.run(
+            command, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=GIT_SECONDS_MAX, check=True
+        )
+    except (OSError, subprocess.SubprocessError):
+        return None
+    return os.fsdecode(done.stdout)

@@ -1,0 +1,43 @@
+"""The files that a job takes from the jobs that it runs after, as in `--after train:model.pt`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.ids import JobId, checked_name
+
+DEPENDENCIES_MAX = 32
+# Below the sandbox's work/, which containers and accounts already see.
+INPUTS_DIRECTORY = ".gpulayer-inputs"
+_PART = r"(?:\.?[^./\x00-\x1f]|\.\.[^/\x00-\x1f])[^/\x00-\x1f]{0,127}"
+PATH_PATTERN = rf"(?:\.|(?:\./)?{_PART}(?:/{_PART}){{0,15}})/?"
+
+
+class Input(Struct, frozen=True, kw_only=True, order=True):
+    name: str
+    """The directory below $GPULAYER_INPUTS: the job's name when it was first given."""
+    path: str
+    job: JobId
+
+
+def checked_dependencies(key: str, given: Iterable[str]) -> tuple[str, ...]:
+    """Validate a request's JOB and JOB:PATH, and return them sorted and without duplicates."""
+    found = tuple(sorted(set(given)))
+    for each in found:
+        name, colon, path = each.partition(":")
+        checked_name(name, key)
+        if colon and (not re.fullmatch(PATH_PATTERN, path) or re.search("[\ud800-\udfff]", path)):
+            hint = "use a path inside that job's working directory, such as train:out"
+            raise InvalidRequest(f"{key}: the path {path!r:.80} is malformed", hint=hint)
+    if len(found) > DEPENDENCIES_MAX:
+        raise InvalidRequest(f"{key}: {len(found)} names are too many", hint=f"use at most {DEPENDENCIES_MAX}")
+    return found
+
+
+def with_paths(ids: Iterable[str], inputs: tuple[Input, ...]) -> list[str]:
+    """Return resolved dependencies as a request gives them."""
+    return [text for id in ids for text in [f"{id}:{each.path}" for each in inputs if each.job == id] or [id]]

@@ -1,0 +1,108 @@
+"""Run a setup that installs into $GPULAYER_SETUP_CACHE once per node, and skip it for later attempts with the same key.
+
+Such a setup starts in a directory that has only the lock files, and without the variables of its task. One that needs
+more than its key covers therefore fails at once, instead of giving another job a stale result.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from gpulayer.core.replica.messages import Order, StartRun
+from gpulayer.model.replica import Reason
+from gpulayer.model.setup_cache import CACHE_VARIABLE, is_cached
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.sandboxes import attempt_id, has_exited_well
+from gpulayer.runtime.storage.setup_cache import is_done, lock_files
+
+POLL_SECONDS = 0.2
+# After this long, an attempt stops waiting for another one's setup, and runs its own.
+WAIT_SECONDS_MAX = 1800.0
+_OF_THE_TASK = "GPULAYER_INDEX GPULAYER_REPLICA GPULAYER_INPUTS GPULAYER_GIT_COMMIT GPULAYER_GIT_DIRTY NODE_RANK"
+
+
+async def prepare_setup(context: AttemptContext, effect: StartRun, order: Order, image_id: str) -> Reason | None:
+    """Choose the attempt's build before its setup, and publish it before its command. Raises OSError."""
+    cache = context.services.sandboxes.setups
+    if not is_cached(order.spec.setup):
+        return None
+    if not effect.is_setup:
+        await trio.to_thread.run_sync(cache.finish, context.directory)
+        return None
+    files = await trio.to_thread.run_sync(lock_files, context.directory / "work")
+    spec, account = order.spec, context.runs_as.account
+    # Builds are not synced, so none is trusted after a reboot.
+    whose = order.owner, spec.requirements.user, account and account.uid, context.services.boot_id
+    what = spec.setup, image_id, spec.env, spec.secrets, spec.secret_pins, spec.requirements.weights, files
+    key = hashlib.sha256(repr((whose, what, sorted(context.services.node_env.items()))).encode()).hexdigest()[:32]
+    deadline, failed = trio.current_time() + WAIT_SECONDS_MAX, list[OSError]()
+
+    async def claim() -> Reason | None:
+        try:
+            while True:
+                is_building = partial(_is_building, context, trio.current_time() < deadline)
+                if build := await trio.to_thread.run_sync(cache.claim, key, context.directory, effect.run, is_building):
+                    await trio.to_thread.run_sync(_fill, context, build, files, spec.image is not None)
+                    return None
+                await trio.sleep(POLL_SECONDS)
+        except OSError as error:
+            failed.append(error)  # raised below, outside the nursery's exception group
+            return None
+
+    reason = await context.until_stopped(effect.run, claim, "it was waiting for the same setup of another replica")
+    if failed:
+        raise failed[0]
+    return reason
+
+
+def _is_building(context: AttemptContext, is_patient: bool, sandbox: str, run: int) -> bool:
+    attempt = attempt_id(sandbox)
+    if not is_patient or attempt is None or context.services.order(attempt) is None:
+        return False
+    runs = context.services.sandboxes.runs(attempt)
+    return not any(each.run == run and each.exit is not None and not has_exited_well(each) for each in runs)
+
+
+def _fill(context: AttemptContext, build: Path, files: dict[str, bytes], has_image: bool) -> None:
+    if is_done(build):
+        return
+    directories = [build / "files", build / "files/env", build / "files/source"]
+    for each in directories:
+        each.mkdir()
+    for name, content in files.items():
+        (directories[2] / name).write_bytes(content)
+    for path in (*(directories[2] / name for name in files), *directories):
+        if (account := context.runs_as.account) is not None:
+            os.chown(path, account.uid, account.gid)
+        elif has_image:  # its user is unknown here, and the build's directory keeps the host's users out
+            path.chmod(0o777)
+
+
+def cache_directories(context: AttemptContext, order: Order | None) -> list[str]:
+    """Return the directory that the attempt's account or container must see, if it has one."""
+    if order is None or not is_cached(order.spec.setup):
+        return []
+    build = context.services.sandboxes.setups.build_of(context.directory)
+    return [] if build is None else [str(build / "files")]
+
+
+def with_cache(context: AttemptContext, order: Order, env: dict[str, str]) -> dict[str, str]:
+    for directory in cache_directories(context, order):
+        env[CACHE_VARIABLE] = f"{directory}/env"
+        if order.spec.image is None:
+            env["PATH"] = f"{directory}/env/bin:{env['PATH']}"
+    return env
+
+
+def setup_line(context: AttemptContext, order: Order) -> str:
+    """Return the shell line of the setup's run."""
+    for directory in cache_directories(context, order):
+        if is_done(Path(directory).parent):
+            return "echo 'gpulayer: the setup is cached on this node' >&2"
+        return f'cd "${{{CACHE_VARIABLE}%/env}}/source" || exit; unset {_OF_THE_TASK}; {order.spec.setup}'
+    return order.spec.setup or ""

@@ -1,0 +1,38 @@
+"""The cache of setups has one builder per key, and stays within its bounds."""
+
+import time
+
+from gpulayer.runtime.storage.setup_cache import KEPT_SECONDS, SetupCache
+
+
+def sandboxes(root, count):
+    made = [root / f"j-a.{index}.1" for index in range(count)]
+    for each in made:
+        each.mkdir()
+    return made
+
+
+def test_a_build_is_awaited_while_it_runs_and_never_continued_after_its_builder_died(tmp_path):
+    cache, (first, second, third) = SetupCache(tmp_path), sandboxes(tmp_path, 3)
+    killed = cache.claim("key", first, 1, lambda *_: True)
+    assert cache.claim("key", second, 1, lambda *builder: builder == (first.name, 1)) is None
+    build = cache.claim("key", second, 1, lambda *_: False)
+    cache.finish(second)
+    assert killed != build == SetupCache(tmp_path).claim("key", third, 1, lambda *_: True)
+
+
+def test_pruning_removes_failed_surplus_and_expired_builds_unless_they_are_in_use(tmp_path):
+    cache, users = SetupCache(tmp_path), sandboxes(tmp_path, 3)
+    builds = [cache.claim(f"key{index}", each, 1, lambda *_: False) for index, each in enumerate(users)]
+    for each in users[1:]:
+        cache.finish(each)
+
+    def kept(live, seconds, **limits):
+        cache.prune(live, now_utc=time.time() + seconds, **limits)
+        return [each.exists() for each in builds]
+
+    assert kept([], 0, kept_count=0) == [True, True, True]
+    assert kept([], 3600) == [False, True, True]
+    assert kept([users[1]], 3600, kept_count=0) == [False, True, False]
+    assert kept([], KEPT_SECONDS + 1) == [False, False, False]
+    assert not list((tmp_path / "setups").iterdir())
