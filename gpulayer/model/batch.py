@@ -16,7 +16,8 @@ RETRIES_MAX = 100
 # MASTER_PORT is between the default range of $PORT and the kernel's ephemeral ports.
 MASTER_PORTS = range(30000, 32768)
 _RUN = r"[0-9]{1,5}(?:-[0-9]{1,5}(?::[1-9][0-9]{0,4})?)?"
-INDICES_PATTERN = rf"{_RUN}(?:,{_RUN}){{0,9999}}"
+INDICES_PATTERN = rf"{_RUN}(?:,{_RUN})*"
+_RUNS_MAX = 10_000
 _RELATED = (
     *("completions", "parallelism", "max_failures", "nodes", "replicas", "on_replica_end", "spread", "node"),
     *("indices", "checkpoint", "checkpoint_every_seconds", "workdir", "reuse", "interactive"),
@@ -29,6 +30,8 @@ def indices_of(text: str, option: Option) -> ranges.Ranges:
     if not re.fullmatch(INDICES_PATTERN, text):
         hint = f"use numbers below {COMPLETIONS_MAX} and ranges, such as {option.example}"
         raise InvalidOption(option, ": {value!r:.80} is malformed", hint=hint, value=text)
+    if text.count(",") >= _RUNS_MAX:
+        raise InvalidOption(option, f": the limit is {_RUNS_MAX} numbers and ranges", hint="split it into several jobs")
     chosen = bytearray(COMPLETIONS_MAX)
     for run in text.split(","):
         bounds, _, step = run.partition(":")

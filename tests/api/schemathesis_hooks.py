@@ -42,7 +42,7 @@ def before_call(context: schemathesis.HookContext, case: schemathesis.Case, kwar
     _name_replicas_that_are_there(case)
     if case.operation.label == "POST /v1/jobs" and isinstance(case.body, dict):
         _make_harmless(case.body)
-    if case.path.endswith(("/exec", "/forward", "/download", "/upload")) and isinstance(case.body, dict):
+    if case.path.endswith(("/exec", "/forward", "/download", "/upload", "/collect")) and isinstance(case.body, dict):
         _make_session_harmless(case.body)
     if case.path.endswith("/update") and isinstance(case.body, dict):
         _name_what_goes_with_the_job(case.body)

@@ -111,7 +111,8 @@ def test_a_dependent_job_and_its_rerun_get_the_paths_before_their_setup(hosts):
     expected = ["broken/log:why", "parts/0/b/out/n:b", "parts/0/out/n:0", "parts/1/b/out/n:b", "parts/1/out/n:1"]
     assert node.output(first["id"]) == expected, first
     assert node.output(rerun(node, "merge")["id"]) == expected
-    assert run(node, "true", after_any=["broken"])["state"] == "succeeded"
+    done = node.cli("submit", "--after-any", "broken", "--after", "parts:out/n", "--", "sh", "-c", INPUTS)
+    assert done.stdout.split() == ["parts/0/out/n:0", "parts/1/out/n:1"], done.stderr
     failed = run(node, "true", after=["parts:absent"])
     assert (failed["state"], failed["reason"]["code"]) == ("failed", "inputs_unavailable")
     for path in ("../x", "/etc", "", "a/../../b"):

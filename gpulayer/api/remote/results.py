@@ -144,7 +144,10 @@ async def collect(
     await emit([Frame.of(Kind.PLAN, {"tasks": total, "present": len(had), "jobs": jobs})])
     kept, silent = await _list_everywhere(node, frozenset(run.job for run in plan.runs))
     chosen = choose(plan, kept, any_outcome=any_outcome)
-    unsuccessful = (index for index in ranges.members(plan.unsuccessful) if index not in chosen)
+    if any_outcome:  # a failed task on a silent node is worth waiting for
+        placed = plan.runs[0].placed
+        wanted = {index: plan.runs[0] for index in placed if placed[index][1] in silent} | wanted
+    unsuccessful = (index for index in ranges.members(plan.unsuccessful) if index not in chosen and index not in wanted)
     await _report(emit, unsuccessful, "no attempt has succeeded", "unsuccessful")
     lost = defaultdict(list)
     for index in wanted.keys() - chosen.keys() - had:
