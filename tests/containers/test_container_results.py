@@ -5,7 +5,9 @@ import pytest
 pytestmark = pytest.mark.full
 
 
-def test_a_container_reads_the_results_of_another_and_skips_a_cached_setup(node, image):
+def test_a_container_reads_the_results_of_another_and_skips_a_cached_setup(site):
+    node = site.node()
+    image = node.engine.build("localhost/box:1")
     options = {"image": image, "setup": "echo $GPULAYER_RUN_ID >> $GPULAYER_SETUP_CACHE/runs"}
     node.batch(["sh", "-c", "cp $GPULAYER_SETUP_CACHE/runs ."], name="first", **options)
     script = 'test "$(cat $GPULAYER_INPUTS/first/runs)" = "$(cat $GPULAYER_SETUP_CACHE/runs)"'
