@@ -5,6 +5,8 @@
     run, container_run    one run: its main process, marker and exit note
     output      a run's pipes
     pre_stop    the command between a stop request and the stop signal
+    ordered_stop    the stop target `top`: a job's program first, and then its other processes
+    deadline    $GPULAYER_DEADLINE and its file
     requests    validation of attempt.json and of requests
     channel     the unix socket, carrying JSON lines
     launch      fork and exec, and the explanation of exec failures
@@ -15,5 +17,5 @@
     linux       constants and system calls that some Python builds lack
     tree        finding and killing process trees
 
-The daemon also imports tree, account, containers, linux, notes and the log modules.
+The daemon also imports tree, account, containers, deadline, linux, notes and the log modules.
 """

@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from gpulayer.shim import limits, linux, tree
 from gpulayer.shim.containers import Container
+from gpulayer.shim.ordered_stop import OrderedStop, is_running
 from gpulayer.shim.output import Shared
 from gpulayer.shim.run import LEFTOVER_GRACE_SECONDS_MAX, MESSAGE_CHARACTERS_MAX, Json, Run
 
@@ -29,6 +30,7 @@ class ContainerRun(Run):
         self._container = container
         self._response: Json | None = None
         """The reply to `start`, until the container runs."""
+        self._has_signalled_others = False
         self.output.on_stderr = container.note_stderr
 
     def _executed(self, response: Json) -> None:
@@ -36,10 +38,11 @@ class ContainerRun(Run):
 
     @property
     def poll_at(self) -> float | None:
-        return None if self._response is None else self._container.poll_at
+        return super().poll_at if self._response is None else self._container.poll_at
 
     def poll(self) -> None:
         """Reply to `start` if the container's command runs, and deliver a stop that has waited for it."""
+        super().poll()
         container = self._container
         if self._response is None or not container.poll():
             return
@@ -56,7 +59,7 @@ class ContainerRun(Run):
         except OSError:
             pass  # it has exited, or the kernel is old; the client's exit or the grace period ends the run
         if self.stop_signal:
-            container.send(self.stop_signal)
+            self._signal(self.stop_signal)
 
     def _send_response(self) -> None:
         response, self._response = self._response, None
@@ -69,14 +72,42 @@ class ContainerRun(Run):
 
     def send(self, number: int) -> None:
         if number not in (self.stop_signal, signal.SIGKILL):
-            self._container.send(number)
+            self._signal(number)
         self.stop_signal = number
+
+    def _signal(self, number: int) -> None:
+        """Signal the container's processes in the same order as those of a run without a container."""
+        container = self._container
+        if number == signal.SIGKILL or container.main is None or not is_running(container.main):
+            return
+        main = tree.process_stat(container.main.pid) or container.main  # its group may have changed
+        container.prepare_stop(number)
+        if self._stops_top_first(main):
+            self._begin_ordered(number).begin_with_programs(main)
+        else:
+            self._begin_ordered(number).begin_with_group(main, container.job_processes())
+        self._has_signalled_others = False
+
+    def _signal_others(self, stop: OrderedStop) -> bool:
+        left = self._container.job_processes()
+        # A shell that is still running may have started commands in its trap.
+        if not self._has_signalled_others or not self._is_command_running():
+            stop.send(left)
+        self._has_signalled_others = True
+        if not left:
+            self._container.resume()
+        return bool(left)
+
+    def _is_command_running(self) -> bool:
+        return self._container.main is not None and is_running(self._container.main)
 
     def outside_processes(self) -> list[tree.ProcessStat]:
         return self._container.processes()
 
     def kill_outside(self) -> float | None:
         """Kill the container. The first time, its engine's client gets time to report the exit."""
+        if not self._is_command_running() and self._container.resume():
+            return ENGINE_SECONDS_AFTER_KILL  # the init's exit kills the rest, and keeps the command's exit code
         was_killed = self._container.was_killed
         self._container.kill()
         return ENGINE_SECONDS_AFTER_KILL if self._container.was_killed and not was_killed else None
@@ -107,7 +138,7 @@ class ContainerRun(Run):
     def stop_leftovers(self, alive: list[tree.ProcessStat], *, is_stopping: bool) -> float | None:
         """Stop the container if it outlives its client. The engine's helpers are not signalled, as they clean up."""
         if not self.stop_signal:
-            self._container.send(self._shared.attempt.stop_signal)
+            self._signal(self._shared.attempt.stop_signal)
         return LEFTOVER_GRACE_SECONDS_MAX
 
     def close(self) -> None:

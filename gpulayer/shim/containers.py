@@ -95,6 +95,7 @@ class Container:
         self.poll_at: float | None = self._began
         """When to call `poll` next, by the monotonic clock."""
         self.was_killed = False
+        self._is_paused = False
 
     def poll(self) -> bool:
         """Look for the container, and return whether its command has been executed."""
@@ -120,17 +121,21 @@ class Container:
         """Return the first process and its descendants, breadth first."""
         return [self.first, *tree.descendants(self.first.pid)] if self.first is not None and self.is_alive() else []
 
-    def send(self, number: int) -> None:
-        """Signal the command and its process group, like a run without a container."""
-        main = None if self.main is None else tree.process_stat(self.main.pid)
-        processes = self.processes()
-        group = [stat for stat in processes[self._has_init :] if main is not None and stat.pgrp == main.pgrp]
-        # The kernel drops the signals that pid 1 does not handle, which would waste the whole grace period.
-        if group and not self._has_init and not any(_handles(stat.pid, number) for stat in processes):
-            self.kill()
-        for stat in group:
-            tree.signal_process(stat, number)
-            tree.signal_process(stat, signal.SIGCONT)
+    def job_processes(self) -> list[ProcessStat]:
+        """Return the live processes other than the init, breadth first."""
+        return [stat for stat in self.processes()[self._has_init :] if not stat.is_zombie]
+
+    def prepare_stop(self, number: int) -> None:
+        """Pause the init, which would end the container with the command and leave the others no grace period."""
+        if self._has_init and self.first is not None:
+            self._is_paused = tree.signal_process(self.first, signal.SIGSTOP)
+        elif not any(_handles(stat.pid, number) for stat in self.processes()):
+            self.kill()  # the kernel drops the signals that pid 1 does not handle
+
+    def resume(self) -> bool:
+        """Let a paused init exit with the command's code. Return whether it was paused."""
+        was_paused, self._is_paused = self._is_paused, False
+        return was_paused and self.first is not None and tree.signal_process(self.first, signal.SIGCONT)
 
     def kill(self) -> None:
         if self.first is not None and tree.signal_process(self.first, signal.SIGKILL):

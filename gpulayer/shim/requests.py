@@ -45,6 +45,7 @@ class Attempt(NamedTuple):
     limits: tuple[Group, ...]
     denied_devices: tuple[DeviceRange, ...]
     has_private_shm: bool
+    stops_top_first: bool
 
 
 class PreStopCommand(NamedTuple):
@@ -83,6 +84,7 @@ def _attempt(content: Json) -> Attempt:
         limits=limits.parse(content.get("limits", ())),
         denied_devices=device_filter.parse(content.get("denied_devices", ())),
         has_private_shm=content.get("private_shm") is True,
+        stops_top_first=content.get("stop_target") == "top",
     )
 
 

@@ -10,8 +10,9 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from gpulayer.shim import launch, limits, linux, log_format, notes, shared_memory, tree
+from gpulayer.shim import launch, limits, linux, log_format, notes, ordered_stop, shared_memory, tree
 from gpulayer.shim.channel import failure
+from gpulayer.shim.ordered_stop import OrderedStop
 from gpulayer.shim.output import Output, Shared
 from gpulayer.shim.pre_stop import PreStop
 from gpulayer.shim.requests import PreStopCommand
@@ -46,6 +47,8 @@ class Run:
         self.stopping: str | None = None
         self.stop_signal = 0
         """0 until the stop signal has been sent."""
+        self._ordered: OrderedStop | None = None
+        self._stop_poll_at: float | None = None
         self.pre_stop_command: PreStopCommand | None = None
         self.pre_stop: PreStop | None = None
         self.has_exited = False
@@ -106,21 +109,41 @@ class Run:
     @property
     def poll_at(self) -> float | None:
         """The monotonic time at which to call `poll`."""
-        return None
+        return self._stop_poll_at
 
     def poll(self) -> None:
-        """Check whether a command that the main process starts indirectly has been executed."""
+        """Continue an ordered stop."""
+        if self._ordered is not None and self._stop_poll_at is not None:
+            is_waiting = self._ordered.is_waiting() or self._signal_others(self._ordered)
+            self._stop_poll_at = time.monotonic() + ordered_stop.POLL_SECONDS if is_waiting else None
+
+    def _signal_others(self, stop: OrderedStop) -> bool:
+        """Take the second step of an ordered stop. Return whether to poll again."""
+        stop.send(tree.descendants(os.getpid()))
+        return False
+
+    def _begin_ordered(self, number: int) -> OrderedStop:
+        self._ordered, self._stop_poll_at = OrderedStop(number), time.monotonic()
+        return self._ordered
+
+    def _stops_top_first(self, main: tree.ProcessStat) -> bool:
+        return self._shared.attempt.stops_top_first
 
     # --- stopping ---
 
     def send(self, number: int) -> None:
         """Signal the main process and its original group once each, then send SIGCONT in case they are stopped.
 
-        The process is an unreaped child, so neither id can have been reused.
+        The process is an unreaped child, so neither id can have been reused. The stop target `top` begins an
+        ordered stop instead.
         """
         if self.stop_signal == number:
             return
         self.stop_signal = number
+        main = tree.process_stat(self.pid)
+        if number != signal.SIGKILL and main is not None and self._stops_top_first(main):
+            self._begin_ordered(number).begin_with_programs(main)
+            return
         for each in (number, signal.SIGCONT):
             is_in_group = False
             try:
@@ -162,6 +185,9 @@ class Run:
     def stop_leftovers(self, alive: list[tree.ProcessStat], *, is_stopping: bool) -> float | None:
         """Signal what the main process has left. Return the seconds until SIGKILL, or None for no new deadline."""
         if not alive:
+            return None
+        if self._ordered is not None:
+            self._ordered.send(alive)
             return None
         attempt = self._shared.attempt
         # During a stop, the main process's group already got the signal, and a second one may force an exit.

@@ -25,7 +25,7 @@ import time
 from functools import partial
 from typing import Any, TypeAlias
 
-from gpulayer.shim import launch, limits, linux, log_format, notes, pre_stop, requests, tree
+from gpulayer.shim import deadline, launch, limits, linux, log_format, notes, pre_stop, requests, tree
 from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, listen
 from gpulayer.shim.container_run import ContainerRun
 from gpulayer.shim.log_writer import LogWriter
@@ -93,7 +93,7 @@ class Shim:
     ) -> None:
         self._version = version
         self._pid = os.getpid()
-        self._directory_fd = directory_fd
+        self._directory, self._directory_fd = directory, directory_fd
         self._lock_fd = lock_fd
         self._attempt = requests.read_attempt(self._directory_fd, directory)
         self._tether_fd = tether_fd
@@ -276,6 +276,8 @@ class Shim:
                     return {"ok": True}
                 case "lease":
                     return self._renew_lease(request)
+                case "timeout":
+                    return self._change_timeout(request)
                 case "hold":
                     return self._hold(connection, request)
                 case "held":
@@ -314,6 +316,7 @@ class Shim:
             "gone": not self._owes_gone,
             "pids": [_shown(stat) for stat in self._tree()],
             "held": sorted(self._held),
+            "timeout_seconds": self._timeout_seconds,
             "lease_until_boottime": self._lease_until_boottime,
             "logs": {"lost_bytes": self._log.lost_bytes, "lost_lines": self._log.lost_lines},
         }
@@ -355,6 +358,12 @@ class Shim:
         run.pre_stop_command, run.is_last = pre_stop_command, request.get("is_last") is True
         self._last_run, self._last_exit, self._run = number, None, run
         self._log.note(log_format.RUN_STARTED, number, json.dumps(_started_for_log(marker)))
+        if self._timeout_seconds is not None:
+            try:
+                at = marker["attempt_started_boottime"] + self._timeout_seconds
+                command = deadline.announce(command, self._directory, at)
+            except OSError as error:
+                run.output.note(f"warning: cannot write the deadline file: {error.strerror}")
         try:
             run.execute(command)
         except OSError as error:
@@ -455,6 +464,18 @@ class Shim:
         until = request.get("until_boottime")
         self._lease_until_boottime = None if until is None else requests.seconds(request, "until_boottime")
         self._set_timer()
+        return {"ok": True}
+
+    def _change_timeout(self, request: Json) -> Json:
+        """Replace the timeout, which still counts from the first start. Null removes it."""
+        is_removed = request.get("timeout_seconds", 0) is None
+        self._timeout_seconds = None if is_removed else requests.seconds(request, "timeout_seconds")
+        self._set_timer()
+        try:
+            deadline.publish(self._directory, self._deadline_boottime())
+        except OSError as error:
+            text = f"warning: cannot write the deadline file: {error.strerror}"
+            self._log.note(log_format.SUPERVISOR, self._last_run, text)
         return {"ok": True}
 
     def _hold(self, connection: Connection, request: Json) -> Json:

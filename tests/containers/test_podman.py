@@ -6,6 +6,7 @@ import pytest
 
 from tests.containers.engines import SERVE, get
 from tests.containers.test_job_accounts import start_host
+from tests.containers.test_stops import stopped
 from tests.integration.daemon import wait_for
 from tests.integration.leaks import FINGERPRINT, command_lines, files_below, fingerprint, holding
 
@@ -32,6 +33,15 @@ def test_a_container_reads_its_owners_weights(host, tmp_path):
     script = 'cd $GPULAYER_WEIGHTS; cat part; touch new 2>/dev/null || echo " only"'
     done = host.alice.cli("submit", "--image", IMAGE, "--weights", str(tmp_path), "--", "sh", "-c", script)
     assert done.stdout == "heavy only\n", done.stderr
+
+
+def test_the_child_of_a_wrapper_script_saves_and_reads_its_deadline(host):
+    """The wrapper died at once, and the kernel then killed the whole container."""
+    assert "saved" in stopped(host.daemon, IMAGE, 'sh -c "$SAVER"; true', stop_grace_seconds=600)[1]
+    for spec in ({"image": IMAGE}, {}):
+        script = "echo $GPULAYER_DEADLINE; cat $GPULAYER_DEADLINE_FILE; ! touch $GPULAYER_DEADLINE_FILE 2>/dev/null"
+        first, second = host.alice.run(script, timeout_seconds=3600, **spec)
+        assert int(first) == int(second)
 
 
 def test_a_service_in_a_container_is_served_entered_and_removed(host):

@@ -27,6 +27,7 @@ from gpulayer.runtime.process.attempt_context import AttemptContext, Services
 from gpulayer.runtime.process.run_confinement import confinement_in
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_starter import RunStarter
+from gpulayer.runtime.process.run_timeout import RunTimeout
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.session_command import KEEPER_SECONDS_MAX, Surroundings
 from gpulayer.runtime.process.shim_connection import QUIT_SECONDS_MAX, RECONNECT_PAUSE_SECONDS, UNREACHABLE_SECONDS_MAX
@@ -50,6 +51,7 @@ class AttemptShell:
         self._tracker = RunTracker(self._context, lambda text: self.enqueue(Note(text=text), None))
         self._connection = self._tracker.connection
         self._starter = RunStarter(self._context, self._tracker, self._notes)
+        self._timeout = RunTimeout(self._context, self._connection, self._notes)
         self._running = trio.Event()
         self._checker: Checker | None = None
         self._accepts_sessions = True
@@ -77,6 +79,7 @@ class AttemptShell:
                             await self._end_sessions()
                             await self._starter.start(effect, order)
                             self._accepts_sessions = True
+                            self._timeout.send_soon()
                             if order is not None and order.spec.image is not None and order.spec.secrets:
                                 self._services.images.remove_unused_secrets()  # those of the previous run
                         case messages.SetHold():
@@ -215,6 +218,10 @@ class AttemptShell:
         if link is not None:
             self._context.start_soon(self._warn_on_failure, "shim.locks_not_shared", partial(locks.share, link))
 
+    def set_timeout(self, seconds: float | None) -> None:
+        """Move the deadline, which counts from the first start. Repeating the current value costs nothing."""
+        self._timeout.set(seconds)
+
     def renew_lease(self) -> None:
         length, link = self._context.content.get("stop_after_seconds"), self._connection.link
         if isinstance(length, int | float) and link is not None:
@@ -238,6 +245,7 @@ class AttemptShell:
         context, connection, devices = self._context, self._connection, self._services.devices
         context.content, context.cgroup = disk.content, disk.cgroup
         context.runs_as.restore(disk.content)
+        self._timeout.send_soon()
         context.shares = disk.devices or devices.assigned(self.id)  # older versions did not record the devices
         if connection.link is not None and connection.first_hello is not None:
             recover = partial(connection.locks.recover, connection.link, connection.first_hello)

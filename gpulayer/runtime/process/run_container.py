@@ -34,6 +34,7 @@ from gpulayer.runtime.containers.commands import (
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.run_setup import cache_directories
 from gpulayer.runtime.process.shim_link import Json
+from gpulayer.shim import deadline
 from gpulayer.shim.account import Account
 from gpulayer.shim.containers import EXEC_VARIABLE, Mark, name_of_run
 from gpulayer.shim.linux import O_PATH
@@ -77,6 +78,10 @@ class RunContainer:
         if is_arguments := is_model or not has_program(tuple(argv)):
             argv = with_address(argv, self._env)
         spec = self._spec(self._mark, self._env, () if is_arguments else argv)
+        if self._order.spec.timeout_seconds is not None or self._context.content.get("timeout_seconds") is not None:
+            with suppress(OSError):  # the shim reports that it cannot write the file
+                path = deadline.make_directory(str(self._context.directory))
+                spec = replace(spec, mounts=(*spec.mounts, Mount(os.path.realpath(path), path, is_read_only=True)))
         if is_model or (is_arguments and self._wrapper):  # the engine would not run the entry point
             argv = (*image.entry_point, *(argv or image.command))
             if not has_program(argv):

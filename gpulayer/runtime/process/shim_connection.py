@@ -125,12 +125,13 @@ class ShimConnection:
         if self._settled.is_set() and (self.link is None or not self.link.ended.is_set()):
             return self.link
         with trio.move_on_after(UNREACHABLE_SECONDS_MAX):
-            return await self._link_when_settled()
+            return await self.link_when_settled()
         if self.shim is not None:
             await self.kill(self.shim)
-        return await self._link_when_settled()
+        return await self.link_when_settled()
 
-    async def _link_when_settled(self) -> ShimLink | None:
+    async def link_when_settled(self) -> ShimLink | None:
+        """Wait for a link for as long as the shim lives; return None if there is no shim."""
         while True:
             await self._settled.wait()
             if self.link is None or not self.link.ended.is_set():

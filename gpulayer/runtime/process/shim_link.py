@@ -281,13 +281,15 @@ class ShimLink:
         slow_seconds: float = float("inf"),
         on_slow: Callable[[], Awaitable[None]] | None = None,
         fds: Sequence[int] = (),
+        extra: Json | None = None,
         **fields: Any,
     ) -> Json:
         """Send a request, with `fds` attached, and return the reply. Raises ShimGone or ShimSilent.
 
         `on_reply` receives the reply before any later event is delivered. If there is no reply after `slow_seconds`,
-        `on_slow` is awaited and the wait continues.
+        `on_slow` is awaited and the wait continues. `extra` has the fields that are named like a parameter.
         """
+        fields |= extra or {}
         if self.ended.is_set() or len(self._waiting) >= REQUESTS_WAITING_MAX:
             raise ShimGone(f"not connected to shim {self.shim.pid}")
         self._next_id += 1
