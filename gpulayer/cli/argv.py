@@ -34,6 +34,9 @@ SUBMIT_FLAGS = frozenset(
         "--version",
     )
 )
+# Docker's spellings of --interactive.
+_TERMINAL_FLAGS = ("-it", "-ti", "-i", "-t")
+_PROMPTS = ("sh", "bash", "dash", "zsh", "fish", "ksh", "csh", "tcsh", "python", "ipython")
 
 
 def with_globals_last(arguments: Sequence[str]) -> list[str]:
@@ -54,13 +57,14 @@ def with_globals_last(arguments: Sequence[str]) -> list[str]:
 
 
 def with_command_marked(arguments: Sequence[str]) -> list[str]:
-    """Insert `--` before the job's command in a submit, if it is missing."""
+    """Insert `--` before the job's command in a submit, if it is missing, and spell out -it."""
     if not arguments or arguments[0] != "submit":
         return list(arguments)
     place = command_place(arguments)
-    if place == len(arguments) or arguments[place] == "--":
-        return list(arguments)
-    return [*arguments[:place], "--", *arguments[place:]]
+    options, command = [each for each in arguments[:place] if each not in _TERMINAL_FLAGS], list(arguments[place:])
+    if len(options) < place and "--interactive" not in options:
+        options.insert(1, "--interactive")
+    return options + (command if command[:1] in ([], ["--"]) else ["--", *command])
 
 
 def command_place(arguments: Sequence[str]) -> int:
@@ -72,22 +76,29 @@ def command_place(arguments: Sequence[str]) -> int:
             return place
         # An unknown flag such as -d must not swallow the next option, whose value would become the command.
         is_before_option = "".join(arguments[place + 1 : place + 2]).startswith("--") and arguments[place + 1] != "--"
-        place += 1 if argument in SUBMIT_FLAGS or "=" in argument or is_before_option else 2
+        is_flag = argument in SUBMIT_FLAGS or argument in _TERMINAL_FLAGS
+        place += 1 if is_flag or "=" in argument or is_before_option else 2
     return len(arguments)
 
 
 def is_attached_batch(arguments: Sequence[str]) -> bool:
-    """Return whether exit codes below 125 are another program's: for an attached batch, `job exec` and `job shell`.
+    """Return whether exit codes below 125 are another program's: for an attached batch, and a session in a replica.
 
     A job file is not considered, although it may describe a service.
     """
     options = with_globals_last(arguments)
     if not options or options[0] != "submit":
-        return options[:2] in (["job", "exec"], ["job", "shell"])
+        return options[:2] in (["job", "exec"], ["job", "shell"], ["job", "attach"])
     own = options[1 : command_place(options)]
     return not {"--service", "--detach", "--dry-run", "--help", "-h", "--version"} & {
         argument.partition("=")[0] for argument in own
     }
+
+
+def is_prompt(command: Sequence[str]) -> bool:
+    """Return whether a job's command is a shell or an interpreter without a script."""
+    program = "".join(command[:1]).rpartition("/")[2].rstrip("0123456789.")
+    return program in _PROMPTS and all(each.startswith("-") for each in command[1:])
 
 
 def key_value(what: str, text: str) -> tuple[str, str]:

@@ -38,6 +38,7 @@ GROUPS = {
             "explain": ("jobs:job_explain", "Explain a job's placement, node by node."),
             "exec": ("job_exec:job_exec", "Run a command in a replica."),
             "shell": ("job_exec:job_shell", "Open a shell in a replica."),
+            "attach": ("job_attach:job_attach", "Return to the terminal of an interactive job."),
             "cp": ("job_copy:job_cp", "Copy files from or to a replica."),
             "port-forward": ("job_forward:job_port_forward", "Make a replica's port reachable on this machine."),
             "hold": ("job_hold:job_hold", "Stop a replica's command, but keep its sandbox and GPUs."),
@@ -138,9 +139,7 @@ GROUPS = {
 _ELSEWHERE = {"stop": "cancel", "kill": "cancel", "delete": "cancel", "rm": "cancel", "ls": "list", "ps": "list"}
 _NOT_A_COMMAND = {
     "run": "use gpulayer submit -- CMD ARG…",
-    **dict.fromkeys(
-        ("attach", "ssh"), "use gpulayer job shell JOB, or follow its output with gpulayer job logs -f JOB"
-    ),
+    "ssh": "use gpulayer job shell JOB, or set up ssh itself with gpulayer job ssh-config --install",
     **dict.fromkeys(
         ("apply", "edit", "rollout", "deploy", "upgrade"),
         "gpulayer job update JOB changes a service and gpulayer submit creates a job; both take --file job.toml",

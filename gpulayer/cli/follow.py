@@ -261,7 +261,7 @@ def until_ended(
                 progress.end()
                 output.finish()
                 output.close(message_follows=status["state"] != "succeeded")
-                return _own_exit_code(job, status)
+                return exit_code_of(job, status)
     except WaitTimeout:
         is_waiting = status is not None and status["state"] == "waiting"
         raise WaitTimeout(
@@ -283,7 +283,8 @@ def until_ended(
     raise AssertionError("a watch ends with an ended state")
 
 
-def _own_exit_code(job: Job, status: JobStatusJson) -> int:
+def exit_code_of(job: Job, status: JobStatusJson) -> int:
+    """Return the exit code for an ended batch, and explain a failure."""
     if status["state"] == "succeeded":
         return 0
     error = ended(status)

@@ -22,6 +22,7 @@ from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.private_node import Signals, private_node
 from gpulayer.cli.progress import ProgressLine, waiting_line
 from gpulayer.cli.render import note, print_line
+from gpulayer.cli.terminal_job import TerminalJob
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
@@ -83,7 +84,7 @@ def run_locally(
                 _refuse_what_never_fits(
                     client, job, response.get("warning"), wants_gpus=spec.requirements.gpus_milli > 0
                 )
-                return _follow(job, request, wait_seconds, signals, on_ready, json=json)
+                return _follow(client, job, request, wait_seconds, signals, on_ready, json=json)
         except KeyboardInterrupt:
             assert signals.first is not None
             if signals.is_urgent:
@@ -121,6 +122,7 @@ def _refuse_what_never_fits(client: Client, job: Job, warning: ReasonJson | None
 
 
 def _follow(
+    client: Client,
     job: _LocalJob,
     request: JobRequest,
     wait_seconds: float | None,
@@ -133,7 +135,9 @@ def _follow(
     signals.on_first(stopper.stop)
     try:
         try:
-            if request.spec.kind == "batch":
+            if spec.interactive:
+                code = TerminalJob(client, job, is_local=True).follow()
+            elif request.spec.kind == "batch":
                 code = until_ended(job, None, replicas=spec.replicas, tasks=spec.completions, in_foreground=True)
             else:
                 code = _follow_service(job, request, stopper, on_ready, json=json)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec.structs import replace
 
+from gpulayer.cli.argv import is_prompt
 from gpulayer.cli.daemon_choice import DaemonChoice
 from gpulayer.cli.errors import Interrupted, SubmitFailed
 from gpulayer.cli.job_options import given_keys, request_from_keys
@@ -51,6 +52,7 @@ def submit(
     For a service, the command returns when every replica is ready, and prints the job's id and one host:port per
     replica, and on stderr the URL of an exposed service. For a batch, it shows the output and exits with the job's exit
     code: 128+n for signal n, or 125 if there is none. Ctrl-C leaves the job running, except with --target local.
+    With -it, the batch runs in a terminal, and Ctrl-C cancels it while it is queued.
 
     Parameters
     ----------
@@ -83,10 +85,21 @@ def submit(
         if is_attached_batch and json:
             raise InvalidRequest("--json cannot be used with an attached batch", hint="add --detach")
         wait_seconds, request = wait_seconds_of(wait, detach=detach), request_from_keys(keys)
+        request = _for_terminal(request, is_attached=is_attached_batch)
         client = None if is_local(target, connection, detach=detach) else connection.client()
         return submit_request(request, connection, client, wait_seconds, detach=detach, dry_run=dry_run, json=json)
     except GpulayerError as error:
         raise SubmitFailed(error, is_attached_batch=is_attached_batch) from error
+
+
+def _for_terminal(request: JobRequest, *, is_attached: bool) -> JobRequest:
+    """Give an interactive job this terminal's type. Suggest -it for a command that only shows a prompt."""
+    spec, term = request.spec, os.environ.get("TERM")
+    if spec.interactive and term and "TERM" not in dict(spec.env):
+        return replace(request, spec=replace(spec, env=tuple(sorted((*spec.env, ("TERM", term))))))
+    if len(spec.argv) == 1 and is_prompt(spec.argv) and is_attached and not spec.interactive and os.isatty(0):
+        note(f"note: {spec.argv[0]} has no input, so it exits at once; for a prompt, use gpulayer submit -it")
+    return request
 
 
 def wait_seconds_of(wait: str | None, *, detach: bool) -> float | None:
@@ -117,7 +130,11 @@ def submit_request(
         return _print_dry_run(client.dry_run(request), json=json)
     response = _submitted(client, request)
     job = Job(client, response["id"], response["name"])
+    if request.spec.interactive and not detach:
+        return _follow_in_terminal(client, job, wait_seconds)
     code = _detach(job, response, json=json) if detach else _follow(job, request, wait_seconds, on_ready, json=json)
+    if request.spec.interactive:
+        note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")
     if request.spec.is_exposed and (detach or on_ready is None):
         for line in url_lines(job, wait=True):
             note(line)
@@ -227,6 +244,15 @@ def _follow(
         from gpulayer.cli.follow import left_running
 
         raise left_running(job) from None
+
+
+def _follow_in_terminal(client: Client, job: Job, wait_seconds: float | None) -> int:
+    try:
+        from gpulayer.cli.terminal_job import TerminalJob  # while the job starts
+    except KeyboardInterrupt:
+        job.cancel()
+        raise
+    return TerminalJob(client, job, is_new=True).follow(wait_seconds)
 
 
 def _restarts_forever(request: JobRequest) -> bool:

@@ -4,6 +4,7 @@
     shim        the shim's event loop, which supervises one run at a time
     run, container_run    one run: its main process, marker and exit note
     output      a run's pipes
+    terminal    the terminal of an interactive run, and its client
     pre_stop    the command between a stop request and the stop signal
     ordered_stop    the stop target `top`: a job's program first, and then its other processes
     deadline    $GPULAYER_DEADLINE and its file

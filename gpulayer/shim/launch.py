@@ -1,8 +1,8 @@
 """Fork and exec a run's command in a clean process state, and explain why an exec failed.
 
-The run gets its own session and cgroup, default signal handling, an empty signal mask, /dev/null as stdin, no
-descriptors above 2, oom_score_adj 0, nice 0, umask 022, and the daemon's original open-file limit. The child reports
-failures through a close-on-exec pipe.
+The run gets its own session and cgroup, default signal handling, an empty signal mask, /dev/null or its terminal as
+stdin, no descriptors above 2, oom_score_adj 0, nice 0, umask 022, and the daemon's original open-file limit. The child
+reports failures through a close-on-exec pipe.
 """
 
 from __future__ import annotations
@@ -54,6 +54,8 @@ class Command(NamedTuple):
     limits: tuple[Group, ...] = ()
     denied_devices: tuple[DeviceRange, ...] = ()
     """With any, the command runs in its cgroup or not at all."""
+    has_terminal: bool = False
+    """Whether its standard output is a terminal that is also its input."""
 
 
 class Launched(NamedTuple):
@@ -256,7 +258,9 @@ def _run_child(
     step = "prepare"
     try:
         os.setsid()
-        # In a shim, 0 is /dev/null, and the pipes are above 2. Only a keeper has a terminal.
+        # In a shim, 0 is /dev/null, and the pipes are above 2. A keeper may have a terminal there.
+        if command.has_terminal:
+            os.dup2(stdout_fd, 0)
         if os.isatty(0):
             fcntl.ioctl(0, _TIOCSCTTY, 0)
         os.dup2(stdout_fd, 1)

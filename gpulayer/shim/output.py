@@ -1,4 +1,4 @@
-"""Fork a run's commands with pipes for their output, and copy that output to the log."""
+"""Fork a run's commands with pipes or a terminal for their output, and copy that output to the log."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from gpulayer.shim import launch, linux, log_format
+from gpulayer.shim.launch import Command, Launched
 from gpulayer.shim.log_writer import LogWriter
 from gpulayer.shim.requests import Attempt
+from gpulayer.shim.terminal import Terminal
 
 # One read empties a pipe. This is a quarter of pipe-max-size, so that the pipes of dozens of replicas fit in an
 # unprivileged user's pipe-user-pages-soft.
@@ -35,21 +37,15 @@ class Output:
         self.pipes: dict[int, int] = {}
         """Read end -> stream."""
         self.on_stderr: Callable[[memoryview], None] | None = None
+        self.terminal: Terminal | None = None
 
-    def launch(self, command: launch.Command) -> launch.Launched:
+    def launch(self, command: Command) -> Launched:
         """Fork a command whose output goes to the run's log. Raises OSError."""
-        attempt = self._shared.attempt
         opened: list[int] = []
         try:
             stdout_read, stdout_write = _pipe(opened)
             stderr_read, stderr_write = _pipe(opened)
-            launched = launch.launch(
-                command._replace(limits=attempt.limits, denied_devices=attempt.denied_devices),
-                stdout_fd=stdout_write,
-                stderr_fd=stderr_write,
-                cgroup=attempt.cgroup,
-                nofile=self._shared.nofile,
-            )
+            launched = self._launch(command, stdout_write, stderr_write)
         except OSError:
             for fd in opened:
                 os.close(fd)
@@ -60,6 +56,23 @@ class Output:
             self.pipes[fd] = stream
             self._shared.epoll.register(fd, select.EPOLLIN)
         return launched
+
+    def launch_in_terminal(self, command: Command, unattended_seconds_max: float | None) -> Launched:
+        """Fork a command in a new terminal. Raises OSError."""
+        self.terminal = Terminal(self._shared.epoll, self._shared.log, self._run, unattended_seconds_max)
+        self.terminal.on_output = self.on_stderr
+        command = command._replace(env={"TERM": "xterm"} | command.env, has_terminal=True)
+        return self._launch(command, self.terminal.run_fd, self.terminal.run_fd)
+
+    def _launch(self, command: Command, stdout_fd: int, stderr_fd: int) -> Launched:
+        attempt = self._shared.attempt
+        return launch.launch(
+            command._replace(limits=attempt.limits, denied_devices=attempt.denied_devices),
+            stdout_fd=stdout_fd,
+            stderr_fd=stderr_fd,
+            cgroup=attempt.cgroup,
+            nofile=self._shared.nofile,
+        )
 
     def note(self, text: str, kind: int = log_format.SUPERVISOR) -> None:
         self._shared.log.note(kind, self._run, text)
@@ -81,6 +94,8 @@ class Output:
 
     def drain(self) -> None:
         """Log a process's last output. Reads at most one pipe capacity, as other processes may keep writing."""
+        if self.terminal is not None:
+            self.terminal.drain()
         for fd in list(self.pipes):
             unread = fcntl.fcntl(fd, linux.F_GETPIPE_SZ)
             while unread > 0 and fd in self.pipes:
@@ -89,6 +104,8 @@ class Output:
 
     def close(self) -> None:
         """Close all pipes. A process outside the tree may still hold one; its output is discarded."""
+        if self.terminal is not None:
+            self.terminal.close()
         for fd in list(self.pipes):
             self._close_pipe(fd)
 

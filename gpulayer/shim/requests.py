@@ -10,7 +10,7 @@ import os
 import signal
 from typing import Any, NamedTuple, TypeAlias
 
-from gpulayer.shim import device_filter, launch, limits
+from gpulayer.shim import device_filter, launch, limits, terminal
 from gpulayer.shim.account import parse_account
 from gpulayer.shim.containers import Container
 from gpulayer.shim.device_filter import DeviceRange
@@ -51,6 +51,10 @@ class Attempt(NamedTuple):
 class PreStopCommand(NamedTuple):
     command: launch.Command
     timeout_seconds: float
+
+
+class WantedTerminal(NamedTuple):
+    unattended_seconds_max: float | None
 
 
 def read_attempt(directory_fd: int, directory: str) -> Attempt:
@@ -120,6 +124,21 @@ def pre_stop(request: Json) -> PreStopCommand | None:
     inside = field(request, "exec_argv", list) if "exec_argv" in request else []
     shell = command({**request, "argv": [*inside, "/bin/sh", "-c", field(request, "pre_stop", str)]})
     return PreStopCommand(shell._replace(env_file=None), seconds(request, "pre_stop_timeout_seconds"))
+
+
+def wanted_terminal(request: Json, attempt: Attempt) -> WantedTerminal | None:
+    """Return the terminal of a start request. In a gang, only the first rank needs a client."""
+    if request.get("terminal") is not True:
+        return None
+    limit = seconds(request, "unattended_seconds_max", terminal.UNATTENDED_SECONDS_MAX)
+    return WantedTerminal(None if attempt.identity["replica"] else limit)
+
+
+def terminal_size(request: Json) -> tuple[int, int]:
+    rows, columns = field(request, "rows", int), field(request, "columns", int)
+    if not (0 <= rows < 2**16 and 0 <= columns < 2**16):
+        raise BadRequest("rows and columns must be between 0 and 65535")
+    return rows, columns
 
 
 def field(request: Json, key: str, kind: type[Any]) -> Any:

@@ -15,7 +15,7 @@ from gpulayer.shim.channel import failure
 from gpulayer.shim.ordered_stop import OrderedStop
 from gpulayer.shim.output import Output, Shared
 from gpulayer.shim.pre_stop import PreStop
-from gpulayer.shim.requests import PreStopCommand
+from gpulayer.shim.requests import PreStopCommand, WantedTerminal
 
 Json: TypeAlias = dict[str, Any]
 
@@ -54,6 +54,7 @@ class Run:
         self.has_exited = False
         self.is_last = False
         """Whether the daemon expects no further run."""
+        self.wanted_terminal: WantedTerminal | None = None
 
     # --- starting ---
 
@@ -65,7 +66,10 @@ class Run:
         if attempt.has_private_shm:
             shared_memory.renew()
         self._command, self._memory = command, limits.MemoryWatch.of_new_run(attempt.limits)
-        self.pid, self.report_fd = self.output.launch(command)
+        if (wanted := self.wanted_terminal) is None:
+            self.pid, self.report_fd = self.output.launch(command)
+        else:
+            self.pid, self.report_fd = self.output.launch_in_terminal(command, wanted.unattended_seconds_max)
         self._shared.epoll.register(self.report_fd, select.EPOLLIN)
         stat = tree.process_stat(self.pid)
         self.amend(pid=self.pid, start_time=stat.start_time if stat is not None else 0)
@@ -127,7 +131,9 @@ class Run:
         return self._ordered
 
     def _stops_top_first(self, main: tree.ProcessStat) -> bool:
-        return self._shared.attempt.stops_top_first
+        """A shell in a terminal starts programs in other groups, and its exit would hang up on them."""
+        has_terminal = self.output.terminal is not None
+        return self._shared.attempt.stops_top_first or (has_terminal and ordered_stop.is_shell(main.pid))
 
     # --- stopping ---
 

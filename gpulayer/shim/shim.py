@@ -33,6 +33,7 @@ from gpulayer.shim.output import PIPE_BYTES, Shared
 from gpulayer.shim.pre_stop import URGENT_REASONS, Stop
 from gpulayer.shim.requests import BadAttempt, BadRequest
 from gpulayer.shim.run import Run, signal_each
+from gpulayer.shim.terminal import Terminal
 
 Json: TypeAlias = dict[str, Any]
 
@@ -195,6 +196,8 @@ class Shim:
                 self._channel.handle(fd, events)
             elif self._run is not None and fd in self._run.output.pipes:
                 self._run.output.read(fd)
+            elif self._terminal is not None and self._terminal.owns(fd):
+                self._terminal.handle(fd, events)
             elif self._run is not None and fd == self._run.report_fd:
                 self._run.read_report(self._not_executed)
             elif self._run is not None and fd == self._run.exit_fd:
@@ -209,6 +212,10 @@ class Shim:
         now = time.monotonic()
         if self._run is not None and (poll_at := self._run.poll_at) is not None and now >= poll_at:
             self._run.poll()
+        if self._terminal is not None and self._terminal.poll():
+            self._log.note(log_format.SUPERVISOR, self._last_run, "no client is attached: stopping the run")
+            stop = Stop(self._attempt.stop_signal, self._attempt.stop_grace_seconds)
+            self._stop("stop:unattended", stop, "unattended")
         if self._kill_at is not None and not self._is_killing and now >= self._kill_at:
             self._begin_killing(now)
         elif self._sweep_at is not None and now >= self._sweep_at:
@@ -217,10 +224,15 @@ class Shim:
             self._unkillable_at = now + UNKILLABLE_AGAIN_SECONDS
             self._channel.broadcast({"event": "unkillable", "pids": [stat.pid for stat in self._tree()]})
 
+    @property
+    def _terminal(self) -> Terminal | None:
+        return None if self._run is None else self._run.output.terminal
+
     def _seconds_to_wait(self) -> float | None:
         """Return the poll timeout: None unless a start or stop is in progress, so that an idle shim never wakes."""
         poll_at = None if self._run is None else self._run.poll_at
-        times = [at for at in (self._sweep_at, self._unkillable_at, poll_at) if at is not None]
+        terminal_at = None if self._terminal is None else self._terminal.poll_at
+        times = [at for at in (self._sweep_at, self._unkillable_at, poll_at, terminal_at) if at is not None]
         if self._kill_at is not None and not self._is_killing:
             times.append(self._kill_at)
         return max(min(times) - time.monotonic(), 0.0) if times else None
@@ -278,6 +290,8 @@ class Shim:
                     return self._renew_lease(request)
                 case "timeout":
                     return self._change_timeout(request)
+                case "attach" | "terminal":
+                    return self._use_terminal(connection, request)
                 case "hold":
                     return self._hold(connection, request)
                 case "held":
@@ -323,7 +337,7 @@ class Shim:
 
     def _start(self, connection: Connection, request: Json) -> Json | None:
         command, pre_stop_command = requests.command(request), requests.pre_stop(request)
-        container = requests.container(request)
+        container, terminal = requests.container(request), requests.wanted_terminal(request, self._attempt)
         number = requests.field(request, "run", int)
         if self._terminating or self._leaving:
             return failure("stopping", "the shim is shutting down")
@@ -356,6 +370,7 @@ class Shim:
         else:
             run = ContainerRun(self._shared, marker, note_fd, reply, container)
         run.pre_stop_command, run.is_last = pre_stop_command, request.get("is_last") is True
+        run.wanted_terminal = terminal
         self._last_run, self._last_exit, self._run = number, None, run
         self._log.note(log_format.RUN_STARTED, number, json.dumps(_started_for_log(marker)))
         if self._timeout_seconds is not None:
@@ -477,6 +492,23 @@ class Shim:
             text = f"warning: cannot write the deadline file: {error.strerror}"
             self._log.note(log_format.SUPERVISOR, self._last_run, text)
         return {"ok": True}
+
+    def _use_terminal(self, connection: Connection, request: Json) -> Json:
+        """Resize the terminal if the request has a size. `attach` also makes the request's socket its client."""
+        fd = connection.received_fds.pop(0) if request["op"] == "attach" and connection.received_fds else -1
+        try:
+            if self._terminal is None:
+                return failure("no_terminal", "no command with a terminal is running")
+            if "rows" in request:
+                self._terminal.resize(*requests.terminal_size(request))
+            if request["op"] != "attach":
+                return {"ok": True}
+            if fd < 0:
+                return failure("bad_request", "attach needs a socket")
+            return {"ok": True, "offset": self._terminal.attach(fd, requests.field(request, "offset", int))}
+        finally:
+            if fd >= 0:
+                os.close(fd)
 
     def _hold(self, connection: Connection, request: Json) -> Json:
         """Keep the request's descriptors, one per name, until they are released or the shim exits."""

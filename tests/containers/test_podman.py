@@ -1,14 +1,16 @@
 """The gate's container tests: real podman with a local image, which needs no registry and no new runc."""
 
 import os
+from contextlib import closing
 
 import pytest
 
 from tests.containers.engines import SERVE, get
 from tests.containers.test_job_accounts import start_host
 from tests.containers.test_stops import stopped
-from tests.integration.daemon import wait_for
+from tests.integration.daemon import GPULAYER, wait_for
 from tests.integration.leaks import FINGERPRINT, command_lines, files_below, fingerprint, holding
+from tests.integration.terminals import Screen
 
 IMAGE = "localhost/box:1"
 
@@ -42,6 +44,18 @@ def test_the_child_of_a_wrapper_script_saves_and_reads_its_deadline(host):
         script = "echo $GPULAYER_DEADLINE; cat $GPULAYER_DEADLINE_FILE; ! touch $GPULAYER_DEADLINE_FILE 2>/dev/null"
         first, second = host.alice.run(script, timeout_seconds=3600, **spec)
         assert int(first) == int(second)
+
+
+@pytest.mark.parametrize("image", [("--image", IMAGE), ()], ids=["container", "host"])
+def test_a_user_gets_a_terminal_under_their_account(host, image):
+    env = host.daemon.env | {"GPULAYER_URL": host.alice.url, "GPULAYER_TOKEN": host.alice.token}
+    options = ("-it", *image, "--name", "shell", "--env", "PS1=ready>", "--stop-grace", "10m")
+    with closing(Screen([*GPULAYER, "submit", *options, "--", "sh"], env)) as screen:
+        screen.expect("ready>")
+        screen.type("until stty size | grep '30 '; do sleep 0.1; done; id -u > $(tty)\n")
+        screen.expect(f"30 100\r\n{host.ids.uid}")
+        host.alice.cli("job", "cancel", "shell")
+        assert screen.exit_code() == 129
 
 
 def test_a_service_in_a_container_is_served_entered_and_removed(host):

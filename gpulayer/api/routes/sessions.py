@@ -1,4 +1,4 @@
-"""Reach into a replica through any node: run a command, copy files, or connect to a port.
+"""Reach into a replica through any node: run a command, attach to its terminal, copy files, or connect to a port.
 
 The receiving node finds the replica's node, and relays the request to it with the attempt in a header.
 """
@@ -25,6 +25,7 @@ from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of
 from gpulayer.api.routes.endpoints import ask_leader_about, known_job_for
 from gpulayer.api.routes.logs import ATTEMPTS_KEPT
 from gpulayer.api.sessions import work
+from gpulayer.api.sessions.attach import attach
 from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
 from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.model.batch import COMPLETIONS_MAX
@@ -70,6 +71,15 @@ class ExecBody(Struct, frozen=True):
     ] = None
     rows: _Size = 24
     columns: _Size = 80
+
+
+class AttachBody(Struct, frozen=True):
+    replica: _Replica = None
+    rows: _Size = 24
+    columns: _Size = 80
+    offset: Annotated[
+        Annotated[int, Meta(ge=0, le=2**53)], doc("How many bytes of the terminal's output the client already has.")
+    ] = 0
 
 
 class CopyBody(Struct, frozen=True):
@@ -120,6 +130,20 @@ async def exec_in_replica(request: Request, body: ExecBody) -> Response:
         what = "opened a terminal" if terminal else f"ran {program_name(body.command[0])[:80]!r}"
         _announce(request, place, "replica.exec", what)
         return partial(work.execute, body.command, where, terminal)
+
+    return await _on_its_node(request, body.replica, begin)
+
+
+@_session("/v1/jobs/{job}/attach")
+async def attach_to_terminal(request: Request, body: AttachBody) -> Response:
+    """Attach to the terminal of an interactive job, in place of any other client."""
+
+    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+        if (terminal := _surroundings(request, place, code="replica_ended").terminal) is None:
+            hint = f"use gpulayer job shell {place.name}"
+            raise Refused(f"{place.name} has no terminal, because it was not submitted with -it", hint=hint)
+        _announce(request, place, "replica.exec", "attached to the terminal")
+        return partial(attach, terminal, body.offset, (body.rows, body.columns))
 
     return await _on_its_node(request, body.replica, begin)
 
@@ -259,11 +283,11 @@ async def _holders(current: ClusterView, attempts: list[AttemptId]) -> dict[Atte
     return {attempt: each.node for attempt, each in kept.items()}
 
 
-def _surroundings(request: Request, place: _Place) -> Surroundings:
+def _surroundings(request: Request, place: _Place, code: str | None = None) -> Surroundings:
     where = node_of(request).replicas.supervisor.surroundings(place.attempt)
     if where is None:
         hint = f"see gpulayer job status {place.name}; gpulayer job cp also works after the end"
-        raise Refused(f"{place.name} has not started yet, or has ended", hint=hint)
+        raise Refused(f"{place.name} has not started yet, or has ended", hint=hint, code=code)
     return where
 
 

@@ -39,7 +39,7 @@ async def execute(
         raise run_has_ended()
 
     async def pass_input() -> None:
-        await _to_stream(duplex, command.stdin)
+        await to_stream(duplex, command.stdin)
         if terminal is None:
             command.stdin.close()
         else:
@@ -52,9 +52,9 @@ async def execute(
             nursery.start_soon(end_with_the_replica)
             nursery.start_soon(pass_input)
             async with trio.open_nursery() as outputs:
-                outputs.start_soon(_from_stream, command.stdout, duplex, Kind.DATA)
+                outputs.start_soon(from_stream, command.stdout, duplex, Kind.DATA)
                 if command.stderr is not None:
-                    outputs.start_soon(_from_stream, command.stderr, duplex, Kind.STDERR)
+                    outputs.start_soon(from_stream, command.stderr, duplex, Kind.STDERR)
                 exit_code = await command.wait()
             nursery.cancel_scope.cancel()
     except OSError as error:
@@ -73,11 +73,11 @@ async def forward(hosts: Sequence[str], port: int, duplex: Duplex) -> Json:
     async with stream, trio.open_nursery() as nursery:
 
         async def pass_output() -> None:
-            await _from_stream(stream, duplex, Kind.DATA)
+            await from_stream(stream, duplex, Kind.DATA)
             await duplex.send(Frame(Kind.EOF))
 
         nursery.start_soon(pass_output)
-        await _to_stream(duplex, stream)
+        await to_stream(duplex, stream)
         with suppress(*_BROKEN):
             await stream.send_eof()
     return {}
@@ -165,13 +165,13 @@ def _next_batch(frames: Iterator[Frame]) -> list[Frame]:
     return batch
 
 
-async def _from_stream(stream: ReceiveStream, duplex: Duplex, kind: Kind) -> None:
+async def from_stream(stream: ReceiveStream, duplex: Duplex, kind: Kind) -> None:
     with suppress(*_BROKEN):  # a terminal without processes reports an error instead of EOF
         while data := await stream.receive_some(PAYLOAD_BYTES_MAX):
             await duplex.send(Frame(kind, bytes(data)))
 
 
-async def _to_stream(duplex: Duplex, stream: SendStream) -> None:
+async def to_stream(duplex: Duplex, stream: SendStream) -> None:
     """Copy the client's data until EOF. Once the reader is gone, discard it."""
     while (frame := await duplex.receive()).kind != Kind.EOF:
         with suppress(*_BROKEN):

@@ -57,6 +57,12 @@ def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | 
             return Reason(code="unhealthy", text=f"the health check kept failing {after}")
         case "stop:restart_requested":
             return Reason(code="restart_requested", text="restart requested")
+        case "stop:unattended":
+            return Reason(
+                code="timeout",
+                text=f"stopped {after}: no client was attached to its terminal for 15m",
+                hint="return sooner with `gpulayer job attach`, or submit long work without -it",
+            )
         case "stop:held":
             return Reason(code="held", text="stopped for a hold")
         case stopped if stopped.startswith("stop:"):

@@ -27,6 +27,7 @@ from gpulayer.runtime.process.attempt_context import AttemptContext, Services
 from gpulayer.runtime.process.run_confinement import confinement_in
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_starter import RunStarter
+from gpulayer.runtime.process.run_terminal import RunTerminal
 from gpulayer.runtime.process.run_timeout import RunTimeout
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.session_command import KEEPER_SECONDS_MAX, Surroundings
@@ -174,6 +175,7 @@ class AttemptShell:
             sessions=self._sessions,
             switch=self._switch(),
             in_container=None if container is None else partial(container.session_request, was_alive),
+            terminal=RunTerminal(lambda: self._connection.link) if order.spec.interactive else None,
         )
 
     def _switch(self) -> dict[str, object]:

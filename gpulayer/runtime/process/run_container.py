@@ -74,10 +74,12 @@ class RunContainer:
 
     def start_request(self, argv: Sequence[str], image: LocalImage) -> Json:
         engine, name = self._engine, self._mark.name
+        has_terminal = self._order.spec.interactive and tuple(argv) == self._order.spec.argv  # not the setup command
         is_model = bool(image.entry_point) and starts_with_model(argv) and not self._may_be_file(argv[0])
         if is_arguments := is_model or not has_program(tuple(argv)):
             argv = with_address(argv, self._env)
-        spec = self._spec(self._mark, self._env, () if is_arguments else argv)
+        env = {"TERM": "xterm"} | self._env if has_terminal else self._env
+        spec = self._spec(self._mark, env, () if is_arguments else argv)
         if self._order.spec.timeout_seconds is not None or self._context.content.get("timeout_seconds") is not None:
             with suppress(OSError):  # the shim reports that it cannot write the file
                 path = deadline.make_directory(str(self._context.directory))
@@ -86,7 +88,7 @@ class RunContainer:
             argv = (*image.entry_point, *(argv or image.command))
             if not has_program(argv):
                 raise InvalidRequest("the image has no command", hint="name a program that the image has after --")
-        request = _fields(self._run(spec, argv))
+        request = _fields(self._run(spec, argv, streams_of_session(has_terminal=True) if has_terminal else ()))
         # These two let the daemon find the client if the shim dies.
         request["env"] |= {key: self._env[key] for key in ("GPULAYER_RUN_ID", "GPULAYER_SANDBOX")}
         exec_argv = engine.exec(name, self._wrapper, {}).argv
