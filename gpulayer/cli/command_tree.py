@@ -39,6 +39,8 @@ GROUPS = {
             "exec": ("job_exec:job_exec", "Run a command in a replica."),
             "shell": ("job_exec:job_shell", "Open a shell in a replica."),
             "attach": ("job_attach:job_attach", "Return to the terminal of an interactive job."),
+            "ssh-config": ("job_ssh:job_ssh_config", "Let ssh, rsync and VS Code reach a replica."),
+            "ssh-proxy": ("job_ssh:job_ssh_proxy", "Carry one ssh connection; ssh-config uses it."),
             "cp": ("job_copy:job_cp", "Copy files from or to a replica."),
             "port-forward": ("job_forward:job_port_forward", "Make a replica's port reachable on this machine."),
             "hold": ("job_hold:job_hold", "Stop a replica's command, but keep its sandbox and GPUs."),

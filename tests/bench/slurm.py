@@ -79,6 +79,10 @@ class Slurm:
     def _inside(self, *words: str) -> list[str]:
         return self._host.inside_with({"/etc/hosts": self._directory / "hosts"}, *words)
 
+    def entrance(self) -> tuple[list[str], dict[str, str]]:
+        """Return the prefix and the environment of a command that uses this Slurm."""
+        return self._inside(), self._env
+
     def _spawn(self, *words: str) -> None:
         quiet = subprocess.DEVNULL
         self._processes.append(subprocess.Popen(self._inside(*words), env=self._env, stdout=quiet, stderr=quiet))
