@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import select
 import socket
-import ssl
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -21,7 +20,6 @@ from gpulayer.model.session import HEARTBEAT_SECONDS, PAYLOAD_BYTES_MAX, WINDOW_
 from gpulayer.wire.api.errors import error_from_json
 
 SILENCE_SECONDS_MAX = max(RESPONSE_SECONDS_MAX, 6 * HEARTBEAT_SECONDS)
-_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class Session:
@@ -31,6 +29,11 @@ class Session:
         self.result: dict[str, Any] | None = None
         self._socket, headers = transport.connect()
         self._socket.setblocking(False)
+        self._would_block: tuple[type[OSError], ...] = (BlockingIOError,)
+        if type(self._socket) is not socket.socket:
+            import ssl  # slow to import, and a local daemon needs none
+
+            self._would_block += (ssl.SSLWantReadError, ssl.SSLWantWriteError)
         self._http, self._reader = h11.Connection(h11.CLIENT), FrameReader()
         self._status, self._error = 0, b""
         self._received: list[Frame] = []
@@ -111,7 +114,7 @@ class Session:
         try:
             while self._unsent:
                 del self._unsent[: self._socket.send(self._unsent)]
-        except _WOULD_BLOCK:
+        except self._would_block:
             pass
         except OSError:
             self._unsent.clear()  # the result may still be waiting to be read
@@ -120,7 +123,7 @@ class Session:
             self._last_seen_at = time.monotonic()
             while (event := self._http.next_event()) is not h11.NEED_DATA and not self._take(event):
                 pass
-        except _WOULD_BLOCK:
+        except self._would_block:
             pass
         except (OSError, h11.RemoteProtocolError) as error:
             raise _lost("the connection was closed") from error
