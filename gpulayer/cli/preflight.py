@@ -39,7 +39,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
         notes += islice(_files_not_in_workdir(spec, spec.workdir), 1)
     if is_here:
         notes += _programs_here(spec, client)
-    if _has_waiting_input():
+    if not spec.interactive and _has_waiting_input():
         notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     notes += _ineffective_options(spec)
     notes += comma_notes(spec.models, dict(spec.requirements.labels))
@@ -80,6 +80,9 @@ def _ineffective_options(spec: JobSpec) -> Iterator[str]:
             f"only jobs with --priority above {spec.priority}, and services with waiting requests, preempt this job; "
             "--priority 0 yields to all others"
         )
+    is_saved = spec.checkpoint or spec.workdir or spec.requirements.volumes
+    if spec.preemptible and spec.kind == "batch" and not is_saved:
+        yield "a preempted job starts in an empty sandbox; --checkpoint DIR keeps a directory for its next attempt"
     if spec.idle_timeout_seconds and not spec.requirements.gpus_milli:
         yield "--idle-timeout has no effect, because it watches GPUs and this job has none"
     if spec.max_wait_seconds is not None and spec.max_wait_seconds >= spec.hold_timeout_seconds > 0:
@@ -126,7 +129,11 @@ def _files_not_shipped(spec: JobSpec, shipped: BundleSource | None) -> Iterator[
             continue
         if path == program and may_appear:
             continue
-        if path in scripts and not may_appear and (problem := _exclusion(directory, path, is_bundle=is_bundle)):
+        if (
+            (path in scripts or is_bundle)
+            and not may_appear
+            and (problem := _exclusion(directory, path, is_bundle=is_bundle))
+        ):
             yield problem
         elif not is_bundle:
             yield f"{path} is in this directory, but the job runs in its own sandbox; add --bundle . or --workdir ."

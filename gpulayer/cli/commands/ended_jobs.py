@@ -61,6 +61,10 @@ def job_rerun(
 
     again = Job(client, response["id"], response["name"])
     spec = again.spec()
+    if spec.get("interactive"):
+        from gpulayer.cli.terminal_job import TerminalJob
+
+        return TerminalJob(client, again, is_new=True).follow(wait_seconds)
     if spec["kind"] == "batch":
         return until_ended(again, wait_seconds, replicas=spec["replicas"], tasks=response["tasks"])
     until_ready(again, wait_seconds, restarts_forever=False, json=False)

@@ -168,6 +168,7 @@ class ReplicaHost:
         self._attempts_found.set()
         self.agent_loop.put_nowait(AttemptsFound(found=found))
         self.supervisor.start_events()
+        self.supervisor.follow_timeouts()
         nursery.start_soon(self.agent_loop.run)
         if self._self_tests is not None:
             nursery.start_soon(
@@ -199,6 +200,7 @@ class ReplicaHost:
 
     def follow_orders(self, message: FollowOrders) -> None:
         self.agent_loop.put_nowait(OrdersChanged(orders=message.orders, is_current=message.is_current))
+        self.supervisor.follow_timeouts()
 
     def _assigned_devices(self) -> Mapping[AttemptId, tuple[DeviceShare, ...]]:
         """Return the devices that each assignment holds. The result is cached, because it is polled every second."""

@@ -232,6 +232,12 @@ class Supervisor:
         elif isinstance(effect.effect, PullNext) and effect.attempt in self._attempts:
             self._attempts[effect.attempt].pull_next(effect.effect)
 
+    def follow_timeouts(self) -> None:
+        """Pass each batch job's current timeout on to its shims."""
+        for id, order in self._wanted().items():
+            if order.spec.kind == "batch" and id in self._attempts and not order.outcome_known:
+                self._attempts[id].set_timeout(order.spec.timeout_seconds)
+
     def note(self, attempt: AttemptId, text: str) -> None:
         """Write a line to the log of an attempt that has not been released."""
         if attempt in self._attempts:

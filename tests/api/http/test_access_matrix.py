@@ -71,7 +71,7 @@ EXPECTED = {
     "rerun": change(OWNERS, 201, before="cancel"),
     "prune": change(OWNERS, 200, {"jobs": ["{job}"]}, before="cancel"),
     # An allowed caller learns that the replica is not running.
-    **dict.fromkeys(("restart", "hold", "release", "forward_port"), Row(OWNERS, 409, {})),
+    **dict.fromkeys(("restart", "hold", "release", "forward_port", "attach_to_terminal"), Row(OWNERS, 409, {})),
     **dict.fromkeys(("download_files", "upload_files"), Row(OWNERS, 409, {"path": "."})),
     "collect_results": Row(OWNERS, 409, {"path": "."}),  # the job is a service
     "exec_in_replica": Row(OWNERS, 409, {"command": ["true"]}),
