@@ -134,4 +134,4 @@ def test_a_job_whose_node_is_lost_resumes_from_the_copy_or_else_waits(hosts):
     wait_line(daemon, copied, "start 2")
     daemon.wait_replica(alone, lambda each: (each["reason"] or {}).get("code") == "checkpoint_unavailable")
     victim.start()
-    wait_line(daemon, alone, "start 2")
+    daemon.wait_replica(alone, lambda each: (each["state"], each["attempt"]) == ("ready", 1))

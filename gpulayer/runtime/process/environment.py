@@ -16,9 +16,9 @@ from types import MappingProxyType
 
 from gpulayer.core.replica.gpu_ids import GpuNames, cuda_uuid
 from gpulayer.core.replica.messages import Order
+from gpulayer.model.batch import MASTER_PORTS
 from gpulayer.model.git import git_variables
 from gpulayer.model.inputs import INPUTS_DIRECTORY
-from gpulayer.model.batch import MASTER_PORTS
 from gpulayer.model.replica import Assignment, Gang
 from gpulayer.model.units import MILLI
 from gpulayer.model.weights import variables_of
