@@ -13,6 +13,7 @@ an earlier release omits the keys that were added since. This module loads much 
 from gpulayer.model.session import Collected, Copied, MissingTasks
 from gpulayer.wire.api.jobs import (
     AutoscalingJson,
+    CheckpointJson,
     CheckResult,
     CheckStatusJson,
     DrainingInstance,
@@ -144,6 +145,7 @@ __all__ = [
     "CheckResult",
     "CheckSpecification",
     "CheckStatusJson",
+    "CheckpointJson",
     "ClusterJson",
     "Collected",
     "ConnectivityJson",
