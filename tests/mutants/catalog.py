@@ -189,7 +189,7 @@ JOBS = (
     Mutant(
         name="failed-dependency-is-ignored",
         file="core/cluster/termination.py",
-        old='if ended.outcome.result == "succeeded":',
+        old='if ended.outcome.result == "succeeded" or ended.id not in dependent.spec.after:',
         new="if True:",
         test="integration/test_batch.py::test_dependents_follow_the_outcome_and_prune_removes_only_ended_jobs",
         fails_at='== "dependency_failed"',
