@@ -108,6 +108,7 @@ HINTS: dict[str, str] = {
     "tasks_failed": "see `gpulayer job status JOB`; `gpulayer job rerun JOB --failed` runs the rest again",
     "gang_restart": "no action needed: all replicas start again together",
     "dependency": "wait for the jobs that --after names",
+    "inputs_unavailable": "correct the path after --after, or start the node that has it; then run `RERUN`",
     "dependency_failed": "fix that job and run it again, then run this one with `RERUN`",
     "preempted": "no action needed: the replica starts again when resources are free, and uses no retry",
     "preempting": "wait for those replicas to stop, which takes at most their --stop-grace; their owner or an "
