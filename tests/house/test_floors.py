@@ -19,6 +19,7 @@ BELOW: dict[str, frozenset[str]] = {
     "wire": frozenset({"model", "core"}),
     "shim": frozenset(),
     "probes": frozenset(),
+    "runners": frozenset(),
     "files": frozenset({"model"}),
     "runtime": frozenset({"model", "core", "wire", "shim", "files"}),
     "api": frozenset({"model", "core", "wire", "files", "runtime"}),
@@ -106,7 +107,7 @@ def test_every_folder_is_on_a_floor() -> None:
     assert folders <= {*BELOW, "ui"}  # ui has no Python code
 
 
-@pytest.mark.parametrize("floor", ["shim", "probes"])
+@pytest.mark.parametrize("floor", ["shim", "probes", "runners"])
 def test_what_runs_beside_a_job_needs_only_the_standard_library(floor: str) -> None:
     wrong = [
         f"{named(path)}:{line}: {module}"

@@ -1,0 +1,139 @@
+"""gpulayer sbatch. cli/sbatch/ translates the script, and runners/slurm.py runs it on the node."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sys
+from collections.abc import Mapping, Sequence
+from importlib.resources import files
+from typing import Any
+
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.job_options import request_from_keys
+from gpulayer.cli.preflight import secret_notes
+from gpulayer.cli.render import note, print_line, print_now
+from gpulayer.cli.sbatch.options import Given, merged, parse_arguments, parse_directives, submit_keys
+from gpulayer.cli.sbatch.translation import RUNNER_VARIABLE, Script, submit_line, translate
+from gpulayer.cli.upload_progress import UploadPrinter
+from gpulayer.client.sync import Client, Job
+from gpulayer.files.bundle_scan import excluded_part
+from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_text
+from gpulayer.model import ranges
+from gpulayer.model.errors import InvalidRequest, Refused
+
+# The first try has the plain name, and the others a random suffix.
+_NAME_TRIES = 4
+
+
+def sbatch(*arguments: str, connection: Connection = LOCAL) -> int:
+    """Submit a Slurm script: gpulayer sbatch [options] SCRIPT ARG…
+
+    The options are those of Slurm's sbatch, and override the script's #SBATCH lines. Without SCRIPT or --wrap, the
+    script is read from standard input. The current directory is shipped as the job's bundle; with a shared file system,
+    use --chdir . instead. docs/slurm.md lists the options and the differences from Slurm.
+
+    --dry-run prints the equivalent gpulayer submit line. --ignore NAME,… drops directives. --parsable prints only the
+    job's id. --wait shows the job's output on stderr and exits with its exit code.
+
+    These options of submit also work: --bundle, --checkpoint, --checkpoint-every, --env, --gpu-ids, --gpu-memory,
+    --gpu-model, --image, --label, --max-failures, --preemptible, --retries, --secret, --setup, --stop-grace, --volume
+    and --weights.
+
+    Parameters
+    ----------
+    arguments
+        The options, the script and its arguments.
+    """
+    given, rest = parse_arguments(arguments)
+    own, flags = submit_keys(given), {each.name: each.value for each in given}
+    script = _read_script(flags.get("wrap"), rest)
+    directives, notes = parse_directives(script.text, rest[0] if rest else script.name)
+    options = merged(directives, given)
+    if "chdir" not in options:
+        script = _located(script, rest[0] if rest else "-", own, notes)
+    keys, translation_notes = translate(options, script, own, os.environ)
+    runner = files("gpulayer.runners") / "slurm.py"
+    line = submit_line(keys if "wait" in options else {"detach": True, **keys}, str(runner))
+    keys["env"].append(f"{RUNNER_VARIABLE}={runner.read_text().rstrip()}")
+    spec = request_from_keys(keys).spec
+    for text in () if "quiet" in options else (*notes, *translation_notes, *secret_notes(dict(spec.env))):
+        note(f"note: {text}")
+    if "dry-run" in flags:
+        print_line(line)
+        return 0
+    url, token = flags.get("url", connection.url), flags.get("token", connection.token)
+    client = Connection(url, token, flags.get("data-dir", connection.data_dir)).client()
+    if spec.workdir is not None and client.is_local and spec.image is None and not os.path.isdir(spec.workdir):
+        raise options["chdir"].invalid("is not a directory", "create it, or omit --chdir to ship this directory")
+    job = _submit(client, keys)
+    _announce(job, options)
+    if "wait" not in options:
+        return 0
+    from gpulayer.cli.follow import until_ended
+
+    os.dup2(2, 1)  # scripts read the job's id from stdout
+    return until_ended(job, None, replicas=spec.replicas, tasks=ranges.count(spec.task_indices) or None)
+
+
+def _read_script(wrapped: str | None, rest: Sequence[str]) -> Script:
+    if wrapped is not None:
+        if rest or not wrapped.strip():
+            raise InvalidRequest("--wrap takes one command line, and no script", hint="use --wrap 'python train.py'")
+        return Script("wrap", f"#!/bin/sh\n{wrapped}\n")
+    if rest and rest[0] != "-":
+        script = Script(os.path.basename(rest[0]), read_text(rest[0], "script"), rest[1:])
+    elif sys.stdin is None or sys.stdin.isatty():
+        raise InvalidRequest("no script was given", hint="use gpulayer sbatch job.sh, or --wrap 'COMMAND'")
+    elif len(content := sys.stdin.buffer.read(TEXT_BYTES_MAX + 1)) > TEXT_BYTES_MAX:
+        raise InvalidRequest("the script on standard input is larger than 1 MiB", hint="check the input")
+    else:
+        script = Script("stdin", decode_text(content, "standard input"), rest[1:])
+    if "\0" in script.text:
+        raise InvalidRequest(f"{script.name} contains a NUL byte", hint="give a shell script, saved as UTF-8")
+    return script
+
+
+def _located(script: Script, path: str, own: Mapping[str, Any], notes: list[str]) -> Script:
+    """Run the script from the bundle if it is in there, so that a rerun with a new bundle runs the new script."""
+    root = os.path.realpath(os.path.expanduser(own.get("bundle", ".")))
+    if "bundle" not in own and root in ("/", os.path.realpath(os.path.expanduser("~"))):
+        raise InvalidRequest(
+            f"sbatch ships the current directory, and {root} holds more than a project",
+            hint="change to the project's directory, or add --chdir . if the nodes share this file system",
+        )
+    if path == "-" or not os.path.isfile(path):
+        return script
+    relative = os.path.relpath(os.path.realpath(path), root)
+    if relative.startswith("../") or excluded_part(root, relative):
+        notes.append(f"{path} is not in the bundle, so a rerun uses the script as it is now")
+        return script
+    return script._replace(path_in_bundle=relative)
+
+
+def _submit(client: Client, keys: Mapping[str, Any]) -> Job:
+    """Submit the job. Slurm's names need not be unique, so a name that is in use gets a suffix."""
+    client.on_upload = UploadPrinter()
+    name, tries = keys["name"], 1
+    while True:
+        try:
+            response = client.submit_document(request_from_keys({**keys, "name": name}))
+            break
+        except Refused as error:
+            if error.code != "duplicate_name" or tries == _NAME_TRIES:
+                raise
+            name, tries = f"{keys['name']}-{secrets.token_hex(3)}", tries + 1
+    if reason := response.get("warning"):
+        note(f"warning: {reason['text']}")
+        note(f"hint: {reason['hint']}")
+    return Job(client, response["id"], response["name"])
+
+
+def _announce(job: Job, options: Mapping[str, Given]) -> None:
+    if "parsable" in options:
+        print_now(job.id)
+    elif "quiet" not in options:
+        print_now(f"Submitted batch job {job.id}")
+        target = f"{job.name}.N" if "array" in options else job.name
+        copy = "" if "chdir" in options else f"; files: gpulayer job cp {target}:PATH ."
+        note(f"output: gpulayer job logs {target}{copy}")
