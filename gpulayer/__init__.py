@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from gpulayer.client.balancer import Balancer
     from gpulayer.client.check import Check
     from gpulayer.client.exec_result import ExecResult
+    from gpulayer.client.executor import Executor
     from gpulayer.client.logs import LogLine
     from gpulayer.client.model_calls import ModelRequest, model
     from gpulayer.client.requests import JobRequest, Retry, batch, service
@@ -44,6 +45,7 @@ _PUBLIC = {
     "Check": "gpulayer.client.check",
     "Client": "gpulayer.client.sync",
     "ExecResult": "gpulayer.client.exec_result",
+    "Executor": "gpulayer.client.executor",
     "GpulayerError": "gpulayer.model.errors",
     "InvalidRequest": "gpulayer.model.errors",
     "Job": "gpulayer.client.sync",
@@ -72,6 +74,7 @@ __all__ = [
     "Check",
     "Client",
     "ExecResult",
+    "Executor",
     "GpulayerError",
     "InvalidRequest",
     "Job",

@@ -12,7 +12,7 @@ from gpulayer.api.http.application import openapi_document
 from gpulayer.client.model_calls import model
 from gpulayer.model.job import OPTIONS
 
-_CLASSES = ("Client", "Job", "Balancer", "Check", "Retry", "JobRequest", "LogLine", "ExecResult")
+_CLASSES = ("Client", "Job", "Balancer", "Executor", "Check", "Retry", "JobRequest", "LogLine", "ExecResult")
 # The clients create these.
 _NOT_CONSTRUCTED = ("Client", "Job", "JobRequest")
 
