@@ -20,7 +20,10 @@ class DaemonChoice:
         self.url, self.token, self.data_dir = url, token, data_dir
 
     def names_a_daemon(self) -> bool:
-        """Return whether a URL or a login selects a daemon, or the local socket exists."""
+        """Return whether a URL or a login selects a daemon, or the local socket exists.
+
+        Inside a job it is true, so that a submit never falls back to a local run on the job's own resources.
+        """
         from gpulayer.client.address import UnixSocket
         from gpulayer.client.discovery import find_address
 
@@ -30,7 +33,7 @@ class DaemonChoice:
         try:
             os.stat(address.path)
         except (FileNotFoundError, NotADirectoryError):
-            return False
+            return bool(os.environ.get("GPULAYER_JOB_ID"))
         except OSError:
             pass  # connecting will report the permission problem
         return True

@@ -97,7 +97,7 @@ def _slurm_directives(spec: JobSpec) -> Iterator[str]:
     if os.path.isfile(path):
         with suppress(OSError), open(path, "rb") as script:
             if b"\n#SBATCH" in b"\n" + script.read(_SCRIPT_HEAD_BYTES):
-                yield f"the #SBATCH lines of {path} are ignored; pass options such as --gpus and --completions instead"
+                yield f"the #SBATCH lines of {path} are ignored; gpulayer sbatch {path} applies them"
 
 
 def _has_waiting_input() -> bool:

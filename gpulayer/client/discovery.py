@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from gpulayer.client.address import Address, Secure, Trust, UnixSocket, not_logged_in, parse_url
-from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.locations import SOCKET_NAME, USER_SOCKET, default_data_dir
+from gpulayer.model.errors import InvalidRequest, Unreachable
+from gpulayer.model.locations import API_PORT, SOCKET_NAME, USER_SOCKET, default_data_dir
 
 
 def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, environ: Mapping[str, str]) -> Address:
@@ -17,7 +17,8 @@ def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, envir
 
     Arguments take precedence over the environment, and a URL over a data directory. The fallbacks are this user's local
     socket, the only saved login, and the system daemon's socket for users. Raises InvalidRequest for an invalid or
-    insecure URL, and PermissionDenied for an https URL without a login.
+    insecure URL, and PermissionDenied for an https URL without a login. Inside a job, raises Unreachable if nothing
+    leads to a daemon.
     """
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
         raise InvalidRequest(
@@ -29,9 +30,26 @@ def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, envir
         return _trusted(environ["GPULAYER_URL"], "$GPULAYER_URL", environ)
     directory = data_dir or default_data_dir(environ, os.getuid())
     found = UnixSocket(os.path.join(os.path.abspath(os.path.expanduser(directory)), SOCKET_NAME))
-    if data_dir or environ.get("GPULAYER_DATA_DIR") or not _is_absent(found.path):
+    if data_dir or not _is_absent(found.path):
         return found
-    return _only_login(environ) or (UnixSocket(USER_SOCKET) if os.access(USER_SOCKET, os.W_OK) else found)
+    if not environ.get("GPULAYER_DATA_DIR"):
+        other = _only_login(environ) or (UnixSocket(USER_SOCKET) if os.access(USER_SOCKET, os.W_OK) else None)
+        if other is not None:
+            return other
+    # A daemon that is restarting has a lock file, but no socket.
+    if environ.get("GPULAYER_JOB_ID") and _is_absent(os.path.join(os.path.dirname(found.path), "lock")):
+        raise no_cluster_in_job()
+    return found
+
+
+def no_cluster_in_job() -> Unreachable:
+    """The job's own daemon is not an option: on its socket, the caller would not be the job's owner."""
+    return Unreachable(
+        "this program runs inside a job, and a job has no access to its cluster unless it is given a URL and a token",
+        hint="store a token with `gpulayer secret set CLUSTER_TOKEN`, submit the outer job with "
+        f"--secret CLUSTER_TOKEN, and in its shell run `export GPULAYER_URL=http://127.0.0.1:{API_PORT} "
+        "GPULAYER_TOKEN=$CLUSTER_TOKEN`; docs/executor.md also covers https",
+    )
 
 
 def _is_absent(path: str) -> bool:

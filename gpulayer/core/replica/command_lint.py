@@ -258,6 +258,17 @@ def _launcher_devices(case: _Case) -> Finding | None:
     return None
 
 
+def _separate_trainings(case: _Case) -> Finding | None:
+    """Without a hostfile or --no_ssh, DeepSpeed's launcher uses only its own node, and replaces the gang's variables."""
+    for each in recognise(case.argv) if (case.spec.nodes or 1) > 1 else ():
+        if each.program.name == "DeepSpeed" and "--no_ssh" not in each.words:
+            return Finding(
+                what=f"DeepSpeed's launcher does not join the {case.spec.nodes} nodes, and each would train separately",
+                instead="use `torchrun SCRIPT ARG…` instead: deepspeed.initialize() reads torchrun's variables",
+            )
+    return None
+
+
 def _devices_unset(case: _Case) -> Finding | None:
     words = " ".join(case.line.words)
     found = re.search(r"(?<!\S)(unset|env (-u|--unset))[ =]CUDA_VISIBLE_DEVICES(?!\S)", words)
@@ -475,6 +486,7 @@ _AT_SUBMIT: tuple[_Rule, ...] = (
     _sudo,
     _own_devices,
     _launcher_devices,
+    _separate_trainings,
     _devices_unset,
     _container_devices,
     _all_in_background,
