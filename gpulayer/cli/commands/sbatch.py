@@ -22,8 +22,8 @@ from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_text
 from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest, Refused
 
-# The first try has the plain name, and the others a random suffix.
-_NAME_TRIES = 4
+# The first try has the plain name, and the second a random suffix.
+_NAME_TRIES = 2
 
 
 def sbatch(*arguments: str, connection: Connection = LOCAL) -> int:
@@ -120,7 +120,8 @@ def _submit(client: Client, keys: Mapping[str, Any]) -> Job:
             response = client.submit_document(request_from_keys({**keys, "name": name}))
             break
         except Refused as error:
-            if error.code != "duplicate_name" or tries == _NAME_TRIES:
+            # A name in use has no code of its own. Another refusal with this code recurs, and is then raised.
+            if error.code != "refused" or tries == _NAME_TRIES:
                 raise
             name, tries = f"{keys['name']}-{secrets.token_hex(3)}", tries + 1
     if reason := response.get("warning"):

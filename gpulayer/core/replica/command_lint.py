@@ -259,7 +259,7 @@ def _launcher_devices(case: _Case) -> Finding | None:
 
 
 def _separate_trainings(case: _Case) -> Finding | None:
-    """Without a hostfile or --no_ssh, DeepSpeed's launcher uses only its own node, and replaces the gang's variables."""
+    """Without a hostfile or --no_ssh, DeepSpeed's launcher uses only its own node, and ignores the gang."""
     for each in recognise(case.argv) if (case.spec.nodes or 1) > 1 else ():
         if each.program.name == "DeepSpeed" and "--no_ssh" not in each.words:
             return Finding(
