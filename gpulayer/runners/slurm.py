@@ -24,8 +24,10 @@ from contextlib import suppress
 ENV = os.environ
 REFUSED = ("sbatch", "salloc", "scancel", "squeue", "sacct", "sacctmgr", "sinfo", "sstat", "sattach", "sbcast")
 SHELLS = ("sh", "bash", "dash", "zsh", "ksh")
+LAUNCHERS = ("torchrun", "accelerate", "deepspeed")
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 POLL_SECONDS = 0.1
+DEADLINE_POLL_SECONDS = 0.5
 # As in Slurm, the other tasks of a step get this long to end after TERM.
 KILL_WAIT_SECONDS = 30.0
 # A background process that keeps writing must not keep the job alive.
@@ -108,7 +110,7 @@ def job_variables(seconds: int) -> dict[str, str]:
     if ENV.get("GPULAYER_GPU_INDICES"):
         made["JOB_GPUS"] = ENV["GPULAYER_GPU_INDICES"]
     if seconds:
-        made["JOB_END_TIME"] = now + seconds
+        made["JOB_END_TIME"] = ENV.get("GPULAYER_DEADLINE", now + seconds)
     return {"SLURMD_NODENAME": nodes[0], **{f"SLURM_{name}": str(value) for name, value in made.items()}}
 
 
@@ -173,8 +175,8 @@ def supervise(command: list[str], home: str, settings: dict[str, str]) -> int:
     assert script.stdout is not None
     assert script.stderr is not None
     copies = {script.stdout.fileno(): [1, files[0]], script.stderr.fileno(): [2, files[1]]}
-    name, target, delay = settings.get("signal", ",,inf").split(",")
-    signal_at, drain_until = time.monotonic() + float(delay), float("inf")
+    name, target, lead_seconds = settings.get("signal", ",,0").split(",")
+    check_at, drain_until = 0.0 if name else float("inf"), float("inf")
     while copies or script.poll() is None:
         if not copies:
             with suppress(subprocess.TimeoutExpired):
@@ -184,15 +186,24 @@ def supervise(command: list[str], home: str, settings: dict[str, str]) -> int:
                 del copies[pipe]
         if stops and settings.pop("forward", ""):
             send(programs(script.pid), signal.SIGTERM)
-        if time.monotonic() >= signal_at and script.poll() is None:
-            signal_at = float("inf")
-            send([script.pid] if target == "script" else running_tasks(home), signal.Signals[name])
+        if time.monotonic() >= check_at and script.poll() is None:
+            check_at = time.monotonic() + DEADLINE_POLL_SECONDS
+            if time.time() >= deadline() - int(lead_seconds):
+                check_at = float("inf")
+                send([script.pid] if target == "script" else running_tasks(home), signal.Signals[name])
         # After a stop signal, the script's programs have the whole grace period.
         if script.poll() is not None and not stops:
             drain_until = min(drain_until, time.monotonic() + DRAIN_SECONDS)
             if time.monotonic() >= drain_until:
                 break
     return script.wait()
+
+
+def deadline() -> int:
+    """Return when the job times out. `job update --timeout` moves that."""
+    with suppress(OSError, ValueError), open(ENV.get("GPULAYER_DEADLINE_FILE", "")) as file:
+        return int(file.read())
+    return int(ENV["SLURM_JOB_END_TIME"])
 
 
 def copy_once(pipe: int, targets: list[int | None]) -> bool:
@@ -210,16 +221,19 @@ def copy_once(pipe: int, targets: list[int | None]) -> bool:
 
 
 def programs(pid: int) -> list[int]:
-    """Return a process, and the descendants that shells and srun have started. A program's own children are not."""
+    """Return the processes that a stop signals first: shells, and the programs below shells, srun and launchers."""
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
             words = os.fsdecode(file.read()).split("\0")
+        # A launcher would pass the signal on to whole process groups, which include the data loaders.
+        is_launcher = any(os.path.basename(word) in LAUNCHERS for word in words[:2])
         with open(f"/proc/{pid}/task/{pid}/children") as children:
-            is_wrapper = os.path.basename(words[0]) in SHELLS or words[4:5] == ["srun"]
+            is_wrapper = is_launcher or os.path.basename(words[0]) in SHELLS or words[4:5] == ["srun"]
             below = list(map(int, children.read().split())) if is_wrapper else []
     except OSError:
         return [pid]
-    return [pid, *(each for child in below for each in programs(child))]
+    found = [each for child in below for each in programs(child)]
+    return found if is_launcher and found else [pid, *found]
 
 
 def running_tasks(home: str) -> list[int]:

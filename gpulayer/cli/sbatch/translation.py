@@ -236,7 +236,7 @@ def _runner_settings(options: Options, script: Script, seconds: int) -> dict[str
             raise options["signal"].invalid("is due before the job starts", "raise --time, or lower the number after @")
         if seconds:
             target = "script" if signal.is_for_script else "steps"
-            settings["signal"] = f"{signal.name},{target},{seconds - signal.lead_seconds}"
+            settings["signal"] = f"{signal.name},{target},{signal.lead_seconds}"
     if seconds:
         settings["seconds"] = seconds
     if script.path_in_bundle is None:

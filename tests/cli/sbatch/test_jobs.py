@@ -168,6 +168,33 @@ def test_a_name_in_use_gets_a_suffix_and_a_cancelled_task_has_time_to_save(proje
     assert "saved" in lines(first)
 
 
+def test_a_rerun_with_a_new_bundle_runs_the_fixed_script(project: Project) -> None:
+    broken = project.submit("#!/bin/sh\nfalse\n", "-J fixed")
+    assert broken.wait(60)["state"] == "failed"
+    (project.directory / "job.sh").write_text("#!/bin/sh\necho fixed\n")
+    done = project.shell(f"gpulayer job rerun {broken.id} --bundle .")
+    assert done.returncode == 0, done.stderr
+    assert output(project.daemon.client().job("fixed")) == ["fixed"]
+
+
+SAVER = """
+import signal, subprocess, sys, time
+loader = subprocess.Popen(["sleep", "300"])
+signal.signal(signal.SIGTERM, lambda *_: (time.sleep(1), print("loader", loader.poll()), loader.kill(), sys.exit()))
+print("ready")
+time.sleep(300)
+"""
+
+
+@pytest.mark.full
+def test_with_a_checkpoint_a_stop_spares_the_children_of_a_task(project: Project) -> None:
+    (project.directory / "train.py").write_text(SAVER)
+    job = project.submit(f"#!/bin/bash\nsrun {sys.executable} train.py\necho next\n", "--checkpoint saved")
+    wait_for(lambda: lines(job) == ["ready"])
+    job.cancel(wait=60)
+    assert lines(job) == ["ready", "loader None"]
+
+
 @pytest.mark.parametrize(
     ("line", "named"),
     [
