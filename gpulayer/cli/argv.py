@@ -58,6 +58,8 @@ def with_globals_last(arguments: Sequence[str]) -> list[str]:
 
 def with_command_marked(arguments: Sequence[str]) -> list[str]:
     """Insert `--` before the job's command in a submit, if it is missing, and spell out -it."""
+    if list(arguments[:1]) == ["sbatch"] and list(arguments[1:2]) not in (["--help"], ["-h"]):
+        return ["sbatch", "--", *arguments[1:]]  # it parses all of its arguments
     if not arguments or arguments[0] != "submit":
         return list(arguments)
     place = command_place(arguments)

@@ -16,6 +16,7 @@ COMMANDS = {
     "serve": ("serve:serve", "Serve a model from a hub or a directory."),
     "chat": ("chat:chat", "Talk to a served model."),
     "submit": ("submit:submit", "Submit a batch job, or with --service a service."),
+    "sbatch": ("sbatch:sbatch", "Submit a Slurm script."),
     "events": ("status:events", "Show the cluster's events."),
     "usage": ("usage:usage", "Report GPU-hours, or the models' tokens."),
     "audit": ("audit:audit", "Compare the processes on every host with its assignments."),

@@ -70,6 +70,7 @@ def columns(title: str, rows: Iterable[tuple[str, str]]) -> str:
 # The trailing arguments of a command. The default is a list of jobs.
 _REST = {
     "submit": "[--] CMD ARG…",
+    "sbatch": "[SCRIPT ARG…]",
     "update": "[-- CMD ARG…]",
     "exec": "-- CMD ARG…",
     "prune": "[JOB…]",

@@ -25,6 +25,7 @@ WITH_UNTYPED_DICTS = {
     *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "serve", "systemd", "updates")),
     *(f"client/{name}" for name in ("model_calls", "weight_upload")),
     *(f"cli/doctor/{name}" for name in ("gpu_test", "report")),
+    *("cli/commands/sbatch", "cli/sbatch/translation", "client/executor"),
     *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),
 }
 SOURCES = {
