@@ -124,6 +124,8 @@ def test_a_job_whose_node_is_lost_resumes_from_the_copy_or_else_waits(hosts):
     options = {"checkpoint": "ckpt", "lost_after_seconds": 0, "retry_max_attempts": 3}
     copied = daemon.batch(["sh", "-c", COUNTER], checkpoint_every_seconds=1, **options)
     alone = daemon.batch(["sh", "-c", COUNTER], **options)
+    retried = daemon.batch(["sh", "-c", COUNTER], checkpoint="ckpt", lost_after_seconds=0, retries=1)
+    wait_line(daemon, retried, "start 1")
     wait_line(daemon, alone, "start 1")
     wait_line(daemon, copied, "start 1")
     wait_for(lambda: [path for each in (daemon, other) for path in each.data_dir.glob(f"checkpoints/{copied}*/n")])
@@ -132,6 +134,7 @@ def test_a_job_whose_node_is_lost_resumes_from_the_copy_or_else_waits(hosts):
     daemon.call("POST", f"/v1/nodes/{other.name}/uncordon", {})
     victim.kill9()
     wait_line(daemon, copied, "start 2")
-    daemon.wait_replica(alone, lambda each: (each["reason"] or {}).get("code") == "checkpoint_unavailable")
+    for job in (alone, retried):
+        daemon.wait_replica(job, lambda each: (each["reason"] or {}).get("code") == "checkpoint_unavailable")
     victim.start()
     daemon.wait_replica(alone, lambda each: (each["state"], each["attempt"]) == ("ready", 1))

@@ -314,6 +314,10 @@ def _print_replica(replica: ReplicaJson, job_reason: ReasonJson | None, *, last:
         print_line(f"  attempt {old['attempt']} on {old['node']}: {reason_text(old['reason'])}")
     if (check := replica.get("check")) and check["last"]:
         print_line(f"  check: {_check_text(check['last'], check['failures'])}")
+    if saved := replica.get("checkpoint"):
+        at_utc = saved["copied_at_utc"]
+        copy = f"copied to {saved['copy_node']} {ago(at_utc)} ago" if at_utc else "no copy"
+        print_line(f"  checkpoint: on {saved['node']}, {copy}")
     if replica["last_exit"]:
         print_line(f"  last exit: {exit_text(replica['last_exit'])}")
     if replica["warning"]:

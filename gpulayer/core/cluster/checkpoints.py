@@ -7,7 +7,7 @@ another node. A replica that has a checkpoint never starts without it: it waits,
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -18,6 +18,7 @@ from gpulayer.core.cluster.termination import by_policy, finish
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
+from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, Outcome, Reason, Saved
 
 UNAVAILABLE, LOST = REFUSALS = ("checkpoint_unavailable", "checkpoint_lost")
@@ -31,19 +32,19 @@ def sources(state: ClusterState, replica: Replica, node: NodeId) -> tuple[Saved,
         return replica.checkpoints
     sandbox, copy = replica.checkpoints
     is_same = copy.is_final and copy.attempt == sandbox.attempt
-    if not _is_present(state, sandbox.node) or (is_same and sandbox.node != node):
+    if not _is_present(state.nodes, sandbox.node) or (is_same and sandbox.node != node):
         return copy, sandbox
     return sandbox, copy
 
 
-def is_stranded(state: ClusterState, replica: Replica) -> bool:
+def is_stranded(nodes: Mapping[NodeId, Node], replica: Replica) -> bool:
     """Return whether only lost nodes have the checkpoint, so that another attempt would be of no use."""
-    members = [each.node for each in replica.checkpoints if each.node in state.nodes]
-    return bool(members) and not any(_is_present(state, node) for node in members)
+    members = [each.node for each in replica.checkpoints if each.node in nodes]
+    return bool(members) and not any(_is_present(nodes, node) for node in members)
 
 
-def _is_present(state: ClusterState, node: NodeId) -> bool:
-    return node in state.nodes and state.nodes[node].lost_at_utc is None
+def _is_present(nodes: Mapping[NodeId, Node], node: NodeId) -> bool:
+    return node in nodes and nodes[node].lost_at_utc is None
 
 
 def copied(state: ClusterState, command: CheckpointCopied) -> Applied:

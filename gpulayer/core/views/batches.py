@@ -8,10 +8,12 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.checkpoints import UNAVAILABLE, is_stranded
 from gpulayer.model import ranges
 from gpulayer.model.cluster import Job, Replica
 from gpulayer.model.ids import NodeId
 from gpulayer.model.image import IMAGE_FAILURES
+from gpulayer.model.node import Node
 from gpulayer.model.replica import Reason
 
 _NAMED_MAX = 3
@@ -74,6 +76,15 @@ def shown_replicas(job: Job, also: Iterable[int] = ()) -> Iterable[Replica]:
         )
         shown |= {at: replace(each, outcome=never) for at, each in shown.items() if ranges.contains(tasks.pending, at)}
     return [shown[index] for index in sorted(shown)]
+
+
+def reason_of_stranded(job: Job, replica: Replica, nodes: Mapping[NodeId, Node]) -> Reason | None:
+    """Return why a backoff does not end, if only lost nodes have a checkpoint that the next attempt needs."""
+    needing = (job.replicas if job.starts_together else (replica,)) if replica.retry_at_utc else ()
+    if (stranded := next((each for each in needing if is_stranded(nodes, each)), None)) is None:
+        return None
+    names = " and ".join(nodes[each.node].name for each in stranded.checkpoints if each.node in nodes)
+    return Reason(code=UNAVAILABLE, text=f"the checkpoint of replica {stranded.index} is only on the lost {names}")
 
 
 def reason_not_queued(job: Job, replica: Replica) -> Reason | None:

@@ -21,6 +21,7 @@ from gpulayer.core.views.batches import (
     checkpoint_view,
     next_while_waiting,
     reason_not_queued,
+    reason_of_stranded,
     shown_replicas,
     tasks_view,
 )
@@ -313,7 +314,8 @@ def _replica_view(
     if replica.outcome is not None:
         view = _ended(base, job.spec, replica, status)
     elif assignment is None:
-        view = replace(base, node="", reason=_reason_to_wait(job, replica, waiting_reasons, node_names))
+        why = reason_of_stranded(job, replica, nodes) or _reason_to_wait(job, replica, waiting_reasons, node_names)
+        view = replace(base, node="", reason=why)
     elif status is None:
         not_reported = Reason(code="starting", text=f"waiting for the first report from {base.node}")
         view = replace(base, state="assigned", reason=assignment.recalled or not_reported)

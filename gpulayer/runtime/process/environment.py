@@ -80,27 +80,13 @@ def run_environment(
     """
     assignment, spec = order.assignment, order.spec
     inherited = {key: value for key, value in base.items() if key in INHERITED or key.startswith(INHERITED_PREFIX)}
-    held = list(zip_longest(gpus.indices, (share.uuid for share in assignment.devices)))
-    if gpus.uses_indices:
-        held.sort()  # a launcher that sorts the indices must not renumber the devices
-    uuids = ",".join(uuid for _, uuid in held)
-    indices = ",".join(str(index) for index, _ in held if index is not None)
     inherited["HOME"] = inherited.get("HOME") or f"{sandbox}/work"
-    # Indices are only valid in PCI order. An empty device list means no GPUs, whereas an unset one would mean all.
+    convenient, fixed = _gpu_variables(order, gpus)
+    convenient |= _launcher_variables(order, host, interface)
     # Python buffers piped output in 8 KiB blocks, which would delay logs by minutes and lose the last output after a
     # kill. Unbuffered output costs 14 µs per line instead of 1; an empty PYTHONUNBUFFERED restores buffering.
-    convenient = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", "PYTHONUNBUFFERED": "1"}
-    if gpus.rocm_ids:
-        # Leave CUDA_VISIBLE_DEVICES unset: AMD's libraries read it too, and an empty value would hide the device.
-        convenient["ROCR_VISIBLE_DEVICES"] = ",".join(gpus.rocm_ids)
-    else:
-        names = indices if gpus.uses_indices else ",".join(cuda_uuid(uuid) for _, uuid in held)
-        convenient |= {"CUDA_VISIBLE_DEVICES": names, "ROCR_VISIBLE_DEVICES": ""}
-    # On an AMD host, Ray rejects ROCR_VISIBLE_DEVICES without this variable. HIP numbers the GPUs that ROCr leaves.
-    selects_own_gpus = any(name in ("ROCR_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES") for name, _ in spec.env)
-    if (gpus.rocm_ids or not held) and not selects_own_gpus:
-        convenient["HIP_VISIBLE_DEVICES"] = ",".join(map(str, range(len(held))))
-    fixed = {
+    convenient["PYTHONUNBUFFERED"] = "1"
+    fixed |= {
         "GPULAYER_JOB_ID": assignment.replica.job,
         "GPULAYER_JOB_NAME": order.job_name,
         "GPULAYER_REPLICA": str(assignment.replica.index),
@@ -108,9 +94,6 @@ def run_environment(
         "GPULAYER_RUN_ID": run_id,
         "GPULAYER_NODE": node_name,
         "GPULAYER_SANDBOX": sandbox,
-        "GPULAYER_GPU_UUIDS": uuids,
-        "GPULAYER_GPU_INDICES": indices,
-        "GPULAYER_GPU_SHARE": f"{min((share.milli for share in assignment.devices), default=0) / MILLI:g}",
     }
     if spec.kind == "batch":
         fixed["GPULAYER_ATTEMPT"] = str(assignment.attempt)
@@ -118,18 +101,7 @@ def run_environment(
         fixed |= {"GPULAYER_INDEX": str(assignment.replica.index), "GPULAYER_COMPLETIONS": str(spec.completions)}
     if spec.checkpoint is not None:
         fixed["GPULAYER_CHECKPOINT"] = os.path.normpath(f"{sandbox}/work/{spec.checkpoint}")
-    # torchrun would kill its workers 30 s after the stop signal, whatever the grace period.
-    if spec.stop_grace_seconds > TORCHRUN_GRACE_SECONDS:
-        convenient["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(math.ceil(spec.stop_grace_seconds))
-    if assignment.gang is None and spec.kind == "batch" and held:
-        convenient |= _rendezvous(Gang(peers=(host,), master_port=_own_master_port(assignment)), 0, processes=len(held))
     if assignment.gang is not None:
-        convenient |= _rendezvous(assignment.gang, assignment.replica.index, processes=len(held) or 1)
-        if interface is not None:
-            # Gloo would listen on the hostname's address, which is 127.0.1.1 on many hosts.
-            convenient["GLOO_SOCKET_IFNAME"] = interface.name
-            if interface.suits_nccl:
-                convenient["NCCL_SOCKET_IFNAME"] = f"={interface.name}"  # without `=`, eth1 also matches eth10
         fixed["GPULAYER_PEERS"] = ",".join(assignment.gang.peers)
     if spec.kind == "service":
         # Also set while the service is not exposed, because exposing it restarts nothing.
@@ -162,6 +134,52 @@ def run_environment(
         return {**defaults, **convenient, **of_node, **dict(spec.env), **secrets, **fixed}
     fixed["GPULAYER_PYTHON"] = _PYTHON
     return {"PATH": PATH_DEFAULT, **inherited, **convenient, **node_env, **dict(spec.env), **secrets, **fixed}
+
+
+def _gpu_variables(order: Order, gpus: GpuNames) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the variables that select the run's GPUs, and those that only name them."""
+    assignment = order.assignment
+    held = list(zip_longest(gpus.indices, (share.uuid for share in assignment.devices)))
+    if gpus.uses_indices:
+        held.sort()  # a launcher that sorts the indices must not renumber the devices
+    uuids = ",".join(uuid for _, uuid in held)
+    indices = ",".join(str(index) for index, _ in held if index is not None)
+    # Indices are only valid in PCI order. An empty device list means no GPUs, whereas an unset one would mean all.
+    selecting = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
+    if gpus.rocm_ids:
+        # Leave CUDA_VISIBLE_DEVICES unset: AMD's libraries read it too, and an empty value would hide the device.
+        selecting["ROCR_VISIBLE_DEVICES"] = ",".join(gpus.rocm_ids)
+    else:
+        names = indices if gpus.uses_indices else ",".join(cuda_uuid(uuid) for _, uuid in held)
+        selecting |= {"CUDA_VISIBLE_DEVICES": names, "ROCR_VISIBLE_DEVICES": ""}
+    # On an AMD host, Ray rejects ROCR_VISIBLE_DEVICES without this variable. HIP numbers the GPUs that ROCr leaves.
+    selects_own_gpus = any(name in ("ROCR_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES") for name, _ in order.spec.env)
+    if (gpus.rocm_ids or not held) and not selects_own_gpus:
+        selecting["HIP_VISIBLE_DEVICES"] = ",".join(map(str, range(len(held))))
+    return selecting, {
+        "GPULAYER_GPU_UUIDS": uuids,
+        "GPULAYER_GPU_INDICES": indices,
+        "GPULAYER_GPU_SHARE": f"{min((share.milli for share in assignment.devices), default=0) / MILLI:g}",
+    }
+
+
+def _launcher_variables(order: Order, host: str, interface: GangInterface | None) -> dict[str, str]:
+    """Return the variables for torchrun and the collective libraries."""
+    assignment, spec, gpus = order.assignment, order.spec, len(order.assignment.devices)
+    found = {}
+    # torchrun would kill its workers 30 s after the stop signal, whatever the grace period.
+    if spec.stop_grace_seconds > TORCHRUN_GRACE_SECONDS:
+        found["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(math.ceil(spec.stop_grace_seconds))
+    if assignment.gang is None and spec.kind == "batch" and gpus:
+        found |= _rendezvous(Gang(peers=(host,), master_port=_own_master_port(assignment)), 0, processes=gpus)
+    if assignment.gang is not None:
+        found |= _rendezvous(assignment.gang, assignment.replica.index, processes=gpus or 1)
+        if interface is not None:
+            # Gloo would listen on the hostname's address, which is 127.0.1.1 on many hosts.
+            found["GLOO_SOCKET_IFNAME"] = interface.name
+            if interface.suits_nccl:
+                found["NCCL_SOCKET_IFNAME"] = f"={interface.name}"  # without `=`, eth1 also matches eth10
+    return found
 
 
 def _own_master_port(assignment: Assignment) -> int:

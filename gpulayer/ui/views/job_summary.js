@@ -168,6 +168,10 @@ function check({ check: status }) {
   return h("span.nowrap", badge(passed ? "passing" : "failing"), " ", muted(latency(seconds)));
 }
 
+function checkpoint({ node, copy_node: copyNode, copied_at_utc: copiedAtUtc }) {
+  return h("div.hint", `checkpoint on ${node}, `, copyNode ? [`copied to ${copyNode} `, ago(copiedAtUtc)] : "no copy");
+}
+
 function details(replica) {
   const { successor, last_exit: exit, check: status } = replica;
   const failure = status?.last && !status.last.passed && status.last;
@@ -178,6 +182,7 @@ function details(replica) {
     replica.state !== "waiting" && hint(replica.next),
     successor && reason(successor.reason),
     replica.draining?.map((old) => hint(`the previous instance on ${old.node} is finishing its requests`)),
+    replica.checkpoint && replica.state !== "ended" && checkpoint(replica.checkpoint),
     exit && replica.state === "ready" && h("div.hint", `last exit: ${exit.text}`),
     failure && h("div.hint", `check: ${failure.summary} ${failure.output}`),
     output && h("pre", output),
