@@ -4,7 +4,7 @@ The stream is a PLAN frame, and for each task a TASK frame followed by a tree (t
 `problem` reports missing tasks instead, and abandons a tree that is incomplete.
 
 A task's directory appears when its tree is complete. The journal names it after that, so a copy that was interrupted
-never counts.
+never counts. Only a rerun replaces a tree, and only if that tree has nothing but the earlier copy. Others are merged.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain
+from typing import Literal, NamedTuple
 
 from gpulayer.files.tree_copy import TreeReceiver, explained, name_of
 from gpulayer.model import ranges
@@ -28,6 +29,18 @@ JOURNAL = ".gpulayer-collected"
 _PARTIAL = ".gpulayer-partial"
 # Each task may have a reason of its own. Further reasons are merged.
 REASONS_MAX = 100
+
+
+class _Copy(NamedTuple):
+    """A task's line in the journal, after its index and the name under which it arrived."""
+
+    job: str
+    job_name: str
+    path: str
+    exclude: list[str]
+    at_utc: float
+    is_merged: bool
+    """The tree may have files that this copy did not bring."""
 
 
 class CollectionReceiver:
@@ -44,14 +57,14 @@ class CollectionReceiver:
     ) -> None:
         self._root, self._name, self._overwrite = destination, name_of(path), overwrite
         self._report = report or (lambda done, total: None)
-        self._what = [os.path.normpath(path), sorted(exclude)]
+        self._path, self._exclude, self._job_name = os.path.normpath(path), sorted(exclude), ""
         self._tree: TreeReceiver | None = None
-        self._task, self._is_new = (0, ""), False
+        self._task, self._is_new, self._is_merged = (0, ""), False, False
         self._total = self._present = self._copied = self._files = self._bytes = 0
         self._jobs: dict[str, str] = {}
         self._missing: dict[str, list[ranges.Ranges]] = {}
-        self._earlier: dict[int, tuple[str, float]] = {}
-        """By task: the job that an earlier call copied it from, and when."""
+        self._earlier: dict[int, _Copy] = {}
+        """By task: the last copy of an earlier call under the same name."""
         with explained("write", destination):
             os.makedirs(destination, exist_ok=True)
             self._journal = open(f"{destination}/{JOURNAL}", "a+b", buffering=0)  # noqa: SIM115
@@ -65,22 +78,24 @@ class CollectionReceiver:
         self._journal.seek(0)
         for line in self._journal.read().splitlines():
             with suppress(ValueError, TypeError):
-                index, job, at_utc, name, what = json.loads(line)
+                index, name, job, job_name, path, exclude, at_utc, is_merged = json.loads(line)
                 if name == self._name:
-                    self._earlier[int(index)] = (str(job) if what == self._what else "", float(at_utc))
+                    self._earlier[int(index)] = _Copy(str(job), job_name, path, exclude, float(at_utc), is_merged)
 
     def present(self) -> dict[str, str]:
         """Return the tasks that need no copy, by the job that they came from."""
         found = defaultdict(list)
-        for index, (job, _) in self._earlier.items():
-            if job and not self._overwrite and os.path.lexists(f"{self._root}/{index}/{self._name}"):
-                found[job].append(index)
+        for index, copy in self._earlier.items():
+            is_same = (copy.path, copy.exclude) == (self._path, self._exclude)
+            if is_same and not self._overwrite and os.path.lexists(f"{self._root}/{index}/{self._name}"):
+                found[copy.job].append(index)
         return {job: ranges.formatted(ranges.of(indices)) for job, indices in found.items()}
 
     def take(self, frame: Frame) -> None:
         with explained("write", self._root):
             if frame.kind == Kind.PLAN:
                 self._total, self._present, self._jobs = frame.fields(tasks=int, present=int, jobs=dict)
+                (self._job_name,) = frame.fields(name=str)
                 self._report(self._present, self._total)
             elif frame.kind == Kind.TASK:
                 self._begin(*frame.fields(tasks=str, job=str, problem=str))
@@ -104,20 +119,31 @@ class CollectionReceiver:
             return
         target = f"{self._root}/{indices[0]}"
         self._is_new = not os.path.lexists(target) or self._is_unchanged_copy(indices[0])
+        self._is_merged = not self._is_new and os.path.lexists(f"{target}/{self._name}")
         if self._is_new:
             shutil.rmtree(target := f"{self._root}/{_PARTIAL}", ignore_errors=True)
             os.mkdir(target)
         elif not os.path.isdir(target):
             return self._begin(tasks, job, f"{target!r} exists, and is not a directory")
-        self._tree = TreeReceiver(target, name=self._name, protect="none" if self._overwrite else "newer")
+        self._tree = TreeReceiver(target, name=self._name, protect=self._protected(indices[0]), protects_top=True)
+
+    def _protected(self, index: int) -> Literal["none", "newer", "all"]:
+        if self._overwrite:
+            return "none"
+        return "all" if index in self._earlier and not self._is_same_source(self._earlier[index]) else "newer"
+
+    def _is_same_source(self, copy: _Copy) -> bool:
+        return (copy.job_name, copy.path) == (self._job_name, self._path)
 
     def _is_unchanged_copy(self, index: int) -> bool:
         """Return whether a task's tree is as an earlier call left it, so that a rerun's tree can replace all of it."""
         target = f"{self._root}/{index}/{self._name}"
-        if index not in self._earlier or self._name == "." or not os.path.lexists(target):
+        if (copy := self._earlier.get(index)) is None or self._name == "." or not os.path.lexists(target):
+            return False
+        if copy.is_merged or copy.exclude != self._exclude or not self._is_same_source(copy):
             return False
         below = (f"{parent}/{name}" for parent, folders, files in os.walk(target) for name in (*folders, *files))
-        return all(os.lstat(each).st_ctime <= self._earlier[index][1] for each in chain([target], below))
+        return all(os.lstat(each).st_ctime <= copy.at_utc for each in chain([target], below))
 
     def _commit(self, tree: TreeReceiver) -> None:
         self._abandon()
@@ -127,7 +153,8 @@ class CollectionReceiver:
             os.rename(f"{partial}/{self._name}", f"{target}/{self._name}")
         elif self._is_new:
             os.rename(partial, target)
-        self._journal.write(b"\n" + json.dumps([index, job, time.time(), self._name, self._what]).encode())
+        copy = _Copy(job, self._job_name, self._path, self._exclude, time.time(), self._is_merged)
+        self._journal.write(b"\n" + json.dumps([index, self._name, *copy]).encode())
         self._copied, self._files, self._bytes = self._copied + 1, self._files + tree.files, self._bytes + tree.size
         self._report(self._present + self._copied, self._total)
 

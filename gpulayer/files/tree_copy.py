@@ -136,14 +136,16 @@ class TreeReceiver:
         must_be_directory: bool = False,
         name: str | None = None,
         protect: Literal["none", "newer", "all"] = "none",
+        protects_top: bool = False,
     ) -> None:
         """`name` is the only name that the sender may give the tree.
 
-        `protect` selects the existing files that the files of a directory may not replace if they differ.
+        `protect` selects the existing files that the files of a directory may not replace if they differ. With
+        `protects_top`, it also applies to a tree that is a single file.
         """
         self.files = self.size = 0
         self.skipped: list[str] = []
-        self._protect = protect
+        self._protect, self._protects_top = protect, protects_top
         self._destination = os.path.abspath(destination)
         self._is_into = os.path.isdir(destination)
         parent = self._destination if self._is_into else os.path.dirname(self._destination)
@@ -238,7 +240,7 @@ class TreeReceiver:
             os.replace(source, target)
 
     def _is_protected(self, source: str, target: str) -> bool:
-        if self._protect == "none" or source == self._tree or not os.path.isfile(target):
+        if self._protect == "none" or (source == self._tree and not self._protects_top) or not os.path.isfile(target):
             return False
         is_covered = self._protect == "all" or os.stat(target).st_mtime_ns > os.lstat(source).st_mtime_ns
         return is_covered and not (os.path.isfile(source) and filecmp.cmp(source, target, shallow=False))

@@ -121,6 +121,13 @@ def test_a_dependent_job_and_its_rerun_get_the_paths_before_their_setup(hosts):
         assert refused.value.status == 400
 
 
+def test_a_failed_task_whose_path_cannot_be_copied_is_not_left_out_silently(hosts):
+    run(hosts[1], WRITE + "mkfifo out/pipe; exit 1", name="odd")
+    failed = run(hosts[1], "true", after_any=["odd:out"])
+    assert (failed["state"], failed["reason"]["code"]) == ("failed", "inputs_unavailable")
+    assert "out/pipe" in failed["reason"]["text"]
+
+
 def test_a_cached_setup_runs_once_per_key_and_a_failed_one_is_not_reused(hosts, tmp_path):
     node, count, gate = hosts[1], tmp_path / "count", tmp_path / "gate"
     code = tree(tmp_path / "code", {"requirements.txt": "one\n", "other": ""})

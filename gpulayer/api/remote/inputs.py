@@ -19,6 +19,8 @@ from gpulayer.model.session import Frame, Kind
 
 # Each copy takes a process on the nodes that it reads, and a sweep may start hundreds of tasks at once.
 _copies = trio.CapacityLimiter(4)
+# --after-any leaves out a failed task that has no such files, but not one whose files cannot be copied.
+_ABSENT = ("no_path", "unsuccessful", "expired")
 
 
 async def provide_inputs(node: NodeFacade, spec: JobSpec, directory: Path) -> None:
@@ -58,7 +60,7 @@ async def _copy(node: NodeFacade, plan: Plan, wanted: Input, directory: Path, *,
                     with explained("write", str(parent)):
                         parent.mkdir(parents=True, exist_ok=True)
                     tree = TreeReceiver(str(parent), name=name_of(wanted.path))
-                elif not (any_outcome and ranges.contains(plan.unsuccessful, index) and code != "unreachable"):
+                elif not (any_outcome and ranges.contains(plan.unsuccessful, index) and code in _ABSENT):
                     text = problem if plan.is_single else f"task {tasks[:200]}: {problem}"
                     hint = f"see `gpulayer job status {wanted.job}`"
                     raise (Unreachable if code == "unreachable" else NotFound)(text, hint=hint)

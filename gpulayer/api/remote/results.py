@@ -141,7 +141,7 @@ async def collect(
     total = len(wanted) + ranges.count(plan.unsuccessful)
     had = {index for index, run in wanted.items() if ranges.contains((present or {}).get(run.job, ()), index)}
     jobs = {run.job: ranges.formatted(run.succeeded)[:200] for run in plan.runs if run.succeeded}
-    await emit([Frame.of(Kind.PLAN, {"tasks": total, "present": len(had), "jobs": jobs})])
+    await emit([Frame.of(Kind.PLAN, {"name": plan.name, "tasks": total, "present": len(had), "jobs": jobs})])
     kept, silent = await _list_everywhere(node, frozenset(run.job for run in plan.runs))
     chosen = choose(plan, kept, any_outcome=any_outcome)
     if any_outcome:  # a failed task on a silent node is worth waiting for
