@@ -1,8 +1,12 @@
 """The terminal of an interactive run."""
 
 import json
+import select
 import socket
-import time
+from contextlib import closing
+from types import SimpleNamespace
+
+from gpulayer.shim.terminal import Terminal
 
 
 def attach(attempt, offset=0):
@@ -14,15 +18,29 @@ def attach(attempt, offset=0):
     return ours, attempt.client.receive()
 
 
-def test_a_run_is_stopped_only_after_its_time_without_a_client(attempt):
-    attempt.start("sleep", "300", terminal=True, unattended_seconds_max=1.0)
-    client, reply = attach(attempt)
-    with client:
-        time.sleep(1.2)
-        left_at = time.time()
-    exit = attempt.client.wait_for("exited")
-    assert exit["ended_by"] == "stop:unattended"
-    assert not reply.get("ok") or exit["ended_at_utc"] >= left_at + 0.9  # a stalled test attaches too late
+def test_a_run_is_stopped_only_after_its_time_without_a_client(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr("gpulayer.shim.terminal.time", clock)
+    ours, its = socket.socketpair()
+    with ours, its, select.epoll() as epoll, closing(Terminal(epoll, None, 1, 10.0)) as terminal:
+
+        def is_stopped_at(now):
+            clock.now = now
+            return terminal.poll()
+
+        assert not is_stopped_at(9.0)
+        terminal.attach(its.fileno(), 0)
+        assert not is_stopped_at(100.0)
+        ours.close()
+        ((fd, events),) = epoll.poll(0)
+        terminal.handle(fd, events)
+        assert terminal.poll_at == 110.0
+        assert [is_stopped_at(now) for now in (109.0, 110.0, 111.0)] == [False, True, False]
+
+
+def test_the_shim_stops_an_unattended_run(attempt):
+    attempt.start("sleep", "300", terminal=True, unattended_seconds_max=0.05)
+    assert attempt.client.wait_for("exited")["ended_by"] == "stop:unattended"
 
 
 def test_output_without_a_client_does_not_block_and_its_end_is_replayed(attempt):
