@@ -38,6 +38,12 @@ def read_input() -> bytes:
     return b""
 
 
+def discard_input() -> None:
+    """Drop the keys that have been typed and not read. Piped input is kept."""
+    with suppress(termios.error):
+        termios.tcflush(0, termios.TCIFLUSH)
+
+
 def write_all(fd: int, data: bytes) -> None:
     while data:
         try:

@@ -49,15 +49,19 @@ class TerminalJob:
         lost_at: float | None = None
         try:
             while True:
-                status, replica = self._wait(None if self._attempt else wait_seconds)
-                if replica is None:
-                    return self._finish(status)
+                replica = None
                 try:
-                    with terminal.resizes() as resized, closing(self._open(replica)) as session, terminal.raw_mode():
+                    status, replica = self._wait(None if self._attempt else wait_seconds)
+                    if replica is None:
+                        return self._finish(status)
+                    self._announce(replica)
+                    with terminal.resizes() as resized, closing(self._open()) as session, terminal.raw_mode():
                         left_because = self._relay(session, resized, replica["attempt"])
                 except (Unreachable, Refused) as error:
                     if isinstance(error, Refused) and error.code != "replica_ended":
                         raise
+                    if replica is None and (self._is_local or not self._attempt):
+                        raise  # there is no terminal to return to
                     if lost_at is None or self._connected_at > lost_at:
                         lost_at = time.monotonic()
                         if isinstance(error, Unreachable) and self._attempt:
@@ -104,9 +108,15 @@ class TerminalJob:
             progress.end()
         raise AssertionError("a watch ends with an ended state")
 
-    def _open(self, replica: ReplicaJson) -> Session:
-        offset = self._offset if replica["attempt"] == self._attempt else 0
-        body = {"replica": self._index, "offset": offset, **terminal.size()}
+    def _announce(self, replica: ReplicaJson) -> None:
+        """Report a new attempt, and drop the keys that were typed for the previous one."""
+        if self._attempt and self._attempt != replica["attempt"]:
+            self._attempt, self._offset = replica["attempt"], 0
+            terminal.discard_input()
+            self._note(f"the command has started again, as attempt {self._attempt} on {replica['node']}")
+
+    def _open(self) -> Session:
+        body = {"replica": self._index, "offset": self._offset, **terminal.size()}
         return open_session(self._client, self._job.id, "attach", body)
 
     def _relay(self, session: Session, resized: int, attempt: int) -> str:

@@ -96,6 +96,34 @@ def test_a_session_survives_its_client_and_its_daemon(shell, screen, entry, owne
     assert (second.exit_code(), third.exit_code(), entry.job("kept")["state"]) == (0, 0, "running")
 
 
+def test_a_client_reconnects_after_a_restart_of_the_daemon_that_it_uses(shell, entry):
+    first = shell("patient")
+    first.expect("ready>")
+    first.type("kept=4; echo mark$kept\n")
+    first.expect("mark4")
+    entry.kill9()
+    try:
+        first.expect("reconnecting")
+    finally:
+        entry.start()
+    first.type("echo back$kept\n")
+    first.expect("back4")
+
+
+def test_a_preempted_shell_is_announced_as_new_and_gets_no_keys_of_the_old_one(shell, entry, owner):
+    first = shell("yielding", "--preemptible", "--priority", "1")
+    first.expect("ready>")
+    urgent = entry.batch(["sleep", "300"], gpus=1, node=owner.name)
+    first.expect("preempted by")
+    first.type("stale=yes\n")
+    first.expect("stale=yes")
+    entry.cancel(urgent)
+    first.expect("ready>")
+    first.type("echo stale:${stale:-no}.\n")
+    first.expect("stale:no.")
+    assert b"attempt 2" in first.shown
+
+
 def test_piped_input_ends_and_a_quick_command_loses_no_output(entry):
     done = entry.cli("submit", "-i", "-t", *BASH, stdin="echo $((6 * 7)); (exit 3)\n")
     assert (done.returncode, "42" in done.stdout, done.stderr) == (3, True, "")
