@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 # As in shim/terminal.py, which enforces it.
 UNATTENDED_SECONDS_MAX = 15 * 60.0
 RETRY_SECONDS = 0.25
+# The first connection may fail for a moment while the run starts. After this long, the client reports why.
+QUIET_SECONDS = 2.0
 # A terminal has no end of input, only the key Ctrl-D, which is lost when a program such as bash changes the mode.
 END_OF_INPUT_SECONDS = 0.25
 ESCAPE, DETACH = b"\x1d", b"d"  # Ctrl-] d
@@ -47,6 +49,7 @@ class TerminalJob:
     def follow(self, wait_seconds: float | None = None) -> int:
         """Return the job's exit code, or 0 after detaching. `wait_seconds` limits the wait for the start."""
         lost_at: float | None = None
+        is_reported = False
         try:
             while True:
                 replica = None
@@ -63,9 +66,11 @@ class TerminalJob:
                     if replica is None and (self._is_local or not self._attempt):
                         raise  # there is no terminal to return to
                     if lost_at is None or self._connected_at > lost_at:
-                        lost_at = time.monotonic()
-                        if isinstance(error, Unreachable) and self._attempt:
-                            self._note(f"{error.message}; reconnecting (Ctrl-C stops trying)")
+                        lost_at, is_reported = time.monotonic(), False
+                    is_overdue = self._attempt or time.monotonic() > lost_at + QUIET_SECONDS
+                    if isinstance(error, Unreachable) and is_overdue and not is_reported:
+                        self._note(f"{error.message}; reconnecting (Ctrl-C stops trying)")
+                        is_reported = True
                     if time.monotonic() > lost_at + UNATTENDED_SECONDS_MAX:
                         raise
                     time.sleep(RETRY_SECONDS)

@@ -110,6 +110,18 @@ def test_a_client_reconnects_after_a_restart_of_the_daemon_that_it_uses(shell, e
     first.expect("back4")
 
 
+def test_attach_says_why_it_waits_for_a_node_that_is_down(shell, screen, entry, owner):
+    assert shell("away", "--detach").exit_code() == 0
+    entry.wait_ready("away")
+    owner.kill9()
+    try:
+        attached = screen("job", "attach", "away")
+        attached.expect("Ctrl-C stops trying")
+    finally:
+        owner.start()
+    attached.expect("ready>")
+
+
 def test_a_preempted_shell_is_announced_as_new_and_gets_no_keys_of_the_old_one(shell, entry, owner):
     first = shell("yielding", "--preemptible", "--priority", "1")
     first.expect("ready>")
