@@ -22,6 +22,7 @@ TORN_SECONDS = 2.0
 
 _LOG = re.compile(rb"(?s).*(?:\.(?:log|txt|csv|jsonl|out|err|wandb|lock)|(?:^|/)events\.out\.tfevents[^/]*)")
 _NUMBER = re.compile(rb"[0-9]+(?:\.[0-9]+)?")
+_TRAINER_SAVE = re.compile(rb"checkpoint-[0-9]+")
 _TEMPORARY = re.compile(rb"(?s)(?:.*\.(?:tmp|part|partial)|\.?tmp.*)")
 
 
@@ -82,9 +83,13 @@ def for_rank(own: Sequence[Entry], first: Sequence[Entry]) -> tuple[list[Entry],
     """Return which of its own files a rank keeps, and which of rank 0's it adds.
 
     A numbered directory that rank 0 lacks is a save that rank 0 has deleted or lost, if both ranks write that series.
+    They do if they have a member in common. Rank 0 of Hugging Face's Trainer always writes `checkpoint-N`, unless N is
+    the rank.
     """
     theirs = {each.path: each for each in first}
     common = {_series(e.top) for e in own if e.kind == "directory" and e.path == e.top and e.path in theirs}
+    if b"checkpoint-0" not in theirs:
+        common |= {_series(e.path) for e in own if e.kind == "directory" and _TRAINER_SAVE.fullmatch(e.path)}
     kept = [each for each in own if each.top in theirs or _series(each.top) not in common]
     taken = {each.path: each.kind for each in kept}
     added: list[Entry] = []

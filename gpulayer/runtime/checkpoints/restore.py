@@ -81,7 +81,7 @@ class Restorer:
         return None
 
     async def _own_files(
-        self, order: Order, tree: NewTree, first: Sequence[Entry], notes: list[str]
+        self, order: Order, tree: NewTree, first: Sequence[Entry] | None, notes: list[str]
     ) -> list[Entry] | Reason:
         own, problems = order.assignment, list[str]()
         for saved in own.checkpoints:
@@ -101,7 +101,7 @@ class Restorer:
         replica: ReplicaId,
         saved: Saved,
         tree: NewTree,
-        first: Sequence[Entry],
+        first: Sequence[Entry] | None,
         notes: list[str],
         copy: Saved | None,
     ) -> list[Entry]:
@@ -119,7 +119,8 @@ class Restorer:
                     notes += [f"checkpoint: using the last copy, because {why}"] * bool(found or entries) + with_copy
                     return found
             dropped = {each.top for each in source.offer.entries} - {each.top for each in entries}
-            entries = for_rank(entries, first)[0]
+            whole = {each.top for each in entries}
+            entries = entries if first is None else for_rank(entries, first)[0]
             await source.fill(tree, entries)
         files = [each for each in entries if each.kind == "file"]
         size, where = format_bytes(sum(each.size for each in files)), self.name_of(saved.node)
@@ -128,14 +129,18 @@ class Restorer:
         notes.append(f"checkpoint: restored {counted(len(files), 'file')} ({size}) of {what} from {where}")
         for names, text in (
             (sorted(dropped), "left out {}, which was being written when the run was killed"),
+            (sorted(whole - {each.top for each in entries}), "left out {}, which rank 0 does not have"),
             (doubtful, "warning: {} may be half-written, because the run was killed, and there is no copy"),
             (source.offer.skipped, "left out {}: only files, directories and links within it are kept"),
         ):
             notes += [f"checkpoint: {text.format(_listed(names))}"] * bool(names)
         return entries
 
-    async def _first_rank(self, order: Order) -> Sequence[Entry]:
-        """Wait until rank 0 has restored its checkpoint, and return its entries. A stop cancels this."""
+    async def _first_rank(self, order: Order) -> Sequence[Entry] | None:
+        """Wait until rank 0 has restored its checkpoint, and return its entries. A stop cancels this.
+
+        Return None for rank 0 itself, and outside a gang.
+        """
         own = order.assignment
         while own.first_rank is not None:
             try:
@@ -145,7 +150,7 @@ class Restorer:
                 if str(error) != MISSING:
                     raise
             await trio.sleep(FIRST_RANK_POLL_SECONDS)
-        return ()
+        return None
 
     async def _add_first_rank(self, order: Order, tree: NewTree, entries: Sequence[Entry]) -> list[Entry]:
         own = order.assignment
