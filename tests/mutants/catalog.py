@@ -234,6 +234,38 @@ JOBS = (
         test="containers/test_podman.py::test_a_container_runs_as_its_owner_with_a_secret_that_is_on_no_disk",
         fails_at="assert output ==",
     ),
+    Mutant(
+        name="checkpoint-link-leads-outside",
+        file="core/replica/checkpoint_files.py",
+        old=' and ups <= path.count(b"/")',
+        new="",
+        test="core/replica/test_checkpoint_files.py::test_a_link_that_may_lead_outside_is_not_kept",
+        fails_at="assert not rules.stays_inside",
+    ),
+    Mutant(
+        name="torn-checkpoint-is-restored",
+        file="runtime/checkpoints/store.py",
+        old="[] if killed_at_utc is None else torn(tree.entries, killed_at_utc)",
+        new="[]",
+        test="integration/test_checkpoints.py::test_a_save_that_was_killed_is_left_out",
+        fails_at='== "has step-1"',
+    ),
+    Mutant(
+        name="leave-abandons-a-checkpoint",
+        file="api/routes/leave.py",
+        old="if job.id in saved or any(",
+        new="if any(",
+        test="integration/test_checkpoint_faults.py::test_leave_is_refused_until_a_checkpoint_is_on_another_node",
+        fails_at="whose checkpoint is only here",
+    ),
+    Mutant(
+        name="rank-starts-before-its-gang",
+        file="core/cluster/gates.py",
+        old='if all(each.gate != "closed"',
+        new='if any(each.gate != "closed"',
+        test="core/cluster/test_gates.py::test_the_gates_of_a_gang_open_together_when_its_last_rank_is_prepared",
+        fails_at='["closed", "prepared"]',
+    ),
 )
 
 SERVICES = (
