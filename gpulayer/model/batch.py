@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from gpulayer.model import ranges
+from gpulayer.model.inputs import INPUTS_DIRECTORY
 from gpulayer.model.options import InvalidOption, Option, Setting
 
 COMPLETIONS_MAX = 100_000
@@ -55,6 +56,9 @@ def validate_batch(spec: object, options: Mapping[str, Option]) -> None:
     if "interactive" in given:
         _refuse_others(given, options, "interactive", () if "nodes" in given else ("replicas",))
     if "checkpoint" in given:
+        if given["checkpoint"].removeprefix("./").partition("/")[0] == INPUTS_DIRECTORY:
+            problem, hint = ": {value} is for the results of other jobs", "use another directory"
+            raise InvalidOption(options["checkpoint"], problem, hint=hint, value=INPUTS_DIRECTORY)
         _refuse_others(given, options, "checkpoint", ("workdir", "reuse"))
     elif "checkpoint_every_seconds" in given:
         example = Setting(options["checkpoint"], "checkpoints")

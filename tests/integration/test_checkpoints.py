@@ -64,6 +64,12 @@ def test_a_save_that_was_killed_is_left_out(hosts):
     assert wait_line(hosts[1], job, "has") == "has step-1"
 
 
+def test_a_checkpoint_that_the_job_replaced_by_a_link_fails_it_with_the_cause(hosts):
+    job = hosts[1].batch(["sh", "-c", "rm -r ckpt; mkdir real; ln -s real ckpt; exit 1"], checkpoint="ckpt", retries=1)
+    reason = hosts[1].wait_ended(job)["reason"]
+    assert (reason["code"], "is not a directory" in reason["text"]) == ("checkpoint_lost", True)
+
+
 def test_a_deleted_checkpoint_fails_the_job_instead_of_starting_it_empty(hosts):
     daemon = hosts[1]
     job = daemon.batch(["sh", "-c", COUNTER], gpus=1, checkpoint="ckpt", preemptible=True, priority=1, node="n2")

@@ -118,7 +118,7 @@ def node_drain(
     Parameters
     ----------
     deadline
-        After this long, such as 15m or 0s, stop the remaining replicas and queue them; a batch then starts over.
+        After this long, such as 15m or 0s, stop and queue the remaining replicas. A batch keeps only its checkpoint.
         Default: an earlier drain's deadline, or none.
     wait
         Return only when the node is empty.

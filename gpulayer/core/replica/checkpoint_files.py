@@ -22,6 +22,7 @@ TORN_SECONDS = 2.0
 
 _LOG = re.compile(rb"(?s).*(?:\.(?:log|txt|csv|jsonl|out|err|wandb|lock)|(?:^|/)events\.out\.tfevents[^/]*)")
 _NUMBER = re.compile(rb"[0-9]+(?:\.[0-9]+)?")
+_SHARD = re.compile(rb"(?i)[0-9]-of-[0-9]|(?:rank|shard|part)[-_]?[0-9]|\.distcp$")
 _TRAINER_SAVE = re.compile(rb"checkpoint-[0-9]+")
 _TEMPORARY = re.compile(rb"(?s)(?:.*\.(?:tmp|part|partial)|\.?tmp.*)")
 
@@ -73,10 +74,16 @@ def without_torn(entries: Sequence[Entry], names: Collection[bytes]) -> tuple[li
     doubtful = {name for name in names if name not in dropped}
     for series in {_series(name) for name in doubtful}:
         members = sorted((name for name in newest if _series(name) == series), key=lambda name: (newest[name], name))
-        if len(members) > 1:
+        if len(members) > 1 and _is_later_save(entries, members[-1], newest[members[-2]]):
             dropped.add(members[-1])
             doubtful.difference_update(members)
     return [each for each in entries if each.top not in dropped], sorted(doubtful)
+
+
+def _is_later_save(entries: Sequence[Entry], name: bytes, previous_ns: int) -> bool:
+    """Shards of one save also differ by a number, and so do directories that each have their own saves."""
+    files = (each for each in entries if each.top == name and each.is_saved_state)
+    return not _SHARD.search(name) and all(each.mtime_ns >= previous_ns for each in files)
 
 
 def for_rank(own: Sequence[Entry], first: Sequence[Entry]) -> tuple[list[Entry], list[Entry]]:

@@ -21,7 +21,7 @@ from gpulayer.model.replica import Reason, Saved
 from gpulayer.model.units import counted, format_bytes, format_duration
 from gpulayer.runtime.checkpoints import transfer
 from gpulayer.runtime.checkpoints.store import CheckpointStore, Name
-from gpulayer.runtime.checkpoints.transfer import MISSING, Offer, Request
+from gpulayer.runtime.checkpoints.transfer import MALFORMED, MISSING, Offer, Request
 from gpulayer.runtime.checkpoints.tree import Changed, NewTree, Tree
 from gpulayer.runtime.net.blob_links import BlobLinks, LinkBroken
 
@@ -92,8 +92,8 @@ class Restorer:
                 return await self._from(own.replica, saved, tree, first, notes, others[0] if is_choosy else None)
             except _Unusable as error:
                 problems.append(f"{self.name_of(saved.node)}: {error}")
-        if all(each.endswith(MISSING) for each in problems):
-            return Reason(code=LOST, text=f"its checkpoint has been deleted ({'; '.join(problems)})")
+        if all(each.endswith((MISSING, MALFORMED)) for each in problems):
+            return Reason(code=LOST, text=f"its checkpoint is gone ({'; '.join(problems)})")
         return Reason(code=UNAVAILABLE, text=f"cannot get its checkpoint from {'; '.join(problems)}")
 
     async def _from(
@@ -177,7 +177,7 @@ class Restorer:
                     except (LinkBroken, Changed) as error:
                         raise _Unusable(f"the transfer was interrupted: {error or transfer.BUSY}") from None
                     return
-            if problem == MISSING or trio.current_time() > deadline or not self.is_up(saved.node):
+            if problem in (MISSING, MALFORMED) or trio.current_time() > deadline or not self.is_up(saved.node):
                 raise _Unusable(problem)
             await trio.sleep(RETRY_SECONDS)
 

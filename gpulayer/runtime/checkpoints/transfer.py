@@ -28,6 +28,8 @@ from gpulayer.runtime.net.blob_links import BlobLink, LinkBroken
 T = TypeVar("T")
 MESSAGE_BYTES_MAX = 64 * 2**20
 MISSING, BUSY = "it is not there", "it is still being written"
+# Like MISSING, no later try can change this.
+MALFORMED = "it is not a directory, or has too many entries or levels"
 
 
 class Request(Struct, frozen=True):
@@ -81,6 +83,8 @@ def offer_of(store: CheckpointStore, name: Name) -> tuple[Offer, Tree | None]:
             tree.close()
         if isinstance(error, Changed):
             return Offer(problem=BUSY), None
+        if error.errno in (errno.ENOTDIR, errno.ELOOP, errno.EFBIG):
+            return Offer(problem=MALFORMED), None
         return Offer(problem=MISSING if isinstance(error, FileNotFoundError) else describe(error)), None
 
 

@@ -136,3 +136,16 @@ def test_the_number_of_entries_is_limited():
     entries = [Entry(b"%d" % number, "file") for number in range(rules.ENTRIES_MAX + 1)]
     assert rules.is_valid(entries[1:])
     assert not rules.is_valid(entries)
+
+
+@pytest.mark.parametrize(
+    "mtimes",
+    [
+        {b"model-00001-of-00002.safetensors": 9, b"model-00002-of-00002.safetensors": 10},
+        {b"rank_0.pt": 9, b"rank_1.pt": 10},
+        {b"seed0/step-1": 2, b"seed1/step-1": 1, b"seed1/step-2": 10},
+    ],
+)
+def test_numbered_names_that_are_not_successive_saves_are_kept_as_doubtful(mtimes):
+    entries = [Entry(path, "file", 1, mtime) for path, mtime in mtimes.items()]
+    assert rules.without_torn(entries, [entries[-1].top]) == (entries, [entries[-1].top])
