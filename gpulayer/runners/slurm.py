@@ -24,7 +24,16 @@ from contextlib import suppress
 ENV = os.environ
 REFUSED = ("sbatch", "salloc", "scancel", "squeue", "sacct", "sacctmgr", "sinfo", "sstat", "sattach", "sbcast")
 SHELLS = ("sh", "bash", "dash", "zsh", "ksh")
-LAUNCHERS = ("torchrun", "accelerate", "deepspeed")
+LAUNCHERS = (
+    "torchrun",
+    "torch.distributed.run",
+    "torch.distributed.launch",
+    "accelerate",
+    "deepspeed",
+    "time",
+    "timeout",
+)
+FILTERS = ("tee", "cat", "grep", "sed", "awk", "gawk", "mawk", "tr", "cut", "tail", "ts", "logger", "gzip")
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 POLL_SECONDS = 0.1
 DEADLINE_POLL_SECONDS = 0.5
@@ -177,26 +186,62 @@ def supervise(command: list[str], home: str, settings: dict[str, str]) -> int:
     copies = {script.stdout.fileno(): [1, files[0]], script.stderr.fileno(): [2, files[1]]}
     name, target, lead_seconds = settings.get("signal", ",,0").split(",")
     check_at, drain_until = 0.0 if name else float("inf"), float("inf")
-    while copies or script.poll() is None:
-        if not copies:
+    stop = None
+    while True:
+        if not copies and script.poll() is None:
             with suppress(subprocess.TimeoutExpired):
                 script.wait(POLL_SECONDS)
-        for pipe in select.select(list(copies), [], [], POLL_SECONDS if copies else 0)[0]:
+        for pipe in select.select(list(copies), [], [], POLL_SECONDS if copies or stop else 0)[0]:
             if not copy_once(pipe, copies[pipe]):
                 del copies[pipe]
-        if stops and settings.pop("forward", ""):
-            send(programs(script.pid), signal.SIGTERM)
+        if stops and stop is None:
+            stop = Stop(script.pid, spares_children="forward" in settings)
         if time.monotonic() >= check_at and script.poll() is None:
             check_at = time.monotonic() + DEADLINE_POLL_SECONDS
             if time.time() >= deadline() - int(lead_seconds):
                 check_at = float("inf")
                 send([script.pid] if target == "script" else running_tasks(home), signal.Signals[name])
-        # After a stop signal, the script's programs have the whole grace period.
-        if script.poll() is not None and not stops:
+        if script.poll() is not None and not (stop and stop.is_waiting()):
             drain_until = min(drain_until, time.monotonic() + DRAIN_SECONDS)
-            if time.monotonic() >= drain_until:
-                break
-    return script.wait()
+            if not copies or time.monotonic() >= drain_until:
+                return script.returncode
+
+
+class Stop:
+    """Pass on a stop signal, and track the programs that handle it.
+
+    A shell dies of the signal at once, while its program may still be saving. This process must outlast that program,
+    because its exit removes $SLURM_TMPDIR and makes the shim signal all remaining processes.
+    """
+
+    def __init__(self, script: int, *, spares_children: bool) -> None:
+        self.programs = programs(script) if spares_children else None
+        if self.programs is not None:
+            send(self.programs, signal.SIGTERM)
+        else:  # the shim has signalled this process group, but `timeout` starts another
+            send([pid for pid, group in process_groups().items() if pid == group != os.getpgrp()], signal.SIGTERM)
+
+    def is_waiting(self) -> bool:
+        return bool(process_groups()) if self.programs is None else any(map(live_stat, self.programs))
+
+
+def live_stat(pid: int) -> list[bytes]:
+    """Return the fields of a process's `stat` file from its state on, or none if it has exited."""
+    with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
+        fields = file.read().rpartition(b")")[2].split()
+        return [] if fields[:1] == [b"Z"] else fields
+    return []
+
+
+def process_groups() -> dict[int, int]:
+    """Return the process group of each other process that is in this one's group, or in a session that it leads."""
+    pids = {int(name) for name in os.listdir("/proc") if name.isdecimal()} - {os.getpid(), os.getppid()}
+    stats = ((pid, live_stat(pid)) for pid in pids)
+    return {
+        pid: int(stat[2])
+        for pid, stat in stats
+        if stat and (int(stat[2]) == os.getpgrp() or int(stat[3]) == os.getpid())
+    }
 
 
 def deadline() -> int:
@@ -225,10 +270,14 @@ def programs(pid: int) -> list[int]:
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
             words = os.fsdecode(file.read()).split("\0")
+        names = [os.path.basename(word) for word in words if not word.startswith("-")] + ["", ""]
+        name = names[1] if names[0].startswith("python") else names[0]
+        if name in FILTERS:  # a program still needs them for its last output
+            return []
         # A launcher would pass the signal on to whole process groups, which include the data loaders.
-        is_launcher = any(os.path.basename(word) in LAUNCHERS for word in words[:2])
+        is_launcher = name in LAUNCHERS
         with open(f"/proc/{pid}/task/{pid}/children") as children:
-            is_wrapper = is_launcher or os.path.basename(words[0]) in SHELLS or words[4:5] == ["srun"]
+            is_wrapper = is_launcher or name in SHELLS or words[4:5] == ["srun"]
             below = list(map(int, children.read().split())) if is_wrapper else []
     except OSError:
         return [pid]

@@ -195,6 +195,43 @@ def test_with_a_checkpoint_a_stop_spares_the_children_of_a_task(project: Project
     assert lines(job) == ["ready", "loader None"]
 
 
+SLOW_SAVER = """
+import os, signal, subprocess, time
+loader, stops = subprocess.Popen(["sleep", "300"]), []
+signal.signal(signal.SIGTERM, lambda *_: stops.append(1))
+open(os.environ["REPORT"], "w").close()
+while not stops:
+    time.sleep(0.02)
+time.sleep(1.5)
+print("saving", flush=True)
+with open(os.environ["REPORT"], "w") as report:
+    print(os.path.isdir(os.environ["SLURM_TMPDIR"]), loader.poll() is None, file=report)
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "has_checkpoint"),
+    [
+        ("{} > log.txt 2>&1", True),
+        pytest.param("{} 2>&1 | tee log.txt", True, marks=pytest.mark.full),
+        pytest.param("timeout 1h {}", True, marks=pytest.mark.full),
+        pytest.param("{} > log.txt 2>&1", False, marks=pytest.mark.full),
+        pytest.param("timeout 1h {}", False, marks=pytest.mark.full),
+    ],
+)
+def test_a_stopped_program_can_save_however_the_script_runs_it(
+    project: Project, line: str, has_checkpoint: bool
+) -> None:
+    (project.directory / "train.py").write_text(SLOW_SAVER)
+    report = project.directory / "report"
+    options = f"--env REPORT={report} --stop-grace 10s" + " --checkpoint saved" * has_checkpoint
+    job = project.submit(f"#!/bin/bash\n{line.format(f'{sys.executable} train.py')}\necho next\n", options)
+    wait_for(report.exists)
+    job.cancel(wait=60)
+    assert report.read_text() == f"True {has_checkpoint}\n"
+    assert "next" not in lines(job)
+
+
 @pytest.mark.parametrize(
     ("line", "named"),
     [
