@@ -90,6 +90,7 @@ def run(arguments: list[str]) -> int:
     try:
         install_commands(home, settings["runner"])
         write(f"{home}/slurm_script", script)
+        ENV["GL_SLURM_COMMAND"] = f"{home}/slurm_script" if "script" in settings else os.path.abspath(arguments[0])
         status = supervise([*interpreter, f"{home}/slurm_script", *arguments[1:]], home, settings)
     finally:
         shutil.rmtree(home, ignore_errors=True)
@@ -149,7 +150,8 @@ def install_commands(home: str, source: str) -> None:
         ENV[f"BASH_FUNC_{name}%%"] = f'() {{ {shlex.quote(f"{home}/bin/{name}")} "$@"\n}}'
     # A real Slurm command that is called by its path finds no controller in this file.
     write(f"{home}/slurm.conf", "# This job runs under gpulayer, and has no Slurm cluster.\n")
-    startup = ["unset BASH_ENV"]
+    # Slurm passes on the submitting shell's function `module`. Lmod and Environment Modules define it in this file.
+    startup = ['if [ -r "${MODULESHOME-}/init/bash" ]; then . "$MODULESHOME/init/bash"; fi', "unset BASH_ENV"]
     if is_gang:  # all nodes must compute the same `--rdzv-id $RANDOM`
         startup.append(f"RANDOM={int(ENV['SLURM_JOB_ID']) + int(ENV['GPULAYER_ATTEMPT'])}")
     if int(ENV.get("SLURM_GPUS_ON_NODE", 0)) > 1:
@@ -325,7 +327,7 @@ def step_options(arguments: list[str]) -> tuple[dict[str, str], list[str]]:
         if name not in STEP_FLAGS | STEP_VALUES:
             raise Unsupported(f"gpulayer does not support {word.partition('=')[0]}")
         options[name] = value if has_value or name in STEP_FLAGS or not rest else rest.pop(0)
-    for name, allowed in (("mpi", "none"), ("export", "ALL.*"), ("distribution", "block.*"), ("gpu-bind", "none")):
+    for name, allowed in (("export", "ALL.*"), ("distribution", "block.*"), ("gpu-bind", "none")):
         if name in options and not re.fullmatch(allowed, options[name]):
             raise Unsupported(f"gpulayer supports --{name} only with {allowed.rstrip('.*')}")
     if not rest:
@@ -398,6 +400,8 @@ def task_devices(options: dict[str, str], tasks: int, nodes: int, home: str) -> 
 def srun(arguments: list[str]) -> int:
     options, command = step_options(arguments)
     home, ranks, names = os.path.dirname(__file__), layout(options), node_names()
+    if options.get("mpi", "none") != "none" and len(ranks) > 1:
+        raise Unsupported("gpulayer has no MPI launcher; remove --mpi if the program does not use MPI")
     if len(names) > 1 and command[0] == "hostname" and len(ranks) == 1:
         print(names[ranks[0]])  # every node needs the answer: it is how scripts find the first node's address
         return 0
@@ -458,9 +462,15 @@ def wait_for_tasks(tasks: list[subprocess.Popen[bytes]], home: str, *, kills: bo
 
 
 def scontrol(arguments: list[str]) -> int:
-    if arguments[:2] not in (["show", "hostnames"], ["show", "hostname"]):
-        raise Unsupported("gpulayer supports only `scontrol show hostnames`")
-    print("\n".join((arguments[2] if arguments[2:] else ENV["SLURM_JOB_NODELIST"]).split(",")))
+    words = [each for each in arguments if each not in ("-d", "-dd", "--details")]
+    if words[:2] in (["show", "hostnames"], ["show", "hostname"]):
+        print("\n".join((words[2] if words[2:] else ENV["SLURM_JOB_NODELIST"]).split(",")))
+    elif words[:2] in (["show", "job"], ["show", "jobid"]):
+        print(f"JobId={ENV['SLURM_JOB_ID']} JobName={ENV['SLURM_JOB_NAME']}\n   JobState=RUNNING")
+        print(f"   NodeList={ENV['SLURM_JOB_NODELIST']}\n   NumNodes={ENV['SLURM_JOB_NUM_NODES']}")
+        print(f"   Command={ENV['GL_SLURM_COMMAND']}\n   WorkDir={ENV['SLURM_SUBMIT_DIR']}")
+    else:
+        raise Unsupported("gpulayer supports only `scontrol show hostnames` and `scontrol show job`")
     return 0
 
 

@@ -14,7 +14,7 @@ from gpulayer.model.job import is_controlled
 from gpulayer.model.secret import looks_secret
 
 _READ_BY_PROGRAMS = (
-    r"(LD_LIBRARY_|PYTHON|MODULE)?PATH|VIRTUAL_ENV|CUDA_HOME"
+    r"(LD_LIBRARY_|PYTHON|MODULE)?PATH|VIRTUAL_ENV|CUDA_HOME|MODULESHOME"
     r"|(CONDA|HF|TRANSFORMERS|TORCH|PYTORCH|NCCL|OMP|MKL|WANDB|JAX|XLA)_\w+"
 )
 # These describe this shell, its host or its own job. The node sets its own.

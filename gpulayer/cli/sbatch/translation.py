@@ -255,6 +255,11 @@ def _notes(options: Options, shape: _Shape, seconds: int) -> Iterator[str]:
         ignored.append("--signal without --time")
     if ignored:
         yield f"ignored: {', '.join(ignored)}"
+    if "dependency" in options and options["dependency"].value and "chdir" not in options:
+        yield (
+            "this job runs in its own copy of the directory, and does not see the files that earlier jobs write; "
+            "with a shared file system, add --chdir . to each of them"
+        )
     if shape.nodes > 1:
         yield (
             f"unlike in Slurm, the script runs on each of the {shape.nodes} nodes, and srun starts that node's tasks; "

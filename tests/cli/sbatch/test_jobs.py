@@ -139,7 +139,7 @@ sh -c 'sbatch next.sh' || echo refused
 PATH={project.directory}:$PATH
 sbatch next.sh || echo refused
 scontrol requeue $SLURM_JOB_ID || echo refused
-srun --mpi=pmix true || echo refused
+srun -n2 --mpi=pmix true || echo refused
 grep -qv '^#' $SLURM_CONF || echo refused
 """)
     assert found.count("refused") == 5
@@ -230,6 +230,21 @@ def test_a_stopped_program_can_save_however_the_script_runs_it(
     job.cancel(wait=60)
     assert report.read_text() == f"True {has_checkpoint}\n"
     assert "next" not in lines(job)
+
+
+def test_the_usual_lines_of_a_sites_template_work(project: Project) -> None:
+    (project.directory / "init").mkdir()
+    (project.directory / "init/bash").write_text('module() { echo "module $*"; }\n')
+    project.env["MODULESHOME"] = str(project.directory)
+    found = project.run("""#!/bin/bash
+#SBATCH -J template
+set -eu
+module load cuda
+srun --mpi=pmix echo alone
+scontrol show job $SLURM_JOB_ID | grep -o 'JobName=.*'
+test -f "$(scontrol show job $SLURM_JOB_ID | awk -F= '/Command=/{print $2}')"
+""")
+    assert found == ["module load cuda", "alone", "JobName=template"]
 
 
 @pytest.mark.parametrize(
