@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import concurrent.futures.thread
+import os
 import re
 import secrets
 import shlex
@@ -180,3 +181,5 @@ def _join(*watchers: Watcher) -> None:
 # Like every executor, this one finishes its calls before the program exits. `atexit` would be too late: by then the
 # thread pool that uploads bundles refuses work. Hooks run in reverse order, and that pool's was registered above.
 threading._register_atexit(lambda: _join(*_watchers))  # type: ignore[attr-defined]
+# A child of multiprocessing runs that hook too, and has no watcher thread that could end its wait.
+os.register_at_fork(after_in_child=_watchers.clear)

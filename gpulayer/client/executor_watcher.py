@@ -6,6 +6,7 @@ Other threads only add arrays and cancel futures. The thread ends when no array 
 from __future__ import annotations
 
 import logging
+import secrets
 import threading
 import time
 from collections import deque
@@ -22,6 +23,7 @@ from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, JobEnded, NotFound, Refused, Unreachable
+from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
 # Polling slows down while nothing changes.
 _POLL_SECONDS_MIN = 0.02
@@ -83,7 +85,7 @@ class Watcher:
         self._idle.set()
         self._queued, self._live = deque[Array](), list[Array]()
         self._thread: threading.Thread | None = None
-        self._is_closed = False
+        self._is_closed = self._has_submitted = False
 
     def add(self, arrays: Sequence[Array]) -> None:
         for array in arrays:
@@ -197,11 +199,25 @@ class Watcher:
         array.function, array.arguments = b"", ()
         free = self._free_workers()
         parallelism = None if free is None else min(free, len(kept))
-        response = self._client.submit_document(array.request(len(kept), parallelism))
+        response = self._send(array, array.request(len(kept), parallelism))
         array.job = Job(self._client, response["id"], response["name"])
         array.parallelism, array.unfinished = parallelism or len(kept), len(kept)
         warn_if_blocked(response)
         return True
+
+    def _send(self, array: Array, request: JobRequest) -> SubmittedJson:
+        """Submit a job, and outlast an outage. The first job fails at once, because the address may be wrong."""
+        key = secrets.token_hex(16)
+        while True:
+            try:
+                response = self._client.submit_document(request, key)
+            except Unreachable:
+                if not self._has_submitted or _is_cancelled(array) or _has_lasted(array, None):
+                    raise
+                time.sleep(_POLL_SECONDS_MAX)
+            else:
+                self._has_submitted = True
+                return response
 
     def _unchanged(self) -> set[Array]:
         if len(self._live) <= _POLLED_SINGLY_MAX:

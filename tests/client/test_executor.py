@@ -10,6 +10,7 @@ import threading
 import time
 from concurrent.futures import as_completed, wait
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -53,13 +54,14 @@ def test_an_exception_arrives_in_its_place_with_the_remote_traceback(client: Any
         assert "in check" in str(raised.value.__cause__)
 
 
-def test_a_task_without_a_usable_result_fails_only_its_future(client: Any) -> None:
+def test_a_task_without_a_usable_result_fails_only_its_future(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "only_here", ModuleType("only_here"))
     threads = threading.active_count()
     with gl.Executor(client=client) as executor:
         killed = executor.submit(lambda: os.kill(os.getpid(), signal.SIGKILL))
         vanished = executor.submit(os._exit, 0)
         unpicklable = executor.submit(lambda: threading.Lock())
-        not_shipped = executor.submit(jobs, None, "")
+        not_shipped = executor.submit(id, sys.modules["only_here"])
         exits = executor.submit(sys.exit, 3)
         good = executor.submit(dict, a=1)
         assert len(list(as_completed([killed, vanished, unpicklable, not_shipped, exits, good], 60))) == 6
@@ -150,6 +152,35 @@ def test_a_program_finishes_its_calls_before_it_exits(daemon: Daemon, tmp_path: 
     env = daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)}
     subprocess.run([sys.executable, "-c", source], env=env, check=True, timeout=60)
     assert (tmp_path / "made").exists()
+
+
+def test_a_forked_child_does_not_wait_for_its_parents_calls(daemon: Daemon) -> None:
+    source = """
+import gpulayer as gl, multiprocessing, time
+future = gl.Executor().submit(time.sleep, 300)
+child = multiprocessing.get_context("fork").Process(daemon=True)
+child.start()
+child.join(10)
+future.cancel()
+assert child.exitcode == 0
+"""
+    env = daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)}
+    subprocess.run([sys.executable, "-c", source], env=env, check=True, timeout=60)
+
+
+@pytest.mark.full
+def test_a_call_that_is_submitted_during_a_restart_runs(tmp_path: Path) -> None:
+    hosts = Hosts(tmp_path, 1).start()
+    try:
+        with gl.Executor(client=hosts[1].client()) as executor:
+            assert executor.submit(abs, -1).result(60) == 1
+            hosts[1].kill9()
+            future = executor.submit(abs, -2)
+            assert not wait([future], 1).done
+            hosts[1].start()
+            assert future.result(60) == 2
+    finally:
+        hosts.end()
 
 
 @pytest.mark.full
