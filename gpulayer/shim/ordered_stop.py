@@ -27,7 +27,8 @@ _SHELLS = frozenset(("sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "csh", "
 _LAUNCHERS = frozenset(
     (
         *("torchrun", "torch.distributed.run", "torch.distributed.launch"),
-        *("accelerate", "accelerate.commands.launch", "deepspeed", "deepspeed.launcher.launch", "time"),
+        *("accelerate", "accelerate.commands.launch", "deepspeed", "deepspeed.launcher.launch"),
+        *("time", "timeout"),
     )
 )
 _FILTERS = frozenset(("tee", "cat", "grep", "sed", "awk", "gawk", "mawk", "tr", "cut", "tail", "ts", "logger", "gzip"))

@@ -115,7 +115,7 @@ def test_a_drain_ends_only_when_the_checkpoint_is_on_another_node(hosts):
     daemon = hosts[1]
     job = daemon.batch(["sh", "-c", COUNTER], checkpoint="ckpt", node="n2")
     wait_line(daemon, job, "start 1")
-    assert daemon.cli("node", "drain", "n2", "--deadline", "0s", "--wait").returncode == 0
+    assert daemon.cli("node", "drain", "n2", "--wait").returncode == 0
     assert daemon.replica(job)["checkpoint"]["copy_node"] in ("n1", "n3")
     assert daemon.cli("node", "uncordon", "n2").returncode == 0
     assert wait_line(daemon, job, "start 2") == "start 2 stopped=1 files=n stopped"

@@ -52,6 +52,7 @@ sys.exit(rank.wait())
         "$PYTHON train.py | while read line; do echo $line; done",
         "exec $PYTHON torchrun train.py",
         "$PYTHON torchrun train.py; touch next",
+        "exec timeout 1h $PYTHON train.py",
     ],
 )
 def test_the_program_saves_before_its_workers_and_wrappers_are_signalled(new_attempt, script):

@@ -61,6 +61,8 @@ def job_rerun(
 
     again = Job(client, response["id"], response["name"])
     spec = again.spec()
+    if directory := spec.get("checkpoint"):
+        note(f"note: it starts without a checkpoint; the earlier job's is at {response['rerun_of']}:{directory}")
     if spec.get("interactive"):
         from gpulayer.cli.terminal_job import TerminalJob
 

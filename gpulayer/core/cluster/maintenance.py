@@ -1,8 +1,8 @@
 """Apply cordon, drain and uncordon.
 
 A drain marks service instances as `leaving`, so each keeps running until its replacement is ready (KeepCopy). One that
-must not run twice is stopped first. A batch runs to completion or to the drain's deadline. None of this counts as a
-loss.
+must not run twice is stopped first. A batch runs to completion or to the drain's deadline, unless it has a checkpoint:
+then it is stopped at once, so that it has the time to save. None of this counts as a loss.
 """
 
 from __future__ import annotations
@@ -51,7 +51,13 @@ def drain(state: ClusterState, command: DrainNode) -> Applied:
     until = ""
     if command.by_utc is not None:
         until = f"; remaining replicas are stopped in {format_duration(max(0.0, command.by_utc - state.time_utc))}"
-    return _marked(state, marked, "node.draining", f"node {node.name} is draining{until}")
+    saving = [copy for copy in _live_instances(state, (node.id,)) if state.jobs[copy.replica.job].spec.checkpoint]
+    why = Reason(code="node_drained", text=f"node {node.name} is draining")
+    state = with_copies_on(
+        state, (node.id,), lambda _, replica, copy: stopped_there(replica, copy, why) if copy in saving else replica
+    )
+    done = _marked(state, marked, "node.draining", f"node {node.name} is draining{until}")
+    return replace(done, events=(*done.events, *(_drained_event(state, copy, node) for copy in saving)))
 
 
 def stop_drained(state: ClusterState, command: StopDrained) -> Applied:
