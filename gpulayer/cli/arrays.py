@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 import threading
 import time
 from typing import TYPE_CHECKING, Final
 
-from gpulayer.cli.render import note, reason_sentence
+from gpulayer.cli.render import note, reason_sentence, terminal_width
 from gpulayer.model import ranges
 from gpulayer.model.units import format_duration
 
@@ -91,7 +90,7 @@ class ArrayProgress:
         if self._has_bar:
             filled = _BAR_WIDTH * (tasks["succeeded"] + tasks["failed"] + tasks["cancelled"]) // tasks["total"]
             line = f"[{'#' * filled:-<{_BAR_WIDTH}}] {text}, {self._elapsed()}"
-            sys.stderr.write(f"\x1b[K{line[: shutil.get_terminal_size().columns - 1]}\r")
+            sys.stderr.write(f"\x1b[K{line[: terminal_width() - 1]}\r")
             sys.stderr.flush()
         elif text != self._printed and time.monotonic() - self._printed_at >= _LINE_SECONDS:
             self._printed, self._printed_at = text, time.monotonic()

@@ -140,10 +140,10 @@ def wrapped(text: str, width: int) -> list[str]:
 
 def screen_width() -> int:
     """Return the terminal's width, or 80 without a terminal."""
-    return max(40, _terminal_width()) if sys.stdout.isatty() else _WIDTH_OTHERWISE
+    return max(40, terminal_width()) if sys.stdout.isatty() else _WIDTH_OTHERWISE
 
 
-def _terminal_width() -> int:
+def terminal_width() -> int:
     import shutil
 
     return shutil.get_terminal_size().columns
