@@ -137,7 +137,9 @@ def _assumed(option: Option, value: Any) -> dict[str, Any]:
     if option.group == "container" or option.kind in ("volumes", "command"):
         return {"image": "image"}
     if option.batch_only:
-        return {"command": ["command"], "completions": None if option.attribute == "nodes" else 1}
+        return {"command": ["command"], "completions": 1}
+    if option.attribute == "same":
+        return {"command": ["command"], "nodes": 2}
     if option.group in ("gateway", "autoscaling"):
         limit = REPLICAS_MAX if option.group == "autoscaling" else None
         return {"command": ["command"], "gpus": 1, "expose": True, "max_replicas": limit}
@@ -221,6 +223,8 @@ def service(
     weights: _Path | Iterable[_Path] = (),
     after_any: JobName | Iterable[JobName] = (),
     stop_target: StopTarget | None = None,
+    nodes: int | None = None,
+    same: str | None = None,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -239,6 +243,7 @@ def service(
     - With `port`, the node sets $PORT and the service must listen on it. `ports` reserves a range from $PORT on.
     - `check` is a health check: a path such as "/health", or a `gl.Check`.
     - `node` pins the job to the node with that name.
+    - `nodes` makes each replica a group of ranks on that many nodes. They all have one value of the label `same`.
     - `reuse` is a key: a replica starts with the files of a stopped sandbox that had the same key.
     - `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs.
     - `expose`, `model` (one name or several) and `expose_port` put the service on the gateway; see `job.url()`.
@@ -319,6 +324,7 @@ def batch(
     checkpoint: str | None = None,
     checkpoint_every_seconds: float | None = None,
     interactive: bool = False,
+    same: str | None = None,
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import lru_cache
+from typing import Any
 
 from gpulayer.model import ranges
 from gpulayer.model.inputs import INPUTS_DIRECTORY
@@ -20,7 +21,7 @@ _RUN = r"[0-9]{1,5}(?:-[0-9]{1,5}(?::[1-9][0-9]{0,4})?)?"
 INDICES_PATTERN = rf"{_RUN}(?:,{_RUN})*"
 _RUNS_MAX = 10_000
 _RELATED = (
-    *("completions", "parallelism", "max_failures", "nodes", "replicas", "on_replica_end", "spread", "node"),
+    *("completions", "parallelism", "max_failures", "nodes", "replicas", "on_replica_end"),
     *("indices", "checkpoint", "checkpoint_every_seconds", "workdir", "reuse", "interactive"),
 )
 
@@ -70,13 +71,24 @@ def validate_batch(spec: object, options: Mapping[str, Option]) -> None:
             hint = "add {example}, or remove {field}"
             raise InvalidOption(options[name], " is for arrays", hint=hint, example=example)
     if "nodes" in given:
-        others = (
-            "spread",
-            "on_replica_end",
-            "node",
-            *(("replicas",) if given.get("replicas") != given["nodes"] else ()),
-        )
+        others = ("on_replica_end", *(("replicas",) if given.get("replicas") != given["nodes"] else ()))
         _refuse_others(given, options, "nodes", others)
+
+
+def validate_gang(spec: Any, options: Mapping[str, Option], replicas_max: int) -> None:
+    """Raise InvalidOption if the options of a batch job or a service contradict `nodes`."""
+    if spec.nodes is None:
+        if spec.same is not None:
+            hint, example = "add {example}, or remove {field}", Setting(options["nodes"], 2)
+            raise InvalidOption(options["same"], " is for jobs on several nodes", hint=hint, example=example)
+        return
+    others = ("spread", "node", "on_worker_loss")
+    _refuse_others(
+        {name: 1 for name in others if getattr(spec, name) != options[name].default}, options, "nodes", others
+    )
+    if max(spec.replicas, spec.max_replicas or 0) * spec.ranks > replicas_max:
+        problem, hint = ": all groups together may have at most {most} ranks", "use fewer replicas"
+        raise InvalidOption(options["nodes"], problem, hint=hint, most=replicas_max)
 
 
 def _refuse_others(

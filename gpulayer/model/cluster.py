@@ -222,7 +222,10 @@ class Job(Struct, frozen=True, kw_only=True):
     submitted_at_utc: float
     submitted_at_index: int
     replicas: tuple[Replica, ...]
-    """Sorted by index. An array has only the tasks that have started and are not released, so use `replica`."""
+    """Sorted by index. An array has only the tasks that have started and are not released, so use `replica`.
+
+    A service with `spec.nodes` has one for each rank of each group. Rank 0, the head, stands for its group.
+    """
     stopping: Outcome | None = None
     """Set while the job is stopping: the outcome that it gets when every replica is released."""
     outcome: Outcome | None = None
@@ -278,7 +281,7 @@ class Job(Struct, frozen=True, kw_only=True):
 
     @property
     def size(self) -> int:
-        """The replica count. At zero, `spec.replicas` keeps an earlier count, so the specification stays valid."""
+        """The count of replicas or groups. At zero, `spec.replicas` keeps an earlier count, which is valid."""
         if (tasks := self.tasks) is not None:
             sets = (tasks.pending, tasks.succeeded, tasks.failed, tasks.cancelled)
             return len(self.replicas) + sum(map(ranges.count, sets))
@@ -388,34 +391,64 @@ class Job(Struct, frozen=True, kw_only=True):
         """Return whether an instance runs an older revision and is due to be replaced."""
         if copy.revision == self.revision or self.spec.kind == "batch":
             return False
-        return self.rollout is None or copy.replica.index in self.rollout.moving
+        return self.rollout is None or self.head_of(copy.replica.index) in self.rollout.moving
 
     @property
     def wanted(self) -> tuple[Replica, ...]:
-        """The replicas that have not been removed by scaling."""
-        if self.tasks is not None or len(self.replicas) == self.size:
+        """The replicas, or the heads of the groups, that have not been removed by scaling."""
+        if self.tasks is not None or (len(self.replicas) == self.size and self.spec.ranks == 1):
             return self.replicas
-        return tuple(replica for replica in self.replicas if not replica.retired)
+        return tuple(replica for replica in self.replicas[:: self.spec.ranks] if not replica.retired)
+
+    @property
+    def wanted_ranks(self) -> tuple[Replica, ...]:
+        """Like `wanted`, with every rank of each group."""
+        return tuple(each for each in self.replicas if not each.retired) if self.spec.has_groups else self.wanted
+
+    def head_of(self, index: int) -> int:
+        """Return the index of the replica that stands for this one: its group's head, or itself."""
+        return index - index % self.spec.ranks
+
+    def gang_of(self, index: int) -> tuple[Replica, ...]:
+        """Return the ranks of a replica's gang or group, or only the replica."""
+        if (size := self.spec.nodes) is None:
+            return (self.replica(index),)
+        first = index - index % size
+        return self.replicas[first : first + size]
+
+    def peers(self, copy: Assignment) -> list[Assignment]:
+        """Return the instances that were placed with this one, by rank. They all have the same attempt number."""
+        return [own for each in self.gang_of(copy.replica.index) if (own := each.copy(copy.attempt)) is not None]
 
     @property
     def starts_together(self) -> bool:
         """Whether the waiting replicas are placed all at once or not at all."""
-        return self.spec.on_worker_loss == "service" or self.spec.nodes is not None
+        return self.spec.on_worker_loss == "service" or (self.spec.nodes is not None and not self.spec.has_groups)
+
+    @property
+    def at_once(self) -> int:
+        """How many replicas are placed together, at most."""
+        return self.spec.nodes or (self.size if self.starts_together else 1)
 
     def blocking_instance(self, replica: Replica) -> Assignment | None:
         """Return an instance that must be released before this unplaced replica is placed.
 
-        An at-most-once replica waits for its previous attempt. A service that starts together waits for all old
+        An at-most-once replica waits for its previous attempt. Replicas that start together wait for all old
         instances.
         """
-        if self.starts_together:
-            return next((other for each in (replica, *self.replicas) for other in each.others), None)
+        if self.starts_together or self.spec.has_groups:
+            together = self.replicas if self.starts_together else self.gang_of(replica.index)
+            return next((other for each in (replica, *together) for other in each.others), None)
         return replica.others[0] if replica.others and self.spec.is_at_most_once else None
 
     def waiting_replicas(self) -> list[int]:
         """Return the indexes of the replicas that need a placement and are not blocked."""
         if self.stopping is not None or self.awaited:
             return []
+        if self.spec.has_groups:
+            heads = (each for each in self.wanted if each.outcome is None and not each.retry_at_utc)
+            due = (each for each in heads if each.is_to_move or not (each.assignment or self.blocking_instance(each)))
+            return [rank.index for head in due for rank in self.gang_of(head.index)]
         is_one = self.starts_together and any(replica.others or replica.retry_at_utc for replica in self.replicas)
         waiting = [
             replica.index

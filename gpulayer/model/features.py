@@ -198,6 +198,12 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=2, name="changing a batch job's timeout", formats=("UpdateBatch.timeout_seconds",)),
     Feature(level=2, name="stop targets", formats=("JobSpec.stop_target",)),
     Feature(level=2, name="interactive jobs", formats=("JobSpec.interactive",)),
+    Feature(
+        level=2,
+        name="services on several nodes",
+        formats=("JobSpec.has_groups", "StopGroup", "MakeRoom.more", "ReplicaRecord.ranks"),
+    ),
+    Feature(level=2, name="gangs within one label", formats=("JobSpec.same",)),
     # Add new features above this line.
 )
 
@@ -223,6 +229,8 @@ def _formats_used(value: object, field_name: str = "") -> Iterator[str]:
     if isinstance(value, Struct):
         tag = wire_name(type(value))
         yield tag
+        if getattr(value, "has_groups", False):  # each of its fields is older than their combination
+            yield f"{tag}.has_groups"
         for field in wire_fields(type(value)):
             content = getattr(value, field.attribute)
             if content != field.default:

@@ -22,6 +22,7 @@ from gpulayer.model.batch import (
     RETRIES_MAX,
     indices_of,
     validate_batch,
+    validate_gang,
 )
 from gpulayer.model.check import HealthCheck
 from gpulayer.model.errors import InvalidRequest
@@ -730,11 +731,24 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         int | None,
         option(
             "count",
-            "Run a gang: one replica on each of this many nodes, started together, with torchrun's variables.",
+            "Run on this many nodes, started together, with torchrun's variables. A service runs one such group for "
+            "each replica.",
+            group="needs",
             least=1,
             most=TOGETHER_MAX,
             updatable=False,
-            **_OF_BATCHES,
+            added=True,
+        ),
+    ] = None
+    same: Annotated[
+        str | None,
+        option(
+            "text",
+            "With nodes: use only nodes that have the same value of this label, such as rack.",
+            group="needs",
+            pattern=r"[^=\s]{1,128}",
+            example="rack",
+            added=True,
         ),
     ] = None
     after: Annotated[
@@ -947,6 +961,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             for each in _BATCH_ONLY:
                 if getattr(self, each.attribute) != each.default:
                     raise InvalidOption(each, " is for batch jobs", hint="submit a batch job, or remove {field}")
+        validate_gang(self, OPTIONS, REPLICAS_MAX)
         if self.check is not None and self.check.path is not None and not self.port:
             raise InvalidOption(
                 OPTIONS["check"],
@@ -1012,6 +1027,16 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     @property
     def stops_top_first(self) -> bool:
         return self.stop_target == "top" or (self.stop_target is None and self.checkpoint is not None)
+
+    @property
+    def has_groups(self) -> bool:
+        """Whether it is a service of which each replica is a gang."""
+        return self.nodes is not None and self.kind == "service"
+
+    @property
+    def ranks(self) -> int:
+        """How many processes, each on its own node, make one replica of a service."""
+        return self.nodes if self.nodes is not None and self.kind == "service" else 1
 
     @property
     def shares_nodes(self) -> bool:
@@ -1080,7 +1105,7 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
     given = {**_DEFAULTS["service" if kind == "service" else "batch"], **values}
     if kind == "batch" and given["port"]:
         raise for_services_only(OPTIONS["port"])
-    if given["nodes"] is not None and given["replicas"] == 1 and 1 <= given["nodes"] <= TOGETHER_MAX:
+    if kind == "batch" and given["replicas"] == 1 and 1 <= (given["nodes"] or 0) <= TOGETHER_MAX:
         given["replicas"] = given["nodes"]
     if kind == "batch" and given["indices"] is not None and given["completions"] is None:
         given["completions"] = indices_of(given["indices"], OPTIONS["indices"])[-1]

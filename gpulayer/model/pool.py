@@ -130,7 +130,7 @@ def may_preempt(job: Job, victim: Job, copy: Assignment, *, has_requests: bool =
 def may_move(job: Job, mover: Job, replica: Replica) -> bool:
     """Return whether a replica may be moved so that `job` fits. A service must be able to run twice for a while."""
     spec = mover.spec
-    if mover.id == job.id or not spec.move or spec.node or spec.reuse or mover.starts_together:
+    if mover.id == job.id or not spec.move or spec.node or spec.reuse or spec.nodes or mover.starts_together:
         return False
     if not is_settled(replica) or any(map(_NOTEBOOK.search, spec.argv)):
         return False

@@ -43,6 +43,8 @@ def is_exempt(state: ClusterState, job: Job, replica: Replica) -> bool:
     own = replica.assignment
     if own is None or any(other.withdrawn for other in replica.others):
         return False
-    is_forced = own.device_fault is not None or own.start_failed or own.makes_room_for is not None
-    is_forced |= "draining" in state.nodes[own.node].marks
+    is_forced = any(
+        each.device_fault or each.start_failed or each.makes_room_for or "draining" in state.nodes[each.node].marks
+        for each in job.peers(own)
+    )
     return is_forced and job.spec.requirements.gpus_milli <= milli_of(own)

@@ -86,6 +86,8 @@ class ReplicaRecord(Struct, frozen=True, kw_only=True):
     """The utilization of its GPUs. Reported only for a service that balances on it."""
     metrics: MetricsPath | None = None
     """Where it serves its own Prometheus metrics."""
+    ranks: int = 1
+    """The size of its service's groups."""
 
 
 class NodeRecord(Struct, frozen=True, kw_only=True):

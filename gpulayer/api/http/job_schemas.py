@@ -195,6 +195,15 @@ _AUTOSCALED_OR_NOT: list[Json] = [
         "properties": {"max_replicas": {"type": "integer"}, "on_worker_loss": {"const": "replica"}},
     },
 ]
+_ON_ONE_NODE_OR_SEVERAL: list[Json] = [
+    {"title": "on one node", "properties": {"nodes": _UNSET, "same": _UNSET}},
+    {
+        "title": "on several nodes",
+        "required": ["nodes"],
+        "properties": {"nodes": {"type": "integer"}, "spread": {"const": "node"}, "node": _UNSET}
+        | {"on_worker_loss": {"const": "replica"}},
+    },
+]
 _NOT_ARRAY: Json = dict.fromkeys(("completions", "parallelism", "max_failures"), _UNSET)
 _ONE_REPLICA: Json = {"replicas": {"const": 1}, "on_replica_end": {"const": "stop"}}
 _KINDS_OF_BATCH: list[Json] = [
@@ -322,6 +331,7 @@ JOB_SCHEMAS: dict[str, Json] = {
             {"anyOf": each}
             for each in (
                 _ALONE_OR_TOGETHER,
+                _ON_ONE_NODE_OR_SEVERAL,
                 _EXPOSED_OR_NOT,
                 _AUTOSCALED_OR_NOT,
                 _WITH_OR_WITHOUT_PORT,
@@ -331,7 +341,7 @@ JOB_SCHEMAS: dict[str, Json] = {
         ]
     },
     "Batch": _request("batch", [], {"const": "batch", "default": "batch"})
-    | {"allOf": [{"anyOf": _KINDS_OF_BATCH}, {"anyOf": _PROCESS_OR_CONTAINER}]},
+    | {"allOf": [{"anyOf": _KINDS_OF_BATCH}, {"anyOf": _ON_ONE_NODE_OR_SEVERAL}, {"anyOf": _PROCESS_OR_CONTAINER}]},
     "Check": closed((), **_CHECK) | {"anyOf": _HTTP_OR_COMMAND},
     "SpecificationInForce": record(
         kind=one_of(("service", "batch")),

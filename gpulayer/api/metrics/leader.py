@@ -73,7 +73,7 @@ def _write_services(out: Exposition, census: JobCensus, now_utc: float) -> None:
         name = (job.name if place < SERVICES_MAX else OTHER,)
         replicas = [each for each in view.replicas if not each.is_surplus] if view is not None else []
         wanted[name] += job.size
-        ready[name] += sum(each.state == "ready" for each in replicas)
+        ready[name] += sum(each.state == "ready" and not each.rank for each in replicas)
         looping[name] += sum(each.crash_loop is not None for each in replicas)
         if place < SERVICES_MAX and (wait := 0.0 if ready[name] else expected_wait_seconds(job, now_utc)) is not None:
             waits |= {name: wait} if job.spec.is_autoscaled else {}

@@ -65,7 +65,7 @@ def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
     """Return a new job's specification with ids in `after`. Raises an error if a node or a job is missing."""
     require_pinned_node(state, spec)
     if spec.nodes is not None and spec.nodes > len(state.nodes):
-        message = f"nodes: the gang needs {spec.nodes} nodes, but the cluster has {len(state.nodes)}"
+        message = f"nodes: {'each group' if spec.has_groups else 'the gang'} needs {spec.nodes} nodes, but the cluster has {len(state.nodes)}"
         raise Refused(message, hint=f"use at most {len(state.nodes)}, or join more nodes", field="nodes")
     if not spec.dependencies:
         return spec
@@ -123,7 +123,7 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     else:
         refused = [each for each in refused if not isinstance(each, Preempting)]
         why = summary(refused) if refused or not state.nodes else "earlier jobs are still being placed"
-        verdict_text = f"{job.size - starting} of {job.size} would wait: {why}"
+        verdict_text = f"{job.size - starting // spec.ranks} of {job.size} would wait: {why}"
     if job.awaited:
         ended = [name for id, name in job.awaited if not state.jobs[id].is_live]
         waits = f"wait for {job.awaited[0][1]} to {'succeed' if job.awaited[0][0] in spec.after else 'end'}"

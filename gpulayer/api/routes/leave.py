@@ -279,7 +279,7 @@ def _describe_job(job: Job, leaving: Node | None) -> str:
     here = sum(_is_on(each, leaving.id) for each in job.replicas)
     if not here:
         return f"{job.name}, whose checkpoint is only here"
-    if here == job.size:
+    if here == job.size or job.spec.has_groups:
         return job.name
     return f"{job.name} with {here} of its {job.size} replicas"
 

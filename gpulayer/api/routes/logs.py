@@ -172,7 +172,7 @@ def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Sel
 
 
 def _every_index(job: Job) -> tuple[int, ...]:
-    every = job.wanted or job.replicas[:REPLICAS_MAX]  # a service at zero shows its stopped replicas
+    every = job.wanted_ranks or job.replicas[:REPLICAS_MAX]  # a service at zero shows its stopped replicas
     sets = () if (tasks := job.tasks) is None else (tasks.pending, tasks.succeeded, tasks.failed, tasks.cancelled)
     return tuple(sorted([*(replica.index for replica in every), *ranges.members(ranges.joined(sets))]))
 
@@ -434,7 +434,7 @@ def _with_added(node: NodeFacade, asked: _Selection) -> _Selection:
     job = _state(node).jobs.get(asked.job)
     if job is None or not asked.is_all or not asked.follow or len(asked.replicas) >= REPLICAS_MAX:
         return asked
-    added = [replica.index for replica in job.wanted if replica.index not in asked.replicas]
+    added = [replica.index for replica in job.wanted_ranks if replica.index not in asked.replicas]
     return replace(asked, replicas=(*asked.replicas, *added)[:REPLICAS_MAX]) if added else asked
 
 

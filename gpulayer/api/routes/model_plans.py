@@ -77,6 +77,7 @@ async def plan_model(request: Request, body: ModelPlanBody) -> ModelPlanJson:
             raise InvalidRequest(f"{name!r:.120} is unusable as a model's name", hint="choose one with --model")
     needs, is_sized = given.requirements, options.get("gpus") is not None or options.get("accelerator") == "cpu"
     wishes = wishes_of(body.arguments, needs.gpus_milli if is_sized else None, engine)
+    wishes = wishes._replace(nodes=1 if given.node or given.spread == "any" else given.nodes)
     if model.facts.shape is None and wishes.gpus_milli is None:
         text = f"cannot size {model.name}: its architecture {model.facts.architecture!r} is unknown"
         text += ", or its configuration lacks a number such as the layers, the heads or the context length"
@@ -124,6 +125,8 @@ def _overridden(planned: dict[str, Any], options: dict[str, Any]) -> dict[str, A
     planned, options = dict(planned), dict(options)
     if isinstance(options.get("weights"), list):
         options["weights"] = [*planned.get("weights", ()), *options["weights"]]
+    if options.get("nodes") is not None:
+        planned.pop("spread", None)
     if "model" in planned:
         options.pop("model", None)  # the plan has these names, and those of the adapters
     if "replicas" in options and not options.keys() & {*_AUTOSCALING, "scale_down_after_seconds", "max_wait_seconds"}:

@@ -76,7 +76,7 @@ def _find(client: Client, wanted: str) -> tuple[list[str], str]:
         status = client.job(name).status()
         models = gateway["models"] if (gateway := status.get("gateway")) else []
         if wanted in models or (models and name == wanted):
-            if not any(each["state"] == "ready" for each in status["replicas"]):
+            if not status["ready"]:
                 note(f"{name} has no ready replica, so the first answer waits for one")
             return [name], wanted if wanted in models else models[0]
         served += models

@@ -7,7 +7,7 @@ import re
 import time
 from typing import TYPE_CHECKING
 
-from gpulayer.cli.commands.jobs import check_replica, job_handle
+from gpulayer.cli.commands.jobs import check_replica, job_handle, replica_count
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, print_json, reason_sentence
@@ -130,7 +130,7 @@ def _number_of_replicas(text: str, status: JobStatusJson) -> int:
     number = int(text)
     if text[0] not in "+-":
         return number
-    now = sum(not replica["surplus"] for replica in status["replicas"])
+    now = replica_count(status)
     raise InvalidRequest(
         f"{text} is a relative number, but scale takes the total; {status['name']} has {now} now",
         hint=f"gpulayer job scale {status['name']} {max(1, now + number)}",

@@ -146,7 +146,7 @@ def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connecti
     name, index = job_and_replica(job)
     handle = job_handle(connection.client(), name)
     found = handle.status()
-    count = sum(not replica["surplus"] for replica in found["replicas"])
+    count = replica_count(found)
     if index is not None:
         check_replica(found, index)
         found = handle.status(index) if found.get("tasks") else found
@@ -292,6 +292,7 @@ def _print_replica(replica: ReplicaJson, job_reason: ReasonJson | None, *, last:
     print_line(
         pairs(
             task=replica["index"] if last == replica["index"] else f"{replica['index']}-{last}",
+            rank=replica.get("rank"),
             state=replica["state"],
             node=replica["node"],
             endpoint=replica["endpoint"],
@@ -484,6 +485,12 @@ def _note_unverified(listed: Sequence[ReadyEndpoint]) -> None:
         if not item["verified"]:
             age = format_duration(max(1, round(item["age_seconds"])))
             note(f"{item['endpoint']} is unverified: its node {item['node']} was last seen {age} ago")
+
+
+def replica_count(status: JobStatusJson) -> int:
+    """Count the replicas that a job should have. A group counts once."""
+    is_service = status["kind"] == "service"
+    return sum(not (each["surplus"] or (is_service and each.get("rank"))) for each in status["replicas"])
 
 
 def check_replica(status: JobStatusJson, index: int) -> None:

@@ -24,6 +24,7 @@ from gpulayer.core.cluster import (
     eviction,
     feature_levels,
     gates,
+    groups,
     holds,
     idle_gpus,
     images,
@@ -56,8 +57,8 @@ from gpulayer.core.cluster.instances import (
     released_event,
     reset_replica,
     stopped,
+    stopped_there,
     with_copy,
-    with_job,
     with_others_stopped,
     with_primary,
     with_replica,
@@ -145,6 +146,8 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return relocation.permit_restart(state, command)
         case cmd.MoveReplica():
             return relocation.move_replica(state, command)
+        case cmd.StopGroup():
+            return groups.stop_group(state, command)
         case cmd.CommitPlan():
             return plans.commit_plan(state, command)
         case cmd.ReplicaEnded():
@@ -275,7 +278,11 @@ def _restart_replicas(state: ClusterState, command: cmd.RestartReplicas) -> Appl
     replicas = list(job.replicas)
     for index in chosen:
         has_ended = replicas[index].outcome is not None
-        replicas[index] = reset_replica(replicas[index]) if has_ended else _with_new_serial(replicas[index])
+        if job.spec.has_groups:
+            for rank in job.gang_of(index):
+                replicas[rank.index] = reset_replica(rank) if has_ended else _stopped_to_restart(rank)
+        else:
+            replicas[index] = reset_replica(replicas[index]) if has_ended else _with_new_serial(replicas[index])
     restarted = replace(job, replicas=tuple(replicas))
     events = tuple(
         event_of(
@@ -288,9 +295,12 @@ def _restart_replicas(state: ClusterState, command: cmd.RestartReplicas) -> Appl
         )
         for index in chosen
     )
-    return Applied(
-        state=with_job(state, restarted), result=Accepted(job=job.id, name=job.name, skipped=skipped), events=events
-    )
+    return replace(finish(state, restarted, events), result=Accepted(job=job.id, name=job.name, skipped=skipped))
+
+
+def _stopped_to_restart(rank: Replica) -> Replica:
+    assert rank.assignment is not None
+    return stopped_there(rank, rank.assignment, Reason(code="restart_requested", text="a user restarted its group"))
 
 
 def _with_new_serial(replica: Replica) -> Replica:
@@ -331,6 +341,9 @@ def _replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
     if copy is not None and replica.outcome is None and updates.failure_of_update(job, copy):
         applied = updates.ended_while_updated(state, job, replica, copy, command)
         return _counted_against_node(applied, job, copy, command)
+    is_rank = job.spec.has_groups and replica.outcome is None and job.stopping is None
+    if is_rank and copy and not copy.withdrawn and (again := groups.rank_ended(state, job, copy, command)):
+        return _counted_against_node(again, job, copy, command)
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
     if other is not None:
         if not _is_outcome_of_the_replica(job, replica, other, command.outcome):
@@ -671,8 +684,13 @@ def _check_job(job: Job) -> None:
             f"{job.id} is live, but all its replicas have ended"
         )
     if job.spec.nodes is not None and job.stopping is None:
-        waits = {replica.assignment is None and replica.outcome is None for replica in job.replicas}
-        assert len(waits) == 1, f"{job.id}: only part of the gang is placed"
+        for first in job.replicas[:: job.spec.nodes]:
+            ranks = job.gang_of(first.index)
+            waits = {replica.assignment is None and replica.outcome is None for replica in ranks}
+            assert (len(waits), len(ranks)) == (1, job.spec.nodes), f"{job.id}: only part of a gang is placed"
+            live = {tuple((each.attempt, each.leaving) for each in rank.copies if not each.withdrawn) for rank in ranks}
+            is_group = job.spec.has_groups and first.outcome is None
+            assert len(live) == 1 or not is_group, f"{job.id}: the ranks of a group differ: {live}"
     assert not (job.awaited and job.attempts), f"{job.id} started before its dependencies succeeded"
     for position, replica in enumerate(job.replicas):
         index = replica.index

@@ -30,5 +30,6 @@ def inheriting(state: ClusterState, job: Job) -> Job:
         Claim(node=old.assignment.node, devices=old.assignment.devices)
         for old, new in zip(state.jobs[job.id].replicas, job.replicas, strict=False)
         if old.assignment is not None and new.assignment is None and new.outcome is None
+        if not (job.spec.has_groups and any(each.node == old.assignment.node for each in job.claims))
     ]
     return with_claims(state, job, claims) if claims else job

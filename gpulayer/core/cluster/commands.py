@@ -314,6 +314,8 @@ class MakeRoom(Struct, frozen=True, kw_only=True):
     cause: Literal["requests", "max_wait", "first_start", "priority"]
     waited_seconds: float = 0.0
     known: tuple[Claim, ...] = ()
+    more: tuple[Claim, ...] = ()
+    """The room for the other ranks of a group."""
 
 
 class Move(Struct, frozen=True, kw_only=True):
@@ -540,6 +542,12 @@ class PermitRestart(Struct, frozen=True, kw_only=True):
     run: int
 
 
+class StopGroup(Struct, frozen=True, kw_only=True):
+    """Stop a group that must move, so that its replacement can use the room on its other nodes."""
+
+    head: AttemptId
+
+
 class MoveReplica(Struct, frozen=True, kw_only=True):
     """Stop a service's instance that keeps failing, and place the replica on another node."""
 
@@ -678,6 +686,7 @@ Command: TypeAlias = (
     | CountFailedStart
     | PermitRestart
     | MoveReplica
+    | StopGroup
     | ForgetJobs
     | CreateToken
     | RevokeToken

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, event_of, rejected
 from gpulayer.core.cluster.commands import DeviceFailed
+from gpulayer.core.cluster.gangs import regrouped
 from gpulayer.core.cluster.instances import (
     node_name,
     stopped,
@@ -38,10 +39,11 @@ def is_leaving(job: Job, copy: Assignment, node: Node) -> bool:
 
 
 def with_leaving(state: ClusterState, nodes: Collection[NodeId]) -> ClusterState:
-    """Re-evaluate `leaving` for every instance on these nodes."""
-    return with_copies_on(
-        state, nodes, lambda job, replica, copy: _update_leaving(job, replica, copy, state.nodes[copy.node])
-    )
+    """Re-evaluate `leaving` for every instance on these nodes, and for the other ranks of their groups."""
+    state = with_copies_on(state, nodes, lambda job, replica, copy: _update_leaving(job, replica, copy, state.nodes))
+    grouped = (regrouped(judged(job, state.nodes)) for job in state.job_table.active.values() if job.spec.has_groups)
+    changed = [job for job in grouped if job != state.jobs[job.id]]
+    return replace(state, jobs=state.job_table.with_jobs(changed)) if changed else state
 
 
 def judged(job: Job, nodes: Mapping[NodeId, Node]) -> Job:
@@ -49,13 +51,16 @@ def judged(job: Job, nodes: Mapping[NodeId, Node]) -> Job:
     replicas = []
     for replica in job.replicas:
         for copy in replica.copies:
-            replica = _update_leaving(job, replica, copy, nodes[copy.node])
+            replica = _update_leaving(job, replica, copy, nodes)
         replicas.append(replica)
     return replace(job, replicas=tuple(replicas))
 
 
-def _update_leaving(job: Job, replica: Replica, copy: Assignment, node: Node) -> Replica:
-    leaves = is_leaving(job, copy, node)
+def _update_leaving(job: Job, replica: Replica, copy: Assignment, nodes: Mapping[NodeId, Node]) -> Replica:
+    node = nodes[copy.node]
+    leaves = any(
+        is_leaving(job, each, nodes[each.node]) for each in (job.peers(copy) if job.spec.has_groups else [copy])
+    )
     if leaves and (job.spec.is_at_most_once or job.spec_of(copy.revision).is_at_most_once):
         why = Reason(code="moved", text=f"moving off {node.name}; only one instance may run at a time")
         return stopped_there(replica, copy, why)
@@ -93,8 +98,13 @@ def device_failed(state: ClusterState, command: DeviceFailed) -> Applied:
         state, kind, text, job=job.id, replica=replica.index, node=name, data=(("attempt", str(copy.attempt)),)
     )
     moving = replace(copy, device_fault=command.reason)
-    moved = _update_leaving(job, with_copy(replica, moving), moving, state.nodes[copy.node])
-    return finish(state, with_replica(job, moved), (event,))
+    replica = with_copy(replica, moving)
+    if not job.spec.has_groups:
+        return finish(state, with_replica(job, _update_leaving(job, replica, moving, state.nodes)), (event,))
+    lost = {device.uuid for device in state.nodes[copy.node].capabilities.accelerators if device.fault == "lost"}
+    if command.reason is not None and any(share.uuid in lost for share in copy.devices):
+        replica = stopped_there(replica, moving, command.reason)  # the other ranks would hang, and look healthy
+    return finish(state, judged(with_replica(job, replica), state.nodes), (event,))
 
 
 def _batch_lost(state: ClusterState, job: Job, replica: Replica, copy: Assignment, reason: Reason) -> Applied:

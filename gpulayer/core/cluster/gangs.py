@@ -1,15 +1,28 @@
-"""Keep the replicas of a gang (`--nodes`) together: they start together, and if one must start again, all do."""
+"""Keep the ranks of a gang (`--nodes`) together: they start together, and if one must stop, all do.
+
+A batch job is one gang. A service has one for each replica, which users know as a group. A command changes only the
+rank that it names, and `regrouped` then makes the others follow.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.instances import MOVES_MAX, stopped
+from gpulayer.core.cluster.instances import (
+    MOVES_MAX,
+    describe_outcome,
+    stopped,
+    stopped_there,
+    with_copy,
+    with_others_stopped,
+    with_replica,
+    without_drain,
+)
 from gpulayer.model.batch import MASTER_PORTS
 from gpulayer.model.cluster import ClusterState, Job, Replica
-from gpulayer.model.replica import Assignment, Gang, Reason, Saved
+from gpulayer.model.replica import DRAIN_REASONS, Assignment, Gang, Outcome, Reason, Saved
 
 
 def master_port_of(copy: Assignment) -> int:
@@ -21,29 +34,77 @@ def free_master_port(state: ClusterState, taken: Container[int]) -> int:
     return next((port for port in ports if port not in taken), MASTER_PORTS[0])
 
 
-def with_rendezvous(state: ClusterState, job: Job) -> Job:
-    """Tell the replicas of a gang that was just placed where their peers are.
+def with_rendezvous(state: ClusterState, job: Job, index: int) -> Job:
+    """Tell the ranks of a gang that was just placed where their peers are.
 
     Each start gets another port, because a program that the cluster does not know may hold the last one.
     """
-    placed = [replica.assignment for replica in job.replicas if replica.assignment is not None]
+    ranks = job.gang_of(index)
+    placed = [copy for each in ranks if (copy := each.copy(each.attempts)) is not None]
     taken = set(map(master_port_of, state.assignments(placed[0].node)))
     gang = Gang(
         peers=tuple(state.nodes[copy.node].advertise for copy in placed),
         master_port=free_master_port(state, taken),
     )
     first = None if job.spec.checkpoint is None else Saved(node=placed[0].node, attempt=placed[0].attempt)
-    replicas = (
-        replace(each, assignment=replace(own, gang=gang, first_rank=first if each.index else None))
-        for each, own in zip(job.replicas, placed, strict=True)
-    )
-    return replace(job, replicas=tuple(replicas))
+    for each, copy in zip(ranks, placed, strict=True):
+        job = with_replica(job, with_copy(each, replace(copy, gang=gang, first_rank=first if each.index else None)))
+    return job
 
 
 def regrouped(job: Job) -> Job:
-    """If a replica of a gang was requeued, stop and requeue the others, including those that have succeeded."""
+    """Make the ranks of each gang follow one that was stopped, requeued or ended."""
     if job.spec.nodes is None or job.stopping is not None:
         return job
+    if not job.spec.has_groups:
+        return _requeued_as_one(job)
+    groups = (_stopped_as_one(job, job.gang_of(head.index)) for head in job.replicas[:: job.spec.ranks])
+    replicas = tuple(rank for ranks in groups for rank in _ended_as_one(ranks))
+    return job if replicas == job.replicas else replace(job, replicas=replicas)
+
+
+def _stopped_as_one(job: Job, ranks: Sequence[Replica]) -> list[Replica]:
+    """Stop each instance of a group of which a rank is stopping or gone. Only a whole one can finish its requests."""
+    for attempt in sorted({copy.attempt for each in ranks for copy in each.copies}):
+        copies = [each.copy(attempt) for each in ranks]
+        reasons = [copy.withdrawn for copy in copies if copy is not None and copy.withdrawn is not None]
+        if None in copies and (copies[0] is not None or not reasons):
+            reasons.append(Reason(code="gang_restart", text=f"rank {copies.index(None)} of its group is gone"))
+        if why := min(reasons, key=lambda each: each.code in DRAIN_REASONS, default=None):
+            ranks = [_withdrawn(job, each, attempt, why) for each in ranks]
+    last = max(ranks, key=lambda each: each.retry_at_utc)
+    backoff = {"retry_at_utc": last.retry_at_utc, "last_failure": last.last_failure}
+    return [each if each.retry_at_utc == last.retry_at_utc else replace(each, **backoff) for each in ranks]
+
+
+def _withdrawn(job: Job, replica: Replica, attempt: int, why: Reason) -> Replica:
+    if (copy := replica.copy(attempt)) is None:
+        return replica
+    if copy.withdrawn is None:
+        return stopped_there(replica, copy, why)
+    return replica if why.code in DRAIN_REASONS else without_drain(job, replica, copy, why)
+
+
+def _ended_as_one(ranks: Sequence[Replica]) -> Sequence[Replica]:
+    if (ended := next((each for each in ranks if each.outcome is not None), None)) is None or ended.retired:
+        return ranks
+    assert ended.outcome is not None
+    why = Reason(code="replica_ended", text=f"replica {ended.index} ended: {describe_outcome(ended.outcome)}")
+    outcome = Outcome(result=ended.outcome.result, reason=why)
+    return [
+        replace(
+            with_others_stopped(each, why),
+            assignment=each.assignment and stopped(each.assignment, why),
+            outcome=outcome,
+        )
+        if each.outcome is None
+        else each
+        for each in ranks
+    ]
+
+
+def _requeued_as_one(job: Job) -> Job:
+    """If a rank of a batch job was requeued, stop and requeue the others, including those that have succeeded."""
     waiting = [replica for replica in job.replicas if replica.assignment is None and replica.outcome is None]
     if not waiting:
         return job

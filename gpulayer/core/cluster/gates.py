@@ -41,7 +41,7 @@ def replica_prepared(state: ClusterState, command: ReplicaPrepared) -> Applied:
         sandbox = Saved(node=copy.node, attempt=copy.attempt, at_utc=state.time_utc)
         replica = replace(replica, checkpoints=(sandbox, *replica.checkpoints[1:]))
     job = with_replica(job, replica)
-    ranks = [copy for each in (job.replicas if job.spec.nodes else (replica,)) for copy in each.copies]
+    ranks = job.peers(copy)
     if all(each.gate != "closed" for each in ranks if each.withdrawn is None):
         for each in ranks:
             if each.withdrawn is None:

@@ -21,6 +21,9 @@ def hold_replica(state: ClusterState, command: HoldReplica) -> Applied:
     if job.spec.kind == "batch":
         text = f"{job.name} is a batch job, which cannot be held: a release would execute it a second time"
         return rejected(state, "refused", text, "use gpulayer job shell while it runs, or gpulayer job cp afterwards")
+    if job.spec.has_groups:
+        text = f"{job.name} runs on several nodes, and one rank cannot be held without the others"
+        return rejected(state, "refused", text, "use gpulayer job shell while it runs")
     if obstacle := obstacle_to_hold(job, index):
         return rejected(state, "refused", obstacle, f"see gpulayer job status {job.name}")
     replica, accepted = job.replicas[index], Accepted(job=job.id, name=job.name)

@@ -77,7 +77,10 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], r
                 continue
             was_own = copy is replica.assignment
             replica = without_copy(replica, copy.attempt)
-            replica = replace(replica, losses=most_losses) if job.starts_together else _remembered(replica, copy)
+            if job.starts_together:
+                replica = replace(replica, losses=most_losses)
+            elif not job.spec.has_groups:  # a rank that returns has no peers left
+                replica = _remembered(replica, copy)
             summary = f"{job.name}.{replica.index} lost with node {node.name}"
             if was_own and replica.assignment is None and replica.outcome is None:
                 outcome = _outcome_of_loss(job, replica, copy, reason)

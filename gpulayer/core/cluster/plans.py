@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Container, Mapping
+from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, field
 from functools import reduce
 
@@ -106,7 +106,7 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         changed[job.id] = replicas
         events.append(_assigned_event(state, job, assignment, node))
     broken = {placement.job for placement in dropped} & set(command.together) & changed.keys()
-    broken |= {id for id, replicas in changed.items() if state.jobs[id].spec.nodes not in (None, len(replicas))}
+    broken |= {id for id, replicas in changed.items() if not _are_whole_gangs(state.jobs[id], replicas)}
     if broken:
         rest = tuple(placement for placement in command.placements if placement.job not in broken)
         made = commit_plan(state, replace(command, placements=rest))
@@ -118,7 +118,9 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         if job.claims:
             nodes = (each.node for each in command.placements if each.job == id and each not in dropped)
             job = trimmed(replace(job, claims=without_claims(job.claims, nodes)))
-        state = with_job(state, job if job.spec.nodes is None else with_rendezvous(state, job))
+        for first in sorted(replicas)[:: job.spec.nodes] if job.spec.nodes else ():
+            job = with_rendezvous(state, job, first)
+        state = with_job(state, job)
     stuck = {id for id in {each.job for each in command.preemptions} if _waits_for_quota(state, id, held, command)}
     state, preempted = preempt(state, [each for each in command.preemptions if each.job not in stuck], command.claims)
     return Applied(
@@ -126,6 +128,11 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         result=Accepted(dropped=tuple(dropped)),
         events=(*events, *preempted),
     )
+
+
+def _are_whole_gangs(job: Job, placed: Collection[int]) -> bool:
+    size = job.spec.nodes
+    return size is None or set(Counter(index // size for index in placed).values()) == {size}
 
 
 def _is_within_quota(state: ClusterState, job: Job, replica: Replica, held: _Held, count: int = 1) -> bool:
@@ -142,7 +149,7 @@ def _waits_for_quota(state: ClusterState, id: JobId, held: _Held, plan: cmd.Comm
         victims = (each.victim for each in plan.preemptions if each.job == id)
         return not has_quota_after(state, job, victims)
     waiting = job.waiting_replicas()
-    count = len(waiting) if job.starts_together else 1
+    count = min(len(waiting), job.at_once)
     return not any(_is_within_quota(state, job, job.replica(index), held, count) for index in waiting)
 
 

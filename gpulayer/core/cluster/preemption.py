@@ -6,7 +6,7 @@ and finishes its requests first.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -17,9 +17,9 @@ from gpulayer.core.cluster.gangs import regrouped
 from gpulayer.core.cluster.instances import node_name, running, stopped_there, with_job, with_replica
 from gpulayer.core.cluster.scaling import without_replicas
 from gpulayer.model.autoscaling import Autoscaling, Decision
-from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.cluster import Claim, ClusterState, Job
 from gpulayer.model.event import Event
-from gpulayer.model.ids import AttemptId, JobId
+from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.pool import is_settled, may_preempt, surplus
 from gpulayer.model.quota import held_by_owner, is_exempt, milli_of, stopping_by_owner
 from gpulayer.model.replica import Assignment, Reason
@@ -35,7 +35,7 @@ def preempt(
     """Stop a plan's victims that still consent, for the jobs that still wait."""
     events, victims, served = list[Event](), set[JobId](), set[JobId]()
     for each in preemptions:
-        found, other = running(state, each.victim), state.jobs.get(each.job)
+        found, other = running(state, _unit(state, each.victim)), state.jobs.get(each.job)
         if found is None or other is None or not other.waiting_replicas():
             continue
         job, replica, copy = found
@@ -57,8 +57,9 @@ def make_room(state: ClusterState, command: MakeRoom) -> Applied:
     job = state.jobs.get(command.job)
     if job is None or not job.waiting_replicas() or job.claims != command.known:
         return rejected(state, "refused", f"job {command.job} no longer needs room")
-    node = state.nodes.get(command.claim.node)
-    if node is None or node.closed or not has_quota_after(state, job, command.victims):
+    claims = (command.claim, *command.more)
+    is_open = all(each.node in state.nodes and not state.nodes[each.node].closed for each in claims)
+    if not is_open or not has_quota_after(state, job, command.victims):
         return rejected(state, "refused", f"{job.name} could not use the room")
     why = {
         "requests": "which has requests waiting",
@@ -67,7 +68,7 @@ def make_room(state: ClusterState, command: MakeRoom) -> Applied:
         "priority": "which has a higher priority and has waited long",
     }[command.cause]
     after, events = state, list[Event]()
-    for attempt in command.victims:
+    for attempt in dict.fromkeys(_unit(state, each) for each in command.victims):
         if (found := running(after, attempt)) is None or found[0].id == job.id:
             return rejected(state, "refused", f"instance {attempt} is not running")
         victim, replica, copy = found
@@ -79,25 +80,31 @@ def make_room(state: ClusterState, command: MakeRoom) -> Applied:
             return rejected(state, "refused", f"{victim.name} no longer gives way to {job.name}")
         events += more
     after = with_gangs_stopped(after, {attempt.replica.job for attempt in command.victims})
-    if _is_taken(after, command):
+    if any(_is_taken(after, each, command.victims) for each in claims):
         return rejected(state, "refused", f"the room for {job.name} has meanwhile been given to another job")
-    after = with_job(after, with_claims(after, after.jobs[job.id], (command.claim,)))
+    after = with_job(after, with_claims(after, after.jobs[job.id], claims))
     after = replace(after, claimed_at=state.index)
     return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=tuple(events))
 
 
-def _is_taken(state: ClusterState, command: MakeRoom) -> bool:
+def _unit(state: ClusterState, victim: AttemptId) -> AttemptId:
+    """Return the instance to stop for a victim. A group is stopped through its head."""
+    job = state.jobs.get(victim.replica.job)
+    return victim if job is None else AttemptId(ReplicaId(job.id, job.head_of(victim.replica.index)), victim.attempt)
+
+
+def _is_taken(state: ClusterState, claim: Claim, victims: Collection[AttemptId]) -> bool:
     """Return whether instances that stay hold the claimed GPUs, as after a plan that was committed just before."""
     staying = (
         copy
-        for copy in state.assignments(command.claim.node)
-        if not (copy.withdrawn or copy.makes_room_for or copy.id in command.victims)
+        for copy in state.assignments(claim.node)
+        if not (copy.withdrawn or copy.makes_room_for or copy.id in victims)
         and state.jobs[copy.replica.job].replica(copy.replica.index).outcome is None
     )
     held = [share for copy in staying for share in copy.devices]
     return any(
         claimed.milli + sum(each.milli for each in held if each.uuid == claimed.uuid) > MILLI
-        for claimed in command.claim.devices
+        for claimed in claim.devices
     )
 
 
@@ -108,7 +115,7 @@ def has_quota_after(state: ClusterState, job: Job, victims: Iterable[AttemptId])
         return True
     found = filter(None, (running(state, each) for each in victims))
     freed = stopping_by_owner(state, job.owner) + sum(milli_of(copy) for of, _, copy in found if of.owner == job.owner)
-    return held_by_owner(state)[job.owner] - freed + milli * (len(waiting) if job.starts_together else 1) <= quota
+    return held_by_owner(state)[job.owner] - freed + milli * max(1, min(len(waiting), job.at_once)) <= quota
 
 
 def preempted(state: ClusterState, copy: Assignment, by: JobId, text: str) -> tuple[ClusterState, list[Event]]:
@@ -117,7 +124,8 @@ def preempted(state: ClusterState, copy: Assignment, by: JobId, text: str) -> tu
     replica = stopped_there(job.replica(index), copy, Reason(code="preempted", text=text))
     replica = replace(replica, preemptions=replica.preemptions + 1, preempted_by=other.name)
     name, node = f"{job.name}.{index}", node_name(state, copy.node)
-    state = with_job(state, with_replica(job, replica))
+    job = with_replica(job, replica)
+    state = with_job(state, regrouped(job) if job.spec.has_groups else job)
     state = with_job(state, replace(other, preempted=(*other.preempted, name)[-VICTIMS_KEPT:]))
     data = (("attempt", str(copy.attempt)), ("by", other.id))
     return state, [

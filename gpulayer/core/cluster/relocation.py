@@ -62,7 +62,7 @@ def may_move(state: ClusterState, job: Job, copy: Assignment, restarts: int) -> 
         _has_moves_left(state, replica)
         and spec.restart != "never"
         and (spec.max_restarts is None or restarts < spec.max_restarts)
-        and not job.starts_together
+        and not (job.starts_together or spec.has_groups)
         # An update replaces the old revision, and is rolled back if the new one fails.
         and (job.rollout is None or job.rollout.back_to is None)
         and not (copy.leaving or copy.withdrawn or copy.held)

@@ -44,7 +44,7 @@ def scale_job(state: ClusterState, command: ScaleJob) -> Applied:
             f"cannot scale {job.name} to {command.replicas} replicas: a service needs at least one",
             f"stop the service with gpulayer job cancel {job.name}",
         )
-    most = TOGETHER_MAX if job.starts_together else REPLICAS_MAX
+    most = TOGETHER_MAX if job.starts_together else REPLICAS_MAX // job.spec.ranks
     if command.replicas > most:
         together = " that start together (on-worker-loss service)" if job.starts_together else ""
         return rejected(
@@ -100,7 +100,7 @@ def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
-    replica = next((each for each in job.wanted if each.index == command.replica), None)
+    replica = next((each for each in job.wanted if each.index == job.head_of(command.replica)), None)
     if replica is None:
         return rejected(state, "not_found", f"job {job.name} has no replica {command.replica}")
     if command.shrinks and job.spec.replicas == 1:
@@ -181,7 +181,7 @@ def _first_to_go(job: Job, not_ready: Collection[int]) -> list[int]:
 def without_replicas(state: ClusterState, job: Job, indexes: Collection[int], why: Reason | None = None) -> Applied:
     most = job.size - len(indexes)
     why = why or Reason(code="scaled_down", text=f"{job.name} was scaled down to {counted(most, 'replica')}")
-    replicas = [_retired(each, why) if each.index in indexes else each for each in job.replicas]
+    replicas = [_retired(each, why) if job.head_of(each.index) in indexes else each for each in job.replicas]
     if not most:
         return _scaled(state, job, replace(job, replicas=tuple(replicas), is_idle=True, rollout=None), indexes)
     scaled = replace(job, spec=replace(job.spec, replicas=most), replicas=tuple(replicas))
@@ -200,9 +200,9 @@ def _retired(replica: Replica, why: Reason) -> Replica:
 
 
 def _with_more(state: ClusterState, job: Job, number: int) -> Applied:
-    free = [replica.index for replica in job.replicas if replica.retired]
-    indexes = [*free, *range(len(job.replicas), len(job.replicas) + number)][:number]
-    replicas = list(job.replicas)
+    ranks, replicas = job.spec.ranks, list(job.replicas)
+    free = [replica.index for replica in replicas if replica.retired]
+    indexes = [*free, *range(len(replicas), len(replicas) + number * ranks)][: number * ranks]
     for index in indexes:
         if index < len(replicas):
             replicas[index] = replace(replicas[index], retired=False, outcome=None)
@@ -210,7 +210,7 @@ def _with_more(state: ClusterState, job: Job, number: int) -> Applied:
             replicas.append(Replica(index=index))
     spec = replace(job.spec, replicas=job.size + number)
     scaled = replace(job, spec=spec, replicas=tuple(replicas), is_parked=False, is_idle=False)
-    return _scaled(state, job, scaled, indexes)
+    return _scaled(state, job, scaled, indexes[::ranks])
 
 
 def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]) -> Applied:

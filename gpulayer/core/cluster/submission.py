@@ -79,7 +79,7 @@ def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Range
         owner=owner,
         submitted_at_utc=state.time_utc,
         submitted_at_index=state.index,
-        replicas=() if spec.completions else tuple(Replica(index=index) for index in range(spec.replicas)),
+        replicas=() if spec.completions else tuple(Replica(index=index) for index in range(spec.replicas * spec.ranks)),
         tasks=Tasks(pending=indices or spec.task_indices) if spec.completions else None,
         awaited=tuple(
             (each.id, each.name)

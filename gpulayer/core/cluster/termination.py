@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import arrays
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of
-from gpulayer.core.cluster.claims import trimmed
+from gpulayer.core.cluster.claims import inheriting, trimmed
 from gpulayer.core.cluster.gangs import regrouped
 from gpulayer.core.cluster.instances import describe_outcome, with_job, withdraw_all
 from gpulayer.core.cluster.retries import retried
@@ -41,6 +41,7 @@ def by_policy(state: ClusterState, job: Job, index: int, outcome: Outcome) -> tu
     """Retry a replica that has ended, or apply the on_replica_end policy. A job that is stopping keeps its outcome."""
     if job.stopping is not None:
         return job, ()
+    job = regrouped(job) if job.spec.has_groups else job
     job, events = retried(state, job) if job.spec.retries else (job, ())
     if job.tasks is not None or job.replica(index).outcome is None:
         return job, events
@@ -54,7 +55,8 @@ def _by_on_replica_end(state: ClusterState, job: Job, index: int, outcome: Outco
         whole = replace(outcome, reason=replace(outcome.reason, text=summary))
         if all(replica.outcome is not None for replica in job.replicas):
             return replace(job, stopping=whole), ()  # nothing is left to stop
-        hint = "check the replica that ended first; --retries starts a failed gang again" if job.spec.nodes else ""
+        is_gang = job.spec.kind == "batch" and job.spec.nodes is not None
+        hint = "check the replica that ended first; --retries starts a failed gang again" if is_gang else ""
         return withdraw_all(state, job, whole, Reason(code="replica_ended", text=summary, hint=hint))
     if all(replica.outcome is not None for replica in job.replicas):
         return replace(job, stopping=overall(job)), ()
@@ -85,7 +87,7 @@ def finish(state: ClusterState, job: Job, events: tuple[Event, ...]) -> Applied:
     result, collected, changed = Accepted(job=job.id, name=job.name), list(events), [job]
     while changed:  # not recursive, because a chain of dependencies may be thousands of jobs long
         job, more = arrays.settled(state, regrouped(changed.pop()))
-        job = trimmed(job)
+        job = trimmed(inheriting(state, job) if job.spec.has_groups and job.id in state.jobs else job)
         collected += more
         if job.stopping is None or any(replica.copies for replica in job.replicas):
             state = with_job(state, job)

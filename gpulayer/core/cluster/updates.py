@@ -57,7 +57,12 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
             f"{job.name} is now at revision {job.revision}, not {command.revision}",
             f"check gpulayer job history {job.name} for the concurrent update, then retry",
         )
-    fixed = {"kind": job.spec.kind, "name": job.name, "on_worker_loss": job.spec.on_worker_loss}
+    fixed = {
+        "kind": job.spec.kind,
+        "name": job.name,
+        "on_worker_loss": job.spec.on_worker_loss,
+        "nodes": job.spec.nodes,
+    }
     if spec.requirements.user != job.spec.requirements.user:
         return rejected(state, "refused", f"an update cannot change the account of {job.name}")
     for what, value in fixed.items():

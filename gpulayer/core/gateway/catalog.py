@@ -82,7 +82,7 @@ def _check_path(job: Job) -> str:
 
 
 def _awaited(job: Job) -> tuple[tuple[int, int], ...]:
-    stopping = [copy for replica in job.replicas for copy in replica.others if copy.withdrawn is not None]
+    stopping = [copy for replica in job.replicas[:: job.spec.ranks] for copy in replica.others if copy.withdrawn]
     if stopping and not job.claims and not any(job.replicas[index].is_to_move for index in job.waiting_replicas()):
         stopping = [copy for copy in stopping if copy.makes_room_for or copy.has_yielded]
     return tuple((copy.replica.index, copy.attempt) for copy in stopping[:AWAITED_MAX])

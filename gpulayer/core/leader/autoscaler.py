@@ -275,6 +275,9 @@ class Autoscaler:
             status = None if copy is None else self._statuses.get(copy.node, {}).get(copy.id)
             if replica.outcome is not None:
                 found.ended += 1
+            elif copy is None and replica.retry_at_utc and service.job.spec.has_groups:
+                found.failing += 1
+                found.failure = found.failure or replica.last_failure
             elif copy is None:
                 found.unplaced += 1
             elif copy.held:

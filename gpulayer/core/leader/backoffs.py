@@ -31,7 +31,7 @@ class Backoffs:
             known = self._due.pop(old.id, {}) if old is not None else {}
             if (
                 job is None
-                or not (job.spec.retries or job.spec.image or job.spec.checkpoint)
+                or not (job.spec.retries or job.spec.image or job.spec.checkpoint or job.spec.nodes)
                 or job.stopping is not None
             ):
                 continue

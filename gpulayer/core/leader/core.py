@@ -24,6 +24,7 @@ from gpulayer.core.leader.device_faults import DeviceFaults
 from gpulayer.core.leader.duplicate_replicas import DuplicateResolver
 from gpulayer.core.leader.failed_starts import FailedStarts
 from gpulayer.core.leader.failing_replicas import FailingReplicas
+from gpulayer.core.leader.group_moves import GroupMoves
 from gpulayer.core.leader.node_changes import OBSERVED_SECONDS, NodeChanges
 from gpulayer.core.leader.rollout import Rollouts
 from gpulayer.core.orders.acceptance import Acceptance
@@ -171,6 +172,7 @@ class Leader:
         self._failing = FailingReplicas(fits_elsewhere=self._fits_elsewhere)
         self._device_faults = DeviceFaults()
         self._backoffs = Backoffs()
+        self._group_moves = GroupMoves(fits_instead=self._fits_instead)
         self._state = ClusterState()
         self._placeable_reported: Mapping[NodeId, str] = {}
         self.planner = planner or Planner()
@@ -203,6 +205,7 @@ class Leader:
             self._failing.deadline,
             self._device_faults.deadline,
             self._backoffs.deadline,
+            self._group_moves.deadline,
         )
 
     def step(self, event: LeaderEvent, now: Instant) -> list[Propose]:
@@ -216,6 +219,7 @@ class Leader:
                     self._rollouts.follow(before, state)
                     self._device_faults.follow(before, state, now)
                     self._backoffs.follow(before, state, now)
+                    self._group_moves.follow(before, state, now)
                     self._notice_commits(now)
                     self._notice_scaling(before)
             case PlaceableChanged(placeable=placeable):
@@ -232,6 +236,7 @@ class Leader:
                 passing = ready - {id for id, check in checks.items() if check.failures}
                 self._copies.observe(node, passing if is_alive else None, now)
                 self._level_raiser.observe(node, facts)
+                self._group_moves.observe(node, ready if is_alive else frozenset())
                 if is_alive:
                     self._rollouts.observe(
                         node,
@@ -264,6 +269,7 @@ class Leader:
             *self._failing.due(self._state, now),
             *self._device_faults.due(self._state, now),
             *self._backoffs.due(now),
+            *self._group_moves.due(self._state, now),
         ]
         proposals = [Propose(command=command) for command in first]
         if isinstance(event, NodeReported):
@@ -320,7 +326,9 @@ class Leader:
         make a replica with a lease wait until the lease expires.
         """
         specs = ((placed.node, self._state.jobs[placed.job].spec) for placed in made.placements)
-        return frozenset(node for node, spec in specs if spec.kind == "batch" or spec.stop_after_seconds is not None)
+        return frozenset(
+            node for node, spec in specs if spec.kind == "batch" or spec.nodes or spec.stop_after_seconds is not None
+        )
 
     def _when_tried(self, inputs: _Inputs) -> float:
         if self._tried and self._tried[-1][0].nodes != inputs.nodes:
@@ -353,9 +361,9 @@ class Leader:
             self._forget_at = now  # a new leader checks at once, then every FORGET_INTERVAL
 
     def _notice_scaling(self, before: ClusterState) -> None:
-        """Forget recent plans when a job is scaled: its replicas may wait again without having been refused."""
+        """Forget recent plans when a job is scaled or a group restarts: replicas then wait without a refusal."""
         changes = differences(before.jobs, self._state.jobs) if self._tried else ()
-        if any(old and new and new.spec.kind == "service" and old.size != new.size for old, new in changes):
+        if any(old and new and new.spec.kind == "service" and _has_new_demand(old, new) for old, new in changes):
             self._tried.clear()
 
     def _notice_failure(self, failed: ProposalFailed, now: Instant) -> None:
@@ -397,6 +405,10 @@ class Leader:
             or any(token in self._state.join_tokens for token in command.join_tokens)
             or not set(command.nodes).isdisjoint(_long_lost(self._state))
         )
+
+
+def _has_new_demand(old: Job, new: Job) -> bool:
+    return old.size != new.size or (new.spec.has_groups and len(new.claims) > len(old.claims))
 
 
 def _size(command: ForgetJobs) -> int:

@@ -48,7 +48,7 @@ class DuplicateResolver:
         for old, job in differences(before.job_table.active, after.job_table.active):
             known = self._several.pop(old.id, {}) if old is not None else {}
             if job is not None and job.spec.kind == "service":
-                several = [replica.index for replica in job.replicas if len(_going_on(job, replica)) > 1]
+                several = [replica.index for replica in job.wanted if len(_going_on(job, replica)) > 1]
                 if several:
                     self._several[job.id] = {index: known.get(index, now) for index in several}
         self._proposed = {key: at for key, at in self._proposed.items() if key[1] in self._several.get(key[0], ())}

@@ -392,13 +392,15 @@ def _failed_pull(job: Job, pulling: set[int], stopping: list[int]) -> EndRollout
 
 def _frees_room_soon(job: Job) -> bool:
     """Return whether an instance is draining whose own replica does not need the room that it will free."""
-    settled = (replica for replica in job.replicas if replica.assignment is not None or replica.retired)
+    settled = (
+        replica for replica in job.replicas[:: job.spec.ranks] if replica.assignment is not None or replica.retired
+    )
     return any(job.is_draining(copy) for replica in settled for copy in replica.others)
 
 
 def _within_quota(state: ClusterState, job: Job) -> Job:
     """Return the job as if the unplaced replicas that exceed its owner's quota had ended. They delay no update."""
-    quota, milli = state.quotas.get(job.owner), job.spec.requirements.gpus_milli
+    quota, milli = state.quotas.get(job.owner), job.spec.requirements.gpus_milli * job.spec.ranks
     live = [each for each in job.wanted if each.outcome is None]
     unplaced = [each.index for each in live if each.assignment is None]
     if quota is None or not milli or not unplaced or job.starts_together:

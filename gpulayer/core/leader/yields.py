@@ -244,9 +244,11 @@ def _is_backing_off(job: Job | None) -> bool:
 
 
 def _command(job: Job, found: Found) -> MakeRoom:
+    claim, *more = (Claim(node=room.node, devices=room.devices) for room in found.rooms)
     return MakeRoom(
         job=job.id,
-        claim=Claim(node=found.room.node, devices=found.room.devices),
+        claim=claim,
+        more=tuple(more),
         victims=found.victims,
         cause="requests" if found.want.cause == "max_wait" and not found.is_busy else found.want.cause,
         waited_seconds=found.want.waited_seconds,

@@ -48,13 +48,12 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
     """Return one order for each of the replica's instances."""
     if not job.is_live:
         return []
-    known = replica.outcome is not None
     return [
         Order(
-            assignment=copy,
+            assignment=replace(copy, withdrawn=None) if _serves_its_head(job, copy) else copy,
             spec=_spec_of(job, copy),
             job_name=job.name,
-            outcome_known=known,
+            outcome_known=replica.outcome is not None and not _serves_its_head(job, copy),
             next_image=job.next_image(copy),
             secrets=assigned_secrets(state, job, job.spec_of(copy.revision)),
             owner=job.owner if is_cached(job.spec_of(copy.revision).setup) else "",
@@ -63,9 +62,20 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
     ]
 
 
+def _serves_its_head(job: Job, copy: Assignment) -> bool:
+    """Return whether a withdrawn rank keeps running, because the head of its group is finishing requests."""
+    index = copy.replica.index
+    if index == job.head_of(index) or not copy.may_drain:
+        return False
+    head = job.replicas[job.head_of(index)].copy(copy.attempt)
+    return head is not None and job.is_draining(head)
+
+
 def _spec_of(job: Job, copy: Assignment) -> JobSpec:
     """Return the specification of the instance's revision, with the drain timeout that applies to it."""
     spec = job.spec_of(copy.revision)
+    if copy.replica.index % spec.ranks:  # only the head of a group gets requests
+        return replace(spec, check=None, metrics_path=None, drain_timeout_seconds=0.0 if spec.port else None)
     if copy.may_drain and (seconds := job.drain_seconds_of(copy.revision)) != spec.drain_seconds:
         return replace(spec, drain_timeout_seconds=seconds)
     return spec
@@ -101,6 +111,7 @@ def _compare(
         and (old.rollout is None) == (new.rollout is None)
         and old.name == new.name
         and old.is_live == new.is_live
+        and not new.spec.has_groups  # a rank's order also depends on its head
     )
     old_replicas = {each.index: each for each in old.replicas} if old is not None else {}
     new_replicas = {each.index: each for each in new.replicas} if new is not None else {}

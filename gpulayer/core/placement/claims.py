@@ -72,7 +72,8 @@ class Claims:
     def _is_usable(self, job: Job, node: NodeId) -> bool:
         if node in self._closed or job.spec.node not in (None, self._index.state.nodes[node].name):
             return False
-        if job.id not in self._index.queue.jobs and any(each.retry_at_utc for each in job.replicas):
+        is_backing_off = job.id not in self._index.queue.jobs and any(each.retry_at_utc for each in job.replicas)
+        if is_backing_off and not job.spec.has_groups:  # like any service, a group keeps its GPUs between runs
             return False
         own = (each for each in self._index.held_on(node) if each.replica.job == job.id)
         if not job.spec.shares_nodes and any(not (each.withdrawn or each.leaving) for each in own):

@@ -40,7 +40,13 @@ class Defragmentation(Preemptor):
         """Return the moves after which a replica of the job fits. None also if it needs none."""
         index, draft, milli = self._index, self._draft, job.spec.requirements.gpus_milli
         free_milli = sum(each for free in index.free.values() for each in free.gpu_milli.values() if each > 0)
-        if not 0 < milli <= free_milli or job.starts_together or job.claims or not draft.shares.room(job, 1):
+        if (
+            not 0 < milli <= free_milli
+            or job.spec.nodes
+            or job.starts_together
+            or job.claims
+            or not draft.shares.room(job, 1)
+        ):
             return None
         nodes = (node for node in draft.rooms.open_nodes(job, own_replicas(job, index.state)) if node not in draft.held)
         found = {node: victims for node in nodes if (victims := self.victims_on(node, job)) is not None}

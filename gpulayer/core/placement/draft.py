@@ -12,6 +12,7 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.placement import gangs
 from gpulayer.core.placement.claims import Claims
 from gpulayer.core.placement.fit import Choice, Free, fit
 from gpulayer.core.placement.home import home_of
@@ -22,6 +23,7 @@ from gpulayer.core.placement.preferred import PreferredNodes
 from gpulayer.core.placement.queue import class_of
 from gpulayer.core.placement.refusal import (
     HeldForEarlier,
+    MissingLabel,
     NotAllAtOnce,
     NotPlaceable,
     PinnedElsewhere,
@@ -136,12 +138,17 @@ class Draft:
         """Place the replicas whose claimed room has become free. This precedes every job's turn."""
         for job in self.claims.claimants():
             rooms = self.claims.of(job)
-            if job.id not in self._index.queue.jobs or all(room.awaited for room in rooms):
+            if job.id not in self._index.queue.jobs or not rooms:
+                continue
+            if job.spec.nodes is None and all(room.awaited for room in rooms):
                 continue
             # Other claims must not take the quota that this job's own instance has freed.
             claims, others = self.claims.release(job), self.shares.claimed.pop(job.owner)
             waiting = self.shares.admitted(job, job.waiting_replicas(), _starting_together(job))
             self.shares.claimed[job.owner] = others
+            if job.spec.nodes is not None:
+                self._place_gangs_on_claims(job, waiting if any(not room.awaited for room in rooms) else [], claims)
+                continue
             if not job.starts_together:
                 self._place_on_claims(job, waiting, claims)
                 continue
@@ -149,6 +156,16 @@ class Draft:
             is_free = not any(room.awaited for room in rooms) and len(waiting) <= len(rooms)
             if is_free and len(self.placements) + len(waiting) <= self._placements_max:
                 self.add(job, is_last=False)
+
+    def _place_gangs_on_claims(self, job: Job, admitted: list[int], claims: list[Claim]) -> None:
+        """A gang may complete its claims with free room. Otherwise it keeps only claims that are enough to start."""
+        first, size = len(self.placements), job.at_once
+        most = min(len(claims) + size - 1, self._placements_max - first) // size * size
+        self._place_gangs(job, admitted[:most], own_replicas(job, self._index.state), claims)
+        placed = {each.replica: each.node for each in self.placements[first:]}
+        self.claims.hold(job, gangs.whole_claims(self._index.state, job, without_claims(claims, placed.values())))
+        if placed:
+            self._paused[job.id] = [each for each in job.waiting_replicas() if each not in placed], [*placed.values()]
 
     def _place_on_claims(self, job: Job, admitted: list[int], claims: list[Claim]) -> None:
         own, placed = own_replicas(job, self._index.state), dict[int, NodeId]()
@@ -200,15 +217,18 @@ class Draft:
         if starting:
             waiting.sort(key=starting.__contains__)
         claims, first = self.claims.release(job), len(self.placements)
-        if len(starting) == len(waiting):  # no rank may take the node to which another returns
-            waiting.sort(key=lambda index: not self._at_home(job, index, own))
         admitted = self.shares.admitted(job, waiting, starting)
         left = sorted({*waiting}.difference(admitted)) if admitted is not waiting else []
         starting = frozenset() if left else starting
         tried = admitted[: self._placements_max - len(self.placements)]
-        turn = tried if most is None or job.starts_together else tried[: _turn_length(most, own.total())]
-        hidden = [node for node in own if self._index.hide(node)] if turn else []
-        placed = self._place(job, turn, own, hidden)
+        is_gang, hidden = job.spec.nodes is not None, list[NodeId]()
+        if is_gang:
+            turn = tried = tried[: len(tried) // job.at_once * job.at_once]
+            placed = self._place_gangs(job, turn, own, claims)
+        else:
+            turn = tried if most is None or job.starts_together else tried[: _turn_length(most, own.total())]
+            hidden = [node for node in own if self._index.hide(node)] if turn else []
+            placed = self._place(job, turn, own, hidden)
         self.was_paused = placed == len(turn) < len(tried)
         given_back = 0 if self.was_paused or placed == len(tried) else len(starting.intersection(tried[:placed]))
         if given_back:
@@ -223,22 +243,22 @@ class Draft:
             self._refuse(job, rest, self._refusals(job, own, given_back) if is_refused else self._quota_refusals(job))
         if claims:
             unused = without_claims(claims, (each.node for each in self.placements[first:]))
-            self.claims.hold(job, unused[max(0, len(unused) - job.unplaced + self._placed_of(job)) :])
+            unused = unused[max(0, len(unused) - job.unplaced + self._placed_of(job)) :]
+            self.claims.hold(job, gangs.whole_claims(self._index.state, job, unused) if is_gang else unused)
         if self.was_paused:
             taken = [each.node for each in self.placements[first:]] if job.tasks is None else []
             self._paused[job.id] = rest, earlier + taken
         elif is_refused:
             count = len(tried) - placed - len(self.claims.of(job))
-            rooms = self.rooms.preempt(job, count, own, is_all_or_nothing=bool(starting))
+            count = min(count, job.at_once) if is_gang else count
+            rooms = self.rooms.preempt(job, count, own, is_all_or_nothing=is_gang or bool(starting))
             self._explain_rooms(job, rest, rooms)
-            if job.spec.nodes is not None:
-                self._show(hidden)  # a gang also reserves the nodes that it was tried on
-            has_reserved = not is_last and len(rooms) < count and self._reserve(job, len(starting) or 1)
+            has_reserved = not is_last and len(rooms) < count and self._reserve(job, _needed(job), own)
             if rooms or has_reserved:
                 self._refusal_cache = {}
             self.was_futile = not (placed or earlier or rooms or has_reserved)
         elif is_over_quota:
-            rooms = self.rooms.preempt_for_quota(job, len(_starting_together(job)) or 1, len(left), own)
+            rooms = self.rooms.preempt_for_quota(job, _needed(job), len(left), own)
             self._explain_rooms(job, rest, rooms)
             self.was_futile = not (placed or earlier or rooms)
         elif starting:
@@ -273,6 +293,43 @@ class Draft:
             self._refused.add(key)
         return placed
 
+    def _place_gangs(self, job: Job, replicas: list[int], own: Counter[NodeId], claims: Sequence[Claim]) -> int:
+        """Place whole gangs until one does not fit, and return how many replicas were placed. Updates `own`."""
+        state, size = self._index.state, job.at_once
+        for first in range(0, len(replicas), size):
+            ranks = [job.replica(index) for index in replicas[first : first + size]]
+            places = self._ranked(job, own, state.nodes)
+            if len(places) < size:
+                return first
+            homes = [next(iter(home_of(state, job, each)), None) for each in ranks]
+            if not (chosen := gangs.choose(state, job, self._candidates(job, ranks, places, claims), homes)):
+                return first
+            scores = {node: score for score, node in places}
+            others = [place for place in places if place[1] not in chosen][:NEXT_BEST]
+            for rank, node in zip(ranks, chosen, strict=True):
+                self._take(job, rank.index, scores[node], node, others)
+                own[node] += 1
+        return len(replicas)
+
+    def _candidates(
+        self, job: Job, ranks: list[Replica], places: list[tuple[Score, NodeId]], claims: Sequence[Claim]
+    ) -> list[gangs.Candidate]:
+        index, needs = self._index, job.spec.requirements
+        failed = [node for each in ranks for node in each.failed_nodes(index.state.time_utc)]
+        alike, claimed = _with_no_newer_cuda(index.state, ranks[0], failed), {each.node for each in claims}
+        key, image = reuse_key(job.spec.reuse, needs.user), job.spec.wanted_image(job.revision)
+        with_image = () if image is None else index.with_image.get(image.key, ())
+
+        def candidate(position: int, node: NodeId) -> gangs.Candidate:
+            has_sandbox = key is not None and index.has_stopped_sandbox(key, node)
+            reluctance = node in failed, node in alike, node not in claimed, not has_sandbox, node not in with_image
+            found = fit(needs, index.state.nodes[node], index.free[node])
+            uuids = [share.uuid for share in found.devices] if isinstance(found, Choice) else []
+            models = (each.model for each in index.state.nodes[node].capabilities.accelerators if each.uuid in uuids)
+            return gangs.Candidate(reluctance, position, node, next(models, ""))
+
+        return [candidate(position, node) for position, (_, node) in enumerate(places)]
+
     def _at_home(self, job: Job, replica: int, own: Mapping[NodeId, int]) -> list[tuple[Score, NodeId]]:
         """Return the node that has the files of the replica's previous attempt, if it has room."""
         if job.spec.checkpoint is None and job.spec.reuse is None:
@@ -287,9 +344,9 @@ class Draft:
         self.refusals_by_class[class_of(job)] = refusals
         self.refusals |= {(job.id, replica): refusals for replica in replicas}
 
-    def _reserve(self, job: Job, replicas: int) -> bool:
+    def _reserve(self, job: Job, replicas: int, own: Collection[NodeId]) -> bool:
         milli = replicas * job.spec.requirements.gpus_milli
-        has_reserved = self.shares.may_reserve(job, milli) and self._reservations.reserve(job)
+        has_reserved = self.shares.may_reserve(job, milli) and self._reservations.reserve(job, own)
         if has_reserved:
             self.shares.reserved[job.owner] += milli
         return has_reserved
@@ -454,13 +511,16 @@ class Draft:
         """Return each node's refusal. `given_back` counts placements that were undone because the rest did not fit."""
         has_reserved = job.owner in self.shares.reserved  # only then does the owner matter
         key = self._index.general(job.spec.requirements), job.owner if has_reserved else None
-        is_shared = not own and not given_back and not job.claims and job.spec.node is None
+        is_shared = not own and not given_back and not job.claims and job.spec.node is None and job.spec.nodes is None
         known = self._refusal_cache.get(key) if is_shared else None
         if known is None:
             verdicts = [(node, self._verdict(job, node, own)) for node in self._by_name]
-            needed = len(_starting_together(job))
+            if job.spec.nodes is not None:
+                fitting = (node.id for node, found in verdicts if isinstance(found, Score))
+                given_back = max(map(len, gangs.domains(self._index.state, job.spec, fitting)), default=0)
+            not_all = partial(NotAllAtOnce, needed=_needed(job), found=given_back, same=job.spec.same or "")
             known = tuple(
-                NotAllAtOnce(node=node.name, needed=needed, found=given_back) if isinstance(found, Score) else found
+                not_all(node=node.name) if isinstance(found, Score) else found
                 for node, found in verdicts
                 if given_back or not isinstance(found, Score)
             )
@@ -470,8 +530,8 @@ class Draft:
 
     def _quota_refusals(self, job: Job) -> tuple[Refusal, ...]:
         """Return each node's refusal of a job above its quota. A permanent refusal has precedence."""
-        over = self.shares.refusal(job, len(_starting_together(job)) or 1)
-        key = self._index.general(job.spec.requirements), job.spec.node, over
+        over = self.shares.refusal(job, _needed(job))
+        key = self._index.general(job.spec.requirements), job.spec.node, job.spec.same, over
         if key not in self._refusal_cache:
             verdicts = ((node, self._verdict(job, node, {})) for node in self._by_name)
             self._refusal_cache[key] = tuple(
@@ -483,6 +543,8 @@ class Draft:
     def _verdict(self, job: Job, node: Node, own: Mapping[NodeId, int]) -> Score | Refusal:
         if job.spec.node is not None and job.spec.node != node.name:
             return PinnedElsewhere(node=node.name, pinned=job.spec.node)
+        if job.spec.same is not None and gangs.label_of(node, job.spec.same) is None:
+            return MissingLabel(node=node.name, key=job.spec.same, needed="*", there=None)
         if node.id in self.closed:
             # Report a permanent refusal first, as `obstacle` does.
             never = self._index.answer(job.spec.requirements, node.id)
@@ -526,6 +588,11 @@ def _starting_together(job: Job) -> frozenset[int]:
     if not job.starts_together:
         return frozenset()
     return frozenset(index for index in job.waiting_replicas() if job.replicas[index].assignment is None)
+
+
+def _needed(job: Job) -> int:
+    """Return how many replicas need room before any of them can start."""
+    return job.spec.nodes or len(_starting_together(job)) or 1
 
 
 def own_replicas(job: Job, state: ClusterState) -> Counter[NodeId]:

@@ -47,8 +47,8 @@ def expected_start(index: Index, job: Job, closed: Collection[NodeId]) -> float 
     ahead = nsmallest(steps + 1, (at for positions in queue.classes() for at in positions[: steps + 1] if at < own))
     for other in (*(queue.jobs[at[2]] for at in ahead), job):
         waiting = len(other.waiting_replicas())
-        at_once = waiting if other.starts_together else 1
-        for _ in range(1 if other.starts_together or other is job else waiting):
+        at_once = max(1, min(waiting, other.at_once))
+        for _ in range(1 if other is job else waiting // at_once):
             if (steps := steps - 1) < 0:
                 return None
             usable = (node for node in outlooks if other.spec.node in (None, nodes[node].name))

@@ -14,8 +14,10 @@ _OF_THE_PROGRAM = ("exit_nonzero", "signal", "out_of_memory")
 def home_of(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:
     """Return the nodes, best first. The end of a time limit is no reason to avoid one."""
     nodes = [each.node for each in replica.checkpoints]
-    if job.spec.kind == "batch" and job.spec.reuse is not None and replica.last_node is not None:
+    keeps_files = job.spec.has_groups or (job.spec.kind == "batch" and job.spec.reuse is not None)
+    if keeps_files and replica.last_node is not None:
         nodes = [replica.last_node]
     cause, failed = replica.last_failure and replica.last_failure.code, replica.failed_nodes(state.time_utc)
     allowed = len(failed) + 1 if cause == "timeout" else FAILURES_MAX if cause in _OF_THE_PROGRAM else 1
+    allowed = 1 if job.spec.has_groups else allowed  # it counts one failure for several in a row
     return [node for node in nodes if node in state.nodes and failed.count(node) < allowed]

@@ -23,6 +23,7 @@ from gpulayer.core.placement.defragmentation import Defragmentation, Moves
 from gpulayer.core.placement.draft import PLACEMENTS_MAX, Draft, Placed, ReplicaKey, own_replicas
 from gpulayer.core.placement.fit import Choice, count_fitting, fit, left_of, without_weights
 from gpulayer.core.placement.forecast import expected_start
+from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.queue import class_of
 from gpulayer.core.placement.refusal import (
@@ -45,12 +46,12 @@ from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.node import Node
 from gpulayer.model.quota import milli_of
 from gpulayer.model.replica import Assignment, DeviceShare, Reason
-from gpulayer.model.units import format_gpus
+from gpulayer.model.units import counted, format_gpus
 
 # How many placements of earlier jobs an explanation works through.
 EXPLAINED_AHEAD_MAX = 4 * PLACEMENTS_MAX
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
-RULES = 13
+RULES = 14
 # How many jobs at the head of the queue may have replicas moved for them.
 DEFRAGMENTED_MAX = 16
 
@@ -120,7 +121,7 @@ class Planner:
         with Draft(self.index, placeable, why_of, placements_max) as draft:
             draft.place_claimed()
             for job, most, is_last, _ in turns(self.index, draft, skips=skips, wanted=why_of or ()):
-                at_once = len(job.waiting_replicas()) if job.starts_together else 1
+                at_once = len(job.waiting_replicas()) if job.starts_together else job.at_once
                 if len(draft.placements) + at_once > placements_max:
                     return draft, True
                 draft.add(job, is_last=is_last, most=most)
@@ -192,7 +193,7 @@ class Planner:
 
         Submission waits for this, and consecutive jobs are often alike, so the last result is kept.
         """
-        inputs = spec.requirements, spec.node, spec.nodes, spec.replicas, spec.shares_nodes, state.nodes
+        inputs = spec.requirements, spec.node, spec.nodes, spec.same, spec.replicas, spec.shares_nodes, state.nodes
         if inputs != self._last_obstacle[0]:
             self._last_obstacle = inputs, self._obstacle(state, spec)
         return self._last_obstacle[1] or _quota_obstacle(state, spec, owner)
@@ -201,7 +202,7 @@ class Planner:
         """Check one node of each kind. Only the nodes in the index are updated."""
         self.index.follow(replace(self.index.state, nodes=state.nodes))
         refused: list[tuple[Refusal, Iterable[Node]]] = []
-        able = 0
+        fitting: list[NodeId] = []
         makes: Iterable[Mapping[NodeId, Node]] = self.index.makes.values()
         if spec.node is not None:
             makes = [{id: node} for id, node in state.nodes.items() if node.name == spec.node]
@@ -211,11 +212,13 @@ class Planner:
             first = next(iter(nodes.values()))
             found = fit(spec.requirements, first, left_of(first))
             if isinstance(found, Choice) or not is_permanent(found):
-                able += len(nodes)
+                fitting += nodes
             else:
                 refused.append((found, nodes.values()))
-        if refused and not able:
+        if not (able := len(fitting)) and refused:
             return waiting_reason(replace(found, node=node.name) for found, nodes in refused for node in nodes)
+        if spec.nodes is not None:
+            return _obstacle_to_gangs(state, spec, spec.nodes, fitting) if able else None
         if able and not spec.shares_nodes and spec.replicas > able:
             if spec.node is not None:
                 text = (
@@ -223,9 +226,6 @@ class Planner:
                 )
                 return Reason(code="no_capacity", text=text, hint=f"use --spread any to run them all on {spec.node}")
             on = "1 node" if able == 1 else f"{able} nodes"
-            if spec.nodes is not None:
-                text = f"the gang needs {spec.nodes} nodes, but only {on} can run this job"
-                return Reason(code="no_capacity", text=text, hint="add a node, or lower --nodes")
             return Reason(
                 code="no_capacity",
                 text=(
@@ -240,7 +240,9 @@ class Planner:
     ) -> bool:
         """Return whether new instances of these replicas would all fit if their current ones were stopped."""
         freed = tuple(
-            replace(replica, assignment=None if replica.index in replicas else replica.assignment, others=())
+            replace(
+                replica, assignment=None if job.head_of(replica.index) in replicas else replica.assignment, others=()
+            )
             for replica in job.replicas
         )
         without = replace(job, replicas=freed)
@@ -361,16 +363,31 @@ def _is_behind(turn: Turn, new: Job, draft: Draft) -> bool:
     return not turn.is_ahead and draft.shares.of(turn.job.owner) > draft.shares.of(new.owner)
 
 
+def _obstacle_to_gangs(state: ClusterState, spec: JobSpec, size: int, able: list[NodeId]) -> Reason | None:
+    sizes = list(map(len, domains(state, spec, able)))
+    what, where = "group" if spec.has_groups else "gang", "" if spec.same is None else f" in one {spec.same}"
+    if not sizes:
+        text = f"no node that can run this job has the label {spec.same}"
+        return Reason(code="no_capacity", text=text, hint="set it under [labels] in the nodes' configuration")
+    if max(sizes) < size:
+        text = f"the {what} needs {size} nodes{where}, but only {counted(max(sizes), 'node')} can run this job"
+        return Reason(code="no_capacity", text=text, hint="add a node, or lower --nodes")
+    if spec.has_groups and (most := sum(each // size for each in sizes)) < spec.replicas:
+        text = f"each group needs its own {size} nodes{where}, so only {most} of {spec.replicas} can run"
+        return Reason(code="no_capacity", text=text, hint="add nodes, or lower --replicas")
+    return None
+
+
 def _quota_obstacle(state: ClusterState, spec: JobSpec, owner: str) -> Reason | None:
     """Return why the job could not start, or a service not run all its replicas, even if its owner ran nothing else."""
     quota, milli = state.quotas.get(owner), spec.requirements.gpus_milli
     if quota is None:
         return None
-    needed = milli * (spec.replicas if spec.nodes is not None or spec.on_worker_loss == "service" else 1)
+    needed = milli * (spec.nodes or (spec.replicas if spec.on_worker_loss == "service" else 1))
     if needed > quota:
         return quota_reason(OverQuota(node="", owner=owner, quota_milli=quota, used_milli=0, needed_milli=needed))
-    if spec.kind == "service" and spec.replicas * milli > quota:
-        enough = f"enough for {quota // milli} of {spec.replicas} replicas"
+    if spec.kind == "service" and spec.replicas * spec.ranks * milli > quota:
+        enough = f"enough for {quota // (milli * spec.ranks)} of {spec.replicas} replicas"
         return Reason(
             code="quota",
             text=f"the GPU quota of {owner} is {format_gpus(quota)}, {enough}",

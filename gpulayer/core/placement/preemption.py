@@ -18,6 +18,7 @@ from typing import NamedTuple, TypeAlias
 from msgspec.structs import replace
 
 from gpulayer.core.placement.fit import Choice, Free, fit
+from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
@@ -34,7 +35,7 @@ Cost: TypeAlias = tuple[float, ...]
 
 
 class Victim(NamedTuple):
-    """One instance, or all instances of a job that starts together. Among equal costs, the newest goes first."""
+    """One instance, or all that start together. Among equal costs, the newest goes first."""
 
     gpus_milli: int
     instances: int
@@ -77,7 +78,7 @@ class Preemptor:
             for node, milli in index.queue.warm_milli.items()
             if milli + sum(index.free[node].gpu_milli.values()) >= needed
         ]
-        return index.state.nodes if warm and job.starts_together else warm
+        return index.state.nodes if warm and job.at_once > 1 else warm
 
     def has_victims(self, job: Job) -> bool:
         """Return whether any instance of the job's owner might be evicted for it."""
@@ -87,6 +88,18 @@ class Preemptor:
 
     def make_room(self, job: Job, count: int, nodes: Iterable[NodeId], *, is_all_or_nothing: bool) -> list[Room]:
         """Claim room for up to `count` replicas on these nodes, where it costs least."""
+        if job.spec.same is None:
+            return self._make_room(job, count, nodes, is_all_or_nothing=is_all_or_nothing)
+        before, options = (self.evicted, self._claimed), []
+        for domain in domains(self._index.state, job.spec, nodes):
+            self.evicted, self._claimed = dict(before[0]), dict(before[1])
+            if rooms := self._make_room(job, count, domain, is_all_or_nothing=True):
+                options.append((rooms, self.evicted, self._claimed))
+        none = (list[Room](), *before)
+        rooms, self.evicted, self._claimed = min(options, key=lambda each: len(each[1]), default=none)
+        return rooms
+
+    def _make_room(self, job: Job, count: int, nodes: Iterable[NodeId], *, is_all_or_nothing: bool) -> list[Room]:
         before, rooms = (dict(self.evicted), dict(self._claimed)), list[Room]()
         offers: dict[NodeId, list[Victim] | None] = {}
         heap: list[tuple[Cost, int, str, NodeId]] = []
@@ -219,7 +232,7 @@ class Preemptor:
             other = jobs[victim.copies[0].replica.job]
             if other.spec.kind == "service" and (most := self._allowance(job, other)) is not None:
                 counts[other.id] += 1
-                gone = sum(each.assignment.id in self.evicted for each in other.replicas if each.assignment)
+                gone = sum(each.assignment.id in self.evicted for each in other.wanted if each.assignment)
                 if counts[other.id] + gone > most:
                     continue
             allowed.append(victim)
@@ -254,6 +267,7 @@ def victim_of(job: Job, copy: Assignment) -> Victim:
     """Return the instances that stop if this one is evicted."""
     every = (each for replica in job.replicas for each in replica.copies if replica.outcome is None)
     copies = (tuple(each for each in every if not each.withdrawn) if job.starts_together else ()) or (copy,)
+    copies = tuple(job.peers(copy)) if job.spec.has_groups else copies
     return Victim(
         gpus_milli=sum(map(milli_of, copies)),
         instances=len(copies),

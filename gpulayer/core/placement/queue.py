@@ -31,18 +31,18 @@ def class_of(job: Job) -> Hashable:
     if job.rollout or job.refusing_nodes or has_instances or job.claims or job.is_waking:
         return job.id  # its own replicas exclude nodes, or have a turn ahead of the others
     needs = generalized(spec.requirements, keeps_user=True) if is_confined(spec.requirements) else spec.requirements
-    return spec.priority, job.owner, needs, spec.node, spec.nodes, job.starts_together and job.size
+    return spec.priority, job.owner, needs, spec.node, spec.nodes, spec.same, job.starts_together and job.size
 
 
 def gpus_at_once(job: Job) -> int:
     """Return the GPUs, in thousandths, that the job needs in order to start."""
-    return job.spec.requirements.gpus_milli * (job.size if job.starts_together else 1)
+    return job.spec.requirements.gpus_milli * job.at_once
 
 
 def backfill_seconds(job: Job) -> float | None:
     """Return for how long a replica could keep reserved room from its owner; None if that has no limit."""
     spec = job.spec
-    if job.starts_together or not (spec.preemptible or spec.timeout_seconds):
+    if job.starts_together or spec.nodes or not (spec.preemptible or spec.timeout_seconds):
         return None
     return 0.0 if spec.preemptible else (spec.timeout_seconds or 0.0) + spec.stop_seconds
 

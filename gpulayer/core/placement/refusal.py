@@ -56,6 +56,8 @@ class NotAllAtOnce(Struct, frozen=True, kw_only=True):
     node: str
     needed: int
     found: int
+    same: str = ""
+    """The label of which all their nodes must have one value."""
 
 
 class Preempting(Struct, frozen=True, kw_only=True):
@@ -350,8 +352,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"replica {replica} of this job is already on {where} (spread=node)"
         case HeldForEarlier(job=job):
             return f"{where} reserved for job {job}, which is earlier in the queue"
-        case NotAllAtOnce(needed=needed, found=found):
-            fit = "fits" if found == 1 else "fit"
+        case NotAllAtOnce(needed=needed, found=found, same=same):
+            fit = ("fits" if found == 1 else "fit") + (f" in one {same}" if same else "")
             return f"all {needed} replicas must start together, but only {found} {fit} now (room on {where})"
         case Preempting(stopping=()):
             return f"{where} has room, and is reserved until the preempted replicas have stopped"

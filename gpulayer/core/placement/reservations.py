@@ -19,6 +19,7 @@ from typing import Any
 from msgspec import Struct
 
 from gpulayer.core.placement.fit import Choice, Free, fit, left_of
+from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Answer, Index
 from gpulayer.core.placement.refusal import (
     DevicesInUse,
@@ -78,7 +79,7 @@ class Reservations:
         resources = tuple(each for each in _RESOURCES if each in earlier or _asks_for(job.spec.requirements, each))
         self._hold(node, job, is_firm=True, resources=resources, is_claim=True)
 
-    def reserve(self, job: Job) -> bool:
+    def reserve(self, job: Job, own: Collection[NodeId]) -> bool:
         """Reserve the nodes that are closest to having room for a waiting job, and return whether there are any.
 
         A reserved node only gets emptier, so the choice is stable. A firm reservation displaces a loose one, whose job
@@ -95,7 +96,7 @@ class Reservations:
         if job.spec.nodes is None:
             found = list(islice(self._for_replica(job, displaceable), 1))
         else:
-            found = self._for_gang(job, job.spec.nodes, displaceable)
+            found = self._for_gang(job, own, displaceable)
         for node, resources in found:
             self._hold(node, job, is_firm=is_firm, resources=resources)
         return bool(found)
@@ -122,17 +123,21 @@ class Reservations:
         ]
         return ((node, (lacks,)) for _, (_, node), lacks in sorted(lacking) if self._fits_empty(needs, node))
 
-    def _for_gang(self, job: Job, size: int, displaceable: list[NodeId]) -> list[tuple[NodeId, tuple[str, ...]]]:
+    def _for_gang(
+        self, job: Job, own: Collection[NodeId], displaceable: list[NodeId]
+    ) -> list[tuple[NodeId, tuple[str, ...]]]:
         """Return a node for each replica, including nodes that have room now, or none if too few could ever run it."""
-        needs, ranked = job.spec.requirements, []
+        needs, size, ranked = job.spec.requirements, job.at_once, []
         for id, node in self._index.state.nodes.items():
-            if id not in self._closed and (id not in self.held or id in displaceable):
+            if id not in self._closed and id not in own and (id not in self.held or id in displaceable):
                 answer = self._index.answer(needs, id)
                 if isinstance(answer, Score) or _lacks(answer):
                     ranked.append((self._distance(job, id, answer), node.name, id))
-        nodes = list(islice((id for _, _, id in sorted(ranked) if self._fits_empty(needs, id)), size))
+        distances = {id: distance for distance, _, id in sorted(ranked) if self._fits_empty(needs, id)}
+        sets = (each[:size] for each in domains(self._index.state, job.spec, distances) if len(each) >= size)
+        nodes = min(sets, key=lambda each: sum(distances[id] for id in each), default=[])
         resources = tuple(each for each in _RESOURCES if _asks_for(needs, each))
-        return [(node, resources) for node in nodes] if len(nodes) == size and resources else []
+        return [(node, resources) for node in nodes] if resources else []
 
     def _distance(self, job: Job, id: NodeId, answer: Answer) -> int:
         """Return how many GPUs the node lacks, not counting those that the job could preempt."""

@@ -57,7 +57,8 @@ class Shares:
         is_service = job.spec.kind == "service"
         exempt = {index for index in waiting if is_service and is_exempt(self._state, job, job.replica(index))}
         rest = [index for index in waiting if index not in exempt and index not in together]
-        return [*sorted(exempt), *rest[: max(0, self.room(job, len(waiting)) - len(exempt))]]
+        room = max(0, self.room(job, len(waiting)) - len(exempt))
+        return [*sorted(exempt), *rest[: room - room % job.spec.ranks]]
 
     def may_reserve(self, job: Job, milli: int) -> bool:
         """Return whether the quota has room for the job beside the owner's jobs that have reserved nodes."""

@@ -56,7 +56,8 @@ class Want(NamedTuple):
 
 class Found(NamedTuple):
     want: Want
-    room: Room
+    rooms: tuple[Room, ...]
+    """One for each rank."""
     victims: tuple[AttemptId, ...]
     is_busy: bool
 
@@ -110,7 +111,8 @@ class Yielding(Preemptor):
     def _find(self, job: Job, want: Want, holds: Mapping[NodeId, Reservation]) -> Found | None:
         self._has_requests = want.cause != "priority"
         own = own_replicas(job, self._index.state)
-        key = job.spec.requirements, job.spec.node, job.spec.priority, job.owner, want.cause, frozenset(own)
+        shape = job.spec.requirements, job.spec.node, job.spec.nodes, job.spec.same
+        key = shape, job.spec.priority, job.owner, want.cause, frozenset(own)
         if key in self._failed or self._searches >= SEARCHES_MAX:
             return None
         self._searches += 1
@@ -129,17 +131,17 @@ class Yielding(Preemptor):
             tier = max((self._offers[each].tier for each in victims if each in self._offers), default=Tier.IDLE)
             if self._tier == Tier.PROTECTED:
                 self.evicted, self._claimed = before
-                self._awaited_nodes.add(rooms[0].node)
+                self._awaited_nodes.update(room.node for room in rooms)
                 return None
-            self._draft.shares.taken[job.owner] += job.spec.requirements.gpus_milli
-            return Found(want, rooms[0], victims, is_busy=tier == Tier.BUSY)
+            self._draft.shares.taken[job.owner] += job.spec.requirements.gpus_milli * len(rooms)
+            return Found(want, tuple(rooms), victims, is_busy=tier == Tier.BUSY)
         self._failed.add(key)
         return None
 
     def _search(self, job: Job, nodes: Sequence[NodeId]) -> list[Room]:
-        if (excess := self._draft.shares.excess(job, 1)) > 0:
-            return self.make_room_in_quota(job, 1, nodes, excess)
-        return self.make_room(job, 1, nodes, is_all_or_nothing=True)
+        if (excess := self._draft.shares.excess(job, job.at_once)) > 0:
+            return self.make_room_in_quota(job, job.at_once, nodes, excess)
+        return self.make_room(job, job.at_once, nodes, is_all_or_nothing=True)
 
     def cost(self, victims: Sequence[Victim]) -> Cost:
         return (
@@ -150,7 +152,7 @@ class Yielding(Preemptor):
         )
 
     def _victim(self, job: Job, other: Job, copy: Assignment) -> Victim | None:
-        offer = self._offers.get(copy.id) if other.spec.kind == "service" else None
+        offer = self._offers.get(other.peers(copy)[0].id) if other.spec.kind == "service" else None
         is_lower = other.spec.priority < job.spec.priority + self._has_requests
         if offer is not None and offer.tier <= self._tier and (is_lower or other.spare):
             priority = self._warm_priority if other.spare else other.spec.priority

@@ -209,8 +209,9 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
 
     @property
     def has_port(self) -> bool:
-        """Whether readiness requires a listener. It never does for a batch or a setup."""
-        return self.spec.kind == "service" and self.spec.port and not self.is_setup
+        """Whether readiness requires a listener. It never does for a batch, a setup, or a group's later ranks."""
+        is_head = self.order.assignment.replica.index % self.spec.ranks == 0
+        return self.spec.kind == "service" and self.spec.port and is_head and not self.is_setup
 
     @property
     def is_held(self) -> bool:
@@ -1016,7 +1017,8 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
 def _follow(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
     """Apply the restart policy to the end of a run."""
     spec = life.spec
-    if spec.kind == "batch" or spec.restart == "never" or (spec.restart == "on_failure" and not end.failed):
+    runs_once = spec.kind == "batch" or spec.has_groups  # core/cluster/groups.py restarts a group
+    if runs_once or spec.restart == "never" or (spec.restart == "on_failure" and not end.failed):
         return _end(life, "failed" if end.failed else "succeeded", end.reason, end.exit, gone=end.gone)
     if not end.is_host_fault and spec.max_restarts is not None and life.all_restarts >= spec.max_restarts:
         return _end(life, "failed" if end.failed else "succeeded", end.reason, end.exit, gone=end.gone)

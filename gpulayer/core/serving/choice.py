@@ -22,6 +22,8 @@ from gpulayer.model.units import MILLI, counted, format_bytes, format_gpus, form
 Source = Literal["given", "installed", "image", "environment"]
 """`given`: the job's own options provide the engine."""
 _SOURCES: tuple[Source, ...] = ("given", "installed", "image", "environment")
+# The largest group that is chosen without --nodes.
+GROUP_NODES_MAX = 32
 
 
 class Asked(NamedTuple):
@@ -47,21 +49,25 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
     engines = _engines_for(asked)
     hardware = [(node, each) for node in nodes for each in _hardware_of(node, asked)]
     for on_gpus in (True, False):
-        tried: list[tuple[Engine, Hardware]] = []
-        for source, engine in ((source, engine) for source in _SOURCES for engine in engines):
-            usable = {
+        usable = {
+            (source, number): [
                 each
                 for node, each in hardware
                 if (each.kind != "cpu") == on_gpus and _provides(node, each.kind, engine, source, asked)
-            }
-            sizes = [size for each in sorted(usable) for size in sizes_on(each, asked.facts, engine, asked.wishes)]
-            if sizes:
-                _require_context_option(asked, engine)
-                return Chosen(engine, source, min(sizes, key=cost_of))
-            tried += [(engine, each) for each in usable]
+            ]
+            for source in _SOURCES
+            for number, engine in enumerate(engines)
+        }
+        # Several nodes are the last resort.
+        for find in (_on_one_node, _on_several_nodes):
+            for (source, number), offered in usable.items():
+                if size := min(find(asked, engines[number], offered), key=cost_of, default=None):
+                    _require_context_option(asked, engines[number])
+                    return Chosen(engines[number], source, size)
         # A model that is too large for the GPUs would be unusably slow on the CPUs.
-        if tried:
-            raise _too_large(asked, *max(tried, key=lambda each: each[1].count * each[1].memory_mib))
+        if tried := [(engines[number], each, offered) for (_, number), offered in usable.items() for each in offered]:
+            engine, largest, offered = max(tried, key=lambda each: each[1].count * each[1].memory_mib)
+            raise _too_large(asked, engine, largest, offered)
     if not hardware:
         hint = "see gpulayer resources, and check the options that select nodes and GPUs"
         raise Refused(
@@ -72,6 +78,28 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
     raise Refused(f"no node can run {engine.name}, which {asked.name} needs", hint=hint, code="no_engine")
 
 
+def _on_one_node(asked: Asked, engine: Engine, offered: list[Hardware]) -> Iterator[Size]:
+    for each in sorted(set(offered)) if (asked.wishes.nodes or 1) == 1 else ():
+        yield from sizes_on(each, asked.facts, engine, asked.wishes)
+
+
+def _on_several_nodes(asked: Asked, engine: Engine, offered: list[Hardware]) -> Iterator[Size]:
+    """Yield the sizes on nodes with equal GPUs. `offered` has one entry for each node and model of GPU."""
+    wished, shape = asked.wishes.nodes, asked.facts.shape
+    for each in sorted(set(offered)) if engine.group_arguments else ():
+        most = min(_nodes_with(each, offered), GROUP_NODES_MAX if shape is None else shape.layers)
+        counts = range(2, min(most, GROUP_NODES_MAX) + 1) if wished is None and each.kind != "cpu" else ()
+        for nodes in [wished] if wished is not None and 1 < wished <= most else counts:
+            yield from sizes_on(each, asked.facts, engine, asked.wishes, nodes)
+
+
+def _nodes_with(hardware: Hardware, offered: list[Hardware]) -> int:
+    """Count the nodes that have at least this many of the same GPUs, or this much host memory."""
+    if hardware.kind == "cpu":
+        return sum(each.memory_mib >= hardware.memory_mib for each in offered)
+    return sum(each[:3] == hardware[:3] and each.count >= hardware.count for each in offered)
+
+
 def _require_context_option(asked: Asked, engine: Engine) -> None:
     """Refuse now what would crash the engine after its installation. A declared engine's options are unknown."""
     if asked.wishes.context and not engine.context_option and engine in BUILT_IN.values():
@@ -80,17 +108,20 @@ def _require_context_option(asked: Asked, engine: Engine) -> None:
 
 
 def _engines_for(asked: Asked) -> list[Engine]:
-    facts = asked.facts
+    facts, in_group = asked.facts, (asked.wishes.nodes or 1) > 1
     found = [
         each
         for each in (BUILT_IN.values() if asked.engine is None else [asked.engine])
         if facts.format in each.formats and (facts.task in each.tasks or not each.tasks)
         if each.lora_arguments or not asked.has_adapters
+        if each.group_arguments or not in_group
     ]
     if not found:
         what = f"{facts.task} models in the format {facts.format}" + " with LoRA adapters" * asked.has_adapters
+        what += " on several nodes" * in_group
         if asked.engine is None:
-            raise Refused(f"no engine serves {what}", hint="merge the adapters into the model", code="no_engine")
+            hint = "remove --nodes" if in_group else "merge the adapters into the model"
+            raise Refused(f"no engine serves {what}", hint=hint, code="no_engine")
         raise Refused(f"{asked.engine.name} does not serve {what}", hint="remove --engine", code="no_engine")
     return found
 
@@ -140,8 +171,11 @@ def _with_image(asked: Asked, image: str) -> Requirements:
     return Requirements(image=image, user=asked.needs.user)
 
 
-def _too_large(asked: Asked, engine: Engine, largest: Hardware) -> Refused:
+def _too_large(asked: Asked, engine: Engine, largest: Hardware, offered: list[Hardware]) -> Refused:
     facts, wishes, shape = asked.facts, asked.wishes, asked.facts.shape
+    if (wishes.nodes or 1) > 1:
+        text = f"{asked.name} does not fit on {wishes.nodes} nodes: {_limit_of_groups(asked, largest, offered)}"
+        return Refused(text, hint="remove --nodes and --gpus, or add equal nodes", code="never_fits")
     milli = 0 if largest.kind == "cpu" else wishes.gpus_milli or largest.count * MILLI
     gpus, free = -(-milli // MILLI), Wishes(element_bytes=wishes.element_bytes)
     where = f"{format_gpus(milli)} x {largest.model}" if milli else largest.model
@@ -170,5 +204,18 @@ def _too_large(asked: Asked, engine: Engine, largest: Hardware) -> Refused:
                 hints += [f"use a smaller or quantized model, with at most {format_bytes(int(room / 1.01))} of weights"]
             larger = format_size(-(-int(need.total(context) / FRACTION) // 2**30) * 1024)
             hints += [f"add a node with {counted(gpus, 'GPU')} of {larger}" if gpus else f"add a node with {larger}"]
+    if engine.group_arguments and largest.kind != "cpu" and wishes.nodes is None:
+        if len(offered) > 1:
+            problem += f"; nor on several nodes: {_limit_of_groups(asked, largest, offered)}"
+        roomy = [largest] * GROUP_NODES_MAX
+        if size := min(_on_several_nodes(asked, engine, roomy), key=lambda each: each.nodes, default=None):
+            hints += [f"add nodes until {size.nodes} have {format_gpus(size.gpus_milli)} x {largest.model} each"]
     hint = "; or ".join(hints) or "use fewer GPUs"
     return Refused(f"{asked.name} does not fit on {where}: {problem}", hint=hint, code="never_fits")
+
+
+def _limit_of_groups(asked: Asked, largest: Hardware, offered: list[Hardware]) -> str:
+    have, what = _nodes_with(largest, offered), f"{largest.count} x {largest.model}"
+    if have >= (asked.wishes.nodes or len(offered)):
+        return f"no split that the engine supports fits on {asked.wishes.nodes or have} nodes with {what} each"
+    return f"every rank needs the same GPUs, and {what} are on only {counted(have, 'node')} of {len(offered)}"

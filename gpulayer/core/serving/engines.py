@@ -42,6 +42,14 @@ class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     lora_arguments: str = ""
     lora_model: str = "{adapter}"
     """The model name with which a request selects an adapter."""
+    group_arguments: str = ""
+    """For every rank of a model on several nodes. Without them, the engine runs on one node."""
+    worker_arguments: str = ""
+    """For the ranks above 0."""
+    group_split: Literal["layers", "tensors"] = "layers"
+    """What is divided among the nodes. With `tensors`, {gpus} counts the GPUs of all nodes."""
+    address_variable: Annotated[str, Meta(pattern="^([A-Za-z_][A-Za-z0-9_]*)?$")] = ""
+    """The variable from which a rank takes its own address."""
 
 
 _ADDRESS = '--host "$GPULAYER_HOST" --port "$GPULAYER_PORT"'
@@ -65,6 +73,10 @@ _IN_ORDER_OF_PREFERENCE = (
         cpu_arguments="--kv-cache-memory-bytes {cache_bytes}",
         tight_arguments="--enforce-eager",
         lora_arguments="--enable-lora --max-lora-rank {rank} --lora-modules {adapters}",
+        group_arguments='--pipeline-parallel-size {nodes} --nnodes {nodes} --node-rank "$NODE_RANK" '
+        '--master-addr "$MASTER_ADDR" --master-port "$MASTER_PORT"',
+        worker_arguments="--headless",
+        address_variable="VLLM_HOST_IP",
     ),
     Engine(
         name="sglang",
@@ -84,6 +96,9 @@ _IN_ORDER_OF_PREFERENCE = (
         gpu_arguments="--tp-size {gpus} --mem-fraction-static {static_fraction}",
         lora_arguments="--lora-paths {adapters}",
         lora_model="{model}:{adapter}",
+        group_arguments='--nnodes {nodes} --node-rank "$NODE_RANK" --dist-init-addr "$MASTER_ADDR:$MASTER_PORT"',
+        group_split="tensors",
+        address_variable="SGLANG_HOST_IP",
     ),
     Engine(
         name="llama.cpp",

@@ -74,3 +74,16 @@ def need_of(facts: ModelFacts, engine: Engine, gpus: int, *, element_bytes: floa
     graphs = 0 if is_tight else 0.45 + 0.02 * shape.layers + (0.65 if shape.has_experts else 0)
     per_token = kv_bytes_per_token(shape, tensor_parallel=gpus, element_bytes=element_bytes, is_padded=True)
     return Need(weights, int((working + graphs) * GIB) + states, per_token)
+
+
+def tensor_split(engine: Engine, gpus: int, nodes: int) -> int:
+    """Return among how many GPUs each layer is divided."""
+    return gpus * nodes if engine.group_split == "tensors" else gpus
+
+
+def need_in_group(need: Need, shape: Shape | None, engine: Engine, nodes: int) -> Need:
+    """Return what a GPU holds on the node with the most layers. `need` is for all layers."""
+    if nodes == 1 or engine.group_split == "tensors":
+        return need
+    part = 1 / nodes if shape is None else -(-shape.layers // nodes) / shape.layers
+    return Need(int(need.weights * part), need.working, need.per_token * part)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -10,19 +11,20 @@ from typing import Any, NamedTuple
 from gpulayer.core.placement.fit import count_fitting, left_of
 from gpulayer.core.serving.choice import Asked, Chosen
 from gpulayer.core.serving.engines import BUILT_IN, INSTALLED, Engine
-from gpulayer.core.serving.memory import GIB, KV_ELEMENT_BYTES
+from gpulayer.core.serving.memory import GIB, KV_ELEMENT_BYTES, tensor_split
 from gpulayer.core.serving.sizing import MIB, SHORTEST_CONTEXT, Size, Wishes
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import Requirements
 from gpulayer.model.model_facts import ModelFacts
 from gpulayer.model.node import Node
-from gpulayer.model.units import MILLI, format_bytes, format_gpus, format_size
+from gpulayer.model.units import MILLI, counted, format_bytes, format_gpus, format_size
 
 REPLICAS_MAX = 4
 TRUST_OPTION = "--trust-remote-code"
 _LORA_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
 # An encoder's buffers grow with the square of this.
 _BATCH_TOKENS_MAX = 2048
+_LINK_BITS_PER_SECOND = 10e9
 _SPLIT_OPTIONS = ("--tensor-parallel-size", "-tp", "--tp-size", "--tp")
 _CONTEXT_OPTIONS = (*filter(None, (each.context_option for each in BUILT_IN.values())), "-c")
 _CACHE_OPTIONS = ("--kv-cache-dtype", "--cache-type-v", "-ctv")
@@ -67,7 +69,8 @@ def job_for(
     weights = [each.reference for each in parts] + [f"env://{engine.packages}"] * (source == "environment")
     adapters = [_filled(engine.lora_model, {"model": names[0], "adapter": each.name}) for each in parts[1:]]
     needs = Requirements(gpus_milli=size.gpus_milli, gpu_memory_mib=_gpu_memory_mib(size)) if size.gpus_milli else None
-    fitting = sum(count_fitting(needs, each, left_of(each), REPLICAS_MAX) for each in nodes) if needs else 1
+    most = REPLICAS_MAX if size.nodes == 1 else 1
+    fitting = sum(count_fitting(needs, each, left_of(each), most) for each in nodes) // size.nodes if needs else 1
     job: dict[str, Any] = {
         "kind": "service",
         "name": name_for(names[0]),
@@ -75,7 +78,7 @@ def job_for(
         "weights": weights,
         "model": [*names, *adapters],
         "check": {"path": engine.check, "timeout_seconds": engine.check_timeout_seconds},
-        "spread": "any",
+        **({"spread": "any"} if size.nodes == 1 else {"nodes": size.nodes}),
         "min_replicas": 0,
         "max_replicas": min(REPLICAS_MAX, max(1, fitting)),
         "keep_warm": True,
@@ -91,6 +94,8 @@ def job_for(
             "gpus": size.gpus_milli / MILLI,
             "gpu_memory_mib": needs.gpu_memory_mib,
         }
+    if needs is not None and size.nodes > 1:
+        job["gpu_model"] = [glob.escape(size.hardware.model)]  # an engine cannot divide a model among unequal GPUs
     if source == "installed":
         job["labels"] = {engine.name: INSTALLED}
     if source == "image":
@@ -119,7 +124,8 @@ def _script(parts: Sequence[Part], names: Sequence[str], chosen: Chosen, argumen
         "environment": directories[-1],
         "model": shlex.quote(names[0]),
         "models": shlex.join(names),
-        "gpus": -(-size.gpus_milli // MILLI),
+        "gpus": tensor_split(engine, -(-size.gpus_milli // MILLI), size.nodes),
+        "nodes": size.nodes,
         "fraction": f"{size.fraction:.4g}",
         # The part for the weights and the KV cache.
         "static_fraction": f"{size.fraction - size.need.working / (size.hardware.memory_mib * MIB):.3f}",
@@ -138,12 +144,18 @@ def _script(parts: Sequence[Part], names: Sequence[str], chosen: Chosen, argumen
         and size.context == facts.shape.context
     )
     sets_context = engine.context_option and size.context and not has_context and not is_own
+    in_group = size.nodes > 1
     pieces = (
         f'export PATH={directories[-1]}/bin:"$PATH";' if source == "environment" else "",
+        f'export {engine.address_variable}="$GPULAYER_HOST";' if in_group and engine.address_variable else "",
+        f'[ "$NODE_RANK" = 0 ] || set -- {engine.worker_arguments} "$@";'
+        if in_group and engine.worker_arguments
+        else "",
         engine.command,
         engine.tasks.get(facts.task, ""),
         engine.gpu_arguments if size.gpus_milli else engine.cpu_arguments,
         engine.tight_arguments if size.is_tight else "",
+        engine.group_arguments if in_group else "",
         f"{engine.context_option} {size.context}" if sets_context else "",
         engine.lora_arguments if parts[1:] else "",
         '"$@"',
@@ -167,13 +179,14 @@ def explanation_of(asked: Asked, chosen: Chosen) -> list[str]:
     need, hardware = size.need, size.hardware
     origin = {"given": "", "installed": " (installed)", "image": " (its image)", "environment": " (from its wheels)"}
     where = f"{format_gpus(size.gpus_milli)} x {hardware.model}" if size.gpus_milli else "the CPU"
+    where += f" of each of {size.nodes} nodes" * (size.nodes > 1)
     context = f", with a context of {size.context}" if size.context else ""
     kind = " ".join(filter(None, (facts.architecture, facts.format, facts.quantization)))
     per_token = f"{format_bytes(int(need.per_token))} per token"
     return [
         f"{asked.name}: {facts.task} with {engine.name}{origin[source]} on {where}{context}",
         f"files: {kind}, {format_bytes(facts.weight_bytes)}",
-        f"usable{' on each GPU' * (size.gpus_milli > MILLI)}: {size.fraction:.1%} of {format_size(hardware.memory_mib)}"
+        f"usable{' on each GPU' * (size.gpus_milli * size.nodes > MILLI)}: {size.fraction:.1%} of {format_size(hardware.memory_mib)}"
         f" = {format_bytes(int(size.fraction * hardware.memory_mib * MIB))}",
         f"  weights         {format_bytes(need.weights)}",
         f"  working memory  {format_bytes(need.working)}",
@@ -196,8 +209,27 @@ def notes_on(asked: Asked, chosen: Chosen, arguments: Sequence[str]) -> list[str
         notes += [f"the context is cut from {facts.shape.context} to {size.context} tokens; set another with {how}"]
     if size.is_tight:
         notes += [f"it barely fits, so it runs with {engine.tight_arguments}, which is slower"]
+    if size.nodes > 1:
+        notes += [_network_cost(facts, engine, size.nodes)]
     if source == "environment":
         notes += [f"a node installs {engine.name} at its first use, which takes minutes and several GiB of disk"]
     if facts.has_code and TRUST_OPTION not in arguments:
         notes += [f"the model's own code is not run; if the engine needs it, and you trust it, add -- {TRUST_OPTION}"]
     return notes
+
+
+def _network_cost(facts: ModelFacts, engine: Engine, nodes: int) -> str:
+    text = f"its {engine.group_split} are split over {nodes} nodes, each of which fetches all the weights"
+    if (shape := facts.shape) is None:
+        return f"{text}; every token crosses the network"
+    state_bytes = 2 * shape.heads * shape.head_dim
+    if engine.group_split == "layers":  # the state and its residual, at each border
+        exchanges, per_token, advice = nodes - 1, 2 * state_bytes * (nodes - 1), "Ethernet is enough"
+    else:  # two all-reduces in each layer
+        exchanges, advice = 2 * shape.layers, "use InfiniBand or RoCE"
+        per_token = exchanges * 2 * state_bytes * (nodes - 1) // nodes
+    prompt_ms = per_token * 1000 * 8 / _LINK_BITS_PER_SECOND * 1000
+    return (
+        f"{text}; a token takes {counted(exchanges, 'exchange')} and about {format_bytes(per_token)} on the network, "
+        f"which adds {prompt_ms:.0f} ms to a prompt of 1,000 tokens at 10 Gbit/s: {advice}"
+    )

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from gpulayer.core.serving.engines import Engine
-from gpulayer.core.serving.memory import Need, can_split, need_of
+from gpulayer.core.serving.memory import Need, can_split, need_in_group, need_of, tensor_split
 from gpulayer.model.model_facts import ModelFacts
 from gpulayer.model.units import MILLI
 
@@ -36,6 +36,7 @@ class Wishes(NamedTuple):
     gpus_milli: int | None = None
     context: int | None = None
     element_bytes: float = 2
+    nodes: int | None = None
 
 
 class Size(NamedTuple):
@@ -50,6 +51,8 @@ class Size(NamedTuple):
     """None for an unknown architecture."""
     tokens: int
     """The KV cache that is promised."""
+    nodes: int = 1
+    """How many nodes make one replica. Each has `gpus_milli`."""
 
     @property
     def is_tight(self) -> bool:
@@ -61,20 +64,24 @@ class Size(NamedTuple):
         return int(self.need.total(self.tokens) / (TIGHT_FRACTION if self.is_tight else FRACTION) / MIB) + 1
 
 
-def sizes_on(hardware: Hardware, facts: ModelFacts, engine: Engine, wishes: Wishes) -> Iterator[Size]:
-    """Yield each allocation that fits."""
+def sizes_on(hardware: Hardware, facts: ModelFacts, engine: Engine, wishes: Wishes, nodes: int = 1) -> Iterator[Size]:
+    """Yield each allocation that fits on this many nodes with that hardware."""
     for milli in _allocations(hardware, engine, wishes):
         gpus = -(-milli // MILLI)
-        if not can_split(facts.shape, engine, gpus or 1):
+        split = tensor_split(engine, gpus, nodes)
+        if not can_split(facts.shape, engine, split or 1) or (
+            nodes > 1 and 0 < milli < MILLI and not wishes.gpus_milli
+        ):
             continue
         for is_tight in (False, True) if gpus and engine.tight_arguments else (False,):
             fraction = (TIGHT_FRACTION if is_tight else FRACTION) * (min(milli, MILLI) or MILLI) / MILLI
-            need = need_of(facts, engine, gpus, element_bytes=wishes.element_bytes, is_tight=is_tight)
+            need = need_of(facts, engine, split, element_bytes=wishes.element_bytes, is_tight=is_tight)
+            need = need_in_group(need, facts.shape, engine, nodes)
             room = need.tokens_in(hardware.memory_mib * MIB * fraction)
             if room < 0:
                 continue
             if facts.shape is None:
-                yield Size(1, milli, hardware, fraction, need, wishes.context, 0)
+                yield Size(1, milli, hardware, fraction, need, wishes.context, 0, nodes)
                 break
             is_pool = engine.memory == "pool" and gpus
             longest = wishes.context or min(
@@ -94,7 +101,7 @@ def sizes_on(hardware: Hardware, facts: ModelFacts, engine: Engine, wishes: Wish
             rank = 3 if is_tight else 0 if is_share else 1 if context >= min(longest, GOOD_CONTEXT) else 2
             contexts = _PROMISED_CONTEXTS if engine.memory == "pool" else 1
             tokens = max(context, min(room // 1024 * 1024, contexts * context))
-            yield Size(rank, milli, hardware, fraction, need, context, tokens)
+            yield Size(rank, milli, hardware, fraction, need, context, tokens, nodes)
             break
 
 
@@ -106,6 +113,6 @@ def _allocations(hardware: Hardware, engine: Engine, wishes: Wishes) -> list[int
     return [*(SHARES_MILLI if engine.uses_shares else ()), *range(MILLI, (hardware.count + 1) * MILLI, MILLI)]
 
 
-def cost_of(size: Size) -> tuple[int, int, int]:
-    """Order sizes: the fewest GPUs and the least memory among those that serve equally well."""
-    return size.rank, max(size.gpus_milli, MILLI), size.gpus_milli * size.hardware.memory_mib
+def cost_of(size: Size) -> tuple[int, int, int, int]:
+    """Order sizes: the fewest nodes and GPUs, and the least memory, among those that serve equally well."""
+    return size.rank, size.nodes, max(size.gpus_milli, MILLI), size.gpus_milli * size.hardware.memory_mib

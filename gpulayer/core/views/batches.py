@@ -98,6 +98,8 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
     if replica.retry_at_utc and replica.last_failure is not None:
         if job.waits_for_image(replica) or replica.last_failure.code == "checkpoint_unavailable":
             return replica.last_failure
+        if job.spec.has_groups:
+            return replace(replica.last_failure, code="retrying")
         text = f"retry {replica.retries} of {job.spec.retries} after: {replica.last_failure.text}"
         return Reason(code="retrying", text=text)
     stopping = (copy.withdrawn for copy in replica.others if copy.withdrawn is not None)

@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from gpulayer.core.views.groups import UNREACHED, as_listed
 from gpulayer.model.cluster import ClusterState, Job, Replica, Tasks
 from gpulayer.model.ids import JobId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
@@ -54,10 +56,14 @@ class KnownJob(Struct, frozen=True, kw_only=True):
 def known_jobs(table: Table) -> dict[JobId, KnownJob]:
     names: dict[JobId, str] = {}
     found: dict[JobId, dict[int, KnownReplica]] = {}
+    reachable = (seen for seen in table.nodes.values() if seen.state not in UNREACHED)
+    of_ranks = {id: each.status for seen in reachable for id, each in seen.replicas.items() if each.ranks > 1}
     for seen in table.nodes.values():
         for attempt, reported in seen.replicas.items():
             job, index = attempt.replica.job, attempt.replica.index
             names[job] = reported.job_name
+            if reported.ranks > 1:
+                reported = replace(reported, status=as_listed(reported.status, reported.ranks, of_ranks.get))
             replicas = found.setdefault(job, {})
             known, found_here = replicas.get(index), KnownReplica(attempt=attempt.attempt, node=seen, reported=reported)
             if known is None or known.merit < found_here.merit:

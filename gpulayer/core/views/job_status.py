@@ -25,6 +25,7 @@ from gpulayer.core.views.batches import (
     shown_replicas,
     tasks_view,
 )
+from gpulayer.core.views.groups import UNREACHED, as_listed
 from gpulayer.core.views.hints import for_user, hint_for, with_hint, with_job_hint
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import Job, Replica, Rollout
@@ -144,6 +145,8 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     retries: int = 0
     preemptions: int = 0
     checkpoint: CheckpointView | None = None
+    rank: int | None = None
+    """Its place in its gang or group."""
 
 
 class RolledBack(Struct, frozen=True, kw_only=True):
@@ -176,7 +179,7 @@ class JobView(Struct, frozen=True, kw_only=True):
 
     @property
     def ready(self) -> int:
-        return sum(replica.state == "ready" for replica in self.replicas)
+        return sum(replica.state == "ready" for replica in _units(self.kind, self.replicas))
 
     @property
     def crash_loop(self) -> Reason | None:
@@ -215,6 +218,7 @@ def job_view(
             return found
         return replace(found, hint=f"{found.hint or hint_for(found.code)}; `gpulayer job explain JOB` has details")
 
+    statuses = _with_whole_groups(job, statuses, seen) if job.spec.has_groups else statuses
     replicas = tuple(
         _with_node_warning(
             _replica_view(job, replica, statuses, waiting_reason, node_names, nodes, now_utc),
@@ -226,7 +230,7 @@ def job_view(
         for replica in map(_as_shown, shown_replicas(job, also))
         if replica is not None
     )
-    wanted = tuple(view for view in replicas if not view.is_surplus)
+    wanted = _units(job.spec.kind, (view for view in replicas if not view.is_surplus))
     state = _job_state(job, wanted)
     reason = _job_reason(job, state, wanted)
     return JobView(
@@ -246,6 +250,19 @@ def job_view(
         tasks=tasks_view(job),
         failed_start=_failed_start(job) if state in ("idle", "waiting") else None,
     )
+
+
+def _with_whole_groups(
+    job: Job, statuses: Mapping[AttemptId, ReplicaStatus], seen: Mapping[NodeId, NodeView]
+) -> dict[AttemptId, ReplicaStatus]:
+    copies = [copy for replica in job.replicas for copy in replica.copies if copy.id in statuses]
+    reached = {e.id: statuses[e.id] for e in copies if e.node not in seen or seen[e.node].state not in UNREACHED}
+    return {copy.id: as_listed(statuses[copy.id], job.spec.ranks, reached.get) for copy in copies}
+
+
+def _units(kind: str, replicas: Iterable[ReplicaView]) -> tuple[ReplicaView, ...]:
+    """Leave out the ranks that the head of their group stands for."""
+    return tuple(view for view in replicas if kind == "batch" or not view.rank)
 
 
 def with_hints_for_user(view: JobView, *, is_owner: bool) -> JobView:
@@ -305,7 +322,9 @@ def _replica_view(
         revision=assignment.revision if assignment is not None else 0,
         is_surplus=replica.retired,
         draining=_draining(job, replica, statuses, node_names),
-        retries=replica.retries,
+        retries=0 if job.spec.has_groups else replica.retries,
+        restarts=replica.carried_restarts if job.spec.has_groups else 0,
+        rank=None if job.spec.nodes is None else replica.index % job.spec.nodes,
         preemptions=replica.preemptions,
         checkpoint=checkpoint_view(job, replica, node_names),
     )
@@ -330,6 +349,9 @@ def _replica_view(
         view = replace(view, warning=_unhealthy_device(job.spec, view, nodes[assignment.node]) or view.warning)
     if replica.outcome is None and assignment is not None and assignment.withdrawn is None and status is not None:
         crash_loop = _crash_loop(job, assignment.carried_restarts > 0, status, now_utc)
+        view = replace(view, crash_loop=crash_loop, warning=view.warning or crash_loop)
+    if job.spec.has_groups and not view.rank and replica.outcome is None:
+        crash_loop = _crash_loop_of_group(job, replica, view, now_utc)
         view = replace(view, crash_loop=crash_loop, warning=view.warning or crash_loop)
     if assignment is not None and assignment.recalled is not None and view.state == "assigned":
         view = replace(view, next=f"rescheduled once {base.node} confirms that it has not started it")
@@ -379,6 +401,14 @@ def _crash_loop(job: Job, was_moved: bool, status: ReplicaStatus, now_utc: float
     return with_hint(Reason(code="crash_loop", text=text if last is None else f"{text} (last: {last.text})"), job.name)
 
 
+def _crash_loop_of_group(job: Job, head: Replica, view: ReplicaView, now_utc: float) -> Reason | None:
+    is_steady = view.ready_since_utc is not None and now_utc - view.ready_since_utc >= STEADY_SECONDS
+    if head.retries < CRASH_LOOP_RUNS or is_steady or (last := head.last_failure) is None:
+        return None
+    text = f"{job.name}.{head.index} is crash-looping: {head.retries} runs in a row ended early (last: {last.text})"
+    return Reason(code="crash_loop", text=text, hint=last.hint)
+
+
 def _successor(
     job: Job,
     replica: Replica,
@@ -394,7 +424,7 @@ def _successor(
         if (old := statuses.get(own.id)) is not None and old.next_pull:
             pulling = with_hint(Reason(code="pulling", text=old.next_pull), job.name)
             return Successor(revision=job.revision, state="waiting", reason=pulling)
-        if own.withdrawn is not None or replica.index not in job.rollout.moving:
+        if own.withdrawn is not None or job.head_of(replica.index) not in job.rollout.moving:
             return None
         why = with_hint(_reason_to_wait(job, replica, waiting_reasons, node_names), job.name)
         return Successor(revision=job.revision, state="waiting", reason=why)
@@ -537,6 +567,7 @@ def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_na
         return Reason(code="queued", text="queued for placement")
     node, index = node_names.get(left.node, left.node), left.replica.index
     why = f"the replicas of {job.name} start together" if job.starts_together else "only one instance may run at a time"
+    why = "the ranks of a group start together" if job.spec.has_groups else why
     what = f"attempt {left.attempt}" if index == replica.index else f"replica {index}"
     gone = f"{what} has stopped on {node}" if left.withdrawn is not None else f"{what} has moved to {node}"
     text = f"waiting until {gone}: {why}"
@@ -624,7 +655,7 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return "starts its command when the setup has succeeded"
         case "starting" if spec.kind == "batch":
             return "runs to completion"
-        case "starting" if spec.port or spec.check is not None:
+        case "starting" if (spec.port or spec.check is not None) and not view.rank:
             limit = spec.start_timeout_seconds
             until = f"; fails as never_ready after {format_duration(limit)}" if limit is not None else ""
             condition = "it listens on $HOST:$PORT" if spec.check is None else "its health check passes"
@@ -633,6 +664,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return "ready after running for 1 s"
         case "unready" if view.reason is not None and view.reason.code == "held":
             return "starts again when it is released"
+        case "unready" if view.reason is not None and view.reason.code == "waiting_for_ranks":
+            return "listed when every rank of its group runs"
         case "unready" if view.check is not None and view.check.restart_due:
             return "restarts when no other replica is recovering from a restart"
         case "unready" if spec.check is not None:

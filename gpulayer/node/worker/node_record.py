@@ -203,6 +203,7 @@ class OwnRecord:
                 disk_mib=order.assignment.disk_mib,
                 gpu_percent=self._gpu_load.percents.get(attempt),
                 metrics=valid_metrics_path(order.spec),
+                ranks=order.spec.ranks,
             )
         return NodeRecord(facts=self.facts(), load=self._load, replicas=replicas)
 

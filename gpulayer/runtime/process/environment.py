@@ -90,7 +90,7 @@ def run_environment(
         "GPULAYER_JOB_ID": assignment.replica.job,
         "GPULAYER_JOB_NAME": order.job_name,
         "GPULAYER_REPLICA": str(assignment.replica.index),
-        "GPULAYER_REPLICAS": str(spec.replicas),
+        "GPULAYER_REPLICAS": str(spec.replicas * spec.ranks),
         "GPULAYER_RUN_ID": run_id,
         "GPULAYER_NODE": node_name,
         "GPULAYER_SANDBOX": sandbox,
@@ -173,7 +173,9 @@ def _launcher_variables(order: Order, host: str, interface: GangInterface | None
     if assignment.gang is None and spec.kind == "batch" and gpus:
         found |= _rendezvous(Gang(peers=(host,), master_port=_own_master_port(assignment)), 0, processes=gpus)
     if assignment.gang is not None:
-        found |= _rendezvous(assignment.gang, assignment.replica.index, processes=gpus or 1)
+        found |= _rendezvous(
+            assignment.gang, assignment.replica.index % len(assignment.gang.peers), processes=gpus or 1
+        )
         if interface is not None:
             # Gloo would listen on the hostname's address, which is 127.0.1.1 on many hosts.
             found["GLOO_SOCKET_IFNAME"] = interface.name

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 import trio
@@ -34,11 +35,14 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     if order.assignment.gang is not None:
         waiting = Reason(code="waiting_for_ranks", text="prepared; waiting for the other ranks")
         context.emit(StartDelayed(run=run, reason=waiting))
-    pause, report_at = POLL_SECONDS[0], 0.0
+    pause, report_at, limit = POLL_SECONDS[0], 0.0, order.spec.start_timeout_seconds
+    deadline = trio.current_time() + (limit or math.inf)
     while (latest := services.order(id)) is None or latest.assignment.gate != "open":
         if latest is not None and latest.assignment.gate == "closed" and trio.current_time() >= report_at:
             services.report(ReplicaPrepared(job=id.replica.job, replica=id.replica.index, attempt=id.attempt))
             report_at = trio.current_time() + REPORT_AGAIN_SECONDS
+        if trio.current_time() >= deadline:
+            return Reason(code="never_ready", text="another rank did not start within the start timeout")
         await trio.sleep(pause)
         pause = min(pause * 1.3, POLL_SECONDS[1])
     return None

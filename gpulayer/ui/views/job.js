@@ -66,6 +66,6 @@ function actionsOf(job) {
     return job.tasks && job.state !== "succeeded" ? [rerun(job), rerun(job, true)] : [rerun(job)];
   if (job.state === "stopping") return [kill(job)];
   if (job.kind === "batch") return [cancel(job)];
-  const count = job.replicas.filter((replica) => !replica.surplus).length;
+  const count = job.replicas.filter((replica) => !replica.surplus && !replica.rank).length;
   return [scale(job, count), count > 0 && restart(job), job.revision > 1 && rollBack(job), cancel(job)].filter(Boolean);
 }

@@ -120,6 +120,7 @@ function replicas(job, paging) {
     h("a.button", { href: `${pageUrl("jobs", job.id, "logs")}?replica=${replica.index}` }, "Logs");
   const columns = [
     [job.tasks ? "Task" : "Replica", (replica) => h("b", replica.index)],
+    job.replicas.some((replica) => replica.rank) && ["Rank", (replica) => replica.rank, "number"],
     ["State", (replica) => badge(job.kind === "batch" ? batchState(replica) : replica.state)],
     ["Node", (replica) => nodeLink(replica.node)],
     isLiveService && ["Endpoint", (replica) => (replica.endpoint ? h("code.nowrap", replica.endpoint) : NONE)],

@@ -125,6 +125,7 @@ class ReplicaJson(TypedDict):
     last_lines: list[str]
     retries: Annotated[Count, doc("How many of a batch job's retries it has used.")]
     preemptions: Count
+    rank: Annotated[Count | None, doc("Its place in its gang or group. Rank 0 has a group's endpoint.")]
     checkpoint: Annotated[CheckpointJson | None, doc("Null without `checkpoint`, and before the first start.")]
 
 
@@ -298,10 +299,10 @@ def devices_to_json(devices: Iterable[DeviceShare]) -> list[HeldDevice]:
 
 def job_summary(view: JobView, spec: JobSpec) -> JobJson:
     nodes = dict.fromkeys(replica.node for replica in view.replicas if replica.node)
-    fields = _job_fields(view, spec)
+    fields, wanted = _job_fields(view, spec), sum(not each.is_surplus for each in view.replicas) // spec.ranks
     return {
         **fields,
-        "replicas": fields["tasks"]["total"] if fields["tasks"] else sum(not each.is_surplus for each in view.replicas),
+        "replicas": fields["tasks"]["total"] if fields["tasks"] else wanted,
         "node": next(iter(nodes), None),
         "nodes": len(nodes),
         "endpoint": next((str(replica.endpoint) for replica in view.replicas if replica.endpoint is not None), None),
@@ -502,6 +503,7 @@ def replica_status(
         "last_lines": list(last_lines),
         "retries": view.retries,
         "preemptions": view.preemptions,
+        "rank": view.rank,
         "checkpoint": None
         if (saved := view.checkpoint) is None
         else {"node": saved.node, "copy_node": saved.copy_node, "copied_at_utc": saved.copied_at_utc},

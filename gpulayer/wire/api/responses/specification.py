@@ -94,6 +94,7 @@ class Specification(TypedDict):
     retries: int
     max_failures: int | None
     nodes: int | None
+    same: str | None
     after: list[str]
     preemptible: bool
     move: bool

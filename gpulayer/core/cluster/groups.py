@@ -1,0 +1,80 @@
+"""Restart the groups of a service with `--nodes`.
+
+A node never restarts a rank, because a rank cannot rejoin its peers. It reports the end, and the restart policy is
+applied here. The group's ranks claim their room (claims.py), so they start again where they were.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Applied, event_of, rejected
+from gpulayer.core.cluster.commands import ReplicaEnded, StopGroup
+from gpulayer.core.cluster.instances import (
+    describe_outcome,
+    failed_on,
+    node_name,
+    released_event,
+    running,
+    stopped_there,
+    with_replica,
+    without_copy,
+)
+from gpulayer.core.cluster.termination import finish
+from gpulayer.model import backoff
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.event import Event
+from gpulayer.model.replica import CRASH_LOOP_RUNS, Assignment, Reason
+from gpulayer.model.units import format_duration
+
+
+def rank_ended(state: ClusterState, job: Job, copy: Assignment, command: ReplicaEnded) -> Applied | None:
+    """Stop the group of a rank that has exited, and requeue it after a backoff. Return None if it ends for good."""
+    index, outcome, spec = copy.replica.index, command.outcome, job.spec_of(copy.revision)
+    head, restarts = job.replicas[job.head_of(index)], job.peers(copy)[0].carried_restarts
+    is_finished = spec.restart == "on_failure" and outcome.result == "succeeded" and index == head.index
+    is_last = spec.restart == "never" or (spec.max_restarts is not None and restarts >= spec.max_restarts)
+    if (is_finished or is_last) and copy is job.replicas[index].assignment:
+        return None
+    failures = backoff.failures_after(head.retries, 0.0 if outcome.exit is None else outcome.exit.uptime_seconds)
+    delay, first = backoff.delay(failures), _first_to_fail(state, job, copy, command)
+    why = Reason(code="gang_restart", text=f"the group starts again: {first.text}", hint=first.hint)
+    for peer in job.peers(copy):
+        rank = stopped_there(job.replica(peer.replica.index), peer, why)
+        rank = replace(rank, retries=failures, retry_at_utc=state.time_utc + delay, last_failure=first)
+        if rank.index == head.index:
+            rank = replace(rank, carried_restarts=restarts + 1)
+        if rank.index == index and failures % CRASH_LOOP_RUNS == 0:
+            rank = failed_on(rank, copy.node, state.time_utc)
+        is_released = rank.index == index and command.released
+        job = with_replica(job, without_copy(rank, copy.attempt) if is_released else rank)
+    text = f"{job.name}: {first.text}; its group restarts in {format_duration(delay)}"
+    data = (("attempt", str(copy.attempt)), ("reason", outcome.reason.code))
+    node = node_name(state, copy.node)
+    events: tuple[Event, ...] = (
+        event_of(state, "replica.retrying", text, job=job.id, replica=index, node=node, data=data),
+    )
+    return finish(state, job, (*events, released_event(state, job, copy)) if command.released else events)
+
+
+def _first_to_fail(state: ClusterState, job: Job, copy: Assignment, command: ReplicaEnded) -> Reason:
+    """Name the rank to blame. One that gave up waiting at its gate is not at fault."""
+    reason, what = command.outcome.reason, describe_outcome(command.outcome)
+    late = next((each for each in job.peers(copy) if each.gate == "closed"), None)
+    if late is not None and copy.gate == "prepared" and reason.code == "never_ready":
+        copy, what = late, "it did not start within the start timeout"
+    index = copy.replica.index
+    text = f"rank {index % job.spec.ranks} ({job.name}.{index} on {node_name(state, copy.node)}) ended first: {what}"
+    return Reason(code=reason.code, text=text, hint=f"see `gpulayer job logs {job.name}.{index}`")
+
+
+def stop_group(state: ClusterState, command: StopGroup) -> Applied:
+    found = running(state, command.head)
+    if found is None or not found[1].is_to_move:
+        return rejected(state, "refused", f"instance {command.head} does not have to move")
+    job, head, copy = found
+    why = Reason(code="moved", text="stopped first, because there is no room for a second instance of the group")
+    event = event_of(
+        state, "replica.stop_requested", f"{job.name}.{head.index}: {why.text}", job=job.id, replica=head.index
+    )
+    return finish(state, with_replica(job, stopped_there(head, copy, why)), (event,))

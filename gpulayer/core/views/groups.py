@@ -1,0 +1,26 @@
+"""The parts of a status that concern the groups of a service with `--nodes`. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.replica import Reason, ReplicaStatus
+
+# A rank on such a node does not count as running.
+UNREACHED = ("silent", "lost", "left")
+
+
+def as_listed(
+    status: ReplicaStatus, ranks: int, status_of: Callable[[AttemptId], ReplicaStatus | None]
+) -> ReplicaStatus:
+    """Return a head's status as not ready unless every other rank runs. Its own check may pass without them."""
+    job, index = status.attempt.replica.job, status.attempt.replica.index
+    for rank in range(1, ranks) if status.state == "ready" and index % ranks == 0 else ():
+        peer = status_of(AttemptId(ReplicaId(job, index + rank), status.attempt.attempt))
+        if peer is None or peer.state != "ready":
+            why = Reason(code="waiting_for_ranks", text=f"rank {rank} of its group is not running")
+            return replace(status, state="unready", endpoint=None, ready_since_utc=None, reason=why)
+    return status
