@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.commands import Command, Reconcile
+from gpulayer.core.cluster.commands import Command, Reconcile, ReplicaPrepared
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
 from gpulayer.core.consensus.messages import ReadWanted
@@ -74,7 +74,7 @@ from gpulayer.core.orders.publisher import (
 )
 from gpulayer.core.orders.reports import LogReport, report_of
 from gpulayer.core.orders.subscriber import PAUSE_SECONDS_MAX, OrderSubscriber
-from gpulayer.core.replica.messages import AgentEffect, AttemptsFound, Order, OrdersChanged
+from gpulayer.core.replica.messages import AgentEffect, AttemptEffect, AttemptsFound, Order, OrdersChanged, StartRun
 from gpulayer.core.replicated_state import Accepted, CommandWanted, Decided, PlanMade
 from gpulayer.core.views.node_table import make_table, why_closed
 from gpulayer.model.cluster import ClusterState
@@ -104,6 +104,9 @@ if TYPE_CHECKING:
 GPUS = 2
 # Hosts have plenty of CPUs, so only GPUs are scarce.
 _FRAME_BYTES = 300
+
+
+GATE_SECONDS = 0.1
 
 
 class Driven:
@@ -472,12 +475,22 @@ class Obeying:
         report = report_of(effect)
         if report is None:
             self.working.across.orders_say(self, effect)
-            self.machine.perform(
-                effect.attempt, effect.order, effect.effect, is_withdrawn=self.is_withdrawn(effect.attempt)
-            )
+            self._perform(effect)
         else:
             self.report(report)
         self.publish()
+
+    def _perform(self, effect: AttemptEffect) -> None:
+        """A run waits at its gate, as in runtime/process/run_gate.py."""
+        attempt, is_withdrawn = effect.attempt, self.is_withdrawn(effect.attempt)
+        is_gated = isinstance(effect.effect, StartRun) and not is_withdrawn
+        if is_gated and (gate := self.orders[attempt].assignment.gate) != "open":
+            if gate == "closed":
+                job, index = attempt.replica.job, attempt.replica.index
+                self.report(ReplicaPrepared(job=job, replica=index, attempt=attempt.attempt))
+            self.working.timeline.after(GATE_SECONDS, self.process._put, self._perform, effect)
+        else:
+            self.machine.perform(attempt, effect.order, effect.effect, is_withdrawn=is_withdrawn)
 
     def report(self, report: LogReport) -> None:
         if self._asked is not None:
@@ -549,6 +562,7 @@ def _encoded(status: ReplicaStatus, order: Order) -> bytes:
             kind=order.spec.kind,
             revision=assignment.revision,
             devices=assignment.devices,
+            ranks=order.spec.ranks,
         )
     )
 

@@ -65,7 +65,8 @@ def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
     """Return a new job's specification with ids in `after`. Raises an error if a node or a job is missing."""
     require_pinned_node(state, spec)
     if spec.nodes is not None and spec.nodes > len(state.nodes):
-        message = f"nodes: {'each group' if spec.has_groups else 'the gang'} needs {spec.nodes} nodes, but the cluster has {len(state.nodes)}"
+        what = "each group" if spec.has_groups else "the gang"
+        message = f"nodes: {what} needs {spec.nodes} nodes, but the cluster has {len(state.nodes)}"
         raise Refused(message, hint=f"use at most {len(state.nodes)}, or join more nodes", field="nodes")
     if not spec.dependencies:
         return spec

@@ -75,7 +75,7 @@ def _spec_of(job: Job, copy: Assignment) -> JobSpec:
     """Return the specification of the instance's revision, with the drain timeout that applies to it."""
     spec = job.spec_of(copy.revision)
     if copy.replica.index % spec.ranks:  # only the head of a group gets requests
-        return replace(spec, check=None, metrics_path=None, drain_timeout_seconds=0.0 if spec.port else None)
+        return replace(spec, check=None, drain_timeout_seconds=0.0 if spec.port else None)
     if copy.may_drain and (seconds := job.drain_seconds_of(copy.revision)) != spec.drain_seconds:
         return replace(spec, drain_timeout_seconds=seconds)
     return spec

@@ -182,11 +182,12 @@ def explanation_of(asked: Asked, chosen: Chosen) -> list[str]:
     where += f" of each of {size.nodes} nodes" * (size.nodes > 1)
     context = f", with a context of {size.context}" if size.context else ""
     kind = " ".join(filter(None, (facts.architecture, facts.format, facts.quantization)))
+    is_split = size.gpus_milli * size.nodes > MILLI
     per_token = f"{format_bytes(int(need.per_token))} per token"
     return [
         f"{asked.name}: {facts.task} with {engine.name}{origin[source]} on {where}{context}",
         f"files: {kind}, {format_bytes(facts.weight_bytes)}",
-        f"usable{' on each GPU' * (size.gpus_milli * size.nodes > MILLI)}: {size.fraction:.1%} of {format_size(hardware.memory_mib)}"
+        f"usable{' on each GPU' * is_split}: {size.fraction:.1%} of {format_size(hardware.memory_mib)}"
         f" = {format_bytes(int(size.fraction * hardware.memory_mib * MIB))}",
         f"  weights         {format_bytes(need.weights)}",
         f"  working memory  {format_bytes(need.working)}",

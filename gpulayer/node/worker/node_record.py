@@ -202,7 +202,7 @@ class OwnRecord:
                 memory_mib=order.assignment.memory_mib,
                 disk_mib=order.assignment.disk_mib,
                 gpu_percent=self._gpu_load.percents.get(attempt),
-                metrics=valid_metrics_path(order.spec),
+                metrics=None if attempt.replica.index % order.spec.ranks else valid_metrics_path(order.spec),
                 ranks=order.spec.ranks,
             )
         return NodeRecord(facts=self.facts(), load=self._load, replicas=replicas)

@@ -83,7 +83,7 @@ class BatchInvariants:
             running = sum(bool(each.copies) for each in job.replicas)
             assert running <= job.spec.tasks_at_once, f"{job.id} runs {running} tasks"
             self.counts["tasks placed"] += len(placed)
-        if job.spec.nodes is not None:
+        if job.spec.nodes is not None and job.spec.kind == "batch":
             assert not any(each.copies for each in old.replicas), f"{job.id} starts before its last start has stopped"
             assert len({copy.node for copy in placed}) == job.spec.nodes, f"only part of {job.id} is placed"
             assert len({copy.gang for copy in placed} - {None}) == 1, f"the ranks of {job.id} cannot find each other"
