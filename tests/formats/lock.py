@@ -34,6 +34,7 @@ RELAXED = {
     "api: Service.model<anyOf 1>": "array maxItems=512 uniqueItems=true",
     "api: Batch.after<items>": _NAME_AND_PATH,
     "api: Service.after<items>": _NAME_AND_PATH,
+    "api: Service.nodes": "integer|null maximum=500 minimum=1",
     "cli: usage --by": "values",
 }
 

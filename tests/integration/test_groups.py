@@ -42,9 +42,11 @@ def five(tmp_path_factory):
 def serving(hosts, command=GROUP, **options):
     options = {"name": "big", "nodes": 2, "gpus": 1, "expose": True, "public": True, "check": {"path": "/"}} | options
     job = hosts[1].submit(command, **options)
-    yield job
-    hosts[1].cancel(job)
-    hosts[1].wait_ended(job)
+    try:
+        yield job
+    finally:
+        hosts[1].cancel(job)
+        hosts[1].wait_ended(job)
 
 
 def ranks(daemon, job, *, attempt=1):
@@ -80,7 +82,7 @@ def test_a_group_restarts_on_its_nodes_when_any_rank_ends_and_no_waiting_job_get
             assert not any(is_alive(each["pid"]) for each in before)
             assert [each["node"] for each in after] == [each["node"] for each in before]
             before = after
-        causes = [line for line in run(daemon, "job", "events", "big").splitlines() if "ended first" in line]
+        causes = [line for line in run(daemon, "job", "events", "big").splitlines() if "its group restarts" in line]
         assert ("rank 1 (big.1" in causes[0], "rank 0 (big.0" in causes[1]) == (True, True)
         assert (daemon.job(job)["restarts"], get(hosts[3]).status) == (2, 200)
         daemon.cancel(waiting)
@@ -116,7 +118,7 @@ def test_groups_that_do_not_fit_together_take_turns_for_their_requests(hosts):
     with serving(hosts, **options) as first:
         ranks(daemon, first)
         with serving(hosts, name="other", **options) as second:
-            assert get(daemon, "other").status == 200
+            wait_for(lambda: get(daemon, "other").status == 200)  # until the gateway knows the service
             assert daemon.job(first)["state"] == "idle"
             assert get(daemon).status == 200
             assert daemon.job(second)["state"] == "idle"
@@ -126,7 +128,7 @@ def test_groups_that_do_not_fit_together_take_turns_for_their_requests(hosts):
     ("options", "message"),
     [
         (("--nodes", "4"), "each group needs 4 nodes, but the cluster has 3"),
-        (("--nodes", "2", "--spread", "any"), "cannot be combined with --spread"),
+        (("--nodes", "2", "--spread", "any"), "nodes cannot be combined with spread"),
         (("--same", "rack"), "is for jobs on several nodes"),
     ],
 )

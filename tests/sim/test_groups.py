@@ -48,7 +48,10 @@ class Scenario:
 
     @property
     def state(self):
-        self.working.wait_for(lambda: self.working.leading() is not None, 60.0)
+        deadline = self.working.now + 60.0
+        while self.working.leading() is None:
+            assert self.working.now < deadline, self.working.tail()
+            self.run(STEP_SECONDS)
         return self.working.leading().machine.state
 
     def run(self, seconds):

@@ -331,17 +331,17 @@ JOB_SCHEMAS: dict[str, Json] = {
             {"anyOf": each}
             for each in (
                 _ALONE_OR_TOGETHER,
-                _ON_ONE_NODE_OR_SEVERAL,
                 _EXPOSED_OR_NOT,
                 _AUTOSCALED_OR_NOT,
                 _WITH_OR_WITHOUT_PORT,
                 _PROCESS_OR_CONTAINER,
                 _PRIVATE_OR_NOT,
+                _ON_ONE_NODE_OR_SEVERAL,
             )
         ]
     },
     "Batch": _request("batch", [], {"const": "batch", "default": "batch"})
-    | {"allOf": [{"anyOf": _KINDS_OF_BATCH}, {"anyOf": _ON_ONE_NODE_OR_SEVERAL}, {"anyOf": _PROCESS_OR_CONTAINER}]},
+    | {"allOf": [{"anyOf": _KINDS_OF_BATCH}, {"anyOf": _PROCESS_OR_CONTAINER}, {"anyOf": _ON_ONE_NODE_OR_SEVERAL}]},
     "Check": closed((), **_CHECK) | {"anyOf": _HTTP_OR_COMMAND},
     "SpecificationInForce": record(
         kind=one_of(("service", "batch")),
