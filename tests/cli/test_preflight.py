@@ -389,3 +389,16 @@ def test_invalid_gpu_amounts_are_refused(daemon: Daemon) -> None:
         assert (done.returncode, done.stdout) == (2, "")
         pin(done.stderr)
         assert "\nhint: " in done.stderr
+
+
+def test_work_that_a_preemption_would_lose_gets_a_note(daemon: Daemon) -> None:
+    words = ("--dry-run", "--preemptible", "--priority", "0")
+    assert "--checkpoint DIR" in "".join(notes(daemon, *words, "--", "true"))
+    assert not notes(daemon, *words, "--checkpoint", "ck", "--", "true")
+
+
+def test_a_script_that_the_bundle_leaves_out_gets_a_note(daemon: Daemon, tmp_path: Path) -> None:
+    (tmp_path / ".gpulayerignore").write_text("run.sh\n")
+    (tmp_path / "run.sh").write_text("true\n")
+    found = notes(daemon, "--dry-run", "--bundle", str(tmp_path), "--", "sh", "run.sh")
+    assert "run.sh is not shipped" in "".join(found)

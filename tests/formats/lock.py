@@ -66,6 +66,7 @@ def violations(current: Description, directory: Path = DIRECTORY) -> list[str]:
     """Return every difference from the released formats that is not a compatible addition."""
     declared = {entry.key for entry in current["levels"]}
     known = {entry.key for entry in current["cbor"]} | {entry.needs_level for entry in current["gossip"]}
+    known.add("JobSpec.has_groups")  # a combination of two released fields
     found = [f"levels: {name} is in the feature table, but in no format" for name in sorted(declared - known)]
     found += [
         f"levels: {entry.key} is new, but level {entry.value} is released; use level {RELEASED_LEVEL + 1}"

@@ -1,7 +1,9 @@
 """Services whose replicas are groups of ranks on several nodes, with real daemons and gateways."""
 
+import importlib.util
 import os
 import signal
+import sys
 from contextlib import contextmanager
 
 import pytest
@@ -175,3 +177,32 @@ def test_a_group_whose_worker_loses_its_host_keeps_its_other_node(five):
         finally:
             lost.start()
         wait_for(lambda: not is_alive(worker["pid"]))
+
+
+# Rank 0 answers with a sum to which every rank contributes. Its health check needs no other rank.
+GLOO = """
+import os, http.server, torch, torch.distributed as dist
+dist.init_process_group("gloo", rank=int(os.environ["NODE_RANK"]), world_size=int(os.environ["NNODES"]))
+def total():
+    value = torch.tensor([dist.get_rank() + 20])
+    dist.all_reduce(value)
+    return int(value)
+while dist.get_rank():
+    total()
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b"" if self.path == "/health" else b"%d" % total())
+http.server.HTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Handler).serve_forever()
+"""
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs PyTorch")
+def test_a_pytorch_server_on_two_nodes_answers_again_after_its_second_rank_is_killed(hosts):
+    with serving(hosts, [sys.executable, "-c", GLOO], check={"path": "/health"}) as job:
+        for attempt in (1, 2):
+            worker = ranks(hosts[1], job, attempt=attempt)[1]
+            assert get(hosts[3]).body == b"41"
+            os.kill(worker["pid"], signal.SIGKILL)

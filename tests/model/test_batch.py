@@ -17,7 +17,7 @@ def built(kind="batch", **values):
         *({"completions": 5, name: 0} for name in ("parallelism", "max_failures")),
         *({name: 2} for name in ("parallelism", "max_failures")),
         *({"completions": 5, name: 2} for name in ("nodes", "replicas")),
-        *({"kind": "service", name: 2} for name in ("completions", "nodes", "retries")),
+        *({"kind": "service", name: 2} for name in ("completions", "retries")),
         {"completions": 100_001},
         {"completions": 5, "on_replica_end": "keep"},
         {"retries": -1},

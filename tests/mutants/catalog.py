@@ -195,6 +195,14 @@ JOBS = (
         fails_at='== "dependency_failed"',
     ),
     Mutant(
+        name="half-of-a-gangs-room-stays-claimed",
+        file="core/placement/gangs.py",
+        old="nodes[len(nodes) % job.at_once :]",
+        new="nodes",
+        test="core/placement/test_groups.py::test_two_groups_with_half_of_their_room_do_not_deadlock",
+        fails_at="== 2",
+    ),
+    Mutant(
         name="gang-has-no-common-port",
         file="runtime/process/environment.py",
         old='"MASTER_PORT": str(gang.master_port),',

@@ -182,6 +182,7 @@ def _too_large(asked: Asked, engine: Engine, largest: Hardware, offered: list[Ha
     hints = []
     if (size := min(sizes_on(largest, facts, engine, free), key=cost_of, default=None)) and shape is not None:
         hints += [f"it fits with --gpus {format_gpus(size.gpus_milli)} and a context of {size.context}"]
+    fits_alone = bool(hints)
     if gpus > largest.count:
         problem = f"no node has more than {counted(largest.count, 'such GPU')}"
     elif wishes.gpus_milli and shape is not None and not can_split(shape, engine, gpus):
@@ -208,7 +209,7 @@ def _too_large(asked: Asked, engine: Engine, largest: Hardware, offered: list[Ha
         if len(offered) > 1:
             problem += f"; nor on several nodes: {_limit_of_groups(asked, largest, offered)}"
         roomy = [largest] * GROUP_NODES_MAX
-        if size := min(_on_several_nodes(asked, engine, roomy), key=lambda each: each.nodes, default=None):
+        if not fits_alone and (size := min(_on_several_nodes(asked, engine, roomy), key=cost_of, default=None)):
             hints += [f"add nodes until {size.nodes} have {format_gpus(size.gpus_milli)} x {largest.model} each"]
     hint = "; or ".join(hints) or "use fewer GPUs"
     return Refused(f"{asked.name} does not fit on {where}: {problem}", hint=hint, code="never_fits")

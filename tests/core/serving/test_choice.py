@@ -1,6 +1,7 @@
 """The engine, the GPUs and the context that `serve` chooses."""
 
 import re
+import subprocess
 
 import pytest
 from msgspec.structs import replace
@@ -134,3 +135,38 @@ def test_the_threads_of_transformers_do_not_spin_unless_the_user_asks():
     request, nodes = asked(1), [node(0, 0)]
     job = job_for([Part("m", "hf://org/m", request.facts)], ["m"], choose(request, nodes), (), nodes)
     assert 'export OMP_WAIT_POLICY="${OMP_WAIT_POLICY:-PASSIVE}"' in job["command"][2]
+
+
+def test_a_model_that_fits_no_node_runs_on_the_fewest_equal_ones():
+    nodes, large = [node(4, 24)] * 4 + [node(1, 80)], asked(100)
+    chosen = choose(large, nodes)
+    assert (chosen.size.nodes, chosen.size.gpus_milli, chosen.size.hardware.model) == (2, 4000, "G24")
+    job = job_for([Part("m", "hf://org/m@" + "a" * 40, large.facts)], ["m"], chosen, (), nodes)
+    spec = spec_from_json(job)
+    assert (spec.ranks, spec.requirements.gpu_models, spec.spread) == (2, ("G24",), "node")
+    assert "layers are split over 2 nodes" in " ".join(notes_on(large, chosen, ()))
+
+
+@pytest.mark.parametrize(
+    ("engine", "of_all", "of_workers"),
+    [
+        ("vllm", "--tensor-parallel-size 4 .* --pipeline-parallel-size 2 --nnodes 2 --node-rank {} ", ["--headless"]),
+        ("sglang", "--tp-size 8 .* --nnodes 2 --node-rank {} --dist-init-addr a:1 ", []),
+    ],
+)
+def test_each_rank_gets_its_own_arguments(tmp_path, engine, of_all, of_workers):
+    large, nodes = asked(100)._replace(engine=BUILT_IN[engine], brings_engine=True), [node(4, 24)] * 2
+    command = job_for([Part("m", "hf://m", large.facts)], ["m"], choose(large, nodes), ["--mine"], nodes)["command"]
+    (tmp_path / engine).write_text('#!/bin/sh\necho "$@"')
+    (tmp_path / engine).chmod(0o755)
+    for rank, own in enumerate(([], of_workers)):
+        env = {"PATH": f"{tmp_path}:/bin", "NODE_RANK": str(rank), "MASTER_ADDR": "a", "MASTER_PORT": "1"}
+        line = subprocess.run(command, env=env, capture_output=True, text=True, check=True).stdout
+        assert re.search(of_all.format(rank), line), line
+        assert [each for each in line.split() if each in ("--headless", "--mine")] == [*own, "--mine"]
+
+
+def test_unequal_gpus_are_named_as_the_reason_why_a_model_cannot_be_split():
+    with pytest.raises(Refused, match="every rank needs the same GPUs, and 4 x G24 are on only 1 node of 2") as raised:
+        choose(asked(100), [node(4, 24), node(2, 40)])
+    assert "add nodes until" in raised.value.hint

@@ -1,0 +1,97 @@
+"""Where gangs and groups are placed, and that they take and give room whole, with the leader's real cores."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.commands import ReplicaEnded, SetQuota
+from gpulayer.core.cluster.instances import with_job
+from gpulayer.core.placement.plan import obstacle, plan, waiting_reasons
+from gpulayer.model.cluster import Claim
+from gpulayer.model.features import features_needed
+from tests.core.cluster.states import admit, batch, gpu, service, succeeded
+from tests.sim.pool import World, model
+
+
+def racks(*names):
+    world = World()
+    for number, name in enumerate(names, 1):
+        world.do(admit(f"n{number}", gpu(f"g{number}"), **({"rack": name} if name else {})))
+    return world
+
+
+def nodes_of(world, name):
+    return [each.assignment and each.assignment.node for each in world.job(name).replicas]
+
+
+def placed(world, spec, seconds=1000.0, **more):
+    world.submit(spec, seconds, **more)
+    world.run(5.0)
+    return nodes_of(world, spec.name)
+
+
+@pytest.mark.parametrize("same", [None, "rack"])
+def test_each_group_stays_in_one_rack(same):
+    nodes = placed(racks("a", "b", "a", "b"), service(nodes=2, gpus=1, replicas=2, same=same))
+    assert nodes == ["n-n1", "n-n3", "n-n2", "n-n4"]
+
+
+def test_only_same_makes_a_gang_wait_for_one_rack():
+    world, spec = racks("a", "b", "", ""), batch(nodes=2, replicas=2, gpus=1, same="rack")
+    assert "needs 2 nodes in one rack, but only 1 node" in obstacle(world.state, spec).text
+    assert placed(world, spec) == [None, None]
+    assert "only 1 fits in one rack" in waiting_reasons(world.state, {})["j-train", 0].text
+    assert all(placed(world, replace(spec, name="other", same=None)))
+
+
+def test_a_group_preempts_within_one_rack():
+    world = racks("a", "b", "b")
+    placed(world, batch("sweep", gpus=1, completions=3, preemptible=True, priority=0))
+    assert placed(world, service(nodes=2, gpus=1, same="rack")) == ["n-n2", "n-n3"]
+    assert world.running() == ["sweep", "web", "web"]
+
+
+def test_a_preempted_group_stops_whole():
+    world = World(1, 1)
+    placed(world, service(nodes=2, gpus=1, preemptible=True, priority=0), 1.0)
+    placed(world, batch(gpus=1))
+    assert world.running() == ["train"]
+
+
+def test_a_quota_admits_whole_groups():
+    world = World(1, 1, 1, 1)
+    world.do(SetQuota(owner="ann", gpus_milli=3000))
+    assert list(map(bool, placed(world, service(nodes=2, gpus=1, replicas=2), owner="ann"))) == [1, 1, 0, 0]
+
+
+def test_two_groups_with_half_of_their_room_do_not_deadlock():
+    world = World(1, 1)
+    for name in "ab":
+        world.submit(service(name, nodes=2, gpus=1))
+    state = world.state
+    for name, node in (("j-a", "n-n1"), ("j-b", "n-n2")):
+        state = with_job(state, replace(state.jobs[name], claims=(Claim(node=node),)))
+    assert len({(each.job, each.node) for each in plan(state, {}).placements}) == 2
+
+
+def test_two_models_yield_to_one_group_which_then_yields_whole():
+    world = World(1, 1)
+    for spec in (model("a"), model("b"), model("big", nodes=2)):
+        placed(world, spec, 1.0)
+    world.run(30.0)
+    for name, running in (("a", ["a"]), ("b", ["a", "b"]), ("big", ["big", "big"]), ("a", ["a"])):
+        request = world.request(name)
+        world.run(15.0)
+        assert (request.result, world.running()) == ("served", running)
+
+
+def test_a_group_that_has_ended_for_good_leaves_the_others_running():
+    world = World(1, 1, 1, 1)
+    placed(world, service(nodes=2, gpus=1, replicas=2, restart="never", on_replica_end="keep"), 1.0)
+    world.do(ReplicaEnded(job="j-web", replica=3, attempt=1, outcome=succeeded(), released=True))
+    assert [each.outcome is not None for each in world.job("web").replicas] == [False, False, True, True]
+    assert world.job("web").stopping is None
+
+
+def test_a_group_needs_feature_level_2_although_a_batch_gang_does_not():
+    assert [each.name for each in features_needed(service(nodes=2), above=1)] == ["services on several nodes"]
+    assert not features_needed(batch(nodes=2, replicas=2), above=1)
