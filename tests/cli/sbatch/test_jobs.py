@@ -264,7 +264,7 @@ def test_bad_input_is_a_usage_error(project: Project, line: str, named: str) -> 
 
 
 TRAIN = """
-import sys, lightning, torch
+import os, sys, lightning, torch
 
 class Model(lightning.LightningModule):
     def __init__(self):
@@ -286,6 +286,10 @@ lightning.Trainer(
     accelerator="cpu", strategy="ddp", devices=int(sys.argv[1]), num_nodes=int(sys.argv[2]), max_steps=2,
     logger=False, enable_checkpointing=False, enable_progress_bar=False,
 ).fit(Model(), torch.utils.data.DataLoader(torch.ones(8, 1)))
+# Gloo's threads sometimes abort the interpreter's shutdown.
+torch.distributed.barrier()
+sys.stdout.flush()
+os._exit(0)
 """
 TORCHRUN = "torchrun --nnodes $SLURM_NNODES --nproc_per_node 1 --rdzv_id $RANDOM --rdzv_backend c10d"
 
