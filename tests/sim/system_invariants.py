@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied
 from gpulayer.core.cluster.apply import apply, check
-from gpulayer.core.cluster.commands import Command, CommitPlan, MarkLost, ReplicaRefused, StopDrained
+from gpulayer.core.cluster.commands import Command, CommitPlan, MakeRoom, MarkLost, ReplicaRefused, StopDrained
 from gpulayer.core.consensus.log import Entry
 from gpulayer.core.leader.node_loss import (
     BLOCKED_LOST_AFTER,
@@ -122,7 +122,7 @@ class Across:
         """
         requeued, lost = set[AttemptId](), set[AttemptId]()
         for before, command, applied in replayed(self._working.promises.whole_log(state)):
-            if isinstance(command, StopDrained) or (isinstance(command, CommitPlan) and command.preemptions):
+            if isinstance(command, StopDrained | MakeRoom) or (isinstance(command, CommitPlan) and command.preemptions):
                 requeued |= withdrawn(applied.state) - withdrawn(before)
             elif isinstance(command, MarkLost):
                 lost |= requeued & (withdrawn(before) - withdrawn(applied.state))
