@@ -420,7 +420,7 @@ def srun(arguments: list[str]) -> int:
     if "PET_NNODES" in shared and len(nodes) < len(names):
         shared.update(PET_NNODES=str(len(nodes)), PET_NODE_RANK=shared["SLURM_NODEID"], PET_MASTER_ADDR=names[nodes[0]])
     devices = task_devices(options, len(own), len(nodes), home)
-    # Whoever signals the job signals the tasks too, and a second signal could interrupt their checkpoints.
+    # A signal to the job also reaches the tasks. Forwarding it again could interrupt their checkpoints.
     for each in FORWARDED:
         signal.signal(each, lambda *_: None)
     tasks: list[subprocess.Popen[bytes]] = []

@@ -29,7 +29,7 @@ from gpulayer.model.units import format_duration
 
 
 def rank_ended(state: ClusterState, job: Job, copy: Assignment, command: ReplicaEnded) -> Applied | None:
-    """Stop the group of a rank that has exited, and requeue it after a backoff. Return None if it ends for good."""
+    """Stop the group of a rank that has exited, and requeue it after a backoff. Return None if it does not restart."""
     index, outcome, spec = copy.replica.index, command.outcome, job.spec_of(copy.revision)
     head, restarts = job.replicas[job.head_of(index)], job.peers(copy)[0].carried_restarts
     is_finished = spec.restart == "on_failure" and outcome.result == "succeeded" and index == head.index

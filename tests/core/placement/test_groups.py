@@ -3,11 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import ReplicaEnded, SetQuota
+from gpulayer.core.cluster.commands import ParkJob, ReplicaEnded, ReplicaReleased, SetQuota
 from gpulayer.core.cluster.instances import with_job
+from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.placement.plan import obstacle, plan, waiting_reasons
+from gpulayer.core.views.groups import as_listed
 from gpulayer.model.cluster import Claim
 from gpulayer.model.features import features_needed
+from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.replica import Endpoint, ReplicaStatus
 from tests.core.cluster.states import admit, batch, gpu, service, succeeded
 from tests.sim.pool import World, model
 
@@ -84,7 +88,7 @@ def test_two_models_yield_to_one_group_which_then_yields_whole():
         assert (request.result, world.running()) == ("served", running)
 
 
-def test_a_group_that_has_ended_for_good_leaves_the_others_running():
+def test_a_group_that_has_ended_permanently_leaves_the_others_running():
     world = World(1, 1, 1, 1)
     placed(world, service(nodes=2, gpus=1, replicas=2, restart="never", on_replica_end="keep"), 1.0)
     world.do(ReplicaEnded(job="j-web", replica=3, attempt=1, outcome=succeeded(), released=True))
@@ -95,3 +99,27 @@ def test_a_group_that_has_ended_for_good_leaves_the_others_running():
 def test_a_group_needs_feature_level_2_although_a_batch_gang_does_not():
     assert [each.name for each in features_needed(service(nodes=2), above=1)] == ["services on several nodes"]
     assert not features_needed(batch(nodes=2, replicas=2), above=1)
+
+
+def test_a_worker_is_told_to_stop_only_when_its_head_has_finished_its_requests():
+    world = World(1, 1)
+    worker = placed(world, service(nodes=2, gpus=1, expose=True), 1.0)[1]
+
+    def is_told_to_stop():
+        (order,) = all_orders(world.state)[worker].values()
+        return order.assignment.withdrawn is not None or order.outcome_known
+
+    world.do(ParkJob(job="j-web"))
+    assert not is_told_to_stop()
+    world.do(ReplicaReleased(job="j-web", replica=0, attempt=1))
+    assert is_told_to_stop()
+
+
+@pytest.mark.parametrize(
+    ("attempt", "state", "is_listed"), [(1, "ready", True), (1, "ended", False), (2, "ready", False)]
+)
+def test_a_healthy_head_is_listed_only_while_the_worker_of_its_attempt_runs(attempt, state, is_listed):
+    endpoint = Endpoint(address="a", port=1)
+    head = ReplicaStatus(attempt=AttemptId(ReplicaId("j", 2), 1), state="ready", endpoint=endpoint)
+    worker = ReplicaStatus(attempt=AttemptId(ReplicaId("j", 3), attempt), state=state)
+    assert (as_listed(head, 2, {worker.attempt: worker}.get).endpoint is not None) == is_listed
