@@ -96,7 +96,9 @@ _IN_ORDER_OF_PREFERENCE = (
         gpu_arguments="--tp-size {gpus} --mem-fraction-static {static_fraction}",
         lora_arguments="--lora-paths {adapters}",
         lora_model="{model}:{adapter}",
-        group_arguments='--nnodes {nodes} --node-rank "$NODE_RANK" --dist-init-addr "$MASTER_ADDR:$MASTER_PORT"',
+        # It refuses an IPv6 address without brackets.
+        group_arguments='--nnodes {nodes} --node-rank "$NODE_RANK" '
+        '--dist-init-addr "$(echo "$MASTER_ADDR" | sed "s/.*:.*/[&]/"):$MASTER_PORT"',
         group_split="tensors",
         address_variable="SGLANG_HOST_IP",
     ),

@@ -151,7 +151,7 @@ def test_a_model_that_fits_no_node_runs_on_the_fewest_equal_ones():
     ("engine", "of_all", "of_workers"),
     [
         ("vllm", "--tensor-parallel-size 4 .* --pipeline-parallel-size 2 --nnodes 2 --node-rank {} ", ["--headless"]),
-        ("sglang", "--tp-size 8 .* --nnodes 2 --node-rank {} --dist-init-addr a:1 ", []),
+        ("sglang", "--tp-size 8 .* --nnodes 2 --node-rank {} --dist-init-addr \\[::1]:1 ", []),
     ],
 )
 def test_each_rank_gets_its_own_arguments(tmp_path, engine, of_all, of_workers):
@@ -160,7 +160,7 @@ def test_each_rank_gets_its_own_arguments(tmp_path, engine, of_all, of_workers):
     (tmp_path / engine).write_text('#!/bin/sh\necho "$@"')
     (tmp_path / engine).chmod(0o755)
     for rank, own in enumerate(([], of_workers)):
-        env = {"PATH": f"{tmp_path}:/bin", "NODE_RANK": str(rank), "MASTER_ADDR": "a", "MASTER_PORT": "1"}
+        env = {"PATH": f"{tmp_path}:/bin", "NODE_RANK": str(rank), "MASTER_ADDR": "::1", "MASTER_PORT": "1"}
         line = subprocess.run(command, env=env, capture_output=True, text=True, check=True).stdout
         assert re.search(of_all.format(rank), line), line
         assert [each for each in line.split() if each in ("--headless", "--mine")] == [*own, "--mine"]
