@@ -203,6 +203,8 @@ class Claim(Struct, frozen=True, kw_only=True):
     node: NodeId
     devices: tuple[DeviceShare, ...] = ()
     since_utc: float = 0.0
+    is_restart: bool = False
+    """Whether a rank left this room only because its group restarts."""
 
 
 def without_claims(claims: Iterable[Claim], nodes: Iterable[NodeId]) -> tuple[Claim, ...]:

@@ -38,13 +38,20 @@ def is_exempt(state: ClusterState, job: Job, replica: Replica) -> bool:
     """Return whether a waiting replica may be placed above the quota, because the cluster is moving it.
 
     Otherwise an owner at the quota would block a drain, or stay on a failed GPU. The old instance stops when the new
-    one is ready, so the owner gains nothing.
+    one is ready, so the owner gains nothing. A group that restarts is also exempt, because an ordinary replica restarts
+    without a placement.
     """
-    own = replica.assignment
-    if own is None or any(other.withdrawn for other in replica.others):
+    if (own := replica.assignment) is None:
+        return job.spec.has_groups and _is_restarting(job, job.replicas[job.head_of(replica.index)])
+    if any(other.withdrawn for other in replica.others):
         return False
     is_forced = any(
         each.device_fault or each.start_failed or each.makes_room_for or "draining" in state.nodes[each.node].marks
         for each in job.peers(own)
     )
     return is_forced and job.spec.requirements.gpus_milli <= milli_of(own)
+
+
+def _is_restarting(job: Job, head: Replica) -> bool:
+    claims = (each for each in job.claims if each.is_restart and each.node == head.last_node)
+    return any(job.spec.requirements.gpus_milli <= sum(share.milli for share in each.devices) for each in claims)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from gpulayer.model.cluster import Claim, ClusterState, Job
+from gpulayer.model.cluster import Claim, ClusterState, Job, Replica
 from gpulayer.model.features import level_of
 
 _LEVEL = level_of("Job.claims")
@@ -27,9 +27,15 @@ def inheriting(state: ClusterState, job: Job) -> Job:
     if state.feature_level < _LEVEL or job.spec.kind != "service":
         return job
     claims = [
-        Claim(node=old.assignment.node, devices=old.assignment.devices)
+        Claim(node=old.assignment.node, devices=old.assignment.devices, is_restart=_restarts(job, new))
         for old, new in zip(state.jobs[job.id].replicas, job.replicas, strict=False)
         if old.assignment is not None and new.assignment is None and new.outcome is None
         if not (job.spec.has_groups and any(each.node == old.assignment.node for each in job.claims))
     ]
     return with_claims(state, job, claims) if claims else job
+
+
+def _restarts(job: Job, replica: Replica) -> bool:
+    """Return whether a rank was stopped where an ordinary replica would restart in place."""
+    is_requested = any(each.withdrawn and each.withdrawn.code == "restart_requested" for each in replica.others)
+    return job.spec.has_groups and (is_requested or replica.retry_at_utc > 0)

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import ParkJob, ReplicaEnded, ReplicaReleased, SetQuota
+from gpulayer.core.cluster.commands import ParkJob, ReplicaEnded, ReplicaReleased, RestartReplicas, ScaleJob, SetQuota, StopReplica
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.placement.plan import obstacle, plan, waiting_reasons
@@ -123,3 +123,22 @@ def test_a_healthy_head_is_listed_only_while_the_worker_of_its_attempt_runs(atte
     head = ReplicaStatus(attempt=AttemptId(ReplicaId("j", 2), 1), state="ready", endpoint=endpoint)
     worker = ReplicaStatus(attempt=AttemptId(ReplicaId("j", 3), attempt), state=state)
     assert (as_listed(head, 2, {worker.attempt: worker}.get).endpoint is not None) == is_listed
+
+
+@pytest.mark.parametrize(
+    ("command", "attempt"),
+    [
+        (ReplicaEnded(job="j-web", replica=1, attempt=1, outcome=succeeded(), released=True), 2),
+        (RestartReplicas(job="j-web", replicas=(1,)), 2),
+        (StopReplica(job="j-web", replica=1), None),
+    ],
+)
+def test_a_group_restarts_above_a_lowered_quota_as_a_replica_does_in_place(command, attempt):
+    world = World(1, 1, 1, 1)
+    placed(world, service(nodes=2, gpus=1), 1.0, owner="ann")
+    world.do(SetQuota(owner="ann", gpus_milli=1000))
+    world.do(ScaleJob(job="j-web", replicas=2))
+    world.do(command)
+    world.run(10.0)
+    attempts = [each.assignment and each.assignment.attempt for each in world.job("web").replicas]
+    assert attempts == [attempt, attempt, None, None]
