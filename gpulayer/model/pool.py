@@ -110,6 +110,15 @@ def surplus(job: Job) -> int:
     return max(0, sum(each.assignment is not None for each in job.wanted) - replica_range(job.spec)[0])
 
 
+def yields_between_runs(job: Job) -> bool:
+    """Return whether a service is waiting to restart a group, and has its minimum of replicas without that one."""
+    if not (job.spec.has_groups and job.spec.is_autoscaled) or job.rollout is not None:
+        return False
+    waiting = [each for each in job.wanted if each.assignment is None and each.outcome is None]
+    is_backing_off = bool(waiting) and all(each.retry_at_utc for each in waiting)
+    return is_backing_off and job.size - len(waiting) >= replica_range(job.spec)[0]
+
+
 def is_settled(replica: Replica) -> bool:
     """Return whether a replica has one instance, which is not stopping, moving or held."""
     own = replica.assignment

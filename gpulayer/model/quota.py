@@ -7,6 +7,7 @@ A quota only admits placements: it never stops an instance.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.replica import Assignment
@@ -42,7 +43,7 @@ def is_exempt(state: ClusterState, job: Job, replica: Replica) -> bool:
     without a placement.
     """
     if (own := replica.assignment) is None:
-        return job.spec.has_groups and _is_restarting(job, job.replicas[job.head_of(replica.index)])
+        return job.spec.has_groups and _is_restarting(state, job, job.gang_of(replica.index))
     if any(other.withdrawn for other in replica.others):
         return False
     is_forced = any(
@@ -52,6 +53,16 @@ def is_exempt(state: ClusterState, job: Job, replica: Replica) -> bool:
     return is_forced and job.spec.requirements.gpus_milli <= milli_of(own)
 
 
-def _is_restarting(job: Job, head: Replica) -> bool:
-    claims = (each for each in job.claims if each.is_restart and each.node == head.last_node)
-    return any(job.spec.requirements.gpus_milli <= sum(share.milli for share in each.devices) for each in claims)
+def _is_restarting(state: ClusterState, job: Job, ranks: Sequence[Replica]) -> bool:
+    """Return whether every rank claims the room that it left for a restart, and no other job has got that room."""
+    milli = job.spec.requirements.gpus_milli
+    claims = {each.node: each for each in job.claims if each.is_restart and each.node in state.nodes}
+    for rank in ranks:
+        claim = None if rank.last_node is None else claims.get(rank.last_node)
+        if claim is None or sum(share.milli for share in claim.devices) < milli:
+            return False
+        uuids = {share.uuid for share in claim.devices}
+        later = (each for each in state.assignments(claim.node) if each.placed_at_utc >= claim.since_utc)
+        if any(share.uuid in uuids for each in later for share in each.devices):
+            return False
+    return True

@@ -22,7 +22,7 @@ from gpulayer.core.replica import drain
 from gpulayer.gateway.worker import EARLY_REPORT_SECONDS
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.features import SUPPORTED_LEVEL
-from gpulayer.model.replica import Reason, ReplicaStatus
+from gpulayer.model.replica import Outcome, Reason, ReplicaStatus
 from gpulayer.model.shared_map import differences
 from tests.core.cluster.states import admit, gpu, service, submit, succeeded
 
@@ -101,6 +101,12 @@ class World:
             self._is_reporting = True
             self.after(1.0, self._report_regularly)
         return made
+
+    def fail(self, instance):
+        """Let an instance that its node does not restart exit with an error."""
+        instance.is_stopping = True
+        outcome = Outcome(result="failed", reason=Reason(code="exit_nonzero", text="exit code 1"))
+        self._release(instance, ReplicaEnded, outcome=outcome, released=True)
 
     def change_leader(self):
         leader, now_utc = Leader(log_end=self.state.index), EPOCH_UTC + self.now

@@ -50,7 +50,7 @@ from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.features import level_of
 from gpulayer.model.gateway import ServiceLoad
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.pool import REFUSED_SECONDS, sessions_at, stuck_seconds, with_request
+from gpulayer.model.pool import backoff_ends_utc, REFUSED_SECONDS, sessions_at, stuck_seconds, with_request
 from gpulayer.model.replica import Reason, ReplicaStatus
 from gpulayer.model.units import NEVER, Instant, format_duration
 
@@ -243,6 +243,9 @@ class Autoscaler:
         job, known = service.job, service.failed_start
         if replicas.ready or (known is not None and known.revision != job.revision):
             service.failed_start = known = None
+        if known is not None and job.spec.has_groups and now + self._utc_offset < backoff_ends_utc(job):
+            # Each restart of a group is a new attempt, and would double the backoff within seconds.
+            service.failed_start = known = replace(known, attempts=job.attempts) if replicas.failure else known
         if self._has_pool and replicas.failure and not replicas.ready and (not known or known.attempts != job.attempts):
             service.failed_start = StartFailure(
                 reason=replace(replicas.failure, hint=""),

@@ -225,7 +225,9 @@ class Yields:
 
     def _tier_of_starting(self, job: Job, copy: Assignment, traffic: _Traffic, now: Instant) -> Tier:
         failed, measured = job.failed_start, pool.measured_start(job)
-        if failed is not None and failed.attempts == job.attempts:
+        # Each restart of a group is a new attempt. One for which it has evicted begins after the backoff.
+        is_restart = job.spec.has_groups and copy.carried_restarts and copy.placed_at_utc < pool.backoff_ends_utc(job)
+        if failed is not None and (failed.attempts == job.attempts or is_restart):
             return Tier.IDLE
         age_seconds = now + self._utc_offset - copy.placed_at_utc
         is_wanted = any(load.in_flight for load in traffic.loads(now))

@@ -39,6 +39,7 @@ from gpulayer.model.cluster import Claim, ClusterState, Job, Replica, without_cl
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import TOGETHER_MAX, Requirements
 from gpulayer.model.node import Node
+from gpulayer.model.pool import yields_between_runs
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.versions import accepts
 
@@ -156,6 +157,30 @@ class Draft:
             is_free = not any(room.awaited for room in rooms) and len(waiting) <= len(rooms)
             if is_free and len(self.placements) + len(waiting) <= self._placements_max:
                 self.add(job, is_last=False)
+        failing = [job for job in self.claims.claimants() if yields_between_runs(job)]
+        woken = (self._index.queue.jobs[id] for id in self._index.queue.waking) if failing else ()
+        for job in sorted(woken, key=lambda job: (-job.spec.priority, job.submitted_at_utc, job.id)):
+            if not self.claims.of(job) and not self._placed_of(job):
+                self._place_instead_of(job, [each for each in failing if each.spec.priority <= job.spec.priority])
+
+    def _place_instead_of(self, job: Job, failing: list[Job]) -> None:
+        """Place a woken service in the room of groups that are between two runs, and so have no instance to yield."""
+        released = [(each, self.claims.release(each)) for each in failing]
+        nodes, first = {claim.node for _, claims in released for claim in claims}, len(self.placements)
+        waiting, own = self.shares.admitted(job, job.waiting_replicas(), ()), own_replicas(job, self._index.state)
+        if nodes and waiting and first + len(waiting) <= self._placements_max:
+            hidden = [node for node in own if self._index.hide(node)]
+            if job.spec.has_groups:
+                placed = self._place_gangs(job, waiting, own, [each for _, claims in released for each in claims])
+            else:
+                placed = self._place(job, waiting, own, hidden)
+            self._show(hidden)
+            if any(each.node in nodes for each in self.placements[first:]):
+                self._finished.add(job.id)
+            else:  # other free room is given out in the order of the queue
+                self._give_back(job, placed)
+        for each, claims in released:
+            self.claims.hold(each, claims)
 
     def _place_gangs_on_claims(self, job: Job, admitted: list[int], claims: list[Claim]) -> None:
         """A gang may complete its claims with free room. Otherwise it keeps only claims that are enough to start."""

@@ -142,3 +142,62 @@ def test_a_group_restarts_above_a_lowered_quota_as_a_replica_does_in_place(comma
     world.run(10.0)
     attempts = [each.assignment and each.assignment.attempt for each in world.job("web").replicas]
     assert attempts == [attempt, attempt, None, None]
+
+
+def crashing(world, name, after):
+    """Let the last rank of a service's first group exit this many seconds into each attempt."""
+    seen = set()
+
+    def crash(attempt):
+        if (instance := world.instances.get(attempt)) is not None and instance.drain is None:
+            world.fail(instance)
+
+    def follow():
+        for attempt in {each for each in world.instances if each.replica == ReplicaId(f"j-{name}", 1)} - seen:
+            seen.add(attempt)
+            world.after(after, crash, attempt)
+
+    world.on_state = follow
+
+
+def with_failing_group(*sizes, after=1.0, owner="", **other):
+    """Return a world in which requests keep waiting for `bad`, and `other` is at zero."""
+    world = World(*sizes)
+    placed(world, model("other", scale_down_after_seconds=1.0, **other), 1.0, owner=owner)
+    world.run(600.0)
+    crashing(world, "bad", after)
+    world.submit(model("bad", nodes=2), 1000.0, owner=owner)
+    for step in range(60):
+        world.after(step * 10.0, world.request, "bad")
+    world.run(100.0)
+    return world
+
+
+@pytest.mark.parametrize(("nodes", "after"), [(None, 1.0), (2, 1.0), (None, 80.0)])
+def test_a_group_whose_starts_fail_yields_at_once(nodes, after):
+    world = with_failing_group(1, 1, nodes=nodes, after=after)
+    request = world.request("other")
+    world.run(8.0)
+    assert request.result == "served"
+
+
+def test_a_group_whose_starts_fail_keeps_its_room_if_the_waiting_model_may_not_have_it():
+    world = with_failing_group(1, 1, priority=10)
+    world.submit(batch(gpus=1), 1000.0)
+    request = world.request("other")
+    world.run(40.0)
+    assert (request.result, "train" in world.running()) == ("", False)
+
+
+def test_a_group_that_has_given_up_its_room_does_not_return_above_the_quota():
+    world = with_failing_group(1, 1, 1, 1, nodes=2, owner="ann", priority=90)
+    world.do(SetQuota(owner="ann", gpus_milli=2000))
+    world.request("other", 300.0)
+    world.run(5.0)
+    attempts = world.job("bad").attempts
+    world.run(60.0)
+    assert (world.running(), world.job("bad").attempts) == (["other", "other"], attempts)
+
+
+def test_the_restarts_of_a_group_count_as_one_failed_start_until_it_may_evict_again():
+    assert with_failing_group(1, 1).job("bad").failed_start.count == 2  # after 7 attempts in 100 s
