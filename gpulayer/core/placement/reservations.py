@@ -85,7 +85,9 @@ class Reservations:
         A reserved node only gets emptier, so the choice is stable. A firm reservation displaces a loose one, whose job
         has not waited as long, unless that job came first because of its owner's share.
         """
-        is_firm = self._index.queue.is_overtaken_too_often(job)
+        # A group that has lost one node would otherwise lose the others to its owner's backlog.
+        is_returning = job.spec.has_groups and bool(job.claims) and job.failed_start is None
+        is_firm = is_returning or self._index.queue.is_overtaken_too_often(job)
         if len(self.held) >= HOLDS_MAX and not is_firm:
             return False
         displaceable = [

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import ParkJob, ReplicaEnded, ReplicaReleased, RestartReplicas, ScaleJob, SetQuota, StopReplica
+from gpulayer.core.cluster.commands import MarkLost, ParkJob, ReplicaEnded, ReplicaReleased, RestartReplicas, ScaleJob, SetQuota, StopReplica
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.placement.plan import obstacle, plan, waiting_reasons
@@ -11,7 +11,7 @@ from gpulayer.core.views.groups import as_listed
 from gpulayer.model.cluster import Claim
 from gpulayer.model.features import features_needed
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.replica import Endpoint, ReplicaStatus
+from gpulayer.model.replica import Endpoint, Outcome, Reason, ReplicaStatus
 from tests.core.cluster.states import admit, batch, gpu, service, succeeded
 from tests.sim.pool import World, model
 
@@ -201,3 +201,15 @@ def test_a_group_that_has_given_up_its_room_does_not_return_above_the_quota():
 
 def test_the_restarts_of_a_group_count_as_one_failed_start_until_it_may_evict_again():
     assert with_failing_group(1, 1).job("bad").failed_start.count == 2  # after 7 attempts in 100 s
+
+
+def test_a_group_that_has_lost_a_rank_keeps_its_other_node_from_its_owners_backlog():
+    world = World(1, 1, 1)
+    placed(world, service(nodes=2, gpus=1), 1.0)
+    placed(world, batch("sweep", gpus=1, completions=9), 60.0)
+    head = world.job("web").replicas[0].assignment
+    del world.instances[head.id]
+    generation = world.state.nodes[head.node].generation + 1
+    world.do(MarkLost(node=head.node, generation=generation, attempts=(head.id,), reason=Reason(code="node_lost")))
+    world.run(60.0)
+    assert nodes_of(world, "web") == ["n-n3", "n-n2"]
