@@ -338,10 +338,12 @@ def _replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
         return Applied(state=state, result=found)
     job, replica = found
     copy = replica.copy(command.attempt)
+    is_rank = job.spec.has_groups and replica.outcome is None and job.stopping is None
+    if is_rank and copy and not copy.withdrawn:
+        command = groups.for_the_group(state, job, copy, command)
     if copy is not None and replica.outcome is None and updates.failure_of_update(job, copy):
         applied = updates.ended_while_updated(state, job, replica, copy, command)
         return _counted_against_node(applied, job, copy, command)
-    is_rank = job.spec.has_groups and replica.outcome is None and job.stopping is None
     if is_rank and copy and not copy.withdrawn and (again := groups.rank_ended(state, job, copy, command)):
         return _counted_against_node(again, job, copy, command)
     other = next((each for each in replica.others if each.attempt == command.attempt), None)

@@ -57,14 +57,31 @@ def rank_ended(state: ClusterState, job: Job, copy: Assignment, command: Replica
     return finish(state, job, (*events, released_event(state, job, copy)) if command.released else events)
 
 
+def for_the_group(state: ClusterState, job: Job, copy: Assignment, command: ReplicaEnded) -> ReplicaEnded:
+    """Add to a rank's outcome what its node does not know: the group's restarts, and which rank was late."""
+    outcome = replace(command.outcome, restarts=job.peers(copy)[0].carried_restarts)
+    if (late := _late_peer(job, copy, command)) is not None:
+        text = f"{_named(state, job, late)} did not start within the start timeout"
+        outcome = replace(outcome, reason=replace(outcome.reason, text=text))
+    return replace(command, outcome=outcome)
+
+
+def _late_peer(job: Job, copy: Assignment, command: ReplicaEnded) -> Assignment | None:
+    has_waited = copy.gate == "prepared" and command.outcome.reason.code == "never_ready"
+    return next((each for each in job.peers(copy) if has_waited and each.gate == "closed"), None)
+
+
+def _named(state: ClusterState, job: Job, copy: Assignment) -> str:
+    index = copy.replica.index
+    return f"rank {index % job.spec.ranks} ({job.name}.{index} on {node_name(state, copy.node)})"
+
+
 def _first_to_fail(state: ClusterState, job: Job, copy: Assignment, command: ReplicaEnded) -> Reason:
     """Name the rank to blame. One that gave up waiting at its gate is not at fault."""
     reason, what = command.outcome.reason, describe_outcome(command.outcome)
-    late = next((each for each in job.peers(copy) if each.gate == "closed"), None)
-    if late is not None and copy.gate == "prepared" and reason.code == "never_ready":
+    if (late := _late_peer(job, copy, command)) is not None:
         copy, what = late, "it did not start within the start timeout"
-    index = copy.replica.index
-    text = f"rank {index % job.spec.ranks} ({job.name}.{index} on {node_name(state, copy.node)}) ended first: {what}"
+    index, text = copy.replica.index, f"{_named(state, job, copy)} ended first: {what}"
     return Reason(code=reason.code, text=text, hint=f"see `gpulayer job logs {job.name}.{index}`")
 
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import MarkLost, ParkJob, ReplicaEnded, ReplicaReleased, RestartReplicas, ScaleJob, SetQuota, StopReplica
+from gpulayer.core.cluster.commands import MarkLost, ParkJob, ReplicaPrepared, UpdateJob, ReplicaEnded, ReplicaReleased, RestartReplicas, ScaleJob, SetQuota, StopReplica
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.placement.plan import obstacle, plan, waiting_reasons
@@ -213,3 +213,25 @@ def test_a_group_that_has_lost_a_rank_keeps_its_other_node_from_its_owners_backl
     world.do(MarkLost(node=head.node, generation=generation, attempts=(head.id,), reason=Reason(code="node_lost")))
     world.run(60.0)
     assert nodes_of(world, "web") == ["n-n3", "n-n2"]
+
+
+@pytest.mark.parametrize("is_update", [False, True])
+def test_a_last_failure_and_a_rollback_name_the_rank_that_did_not_start(is_update):
+    world, spec = World(1, 1, 1, 1), service(nodes=2, gpus=1, max_restarts=0)
+    placed(world, spec, 1.0)
+    if is_update:
+        world.do(UpdateJob(job="j-web", spec=replace(spec, env=(("A", "1"),)), revision=1))
+        world.run(0.5)
+    head = {"job": "j-web", "replica": 0, "attempt": 1 + is_update}
+    world.do(ReplicaPrepared(**head))
+    world.do(ReplicaEnded(**head, outcome=Outcome(result="failed", reason=Reason(code="never_ready")), released=True))
+    (text,) = world.texts("job.rolled_back") or [world.job("web").stopping.reason.text]
+    assert f"rank 1 (web.1 on n{4 if is_update else 2}) did not start" in text
+
+
+def test_a_group_that_a_worker_has_ended_keeps_its_count_of_restarts():
+    world = World(1, 1)
+    crashing(world, "web", 1.0)
+    world.submit(service(nodes=2, gpus=1, max_restarts=2))
+    world.run(30.0)
+    assert world.job("web").outcome.restarts == 2
