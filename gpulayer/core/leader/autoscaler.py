@@ -50,7 +50,7 @@ from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.features import level_of
 from gpulayer.model.gateway import ServiceLoad
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.pool import backoff_ends_utc, REFUSED_SECONDS, sessions_at, stuck_seconds, with_request
+from gpulayer.model.pool import REFUSED_SECONDS, backoff_ends_utc, sessions_at, stuck_seconds, with_request
 from gpulayer.model.replica import Reason, ReplicaStatus
 from gpulayer.model.units import NEVER, Instant, format_duration
 

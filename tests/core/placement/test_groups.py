@@ -3,7 +3,18 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import MarkLost, ParkJob, ReplicaPrepared, UpdateJob, ReplicaEnded, ReplicaReleased, RestartReplicas, ScaleJob, SetQuota, StopReplica
+from gpulayer.core.cluster.commands import (
+    MarkLost,
+    ParkJob,
+    ReplicaEnded,
+    ReplicaPrepared,
+    ReplicaReleased,
+    RestartReplicas,
+    ScaleJob,
+    SetQuota,
+    StopReplica,
+    UpdateJob,
+)
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.placement.plan import obstacle, plan, waiting_reasons
