@@ -1,0 +1,49 @@
+"""`--same` with real daemons, and what the CLI reports about groups and gangs."""
+
+import pytest
+
+from tests.fakes.hub import chat_model
+from tests.integration.conftest import ONE_GPU, cancel_live_jobs
+from tests.integration.daemon import Daemon
+from tests.integration.local_cluster import SLEEP, Hosts
+
+# Without `--same`, a pair would be n1 and n3: the other ranks prefer the `rack` of the first.
+LABELS = {"n1": ("x", "a"), "n2": ("y", "b"), "n3": ("y", "a")}
+GROUP = ("submit", "--service", "--no-port", "--name", "big", "--gpus", "1")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    hosts = Hosts(tmp_path_factory.mktemp("same"), 3, config=ONE_GPU)
+    for each in hosts.all:
+        with open(each.config_path, "a") as file:
+            file.write('\n[labels]\nswitch = "{}"\nrack = "{}"\n'.format(*LABELS[each.name]))
+    try:
+        yield hosts.start()
+    finally:
+        hosts.end()
+
+
+@pytest.fixture
+def daemon(cluster):
+    yield cluster[1]
+    cancel_live_jobs(cluster[1])
+
+
+def run(daemon, *arguments):
+    done = daemon.cli(*arguments)
+    assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
+
+
+def nodes_of(status):
+    return sorted(each["node"] for each in status["replicas"])
+
+
+@pytest.mark.parametrize(("label", "nodes"), [("switch", ["n2", "n3"]), ("rack", ["n1", "n3"])])
+def test_a_group_and_a_gang_stay_within_one_value_of_the_label(daemon, label, nodes):
+    job = daemon.submit(SLEEP, port=False, gpus=1, nodes=2, same=label)
+    assert nodes_of(daemon.wait_job(job, lambda found: found["ready"] == 1)) == nodes
+    daemon.cancel(job)
+    ended = daemon.wait_ended(daemon.batch(["true"], gpus=1, nodes=2, same=label))
+    assert (ended["state"], nodes_of(ended)) == ("succeeded", nodes)
