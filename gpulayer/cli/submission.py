@@ -132,6 +132,9 @@ def submit_request(
     job = Job(client, response["id"], response["name"])
     if request.spec.interactive and not detach:
         return _follow_in_terminal(client, job, wait_seconds)
+    # The reason of a waiting rank does not tell that its gang or group lacks nodes, and so would wait forever.
+    if not detach and request.spec.nodes and (warning := response.get("warning")) and warning["code"] == "no_capacity":
+        _print_warning(warning)
     code = _detach(job, response, json=json) if detach else _follow(job, request, wait_seconds, on_ready, json=json)
     if request.spec.interactive:
         note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")

@@ -47,3 +47,8 @@ def test_a_group_and_a_gang_stay_within_one_value_of_the_label(daemon, label, no
     daemon.cancel(job)
     ended = daemon.wait_ended(daemon.batch(["true"], gpus=1, nodes=2, same=label))
     assert (ended["state"], nodes_of(ended)) == ("succeeded", nodes)
+
+
+def test_a_submit_that_waits_warns_that_no_label_value_has_enough_nodes(daemon):
+    done = daemon.cli(*GROUP, "--nodes", "3", "--same", "switch", "--wait", "0.2s", "--", *SLEEP)
+    assert "the group needs 3 nodes in one switch, but only 2 nodes can run this job" in done.stderr
