@@ -52,3 +52,10 @@ def test_a_group_and_a_gang_stay_within_one_value_of_the_label(daemon, label, no
 def test_a_submit_that_waits_warns_that_no_label_value_has_enough_nodes(daemon):
     done = daemon.cli(*GROUP, "--nodes", "3", "--same", "switch", "--wait", "0.2s", "--", *SLEEP)
     assert "the group needs 3 nodes in one switch, but only 2 nodes can run this job" in done.stderr
+
+
+def test_a_waiting_group_is_not_told_to_use_the_spread_that_it_cannot_have(daemon):
+    job = daemon.submit(SLEEP, port=False, nodes=3, replicas=2)
+    found = daemon.wait_job(job, lambda each: "already on" in (each["replicas"][-1]["reason"] or {}).get("text", ""))
+    assert found["replicas"][-1]["reason"]["hint"].startswith("add nodes")
+    assert "--spread any" not in str(found)

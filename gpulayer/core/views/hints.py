@@ -162,6 +162,9 @@ def with_job_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:
     elif reason.code in ("not_listening", "listens_elsewhere") and _may_have_no_port(job.spec):
         hint = f"{reason.hint or hint_for(reason.code)}; if it needs no port, submit it with --no-port"
         reason = replace(reason, hint=hint)
+    elif job.spec.nodes is not None and "--spread any" in reason.hint:
+        fewer = ", or lower the number of groups with `gpulayer job scale JOB N`" if job.spec.has_groups else ""
+        reason = replace(reason, hint=f"add nodes, because each rank needs its own{fewer}")
     is_array = job.tasks is not None
     return with_hint(reason, job.name, task=index if is_array else None, is_array=is_array)
 
