@@ -59,3 +59,15 @@ def test_a_waiting_group_is_not_told_to_use_the_spread_that_it_cannot_have(daemo
     found = daemon.wait_job(job, lambda each: "already on" in (each["replicas"][-1]["reason"] or {}).get("text", ""))
     assert found["replicas"][-1]["reason"]["hint"].startswith("add nodes")
     assert "--spread any" not in str(found)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("--nodes 3", "1 group or gang of 3 nodes could start now"),
+        ("--nodes 2 --same switch", "1 group or gang of 2 nodes in one switch could start now"),
+        ("--nodes 3 --same switch", "0 groups or gangs of 3 nodes in one switch could start now"),
+    ],
+)
+def test_fits_counts_whole_groups(daemon, options, expected):
+    assert run(daemon, "resources", "list", "--fits", *options.split()).splitlines()[0] == expected

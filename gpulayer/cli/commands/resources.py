@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -367,7 +368,8 @@ def _print_fits(keys: Mapping[str, Any], file: str | None, connection: Connectio
 
         keys = {key: value for key, value in with_file(file, keys).items() if key in _FIT_KEYS}
     request = request_from_keys({**keys, "command": ["true"]})
-    found = connection.client().fits(request)
+    client = connection.client()
+    found = client.fits(request)
     if json:
         print_json(found)
         return
@@ -375,13 +377,20 @@ def _print_fits(keys: Mapping[str, Any], file: str | None, connection: Connectio
     limit = " (one per node; --spread any allows more)" if count and request.spec.spread == "node" else ""
     # A node's count stops at the most replicas that a job may have.
     rows = [Row((node["node"], "no limit" if node["replicas"] >= REPLICAS_MAX else node["replicas"])) for node in able]
-    if count >= REPLICAS_MAX:
+    size, same = request.spec.nodes or 1, request.spec.same
+    if size > 1:
+        values = {node["name"]: node["labels"].get(same) for node in client.nodes()} if same else {}
+        per_value = Counter(values.get(node["node"]) for node in able)
+        whole = min(count // size, sum(each // size for each in per_value.values()))
+        what, where = "group or gang" if whole == 1 else "groups or gangs", f" in one {same}" if same else ""
+        print_line(f"{whole} {what} of {size} nodes{where} could start now")
+    elif count >= REPLICAS_MAX:
         print_line("no limit: as many replicas as a job may have could start now")
     else:
         print_line(f"{count} replica{'' if count == 1 else 's'} could start now{limit}")
     if able:
         print_line()
-        print_table(("NODE", "REPLICAS"), rows, names=("NODE",))
+        print_table(("NODE", "RANKS" if size > 1 else "REPLICAS"), rows, names=("NODE",))
     if refusals := [node["refusal"] for node in found["nodes"] if node["refusal"]]:
         print_line()
         for line in refusal_lines(refusals):
