@@ -71,3 +71,12 @@ def test_a_waiting_group_is_not_told_to_use_the_spread_that_it_cannot_have(daemo
 )
 def test_fits_counts_whole_groups(daemon, options, expected):
     assert run(daemon, "resources", "list", "--fits", *options.split()).splitlines()[0] == expected
+
+
+def test_restart_and_stop_name_every_rank_that_they_affect(daemon):
+    job = daemon.submit(SLEEP, name="big", port=False, nodes=2)
+    daemon.wait_job(job, lambda found: found["ready"] == 1)
+    assert "restarting the group of big.0 to big.1;" in run(daemon, "job", "restart", "big.1")
+    daemon.wait_job(job, lambda found: found["ready"] == 1 and found["replicas"][0]["attempt"] == 2)
+    assert "restarting 1 group of big;" in run(daemon, "job", "restart", "big")
+    assert "stopping the group of big.0 to big.1;" in run(daemon, "job", "stop", "big.1", "--detach")

@@ -76,8 +76,9 @@ def job_restart(job: JobOrReplica, /, *, json: Json = False, connection: Connect
     """
     name, index = job_and_replica(job)
     handle = job_handle(connection.client(), name)
+    status = handle.status()
     if index is not None:
-        check_replica(handle.status(), index)
+        check_replica(status, index)
     response = handle.restart(None if index is None else [index])
     if json:
         print_json(response)
@@ -86,7 +87,19 @@ def job_restart(job: JobOrReplica, /, *, json: Json = False, connection: Connect
         note(f"skipped: {sentence}")
     which = ", ".join(str(replica) for replica in response["replicas"])
     number = "replica" if len(response["replicas"]) == 1 else "replicas"
-    note(f"restarting {number} {which} of {response['name']}; see: gpulayer job status {response['name']}")
+    what = f"{number} {which} of {response['name']}"
+    if group := _group_of(status, index or 0):
+        what = f"{counted(len(response['replicas']), 'group')} of {response['name']}" if index is None else group
+    note(f"restarting {what}; see: gpulayer job status {response['name']}")
+
+
+def _group_of(status: JobStatusJson, index: int) -> str | None:
+    """Describe the group that a rank belongs to, or return None if the job has no groups."""
+    size = 1 + max((each.get("rank") or 0 for each in status["replicas"]), default=0)
+    if status["kind"] != "service" or size == 1:
+        return None
+    first = index - index % size
+    return f"the group of {status['name']}.{first} to {status['name']}.{first + size - 1}"
 
 
 def job_scale(
@@ -171,7 +184,8 @@ def job_stop(
         print_json(response) if json else note(f"cancelling task {index} of {response['name']}; the other tasks go on")
         return
     then = f"the service shrinks to {counted(response['replicas'], 'replica')}" if shrink else "it will be replaced"
-    summary = f"stopping {response['name']}.{index}; {then}"
+    what = _group_of(before, index) or f"{response['name']}.{index}"
+    summary = f"stopping {what}; {then}"
     follow_change(handle, before, response, summary, wait_seconds, detach=detach, json=json)
 
 
