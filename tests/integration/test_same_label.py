@@ -80,3 +80,10 @@ def test_restart_and_stop_name_every_rank_that_they_affect(daemon):
     daemon.wait_job(job, lambda found: found["ready"] == 1 and found["replicas"][0]["attempt"] == 2)
     assert "restarting 1 group of big;" in run(daemon, "job", "restart", "big")
     assert "stopping the group of big.0 to big.1;" in run(daemon, "job", "stop", "big.1", "--detach")
+
+
+def test_serve_on_several_nodes_needs_a_daemon(tmp_path):
+    for name, content in chat_model().items():
+        (tmp_path / name).write_bytes(content)
+    done = Daemon(tmp_path / "home").cli("serve", str(tmp_path), "--nodes", "2", "--target", "local", "--dry-run")
+    assert (done.returncode, "--nodes 2 needs a cluster" in done.stderr) == (2, True)

@@ -18,6 +18,7 @@ from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.submission import is_local, submit_request, wait_seconds_of
 from gpulayer.client.model_calls import model_request
 from gpulayer.client.sync import Client
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import OPTIONS
 from gpulayer.model.units import format_duration
 
@@ -86,6 +87,9 @@ def serve(
     adapters = [(name or None, adapter) for name, _, adapter in (each.rpartition("=") for each in lora)]
     request = model_request(source, engine, adapters, arguments, given, "cli")
     client = None if is_local(target, connection, detach=detach) else connection.client()
+    if client is None and (nodes := request.body["options"].get("nodes") or 1) > 1:
+        hint = "start a daemon with `gpulayer up`, or remove the option"
+        raise InvalidRequest(f"--nodes {nodes} needs a cluster, but this model would run locally", hint=hint)
     if client is None:
         from gpulayer.cli.local_run import local_client
 
