@@ -47,6 +47,11 @@ class Chosen(NamedTuple):
 def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
     """Prefer GPUs to CPUs, then the source that starts soonest, then the engines in their order. Raises Refused."""
     engines = _engines_for(asked)
+    if (wished := asked.wishes.nodes or 1) > max(1, len(nodes)):
+        available = "1 is" if len(nodes) == 1 else f"{len(nodes)} are"
+        hint = f"use --nodes {len(nodes)} or fewer" if len(nodes) > 1 else "remove --nodes"
+        text = f"{asked.name} cannot run on {wished} nodes: only {available} available"
+        raise Refused(text, hint=f"{hint}, or join more nodes", code="never_fits")
     hardware = [(node, each) for node in nodes for each in _hardware_of(node, asked)]
     for on_gpus in (True, False):
         usable = {
@@ -73,6 +78,9 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
         raise Refused(
             f"no node has the GPUs or the other requirements that {asked.name} was given", hint=hint, code="never_fits"
         )
+    if wished > 1 and asked.engine is None and all(each.kind == "cpu" for _, each in hardware):
+        hint = "remove --nodes, or name an --engine to run it on CPUs"
+        raise Refused(f"{asked.name} runs on several nodes only with GPUs", hint=hint, code="no_engine")
     engine = engines[0]
     hint = f"install {engine.program or engine.name} on a node and restart its daemon, or name an --image that has it"
     raise Refused(f"no node can run {engine.name}, which {asked.name} needs", hint=hint, code="no_engine")
@@ -175,7 +183,10 @@ def _too_large(asked: Asked, engine: Engine, largest: Hardware, offered: list[Ha
     facts, wishes, shape = asked.facts, asked.wishes, asked.facts.shape
     if (wishes.nodes or 1) > 1:
         text = f"{asked.name} does not fit on {wishes.nodes} nodes: {_limit_of_groups(asked, largest, offered)}"
-        return Refused(text, hint="remove --nodes and --gpus, or add equal nodes", code="never_fits")
+        hint, unsized = "remove --nodes and --gpus, or add equal nodes", wishes._replace(nodes=None, gpus_milli=None)
+        if size := min(_on_several_nodes(asked._replace(wishes=unsized), engine, offered), key=cost_of, default=None):
+            hint = f"it fits with --nodes {size.nodes} and --gpus {format_gpus(size.gpus_milli)}"
+        return Refused(text, hint=hint, code="never_fits")
     milli = 0 if largest.kind == "cpu" else wishes.gpus_milli or largest.count * MILLI
     gpus, free = -(-milli // MILLI), Wishes(element_bytes=wishes.element_bytes)
     where = f"{format_gpus(milli)} x {largest.model}" if milli else largest.model

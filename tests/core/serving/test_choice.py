@@ -170,3 +170,22 @@ def test_unequal_gpus_are_named_as_the_reason_why_a_model_cannot_be_split():
     with pytest.raises(Refused, match="every rank needs the same GPUs, and 4 x G24 are on only 1 node of 2") as raised:
         choose(asked(100), [node(4, 24), node(2, 40)])
     assert "add nodes until" in raised.value.hint
+
+
+@pytest.mark.parametrize(
+    ("gib", "wishes", "text", "hint"),
+    [
+        (
+            1,
+            Wishes(nodes=5),
+            "cannot run on 5 nodes: only 4 are available",
+            "use --nodes 4 or fewer, or join more nodes",
+        ),
+        (150, Wishes(nodes=2), "does not fit on 2 nodes", "it fits with --nodes 3 and --gpus 4"),
+        (1, Wishes(gpus_milli=0, nodes=2), "runs on several nodes only with GPUs", "remove --nodes"),
+    ],
+)
+def test_a_refused_number_of_nodes_names_the_real_limit(gib, wishes, text, hint):
+    with pytest.raises(Refused, match=text) as raised:
+        choose(asked(gib, wishes=wishes), [node(4, 24, labels=INSTALLED)] * 4)
+    assert raised.value.hint.startswith(hint)
