@@ -8,6 +8,8 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from gpulayer.core.placement.fit import count_fitting, left_of
 from gpulayer.core.serving.choice import Asked, Chosen
 from gpulayer.core.serving.engines import BUILT_IN, INSTALLED, Engine
@@ -69,6 +71,8 @@ def job_for(
     weights = [each.reference for each in parts] + [f"env://{engine.packages}"] * (source == "environment")
     adapters = [_filled(engine.lora_model, {"model": names[0], "adapter": each.name}) for each in parts[1:]]
     needs = Requirements(gpus_milli=size.gpus_milli, gpu_memory_mib=_gpu_memory_mib(size)) if size.gpus_milli else None
+    if needs is not None and size.nodes > 1:  # an engine cannot divide a model among unequal GPUs
+        needs = replace(needs, gpu_models=(glob.escape(size.hardware.model),))
     most = REPLICAS_MAX if size.nodes == 1 else 1
     fitting = sum(count_fitting(needs, each, left_of(each), most) for each in nodes) // size.nodes if needs else 1
     job: dict[str, Any] = {
@@ -94,8 +98,8 @@ def job_for(
             "gpus": size.gpus_milli / MILLI,
             "gpu_memory_mib": needs.gpu_memory_mib,
         }
-    if needs is not None and size.nodes > 1:
-        job["gpu_model"] = [glob.escape(size.hardware.model)]  # an engine cannot divide a model among unequal GPUs
+    if needs is not None and needs.gpu_models:
+        job["gpu_model"] = list(needs.gpu_models)
     if source == "installed":
         job["labels"] = {engine.name: INSTALLED}
     if source == "image":

@@ -189,3 +189,9 @@ def test_a_refused_number_of_nodes_names_the_real_limit(gib, wishes, text, hint)
     with pytest.raises(Refused, match=text) as raised:
         choose(asked(gib, wishes=wishes), [node(4, 24, labels=INSTALLED)] * 4)
     assert raised.value.hint.startswith(hint)
+
+
+def test_the_most_groups_count_only_nodes_with_the_chosen_gpus():
+    nodes, large = [node(4, 24, labels=INSTALLED)] * 2 + [node(4, 25)] * 2, asked(100)
+    job = job_for([Part("m", "hf://org/m", large.facts)], ["m"], choose(large, nodes), (), nodes)
+    assert (job["nodes"], job["gpu_model"], job["max_replicas"]) == (2, ["G24"], 1)
