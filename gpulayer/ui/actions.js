@@ -37,7 +37,9 @@ export const restart = (job, index) => {
     text:
       index === undefined
         ? "All replicas restart at once on their nodes. The service is unavailable until one is ready again."
-        : "The replica restarts on its node.",
+        : job.replicas.some((replica) => replica.rank)
+          ? "Every rank of its group restarts on its node."
+          : "The replica restarts on its node.",
     isDestructive: () => true,
     command: () => ["job", "restart", name],
     path: jobPath(job.id, "/restart"),

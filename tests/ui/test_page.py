@@ -11,6 +11,7 @@ from playwright.sync_api import expect
 
 from tests.accounts import UserOf
 from tests.fakes.nvml import FakeNvml, locks_of_fakes  # noqa: F401
+from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.local_cluster import SLEEP, Hosts
 from tests.integration.programs import python, serve, sh
@@ -288,3 +289,24 @@ def test_a_log_continues_at_the_next_leader_when_the_leader_hangs(page, hosts):
         expect(page.locator(".log .stdout").nth(page.locator(".log .stdout").count() + 5)).to_be_attached()
     finally:
         leader.process.send_signal(signal.SIGCONT)
+
+
+def test_a_group_shows_its_ranks_and_restarts_as_one(page, tmp_path):
+    hosts = Hosts(tmp_path, 2, config=ONE_GPU)
+    try:
+        daemon = hosts.start()[1]
+        daemon.submit(SLEEP, name="plain", port=False)
+        job = daemon.submit(SLEEP, name="big", port=False, nodes=2, gpus=1)
+        daemon.wait_job(job, lambda found: found["ready"] == 1)
+        sign_in(page, daemon, "submit", "/jobs/plain")
+        expect(page.get_by_role("columnheader")).to_contain_text(["Replica", "State"])
+        expect(page.get_by_role("columnheader", name="Rank")).to_have_count(0)
+        page.goto(f"{address_of(daemon)}/jobs/big")
+        expect(page.get_by_role("columnheader").nth(1)).to_have_text("Rank")
+        expect(page.locator("tbody tr td:nth-child(2)")).to_have_text(["0", "1"])
+        page.locator("tbody tr").last.get_by_role("button", name="Restart").click()
+        expect(page.get_by_role("dialog")).to_contain_text("Every rank of its group restarts")
+        page.goto(f"{address_of(daemon)}/jobs")
+        expect(page.locator("tbody tr").filter(has_text="big")).to_contain_text("2 \N{MULTIPLICATION SIGN} 1")
+    finally:
+        hosts.end()

@@ -14,8 +14,9 @@ const FILTERS = {
   ended: ["Ended", (job) => job.ended_at_utc !== null],
 };
 
-function gpusText({ gpus, replicas, tasks }) {
-  const count = tasks ? tasks.running : replicas;
+function gpusText({ gpus, replicas, nodes, tasks }) {
+  // A group is one replica, but holds GPUs on each of its nodes.
+  const count = tasks ? tasks.running : Math.max(replicas, nodes);
   return !gpus ? NONE : count > 1 ? `${count} × ${gpus}` : gpus;
 }
 
