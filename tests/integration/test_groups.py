@@ -206,3 +206,10 @@ def test_a_pytorch_server_on_two_nodes_answers_again_after_its_second_rank_is_ki
             worker = ranks(hosts[1], job, attempt=attempt)[1]
             assert get(hosts[3]).body == b"41"
             os.kill(worker["pid"], signal.SIGKILL)
+
+
+def test_the_failed_rank_is_named_while_the_others_are_still_stopping(hosts):
+    command = ["sh", "-c", "test $NODE_RANK = 1 && { sleep 0.5; exit 3; }; trap '' TERM; sleep 300"]
+    with serving(hosts, command, stop_grace_seconds=3) as job:
+        found = hosts[1].wait_job(job, lambda each: "has stopped on" in (each["reason"] or {}).get("text", ""))
+        assert "rank 1 (big.1 on n" in found["reason"]["text"]

@@ -108,6 +108,11 @@ def test_a_dry_run_prints_the_arithmetic_and_a_job_file_for_the_same_job(node, t
     assert (specs[0]["replicas"], specs[0]["max_replicas"]) == (2, None)
 
 
+def test_a_model_that_needs_no_group_ignores_the_label_for_its_ranks(node):
+    spec = node.cli_json("serve", "org/other", "--same", "rack", "--dry-run")["spec"]
+    assert (spec.get("nodes"), spec.get("same")) == (None, None)
+
+
 def test_served_models_take_turns_with_a_sweep_on_a_full_cluster(node):
     node.batch(SLEEP, name="sweep", gpus=1, completions=9, preemptible=True, priority=0)
     client = node.client()

@@ -59,7 +59,7 @@ async def plan_model(request: Request, body: ModelPlanBody) -> ModelPlanJson:
     node, caller, options = node_of(request), caller_of_request(request), body.options
     state, engine = node.cluster.state, _engine_of(body.engine if body.declaration is None else body.declaration)
     require_level(node, Requirements(weights=("hf://a/b",)), state.feature_level)
-    given = for_user(_given(options), caller.user)
+    given = for_user(_given({key: each for key, each in options.items() if key != "same"}), caller.user)
     require_pinned_node(state, given)
     model = await _part(node, caller, body, with_code=TRUST_OPTION in body.arguments)
     adapters = [await _part(node, caller, each) for each in body.lora]
@@ -91,6 +91,8 @@ async def plan_model(request: Request, body: ModelPlanBody) -> ModelPlanJson:
     nodes = [each for each in nodes if not (each.closed or each.lost_at_utc)] or nodes
     chosen = choose(asked, nodes)
     spec = _overridden(job_for([model, *adapters], names, chosen, body.arguments, nodes), options)
+    if spec.get("nodes") is None:
+        spec.pop("same", None)
     spec_from_json(spec)
     return {
         "model": names[0],

@@ -570,6 +570,8 @@ def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_na
     why = "the ranks of a group start together" if job.spec.has_groups else why
     what = f"attempt {left.attempt}" if index == replica.index else f"replica {index}"
     gone = f"{what} has stopped on {node}" if left.withdrawn is not None else f"{what} has moved to {node}"
+    if job.spec.has_groups and left.withdrawn is not None and left.withdrawn.code == "gang_restart":
+        return Reason(code="queued", text=f"waiting until {gone}; {left.withdrawn.text}", hint=left.withdrawn.hint)
     text = f"waiting until {gone}: {why}"
     return Reason(code="queued", text=text, hint=f"if this persists, check {node}")
 
