@@ -70,7 +70,16 @@ from gpulayer.wire.api.responses.access import (
     SecretJson,
     SecretUse,
 )
+from gpulayer.wire.api.responses.administration import (
+    AppliedJson,
+    ChangeJson,
+    DescriptionJson,
+    DestinationJson,
+    DifferenceJson,
+    ScheduleJson,
+)
 from gpulayer.wire.api.responses.cluster import (
+    CaRotationJson,
     ClusterJson,
     EventJson,
     GossipKey,
@@ -129,19 +138,24 @@ from gpulayer.wire.api.responses.models import (
 from gpulayer.wire.api.responses.specification import CheckSpecification, Specification
 from gpulayer.wire.api.responses.usage import GpuSeries, JobSeriesJson, NodeSeriesJson, UsageGap, UsageJson, UsageRow
 from gpulayer.wire.backup import BackupJson
+from gpulayer.wire.backup_archive import BackupPiece
 
 __all__ = [
     "AcceleratorFields",
     "Alternative",
+    "AppliedJson",
     "AuditDifference",
     "AuditJson",
     "AuditedNode",
     "AutoscalingJson",
     "AwayNodeJson",
     "BackupJson",
+    "BackupPiece",
     "Block",
+    "CaRotationJson",
     "CallerJson",
     "CancelledJson",
+    "ChangeJson",
     "CheckResult",
     "CheckSpecification",
     "CheckStatusJson",
@@ -151,6 +165,9 @@ __all__ = [
     "ConnectivityJson",
     "ContainersJson",
     "Copied",
+    "DescriptionJson",
+    "DestinationJson",
+    "DifferenceJson",
     "DrainingInstance",
     "DryRunJson",
     "EventJson",
@@ -232,6 +249,7 @@ __all__ = [
     "ScaledJson",
     "ScalingDecision",
     "ScalingLoad",
+    "ScheduleJson",
     "SecretJson",
     "SecretUse",
     "Specification",

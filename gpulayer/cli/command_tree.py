@@ -17,6 +17,8 @@ COMMANDS = {
     "chat": ("chat:chat", "Talk to a served model."),
     "submit": ("submit:submit", "Submit a batch job, or with --service a service."),
     "sbatch": ("sbatch:sbatch", "Submit a Slurm script."),
+    "apply": ("apply:apply", "Make the cluster match TOML files."),
+    "export": ("apply:export", "Print the cluster as a file for apply."),
     "events": ("status:events", "Show the cluster's events."),
     "usage": ("usage:usage", "Report GPU-hours, or the models' tokens."),
     "audit": ("audit:audit", "Compare the processes on every host with its assignments."),
@@ -101,6 +103,7 @@ GROUPS = {
             "recover": ("recovery:cluster_recover", "Continue from this node's log after quorum is lost."),
             "backup": ("recovery:cluster_backup", "Back up the cluster state to a file."),
             "restore": ("recovery:cluster_restore", "Restore a cluster from a backup."),
+            "rotate-ca": ("cluster:cluster_rotate_ca", "Replace the certificate authority."),
             "rotate-keys": ("cluster:cluster_rotate_keys", "Replace the gossip encryption key."),
         },
     ),
@@ -112,11 +115,30 @@ GROUPS = {
             "remove": ("quotas:quota_remove", "Remove an owner's quota."),
         },
     ),
+    "schedule": (
+        "Manage the jobs that submit --cron repeats.",
+        {
+            "list": ("schedules:schedule_list", "List the schedules, with their next times."),
+            "pause": ("schedules:schedule_pause", "Stop submitting a schedule's job."),
+            "resume": ("schedules:schedule_resume", "Continue a paused schedule."),
+            "run": ("schedules:schedule_run", "Submit a schedule's job now."),
+            "remove": ("schedules:schedule_remove", "Remove a schedule."),
+        },
+    ),
+    "notification": (
+        "Send events to webhooks and Slack.",
+        {
+            "list": ("notifications:notification_list", "List the destinations, and their problems."),
+            "set": ("notifications:notification_set", "Create or replace a destination."),
+            "test": ("notifications:notification_test", "Send a test event."),
+            "remove": ("notifications:notification_remove", "Remove a destination."),
+        },
+    ),
     "policy": (
         "Set the rules for all jobs.",
         {
             "show": ("policy:policy_show", "Show the cluster's policy."),
-            "set": ("policy:policy_set", "Change the fair share's half-life, or the default idle timeout."),
+            "set": ("policy:policy_set", "Change the owners' limits, the fair share or the idle timeout."),
         },
     ),
     "secret": (

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from datetime import time
+from datetime import date, time
 from typing import Any
 
 from gpulayer.cli.check_options import options_of_table, without_replaced
 from gpulayer.cli.job_options import FLAGS
 from gpulayer.cli.render import note
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.job import OPTIONS
 from gpulayer.model.secret import merged_references
+from gpulayer.model.units import format_exact_duration
 from gpulayer.wire.api.fields import nearest
 
 _NOT_OF_THE_JOB = ("target", "wait", "detach", "dry_run", "json", "file", "url", "token", "data_dir")
@@ -42,9 +44,10 @@ _ALIASES = {
     for key, flag in FLAGS.items()
     if flag.option.kind in ("flag", "labels", "names", "volumes", "secrets") and flag.option.python != key
 }
-_TYPES = {key: _TYPES_OF_KIND.get(FLAGS[_ALIASES.get(key, key)].option.kind, _TEXT) for key in (*FLAGS, *_ALIASES)} | {
+TYPES = {key: _TYPES_OF_KIND.get(FLAGS[_ALIASES.get(key, key)].option.kind, _TEXT) for key in (*FLAGS, *_ALIASES)} | {
     "command": ((list,), 'an array of arguments, like ["python", "train.py"]'),
     "service": _TYPES_OF_KIND["flag"],
+    **dict.fromkeys(("begin", "cron", "timezone"), _TEXT),
     "env_file": ((str, list), "a path, or an array of them"),
     "check": ((str, dict), "a path, or a table"),
     "check_header": ((str, list, dict), 'a table, or an array like ["Name: value"]'),
@@ -88,28 +91,37 @@ def _read(path: str) -> dict[str, Any]:
     from gpulayer.files.toml import read_toml
 
     file = read_toml(path, "file")
-    for found in file.misplaced("env", _TYPES):
+    for found in file.misplaced("env", TYPES):
         raise InvalidRequest(f"{path}: {found.problem}", hint=found.hint)
     # Labels such as disk = "ssd" are common, and a wrong label shows up as a job that waits.
-    for found in (*file.misplaced("labels", _TYPES), *file.misplaced("label", _TYPES)):
+    for found in (*file.misplaced("labels", TYPES), *file.misplaced("label", TYPES)):
         note(f"note: {path}: {found.problem}; {found.hint}")
+    return job_keys(file.table, path)
+
+
+def job_keys(table: Mapping[str, Any], path: str) -> dict[str, Any]:
+    """Check the keys of a job in the file `path`, and return them as options."""
     keys: dict[str, Any] = {}
-    for written, value in file.table.items():
+    for written, value in table.items():
         key = written.replace("-", "_")
         if key in _NOT_OF_THE_JOB:
             hint = f"pass it on the command line: --{key.replace('_', '-')}"
-            raise InvalidRequest(f"{path}: {written} is not allowed in a job file", hint=hint)
-        if key not in _TYPES:
-            shown = [known.replace("_", "-") if "-" in written else known for known in _TYPES]
-            raise InvalidRequest(f"{path}: unknown key {written!r}", hint=nearest(written, shown))
+            raise InvalidRequest(f"{path}: {written} is not allowed in a job file", hint=hint, field=written)
+        if key not in TYPES:
+            shown = [known.replace("_", "-") if "-" in written else known for known in TYPES]
+            raise InvalidRequest(f"{path}: unknown key {written!r}", hint=nearest(written, shown), field=written)
         if key in keys:
-            raise InvalidRequest(f"{path}: {written} is given twice, with - and with _", hint="remove one of them")
-        types, wanted = _TYPES[key]
-        if isinstance(value, time):
+            raise InvalidRequest(
+                f"{path}: {written} is given twice, with - and with _", hint="remove one of them", field=written
+            )
+        types, wanted = TYPES[key]
+        if isinstance(value, date | time):
             value = value.isoformat()  # TOML reads an unquoted 01:30:00 as a time of day
         if not isinstance(value, types) or (isinstance(value, bool) and bool not in types):
             shown_value = "" if key in _MAY_HOLD_SECRETS else f" = {value!r:.80}"
-            raise InvalidRequest(f"{path}: {written}{shown_value} is not {wanted}", hint=f"{written} takes {wanted}")
+            raise InvalidRequest(
+                f"{path}: {written}{shown_value} is not {wanted}", hint=f"{written} takes {wanted}", field=written
+            )
         keys[key] = value
     return _as_options(keys, path)
 
@@ -150,3 +162,29 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
 
 def _with_home(path: str) -> str:
     return path if "\0" in path else os.path.expanduser(path)  # a NUL is refused later, with a message
+
+
+def job_file_of(spec: Mapping[str, Any], *, bundle: str) -> dict[str, Any]:
+    """Return the keys of a job file for a specification in JSON. `bundle` is written in place of its digest."""
+    keys: dict[str, Any] = {}
+    for option in (each for each in OPTIONS.values() if spec.get(each.json) is not None):
+        key, value = option.cli, spec[option.json]
+        match option.kind:
+            case "command":
+                key = "command"
+            case "flag":
+                value = value != option.default
+            case "seconds":
+                value = format_exact_duration(value)
+            case "size":
+                value = f"{value}MiB"
+            case "bundle":
+                value = bundle
+            case "check":
+                value = {
+                    name.removesuffix("_seconds"): format_exact_duration(each) if name.endswith("_seconds") else each
+                    for name, each in value.items()
+                    if each is not None
+                }
+        keys[key] = value
+    return keys

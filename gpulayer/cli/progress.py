@@ -70,7 +70,7 @@ def waiting_line(replica: ReplicaJson | SuccessorInstance) -> ProgressLine:
     sentence = reason_sentence(reason)
     if reason["code"] == "never_fits":
         return ProgressLine(sentence, reason["hint"], is_warning=True)
-    if reason["code"] in ("retrying", "dependency"):
+    if reason["code"] in ("retrying", "dependency", "deferred"):
         return ProgressLine(sentence)
     return ProgressLine(f"waiting: {sentence}", reason["hint"])
 

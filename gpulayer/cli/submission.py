@@ -29,6 +29,8 @@ from gpulayer.model.secret import variable_of
 from gpulayer.model.units import counted, format_bytes, parse_duration
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from gpulayer.cli.follow import OnReady
     from gpulayer.wire.api.jobs import ReasonJson
     from gpulayer.wire.api.responses.explain import DryRunJson
@@ -38,6 +40,9 @@ if TYPE_CHECKING:
 def submit(
     *command: str,
     service: bool = False,
+    begin: str | None = None,
+    cron: str | None = None,
+    timezone: str | None = None,
     file: str | None = None,
     target: Literal["remote", "local"] | None = None,
     wait: str | None = None,
@@ -60,6 +65,12 @@ def submit(
         The program and its arguments. No shell interprets them.
     service
         Keep it running. Without this option, the job is a batch that runs to completion.
+    begin
+        Keep the job out of the queue until this time, such as 22:00, 2027-03-01T06:00 or +2h.
+    cron
+        Create a schedule that runs the batch at these times, such as "30 2 * * *" or @daily.
+    timezone
+        The time zone of --cron and --begin, such as Europe/Berlin. Default: UTC with --cron, else this machine's.
     file
         Read the job from a TOML file, whose keys are the option names and `command`. Options given here override it.
     target
@@ -76,10 +87,18 @@ def submit(
         Print JSON.
     """
     keys = given_keys({**options, "command": command, "service": service})
+    keys |= given_keys({"begin": begin, "cron": cron, "timezone": timezone})
     if file is not None:
         from gpulayer.cli.job_file import with_file
 
         keys = with_file(file, keys)
+    if keys.keys() & {"begin", "cron", "timezone"}:
+        from gpulayer.cli.later import submit_later
+
+        if target == "local" or wait is not None:
+            hint = "remove it; gpulayer job wait waits for a job"
+            raise InvalidRequest(f"--{'wait' if wait else 'target local'} cannot be used with a later start", hint=hint)
+        return submit_later(keys, connection, submit_request, dry_run=dry_run, json=json)
     is_attached_batch = not keys.get("service") and not detach and not dry_run
     try:
         if is_attached_batch and json:
@@ -118,6 +137,7 @@ def submit_request(
     json: bool,
     dry_run: bool = False,
     on_ready: "OnReady | None" = None,
+    begin: "datetime | None" = None,
 ) -> int:
     """Without a `client`, the job runs locally. `on_ready` replaces the usual description of a ready service."""
     if client is None:
@@ -128,7 +148,7 @@ def submit_request(
     if dry_run:
         _check_bundle(request)
         return _print_dry_run(client.dry_run(request), json=json)
-    response = _submitted(client, request)
+    response = _submitted(client, request, begin)
     job = Job(client, response["id"], response["name"])
     if request.spec.interactive and not detach:
         return _follow_in_terminal(client, job, wait_seconds)
@@ -138,7 +158,7 @@ def submit_request(
     code = _detach(job, response, json=json) if detach else _follow(job, request, wait_seconds, on_ready, json=json)
     if request.spec.interactive:
         note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")
-    if request.spec.is_exposed and (detach or on_ready is None):
+    if request.spec.is_exposed and begin is None and (detach or on_ready is None):
         for line in url_lines(job, wait=True):
             note(line)
     return code
@@ -212,9 +232,9 @@ def _without_gateway(spec: JobSpec) -> JobSpec:
     return replace(spec, replicas=replicas, **defaults)
 
 
-def _submitted(client: Client, request: JobRequest) -> "SubmittedJson":
+def _submitted(client: Client, request: JobRequest, begin: "datetime | None") -> "SubmittedJson":
     try:
-        return client.submit_document(request)
+        return client.submit_document(request, begin=begin)
     except KeyboardInterrupt:
         raise Interrupted(
             f"interrupted before the daemon confirmed the job {request.spec.name}",

@@ -25,7 +25,7 @@ import anyio
 import anyio.from_thread
 import anyio.to_thread
 
-from gpulayer.client import calls, cluster_calls, hands_on, inference_calls, job_calls, model_calls
+from gpulayer.client import admin_calls, calls, cluster_calls, hands_on, inference_calls, job_calls, model_calls
 from gpulayer.client.aio_transport import AsyncTransport
 from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
@@ -39,6 +39,8 @@ from gpulayer.model.errors import Unreachable, WaitTimeout
 from gpulayer.model.session import Collected, Copied
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
@@ -159,6 +161,18 @@ class Client:
     routes = _method(inference_calls.routes)
     set_route = _method(inference_calls.set_route)
     remove_route = _method(inference_calls.remove_route)
+    schedule = _method(admin_calls.schedule)
+    schedules = _method(admin_calls.schedules)
+    pause_schedule = _method(admin_calls.pause_schedule)
+    resume_schedule = _method(admin_calls.resume_schedule)
+    run_schedule = _method(admin_calls.run_schedule)
+    remove_schedule = _method(admin_calls.remove_schedule)
+    destinations = _method(admin_calls.destinations)
+    set_destination = _method(admin_calls.set_destination)
+    test_destination = _method(admin_calls.test_destination)
+    remove_destination = _method(admin_calls.remove_destination)
+    export = _method(admin_calls.export)
+    apply = _method(admin_calls.apply)
     policy = _method(cluster_calls.policy)
     set_policy = _method(cluster_calls.set_policy)
     quotas = _method(cluster_calls.quotas)
@@ -171,29 +185,50 @@ class Client:
     recover = _method(cluster_calls.recover)
     backup = _method(cluster_calls.backup)
     rotate_keys = _method(cluster_calls.rotate_keys)
+    rotate_ca = _method(cluster_calls.rotate_ca)
+    whole_backup = _stream(cluster_calls.whole_backup)
 
-    async def submit(self, request: JobRequest | ModelRequest, idempotency_key: str | None = None) -> Job:
+    async def submit(
+        self,
+        request: JobRequest | ModelRequest,
+        idempotency_key: str | None = None,
+        *,
+        begin: datetime | str | None = None,
+    ) -> Job:
         """Submit a job, and return its handle once the cluster has committed it.
 
         A submit that gets no response is retried for six seconds. Submits with the same `idempotency_key` within 24
         hours create one job; by default each call has its own key. Raises Refused if the name is in use or the key was
         used for another job. Warns with gl.JobWaits if the job cannot start without a person's action.
+
+        With `begin`, such as "22:00" or "+2h", the job stays out of the queue until then.
         """
         if isinstance(request, ModelRequest):
             request = request.job(await self.plan_model(request))
-        response = await self.submit_document(request, idempotency_key)
+        response = await self.submit_document(request, idempotency_key, begin=begin)
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
 
-    async def submit_document(self, request: JobRequest, idempotency_key: str | None = None) -> SubmittedJson:
+    async def submit_document(
+        self, request: JobRequest, idempotency_key: str | None = None, *, begin: datetime | str | None = None
+    ) -> SubmittedJson:
         """Submit as `submit` does, and return the API's response: `id`, `name`, `revision`, `replayed`, `warning`."""
-        call, retries = await self._uploaded(calls.submit(request, idempotency_key)), calls.SubmitRetries()
+        call, retries = await self._uploaded(calls.submit(request, idempotency_key, begin)), calls.SubmitRetries()
         while True:
             try:
                 return await self._call(call)
             except Unreachable as error:
                 pause_seconds = retries.pause_after(error)
             await anyio.sleep(pause_seconds)
+
+    async def spec_of(self, request: JobRequest, *, upload: bool = True) -> dict[str, Any]:
+        """Return a job's `spec` for `apply`, with the digests of its local files. `upload` also stores them."""
+        from gpulayer.client.stored_spec import stored_spec
+
+        transport, check = self._transport.blocking(), anyio.from_thread.check_cancelled
+        return await anyio.to_thread.run_sync(
+            lambda: stored_spec(request, transport, self.on_upload, check, sends=upload), abandon_on_cancel=True
+        )
 
     async def jobs(
         self,

@@ -20,10 +20,13 @@ from msgspec import Struct
 from gpulayer.client.http_common import NoResponse
 from gpulayer.client.waits import JobWaits
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
+from gpulayer.model.ids import RETRY_KEY_PREFIX
 from gpulayer.model.redaction import WithSecrets
 
 if TYPE_CHECKING:
     # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
+    from datetime import datetime
+
     from gpulayer.client.bundle_source import BundleSource
     from gpulayer.client.requests import JobRequest
     from gpulayer.wire.api.jobs import JobStatusJson
@@ -100,11 +103,18 @@ def find_job(name: str, task: int | None = None) -> Call[JobStatusJson]:
 # --- submit -----------------------------------------------------------------------------------------------------------
 
 
-def submit(request: JobRequest, idempotency_key: str | None) -> Call[SubmittedJson]:
+def submit(
+    request: JobRequest, idempotency_key: str | None, begin: datetime | str | None = None
+) -> Call[SubmittedJson]:
+    begin_utc = None
+    if begin is not None:
+        from gpulayer.client.times import utc_of
+
+        begin_utc = utc_of(begin)
     headers = {"Idempotency-Key": _key(idempotency_key)}
     return Call(
         method="POST",
-        path="/v1/jobs",
+        path=path_of("/v1/jobs", begin_utc=begin_utc),
         body=body_of(request),
         headers=headers,
         read=_job_document,
@@ -154,7 +164,7 @@ class SubmitRetries:
 
 def _key(given: str | None) -> str:
     if given is None:
-        return os.urandom(16).hex()
+        return RETRY_KEY_PREFIX + os.urandom(16).hex()
     from gpulayer.wire.api.job_spec import checked_idempotency_key
 
     return checked_idempotency_key(_text(given, "idempotency_key"))

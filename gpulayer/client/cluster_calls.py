@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         SecretJson,
     )
     from gpulayer.wire.api.responses.cluster import (
+        CaRotationJson,
         ClusterJson,
         EventJson,
         KeysJson,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.explain import DryRunJson, FitsJson
     from gpulayer.wire.api.responses.usage import NodeSeriesJson, UsageJson
     from gpulayer.wire.backup import BackupJson
+    from gpulayer.wire.backup_archive import BackupPiece
 
 T = TypeVar("T")
 
@@ -361,10 +363,20 @@ def policy(self: object) -> Call[PolicyJson]:
 
 
 def set_policy(
-    self: object, *, half_life_seconds: float | None = None, idle_timeout_seconds: float | None = None
+    self: object,
+    *,
+    half_life_seconds: float | None = None,
+    idle_timeout_seconds: float | None = None,
+    limits: Mapping[str, float | str | None] | None = None,
+    owner: str | None = None,
 ) -> Call[PolicyJson]:
-    """Change the settings that are given, and return the policy. 0 turns a setting off."""
-    return post("/v1/policy", {"half_life_seconds": half_life_seconds, "idle_timeout_seconds": idle_timeout_seconds})
+    """Change the settings that are given, and return the policy. 0 turns a setting off.
+
+    `limits`, such as {"max_priority": 50}, are for `owner` or for everyone. None removes one, and
+    "unlimited" exempts `owner`.
+    """
+    settings = {"half_life_seconds": half_life_seconds, "idle_timeout_seconds": idle_timeout_seconds}
+    return post("/v1/policy", {**settings, "limits": limits, "owner": owner})
 
 
 def quotas(self: object) -> Call[list[QuotaJson]]:
@@ -434,6 +446,17 @@ def recover(self: object, confirmed: bool = False) -> Call[RecoveredJson]:
 def backup(self: object) -> Call[BackupJson]:
     """Return the replicated state, including the cluster's secrets, as `gpulayer cluster restore` takes it."""
     return post("/v1/cluster/backup")
+
+
+def whole_backup(self: object) -> Feed[BackupPiece]:
+    """Yield a backup with bundles and usage: pieces of its file as `data` in Base64, and finally its `summary`."""
+    path = "/v1/cluster/whole-backup"
+    return Feed(method="POST", path_after=lambda last: path, body={}, read=document, is_resumed=False)
+
+
+def rotate_ca(self: object, *, finish: bool = False) -> Call[CaRotationJson]:
+    """Distribute a new CA. With `finish`, also switch to it and retire the old one. `cluster()` shows the progress."""
+    return post("/v1/cluster/rotate-ca", {"finish": finish})
 
 
 def rotate_keys(self: object) -> Call[KeysJson]:

@@ -111,8 +111,8 @@ def wrong_authority(route: Route) -> PermissionDenied:
     return PermissionDenied(
         f"the server at {route.address} is not a node of {what}",
         hint=(
-            f"if it belongs to another cluster, run gpulayer login {route.address}; otherwise the connection may be "
-            "intercepted"
+            f"if it belongs to another cluster, or its CA was replaced, run gpulayer login {route.address}; "
+            "otherwise the connection may be intercepted"
         ),
         code="wrong_authority",
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import ssl
 import stat
 from collections.abc import Mapping
@@ -41,10 +42,15 @@ class Login(WithSecrets, frozen=True, kw_only=True):
         return Secure(self.endpoints, (self.trust,))
 
 
+def certificates_in(ca_pem: str) -> list[str]:
+    """Split a PEM text. A cluster has two CAs while one replaces the other."""
+    return re.split(r"(?<=-----)\s+(?=-----BEGIN)", ca_pem.strip())
+
+
 def fingerprint(ca_pem: str) -> str:
-    """Return the certificate's `sha256:…` fingerprint, as in join tokens. Raises InvalidRequest."""
+    """Return the first certificate's `sha256:…` fingerprint, as in join tokens. Raises InvalidRequest."""
     try:
-        return "sha256:" + hashlib.sha256(ssl.PEM_cert_to_DER_cert(ca_pem.strip())).hexdigest()
+        return "sha256:" + hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificates_in(ca_pem)[0])).hexdigest()
     except ValueError as error:
         raise InvalidRequest(
             f"not a PEM certificate: {error}", hint="a certificate starts with -----BEGIN CERTIFICATE"

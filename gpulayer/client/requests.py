@@ -225,6 +225,7 @@ def service(
     stop_target: StopTarget | None = None,
     nodes: int | None = None,
     same: str | None = None,
+    notify: str | None = None,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -244,6 +245,7 @@ def service(
     - `check` is a health check: a path such as "/health", or a `gl.Check`.
     - `node` pins the job to the node with that name.
     - `nodes` makes each replica a group of ranks on that many nodes. They all have one value of the label `same`.
+    - `notify` names a destination that is told when the job ends, is crash-looping or is rolled back.
     - `reuse` is a key: a replica starts with the files of a stopped sandbox that had the same key.
     - `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs.
     - `expose`, `model` (one name or several) and `expose_port` put the service on the gateway; see `job.url()`.
@@ -325,6 +327,7 @@ def batch(
     checkpoint_every_seconds: float | None = None,
     interactive: bool = False,
     same: str | None = None,
+    notify: str | None = None,
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 

@@ -37,10 +37,13 @@ def with_weights(
     transport: Transport,
     report: Callable[[UploadProgress], None] | None,
     check_cancelled: Callable[[], None] = lambda: None,
+    *,
+    sends: bool = True,
 ) -> Call[T]:
     """Upload `call.local_weights`, and return the call with the references that the cluster has given them."""
     uploaded = {
-        each: _Upload(parse_reference(each), transport, report, check_cancelled).run() for each in call.local_weights
+        each: _Upload(parse_reference(each), transport, report if sends else None, check_cancelled).run(sends=sends)
+        for each in call.local_weights
     }
 
     def rewritten(part: dict[str, Any]) -> dict[str, Any]:
@@ -68,14 +71,14 @@ class _Upload:
         )
         self._done_bytes, self._lock, self._has_ended = 0, threading.Lock(), threading.Event()
 
-    def run(self) -> str:
+    def run(self, *, sends: bool) -> str:
         files = self._in_parallel([partial(hashed, self._reference, path, self._count) for path in self._sizes])
         name = re.sub("[^A-Za-z0-9_.-]", "-", os.path.basename(directory_of(self._reference)))[:96] or "weights"
         listed = [{"path": each.path, "size": each.size, "sha256": each.digest} for each in files]
         state: Call[WeightUploadJson] = post("/v1/weight-uploads", {"name": name, "files": listed})
         by_digest, rounds = {each.digest: each for each in files}, list[int]()
         self._done_bytes = 0
-        while not (found := self._ask(state))["stored"]:
+        while not (found := self._ask(state))["stored"] and sends:
             left = sum(by_digest[digest].size - offset for digest, offset in found["offsets"].items())
             rounds += [left] if left else []
             if left and rounds.count(left) > _FUTILE_ROUNDS_MAX:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from hashlib import sha256
 
 from gpulayer.model.cluster import ClusterState
@@ -12,14 +13,16 @@ COPIES = 2
 
 
 def needed_bundles(state: ClusterState) -> list[str]:
-    """Return the bundles of every retained revision of every live job."""
+    """Return the bundles of every retained revision of every live job, and those of schedules."""
     specs = (spec for job in state.jobs.values() if job.is_live for spec in (job.spec, *(p.spec for p in job.past)))
-    return sorted({spec.bundle for spec in specs if spec.bundle is not None})
+    scheduled = (each.spec for each in state.schedules.values())
+    return sorted({spec.bundle for spec in (*specs, *scheduled) if spec.bundle is not None})
 
 
-def copies_required(table: Table) -> int:
+def copies_required(table: Table, leaving: Collection[NodeId] = ()) -> int:
     """Return the number of holders that a submit needs. A node that is down counts until it is declared lost."""
-    members = sum(node.is_member and node.state not in ("left", "lost") for node in table.nodes.values())
+    staying = (node for node in table.nodes.values() if node.id not in leaving)
+    members = sum(node.is_member and node.state not in ("left", "lost") for node in staying)
     return max(1, min(COPIES, members))
 
 

@@ -28,7 +28,7 @@ from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Base, Entry
-from gpulayer.core.usage.meter import HoldChange, hold_changes
+from gpulayer.core.usage.meter import HoldChange, hold_changes, interrupted_holds
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
@@ -139,6 +139,8 @@ class _Pending(Struct, frozen=True):
 
 
 def _outputs(before: ClusterState, applied: Applied) -> list[Event | HoldChange]:
+    if applied.events and (event := applied.events[0]).kind == "clock.jumped":
+        return [event, *interrupted_holds(applied.state, max(before.time_utc, float(dict(event.data)["since_utc"])))]
     return [*applied.events, *hold_changes(before, applied.state)]
 
 

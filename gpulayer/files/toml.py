@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
+from itertools import takewhile
+from operator import eq
 from typing import Any, NamedTuple
 
 from gpulayer.files.text import read_text
@@ -84,3 +86,26 @@ def scalar_text(value: object, what: str) -> str:
     if not isinstance(value, str | int | float):
         raise InvalidRequest(f"{what} is not a string or a number", hint="put the value in quotes")
     return str(value)
+
+
+_KEY = r"""(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"""
+_DOTTED = rf"{_KEY}(?:[ \t]*\.[ \t]*{_KEY})*"
+# A header or a key at the start of a line; or a string or a comment, whose content is then skipped.
+_TOKEN = re.compile(
+    rf"^[ \t]*(?:\[\[?[ \t]*(?P<table>{_DOTTED})[ \t]*\]\]?[ \t]*(?=#|\r?$)|(?P<key>{_DOTTED})[ \t]*=)"
+    r'''|"""(?:[^\\]|\\[\s\S])*?"""+|'{3}[\s\S]*?'{3,}|"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|#.*''',
+    re.MULTILINE,
+)
+
+
+def line_of(text: str, path: Sequence[str]) -> int:
+    """Return the first line of a valid file that defines as much of a key's path as any. - and _ are alike."""
+    table, best, wanted = list[str](), (0, 0), [each.replace("-", "_") for each in path]
+    for token in _TOKEN.finditer(text):
+        if (written := token["table"] or token["key"]) is not None:
+            parts = [each.strip("\"'").replace("-", "_") for each in re.findall(_KEY, written)]
+            table = parts if token["table"] else table
+            found = parts if token["table"] else table + parts
+            if (common := sum(takewhile(bool, map(eq, found, wanted)))) > best[0]:
+                best = common, token.start()
+    return text.count("\n", 0, best[1]) + 1

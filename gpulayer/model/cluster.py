@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from operator import attrgetter
 from typing import ClassVar, Literal
@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import force_setattr
 
 from gpulayer.model import ranges
+from gpulayer.model.applied_set import SetMember
 from gpulayer.model.autoscaling import Autoscaling, StartFailure
 from gpulayer.model.batch import PARALLELISM_MAX
 from gpulayer.model.ids import JobId, NodeId, ReplicaId, TokenId
@@ -22,12 +23,14 @@ from gpulayer.model.job_table import JobTable
 from gpulayer.model.keys import KeyRules
 from gpulayer.model.model_route import ModelRoute
 from gpulayer.model.node import Node
+from gpulayer.model.notification import Destination, Outbox
 from gpulayer.model.owners import token_owner
 from gpulayer.model.policy import ClusterPolicy, PastUse
 from gpulayer.model.replica import Assignment, DeviceShare, Outcome, Reason, Saved
+from gpulayer.model.schedule import Schedule
 from gpulayer.model.secret import Secret
 from gpulayer.model.token_counts import TokenLedger
-from gpulayer.model.trust import Authority, JoinToken, KeyRing
+from gpulayer.model.trust import Authority, CaRotation, JoinToken, KeyRing
 
 Role = Literal["admin", "submit", "read", "user", "invoke"]
 ROLES: tuple[str, ...] = ("admin", "submit", "read", "user", "invoke")
@@ -260,6 +263,8 @@ class Job(Struct, frozen=True, kw_only=True):
     """The latest replicas that yielded or moved for this job, as NAME.N."""
     moved_at_utc: float = 0.0
     """When one of its replicas last began to move for another job."""
+    begin_utc: float = 0.0
+    """If set, it stays out of the queue until the leader has seen this time."""
 
     def position(self, index: int) -> int:
         """Return where the replica with this index is, or belongs, in `replicas`."""
@@ -445,7 +450,7 @@ class Job(Struct, frozen=True, kw_only=True):
 
     def waiting_replicas(self) -> list[int]:
         """Return the indexes of the replicas that need a placement and are not blocked."""
-        if self.stopping is not None or self.awaited:
+        if self.stopping is not None or self.awaited or self.begin_utc:
             return []
         if self.spec.has_groups:
             heads = (each for each in self.wanted if each.outcome is None and not each.retry_at_utc)
@@ -539,6 +544,14 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By owner: the GPU time of the instances that have ended."""
     routes: Mapping[str, ModelRoute] = {}
     token_ledger: TokenLedger = msgspec.field(default_factory=TokenLedger)
+    schedules: Mapping[str, Schedule] = {}
+    """By `Schedule.key`."""
+    destinations: Mapping[str, Destination] = {}
+    outboxes: Mapping[str, Outbox] = {}
+    """By destination."""
+    sets: Mapping[str, Mapping[str, SetMember]] = {}
+    """By the name of the set, then by the object's place in its files, such as `services.web`."""
+    ca_rotation: CaRotation | None = None
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:
@@ -549,9 +562,23 @@ class ClusterState(Struct, frozen=True, kw_only=True):
         """`jobs`, with its indexes. Older versions of msgspec skip `__post_init__` in `replace`."""
         return self.jobs if type(self.jobs) is JobTable else JobTable(self.jobs)
 
+    @property
+    def trusted_pems(self) -> tuple[str, ...]:
+        """The certificates of the CAs that nodes trust. The first one issues."""
+        return tuple(
+            each.certificate_pem for each in (self.authority, self.ca_rotation and self.ca_rotation.other) if each
+        )
+
+    def live_jobs(self) -> Iterator[Job]:
+        return (self.jobs[id] for ids in self.job_table.live_names.values() for id in ids)
+
+    def live_jobs_named(self, name: str) -> list[Job]:
+        return [self.jobs[id] for id in self.job_table.live_names.get(name, ())]
+
     def live_job_named(self, name: str) -> Job | None:
-        id = self.job_table.live_names.get(name)
-        return None if id is None else self.jobs[id]
+        """Return the job that everybody knows by this name: the only one, or the exposed one."""
+        named = self.live_jobs_named(name)
+        return named[0] if len(named) == 1 else next((job for job in named if job.spec.is_exposed), None)
 
     def instances(self) -> list[Assignment]:
         """Return every instance that holds resources."""

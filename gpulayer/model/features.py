@@ -204,6 +204,35 @@ FEATURES: tuple[Feature, ...] = (
         formats=("JobSpec.has_groups", "StopGroup", "MakeRoom.more", "ReplicaRecord.ranks"),
     ),
     Feature(level=2, name="gangs within one label", formats=("JobSpec.same",)),
+    Feature(
+        level=2,
+        name="limits for owners",
+        formats=("SetOwnerLimits", "ClusterPolicy.limits", "Assignment.sandbox_mib_max"),
+    ),
+    Feature(level=2, name="deferred jobs", formats=("SubmitJob.begin_utc", "Job.begin_utc", "BeginJob")),
+    Feature(
+        level=2,
+        name="schedules",
+        formats=("ClusterState.schedules", "SetSchedule", "RemoveSchedule", "TimeSchedule", "RunSchedule"),
+    ),
+    Feature(
+        level=2,
+        name="notifications",
+        formats=(
+            *("ClusterState.destinations", "ClusterState.outboxes", "JobSpec.notify"),
+            *("SetDestination", "RemoveDestination", "Announce", "NoticesDelivered"),
+        ),
+    ),
+    Feature(level=2, name="applying files", formats=("ClusterState.sets", "RecordSet")),
+    Feature(
+        level=2,
+        name="rotating the CA",
+        formats=(
+            *("ClusterState.ca_rotation", "Authority.secrets_key", "RotateAuthority", "AdvanceAuthority"),
+            *("TrustGiven", "TrustHeld"),
+        ),
+    ),
+    Feature(level=2, name="skipping a jump of the clock", formats=("SkipTime",)),
     # Add new features above this line.
 )
 

@@ -28,7 +28,7 @@ from gpulayer.model.check import HealthCheck
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.exposure import validate_exposure
 from gpulayer.model.gateway import DRAIN_SECONDS, HOLD_SECONDS, Policy
-from gpulayer.model.ids import checked_name, name_from_command
+from gpulayer.model.ids import NAME_PATTERN, checked_name, name_from_command
 from gpulayer.model.image import (
     READ_ONLY,
     VARIABLE_PATTERN,
@@ -289,7 +289,11 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     name: Annotated[
         str,
         option(
-            "name", "Unique among live jobs.", nullable=True, updatable=False, default_text="derived from the command"
+            "name",
+            "Unique among your live jobs.",
+            nullable=True,
+            updatable=False,
+            default_text="derived from the command",
         ),
     ]
     argv: Annotated[
@@ -903,6 +907,18 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             added=True,
         ),
     ] = False
+    notify: Annotated[
+        str | None,
+        option(
+            "text",
+            "Tell this destination when the job ends, is crash-looping or is rolled back.",
+            group="policy",
+            pattern=NAME_PATTERN.pattern,
+            example="team-chat",
+            in_place=True,
+            added=True,
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         checked_name(self.name)

@@ -34,7 +34,8 @@ class JobTable(SharedMap[JobId, Job]):
 
     def __init__(self, jobs: Mapping[JobId, Job] | None = None) -> None:
         super().__init__(jobs)
-        self.live_names: SharedMap[str, JobId] = SharedMap()
+        self.live_names: SharedMap[str, tuple[JobId, ...]] = SharedMap()
+        """Several owners may use one name."""
         self.active: SharedMap[JobId, Job] = SharedMap()
         self._suffixes: SharedMap[str, int] = SharedMap()
         """Bit n is set if a live job is named KEY-n."""
@@ -60,23 +61,22 @@ class JobTable(SharedMap[JobId, Job]):
         return made
 
     def _index(self, changes: Iterable[tuple[Job | None, Job | None]]) -> None:
-        names: dict[str, JobId | None] = {}
+        names: dict[str, tuple[JobId, ...] | None] = {}
         active: dict[JobId, Job | None] = {}
         for old, new in changes:
             was_live, is_live = old is not None and old.is_live, new is not None and new.is_live
-            if old is not None and was_live and not is_live:
-                names.setdefault(old.name, None)
-            elif new is not None and is_live and not was_live:
-                names[new.name] = new.id
+            if was_live != is_live and (job := new or old) is not None:
+                ids = names.get(job.name, self.live_names.get(job.name)) or ()
+                names[job.name] = tuple(sorted({*ids} ^ {job.id})) or None
             if new is not None and is_live and new.is_active:
                 active[new.id] = new
             elif old is not None and old.id in self.active:
                 active[old.id] = None
         suffixes: dict[str, int] = {}
-        for name, id in names.items():
+        for name, ids in names.items():
             stem, _, digits = name.rpartition("-")
             if digits.isdecimal() and digits[0] != "0" and (number := int(digits)) < _SUFFIX_MAX:
                 taken = suffixes.get(stem, self._suffixes.get(stem, 0))
-                suffixes[stem] = taken & ~(1 << number) if id is None else taken | 1 << number
+                suffixes[stem] = taken & ~(1 << number) if ids is None else taken | 1 << number
         self.live_names, self.active = self.live_names.changed(names), self.active.changed(active)
         self._suffixes = self._suffixes.changed({stem: taken or None for stem, taken in suffixes.items()})

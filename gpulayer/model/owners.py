@@ -14,3 +14,8 @@ QUOTA_GPUS_MAX = 1_000_000
 
 def token_owner(token_id: str) -> str:
     return f"token:{token_id}"
+
+
+def share_names(owner: str, other: str) -> bool:
+    """Return whether two owners' jobs compete for names. Only people have names of their own; a script's are global."""
+    return owner == other or not (USER_PATTERN.fullmatch(owner) and USER_PATTERN.fullmatch(other))

@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from typing import Literal, TypeAlias
 
 from msgspec import Struct
+
+from gpulayer.model.owner_limits import EVERYONE, LIFTED
+from gpulayer.model.units import MILLI
+
+Resource: TypeAlias = Literal["cpus_milli", "memory_mib"]
+RESOURCES: tuple[Resource, ...] = ("cpus_milli", "memory_mib")
 
 HALF_LIFE_SECONDS = 7 * 86400.0
 # Past use is counted in integers, so that every node orders the owners alike. One GPU-second still counts.
@@ -16,6 +24,20 @@ class ClusterPolicy(Struct, frozen=True, kw_only=True):
     """After this long, past GPU time counts half in the fair order. At 0 it does not count."""
     idle_timeout_seconds: float = 0.0
     """The default of the job option. 0 means never."""
+    limits: Mapping[str, Mapping[str, float]] = {}
+    """By owner, then by a key of owner_limits.LIMITS."""
+
+    def limit(self, owner: str, key: str) -> float | None:
+        """Return the limit that applies to an owner, if any."""
+        if not self.limits:
+            return None
+        value = self.limits.get(owner, {}).get(key, self.limits.get(EVERYONE, {}).get(key, LIFTED))
+        return None if value == LIFTED else value
+
+    def quota(self, owner: str, resource: Resource) -> int | None:
+        """Return how much an owner's instances may reserve together, in the unit of `Requirements`."""
+        key, scale = ("max_cpus", MILLI) if resource == "cpus_milli" else ("max_memory_mib", 1)
+        return None if (value := self.limit(owner, key)) is None else round(value * scale)
 
 
 class PastUse(Struct, frozen=True, kw_only=True):

@@ -37,6 +37,7 @@ REASON_CODES: tuple[str, ...] = (
     "exit_zero",
     "signal",
     "out_of_memory",
+    "sandbox_full",
     "never_ready",
     "check_pending",
     "check_failed",
@@ -84,6 +85,7 @@ REASON_CODES: tuple[str, ...] = (
     "tasks_failed",
     "gang_restart",
     "dependency",
+    "deferred",
     "dependency_failed",
     "preempted",
     "preempting",
@@ -240,6 +242,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """For the other ranks of a gang with a checkpoint: the sandbox of rank 0, whose files they get too."""
     master_port: int = 0
     """For a batch with GPUs that is no gang: a port for torchrun that no other instance on its node has."""
+    sandbox_mib_max: int = 0
+    """The owner's limit on a sandbox at the time of placement, or 0."""
 
     @property
     def id(self) -> AttemptId:

@@ -17,15 +17,28 @@ JOIN_SECONDS_MAX = 30 * 86400.0
 LEAVE_GRACE_SECONDS = 5.0
 
 Rotation: TypeAlias = Literal["", "installing", "using"]
+CaStep: TypeAlias = Literal["trusting", "issuing", "retiring"]
 
 
 class Authority(WithSecrets, frozen=True, kw_only=True):
-    """The cluster's CA, created once. Its private key is in the log, so only log replicas have it."""
+    """The cluster's CA. Its private key is in the log, so only log replicas have it."""
 
-    secrets: ClassVar = ("private_key_pem",)
+    secrets: ClassVar = ("private_key_pem", "secrets_key")
 
     certificate_pem: str
     private_key_pem: str
+    secrets_key: bytes = b""
+    """The key of the jobs' secrets, which outlasts a rotation. Empty for the first CA, from whose key it is derived."""
+
+
+class CaRotation(Struct, frozen=True, kw_only=True):
+    """The progress of replacing the CA. core/cluster/ca_rotation.py describes the steps."""
+
+    step: CaStep
+    other: Authority | None
+    """The second CA that nodes trust: first the new one, then the old one's certificate, and finally none."""
+    finishes: bool = False
+    """Whether to continue once every node trusts the new CA."""
 
 
 class GossipKey(WithSecrets, frozen=True, kw_only=True):

@@ -88,6 +88,14 @@ def format_duration(seconds: float) -> str:
     return "".join(shown[:2])
 
 
+def format_exact_duration(seconds: float) -> str:
+    """Format a duration so that `parse_duration` returns it unchanged."""
+    short = format_duration(seconds)
+    if parse_duration(short) == seconds:
+        return short
+    return (repr(seconds) if "e" not in repr(seconds) else f"{seconds:.30f}").removesuffix(".0") + "s"
+
+
 def format_time(at_utc: float, *, seen_from_utc: float) -> str:
     """Format a time as `14:02 UTC`, with the date if it is on another day than `seen_from_utc`."""
     days, second = divmod(int(at_utc), 86400)

@@ -141,17 +141,23 @@ class CheckpointUpkeep:
             problems.append(f"{self._restorer.name_of(target)}: {problem}")
         raise _NotCopied("; ".join(problems) or "no other node is available")
 
-    async def _copy_ended(self, id: AttemptId, standing: Standing) -> None:
+    async def _copy_ended(self, name: Name, standing: Standing) -> None:
+        id = name.attempt
         try:
             async with self._slots:
-                tree, torn = await trio.to_thread.run_sync(self._store.open, Name(id))
+                tree, torn = await trio.to_thread.run_sync(self._store.open, name)
                 with closing(tree):
                     tree.entries, doubtful = without_torn(tree.entries, torn)
                     last = standing.checkpoints[-1]
-                    if last.serial and last.attempt == id.attempt and (doubtful or not tree.entries):
+                    if (
+                        not name.serial
+                        and last.serial
+                        and last.attempt == id.attempt
+                        and (doubtful or not tree.entries)
+                    ):
                         await ask_about(self._node, Query((_key(id.replica),), replace(last, is_final=True)))
                     else:
-                        await self._copy(id, tree, standing, is_final=True)
+                        await self._copy(id, tree, standing, is_final=last.is_final or not name.serial)
         except (_NotCopied, GpulayerError, OSError, Changed) as error:
             log.warning("checkpoint.not_copied", attempt=str(id), reason=_why(error))
             await trio.sleep(WARN_AFTER_SECONDS)
@@ -179,11 +185,11 @@ class CheckpointUpkeep:
             if own not in {(each.node, each.attempt, each.serial) for each in standing.needed}:
                 if not (name.serial and standing.needed) or self._store.age_seconds(name) > UNCOMMITTED_SECONDS:
                     await trio.to_thread.run_sync(self._store.remove, name)
-            elif not name.serial and standing.needs_final_copy and standing.targets:
-                is_latest = standing.checkpoints[0].attempt == name.attempt.attempt
-                if is_latest and name.attempt not in self._copying:
+            elif standing.needs_final_copy and standing.targets and (only := standing.sole_place) is not None:
+                is_here = own == (only.node, only.attempt, only.serial)
+                if is_here and name.attempt not in self._copying:
                     self._copying.add(name.attempt)
-                    nursery.start_soon(self._copy_ended, name.attempt, standing)
+                    nursery.start_soon(self._copy_ended, name, standing)
 
 
 def _key(replica: ReplicaId) -> tuple[JobId, int]:

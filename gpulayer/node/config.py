@@ -26,6 +26,8 @@ from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, USER_SOCK
 from gpulayer.model.owners import USER_PATTERN
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.units import MILLI, parse_count, parse_cpus, parse_size
+from gpulayer.node.backup_config import KEYS as BACKUP_KEYS
+from gpulayer.node.backup_config import BackupConfig, backup_config
 from gpulayer.node.config_paths import expand_paths
 from gpulayer.node.gateway.config import KEYS as GATEWAY_KEYS
 from gpulayer.node.gateway.config import GatewayConfig, gateway_config
@@ -106,6 +108,7 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     peer_port: int | None = PEER_PORT
     """The UDP and TCP port for other nodes, on `bind`. 0: any free port. None: no peers."""
     gateway: GatewayConfig = GatewayConfig()
+    backup: BackupConfig | None = None
     seeds: tuple[Seed, ...] = ()
     join_token: JoinTokenText | None = None
     join_token_file: str = ""
@@ -208,6 +211,7 @@ _KNOWN: Mapping[str, Any] = {
     "supervision": {"cgroups": str, "service_ports": str, "run_as": str, "fallback_account": str, "inherit_env": list},
     "storage": {"snapshot_every": int, "free_min": str, "weights_max": str},
     "gateway": GATEWAY_KEYS,
+    "backup": BACKUP_KEYS,
     "containers": CONTAINER_KEYS,
 }
 _TYPE_NAMES = {
@@ -312,6 +316,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         api_port=parse_count(merged.get("api_port", API_PORT), "api_port", least=0, most=65535),
         peer_port=parse_count(merged.get("peer_port", PEER_PORT), "peer_port", least=0, most=65535),
         gateway=gateway_config(table.get("gateway", {}), merged.get("gateway_port")),
+        backup=backup_config(table.get("backup", {})),
         seeds=seeds,
         join_token=_join_token(options, environ, merged.get("join_token_file")),
         join_token_file=str(merged.get("join_token_file") or ""),

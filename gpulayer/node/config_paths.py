@@ -18,6 +18,7 @@ _VARIABLE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})", re.ASCII)
 _PATH_KEYS = {
     "": ("data_dir", "join_token_file", "join_secret_file", "secrets_key_file", "user_socket"),
     "gateway": ("tls_cert", "tls_key"),
+    "backup": ("directory",),
     "containers": ("engine",),
 }
 

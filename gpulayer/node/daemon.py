@@ -40,6 +40,7 @@ from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.member import Run
 from gpulayer.node.activity.collector import SeriesCollector
 from gpulayer.node.activity.monitor import ActivityMonitor
+from gpulayer.node.backup_upkeep import keep_backing_up
 from gpulayer.node.bootstrap import bootstrap, raise_level_if_only_member
 from gpulayer.node.bundle_upkeep import evict_chunks, restore_copies
 from gpulayer.node.checkpoint_upkeep import CheckpointUpkeep
@@ -320,6 +321,8 @@ class Daemon:
                 nursery.start_soon(restore_copies, self.facade)
                 nursery.start_soon(evict_chunks, self.facade)
                 nursery.start_soon(keep_filling_gaps, self.facade)
+                if self._config.backup is not None:
+                    nursery.start_soon(keep_backing_up, self.facade, self._config.backup)
             nursery.start_soon(self._host.own_record.run)
             nursery.start_soon(CheckpointUpkeep(self.facade, self._checkpoints, self._host.supervisor.note).run)
             nursery.start_soon(self.facade.metrics.loop_lag.run)

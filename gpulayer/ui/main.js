@@ -29,7 +29,7 @@ let current = null;
 
 function viewOf([section = "", name, tab], signal) {
   if (section === "") return overviewView();
-  if (section === "jobs") return name ? jobView(name, tab, signal) : jobsView();
+  if (section === "jobs") return name ? jobView(name, tab, signal) : jobsView(signal);
   if (section === "nodes") return name ? nodeView(name, signal) : nodesView();
   if (section === "models") return modelsView(name, signal);
   if (section === "cluster") return clusterView(signal);

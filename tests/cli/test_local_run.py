@@ -832,11 +832,11 @@ def test_a_job_that_filled_the_disk_can_still_be_stopped(host: Host) -> None:
     """The cancellation is written to the disk reserve."""
     host.data_dir.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=90m", "tmpfs", str(host.data_dir)], check=True)
-    # The trap writes to another disk.
+    # The trap writes to another disk. A file in the sandbox would get the job stopped.
     filler = (
         "sh",
         "-c",
-        f"trap 'echo >> {host.home}/asked; exit' TERM; cat /dev/zero > big; echo full; sleep 300 & wait",
+        f"trap 'echo >> {host.home}/asked; exit' TERM; cat /dev/zero > ../../../big; echo full; sleep 300 & wait",
     )
     try:
         command = host.start("--target", "local", "--", *filler)

@@ -160,7 +160,7 @@ def _type(schema: Json) -> str:
     if "enum" in schema or "const" in schema:
         return " or ".join(f"`{json.dumps(value)}`" for value in schema.get("enum") or [schema["const"]])
     if "type" not in schema:
-        return " or ".join(dict.fromkeys(map(_type, schema.get("anyOf") or schema["oneOf"])))
+        return " or ".join(dict.fromkeys(map(_type, schema.get("anyOf") or schema.get("oneOf", ())))) or "any"
     kinds = schema["type"] if isinstance(schema["type"], list) else [schema["type"]]
     return " or ".join(f"array of {_type(schema['items'])}" if kind == "array" else kind for kind in kinds)
 

@@ -198,13 +198,13 @@ def test_a_job_that_fills_the_disk_can_be_cancelled(small_disk: Path, make_daemo
     daemon = make_daemon(config='[storage]\nfree_min = "12MiB"\n')
     daemon.place(small_disk / "data")
     daemon.start()
-    greedy = daemon.submit(["sh", "-c", "cat /dev/zero > big; exec sleep 1000"], name="greedy", port=False)
+    big = small_disk / "big"  # in its sandbox, the file would get the job stopped
+    greedy = daemon.submit(["sh", "-c", f"cat /dev/zero > {big}; exec sleep 1000"], name="greedy", port=False)
     wait_for(lambda: os.statvfs(small_disk).f_bavail == 0, what="the disk fills up")
     assert daemon.request("POST", "/v1/jobs", {"command": ["true"]})[0] == 507
     daemon.cancel(greedy)
     assert daemon.wait_ended(greedy)["state"] == "cancelled"
-    for big in small_disk.glob("data/sandboxes/*/work/big"):
-        big.unlink()
+    big.unlink()
     wait_for(
         lambda: daemon.request("POST", "/v1/jobs", {"command": ["true"]})[0] == 201, what="a submit to succeed again"
     )

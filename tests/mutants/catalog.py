@@ -377,6 +377,22 @@ SERVICES = (
         times_out=True,
     ),
     Mutant(
+        name="a-due-time-runs-twice",
+        file="core/cluster/schedules.py",
+        old="if found.is_paused or command.due_utc != found.next_utc:",
+        new="if found.is_paused:",
+        test="core/leader/test_timetable.py::test_a_due_time_runs_once_when_two_leaders_propose_it",
+        fails_at="(1, [1])",
+    ),
+    Mutant(
+        name="prune-removes-what-it-adopted",
+        file="core/cluster/description.py",
+        old="if member.is_created and (kind",
+        new="if (kind",
+        test="integration/test_apply.py::test_prune_removes_only_what_the_set_has_created",
+        fails_at='["leftovers"]',
+    ),
+    Mutant(
         name="users-get-the-daemons-hub-token",
         file="api/remote/weight_sets.py",
         old='("" if is_user else None)',

@@ -17,6 +17,7 @@ from gpulayer.runtime.process.replica_logs import (
     LogLine,
     LogReader,
     last_lines,
+    newest_end,
     read,
     tail_cursor,
 )
@@ -261,6 +262,19 @@ def test_the_last_lines_are_the_last_of_all_lines(
     with LogReader(log.path, cursor=tail_cursor(log.path, count)) as reader:
         lines = reader.read_available(100_000)
     assert len(lines) >= min(count, len(list(read(log.path))))
+    log.writer.close()
+
+
+def test_a_tail_reads_nothing_that_was_written_while_it_was_being_found(tmp_path: Path) -> None:
+    """Fault O3."""
+    log = Log(tmp_path / "logs", max_bytes=16 * 1024, keep=50)
+    for number in range(2000):
+        log.out(b"%d\n" % number)
+        if number == 999:
+            end = newest_end(log.path)
+    with LogReader(log.path, cursor=tail_cursor(log.path, 5, end=end)) as reader:
+        reader.stop_at(end)
+        assert [line.text for line in reader.read_available(100_000)] == [str(each) for each in range(993, 1000)]
     log.writer.close()
 
 

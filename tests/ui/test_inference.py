@@ -4,6 +4,7 @@ import re
 
 from playwright.sync_api import expect
 
+import gpulayer as gl
 from tests.integration.daemon import wait_for
 from tests.integration.test_inference import ENGINE, ENV
 from tests.integration.traffic import SERVER
@@ -19,8 +20,11 @@ def test_an_owner_chats_makes_a_key_and_opens_a_private_service(make_daemon, pag
     for name in ("llm", "canary", "web"):
         daemon.wait_ready(name)
     daemon.client().set_route("chat", {"llm": 3, "canary": 1})
+    daemon.client().schedule(gl.batch(["true"]), "@yearly")
     with relay(daemon) as served:
         page.goto(served["link"])
+        follow(page, "Jobs")
+        expect(region(page, "Schedules")).to_contain_text("@yearly UTC")
         follow(page, "Models")
         expect(region(page, "Routes")).to_contain_text("25%")
 

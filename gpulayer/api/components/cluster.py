@@ -96,6 +96,14 @@ class Cluster(Protocol):
         """Return the current value of an owner's secret, or None if there is none. Raises Refused."""
         ...
 
+    def delivery_problem(self, destination: str) -> str:
+        """Return why the leader's last notification of a destination failed, or an empty string."""
+        ...
+
+    def rotation_waits_for(self) -> list[NodeId]:
+        """On the leader: return the nodes that have not completed the current step of the CA's rotation."""
+        ...
+
     def has_vote(self, node: NodeId) -> bool:
         """Return whether a node is a voter according to this node's log."""
         ...

@@ -23,6 +23,8 @@ _PATH_PARAMETERS: dict[str, Json] = {
     "job": {"description": f"{_PREFIX}. JOB.2 selects a replica.", "pattern": r"^[a-z0-9-]+(?:\.[0-9]{1,6})?$"},
     "digest": {"description": "A SHA-256 digest.", "pattern": "^[0-9a-f]{64}$", "minLength": 64, "maxLength": 64},
     "secret": {"description": "The name of a secret.", "pattern": f"^{SECRET_NAME_PATTERN}$"},
+    "schedule": {"description": "The name of a schedule.", "pattern": r"^[a-z0-9-]+$"},
+    "destination": {"description": "The name of a destination.", "pattern": r"^[a-z0-9-]{1,63}$"},
     "node": {"description": f"{_PREFIX}.", "pattern": r"^[a-z0-9-]+$"},
 }
 _STALE = {

@@ -111,9 +111,19 @@ class FileLog:
     is_behind = False
     """Local lines need no fetching."""
 
-    def __init__(self, directory: Path, *, since_utc: float | None, run: int | None, cursor: Cursor | None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        since_utc: float | None,
+        run: int | None,
+        cursor: Cursor | None,
+        end: tuple[int, int] | None = None,
+    ) -> None:
         self._directory = directory
         self._reader = LogReader(directory, since_utc=since_utc, run=run, cursor=cursor)
+        if end is not None:
+            self._reader.stop_at(end)
         self._size = self._seen = (0, -1)
         """The newest segment and its size: before the current read, and when the log was last read to its end."""
 
@@ -232,15 +242,16 @@ class LogMerge:
                 self._drop(copy)
 
     def _add(self, wanted: SelectedLog, tail: int | None) -> _Reading:
-        cursor = self._places.get(wanted.copy)
+        cursor, end = self._places.get(wanted.copy), None
         if isinstance(wanted.where, RemoteLog):
             wanted.where.begin(since_utc=self._since_utc, run=wanted.run, cursor=cursor, tail=tail)
             log: Log = wanted.where
         else:
             if cursor is None and tail is not None:
-                cursor = tail_cursor(wanted.where, tail, wanted.run)
-            log = FileLog(wanted.where, since_utc=self._since_utc, run=wanted.run, cursor=cursor)
-        if self._is_until_now:
+                end = newest_end(wanted.where) if self._is_until_now else None
+                cursor = tail_cursor(wanted.where, tail, wanted.run, end)
+            log = FileLog(wanted.where, since_utc=self._since_utc, run=wanted.run, cursor=cursor, end=end)
+        if self._is_until_now and end is None:
             log.stop_at_present_end()
         reading = self._reading[wanted.copy] = _Reading(wanted, log, cursor or Cursor(0, 0, 0))
         self._note_place(wanted.copy, reading.before)

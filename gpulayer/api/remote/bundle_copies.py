@@ -10,7 +10,7 @@ import trio
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_node
-from gpulayer.core.bundle_holders import copies_required, ranked_nodes
+from gpulayer.core.bundle_holders import COPIES, copies_required, ranked_nodes
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.wire.peer.messages import RequestHead
@@ -86,18 +86,20 @@ async def _search(candidates: list[NodeId], confirms: Callable[[NodeId], Awaitab
     return holders
 
 
-async def replicate(node: NodeFacade, digest: str, holders: Collection[NodeId]) -> bool:
+async def replicate(
+    node: NodeFacade, digest: str, holders: Collection[NodeId], leaving: Collection[NodeId] = ()
+) -> bool:
     """Have one more node fetch the bundle if `holders` are too few. Returns False while that is in progress.
 
-    Raises Refused if no other node can take it.
+    The `leaving` nodes neither count nor take it. Raises Refused if no other node can.
     """
     table = node.peers.table()
-    if len(holders) >= copies_required(table):
+    if len({*holders}.difference(leaving)) >= copies_required(table, leaving):
         return True
     problems = []
     with trio.move_on_after(SEARCH_SECONDS_MAX):
         for candidate in ranked_nodes(table, digest):
-            if candidate not in holders:
+            if candidate not in holders and candidate not in leaving:
                 try:
                     return await _is_held(node, candidate, digest, fetch=True)
                 except GpulayerError as error:
@@ -107,6 +109,19 @@ async def replicate(node: NodeFacade, digest: str, holders: Collection[NodeId]) 
         hint="see gpulayer node list; start or fix another node, or remove nodes that are permanently gone",
         code="bundle_not_stored",
     )
+
+
+async def is_handed_over(node: NodeFacade, digest: str, holder: NodeId, leaving: Collection[NodeId]) -> bool:
+    """Have a bundle copied from a node that leaves. Raises Refused if no node that stays has it, or can take it."""
+    if not await _is_held(node, holder, digest, fetch=False):
+        return True
+    holders = await find_holders(node, digest, COPIES + len(leaving))
+    try:
+        return await replicate(node, digest, holders, leaving)
+    except Refused:
+        if holders.issubset(leaving):
+            raise
+        return True
 
 
 async def require_stored(node: NodeFacade, digest: str, *, copies: int | None = None) -> None:

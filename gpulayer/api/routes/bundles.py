@@ -46,6 +46,8 @@ async def store_bundle(request: Request) -> BundleJson:
             # Serving the other node may have revealed corrupt chunks here.
             await node.bundles.in_thread(node.bundles.store.verify, digest)
             if not (missing := await node.bundles.missing(digest)):
+                if digest in needed_bundles(node.cluster.state):  # a repair: the leader adds a copy when it can
+                    return {"missing": [], "durable": True}
                 raise
     return {"missing": missing[:MISSING_LISTED_MAX], "durable": False}
 

@@ -37,6 +37,7 @@ class Standing(Struct, frozen=True):
     needed: tuple[Saved, ...] = ()
     needs_final_copy: bool = False
     targets: tuple[NodeId, ...] = ()
+    sole_place: Saved | None = None
 
 
 async def ask_about(node: NodeFacade, query: Query) -> list[Standing]:
@@ -75,4 +76,10 @@ def _standing(state: ClusterState, id: JobId, index: int, alive: set[NodeId]) ->
     is_final = checkpoints.needs_final_copy(state, job, replica)
     is_copied = is_final or job.spec.checkpoint_every_seconds is not None
     targets = [each for each in checkpoints.targets(state, job, replica) if each in alive] if is_copied else []
-    return Standing(replica.checkpoints, tuple(needed), is_final, tuple(targets[:TARGETS_MAX]))
+    return Standing(
+        replica.checkpoints,
+        tuple(needed),
+        is_final,
+        tuple(targets[:TARGETS_MAX]),
+        checkpoints.sole_place(state, job, replica),
+    )

@@ -2,9 +2,10 @@
 
 import json
 from secrets import token_bytes
-from typing import cast
+from typing import Annotated, cast
 
 import trio
+from msgspec import Struct
 from starlette.requests import Request
 
 from gpulayer.api.components.cluster import LogStatus
@@ -12,14 +13,17 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, node_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
-from gpulayer.core.cluster.commands import InstallKey, RetireKey
+from gpulayer.core.cluster.ca_rotation import has_removed_member
+from gpulayer.core.cluster.commands import InstallKey, RetireKey, RotateAuthority
 from gpulayer.model.cluster import ClusterState
-from gpulayer.model.errors import GpulayerError
+from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.runtime.pki import x509
+from gpulayer.runtime.pki.secret_keys import with_secrets_key
 from gpulayer.wire.api.nodes import versions_to_json
-from gpulayer.wire.api.responses.cluster import ClusterJson, KeysJson, LogMemberState, LogState
+from gpulayer.wire.api.responses.cluster import CaRotationJson, ClusterJson, KeysJson, LogMemberState, LogState
+from gpulayer.wire.api.schema import doc
 from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/cluster"
@@ -40,9 +44,11 @@ async def cluster(request: Request) -> ClusterJson:
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
                 from_leader = json.loads(await ask_leader(node, head))
-            # A leader of release 0.1.0 reports neither key.
+            # An older leader lacks these keys.
             return cast(
-                ClusterJson, {"feature_level": 0, "versions": versions_to_json(node.peers.table())} | from_leader
+                ClusterJson,
+                {"feature_level": 0, "ca_rotation": None, "versions": versions_to_json(node.peers.table())}
+                | from_leader,
             )
         except trio.TooSlowError:
             unknown = why_no_answer(node.peers.table(), LEADER_SECONDS_MAX)
@@ -71,6 +77,7 @@ def _document(node: NodeFacade, unknown: str | None) -> ClusterJson:
         "log": _log(node, log),
         "authority": x509.pin(state.authority.certificate_pem) if state.authority is not None else None,
         "keys": _keys(state),
+        "ca_rotation": _ca_rotation(node),
         "log_unknown": unknown,
     }
 
@@ -137,6 +144,38 @@ async def rotate_keys(request: Request) -> KeysJson:
             await node.cluster.propose(RetireKey(key_id=old.id))
     await node.cluster.propose(InstallKey(key=x509.new_gossip_key(token_bytes(32))))
     return _keys(node.cluster.state)
+
+
+class RotateCaBody(Struct, frozen=True):
+    finish: Annotated[bool, doc("Also switch to the new CA, and retire the old one.")] = False
+
+
+@operation("POST", "/v1/cluster/rotate-ca", role="admin", status=202, errors=(409, 507))
+async def rotate_ca(request: Request, body: RotateCaBody) -> CaRotationJson:
+    """Create a new certificate authority, which every node then also trusts, or continue the rotation in progress."""
+    node = node_of(request)
+    state = node.cluster.state
+    if state.authority is None:
+        raise Refused("this node has no certificate authority", hint="start it with gpulayer up")
+    if state.ca_rotation is None and has_removed_member(state):
+        raise Refused("a removed node still receives the log", hint="wait until gpulayer cluster status omits it")
+    new = with_secrets_key(x509.new_authority(state.cluster_id, number=state.index), state.authority)
+    await node.cluster.propose(RotateAuthority(authority=new, finishes=body.finish))
+    if (found := _ca_rotation(node)) is None:
+        raise Refused("the rotation has just ended", hint="see gpulayer cluster status")
+    return found
+
+
+def _ca_rotation(node: NodeFacade) -> CaRotationJson | None:
+    state = node.cluster.state
+    if (rotation := state.ca_rotation) is None:
+        return None
+    return {
+        "step": rotation.step,
+        "finishes": rotation.finishes,
+        "new_authority": x509.pin(state.trusted_pems[1 if rotation.step == "trusting" else 0]),
+        "waiting_for": sorted(state.nodes[each].name for each in node.cluster.rotation_waits_for()),
+    }
 
 
 def _keys(state: ClusterState) -> KeysJson:

@@ -120,7 +120,7 @@ def _read(asked: _LogRequest, lines_max: int, chars_max: int) -> Json:
     if asked.seen == size:
         return {"is_at_end": True, "seen": size, "until": asked.until, "lines": None, "begun": None}
     until = asked.until or (size if asked.is_until_now else None)
-    reader = _reader_for(asked)
+    reader = _reader_for(asked, until)
     try:
         if until is not None:
             reader.stop_at(until)
@@ -137,14 +137,14 @@ def _read(asked: _LogRequest, lines_max: int, chars_max: int) -> Json:
     return answer | {"seen": size if answer["is_at_end"] else None, "until": until}
 
 
-def _reader_for(asked: _LogRequest) -> LogReader:
+def _reader_for(asked: _LogRequest, until: tuple[int, int] | None) -> LogReader:
     after = asked.after
     if after is not None:
         kept = _readers.take(ReaderPosition(str(asked.directory), asked.run, asked.since_utc, after))
         if kept is not None:
             return kept
     elif asked.tail is not None:
-        after = tail_cursor(asked.directory, asked.tail, asked.run)
+        after = tail_cursor(asked.directory, asked.tail, asked.run, until)
     return LogReader(asked.directory, since_utc=asked.since_utc, run=asked.run, cursor=after)
 
 

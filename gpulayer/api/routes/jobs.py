@@ -33,10 +33,11 @@ from gpulayer.api.remote.weight_sets import with_pinned_weights
 from gpulayer.api.routes.explain import dry_run, resolved
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
-from gpulayer.core.cluster.applied import name_in_use
+from gpulayer.core.cluster.applied import Rejected, error_of, name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
 from gpulayer.core.cluster.exposure import check_relayed_port
+from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.job_status import JobView, ReplicaView
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
@@ -50,6 +51,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.owners import OWNER_PATTERN
 from gpulayer.model.replica import Reason
+from gpulayer.wire.api.description import Utc
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.job_spec import IDEMPOTENCY_KEY, checked_idempotency_key, parse_submit, spec_to_json
 from gpulayer.wire.api.jobs import (
@@ -90,6 +92,7 @@ _Index: TypeAlias = Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX - 1)]
 
 class _SubmitQuery(Struct, frozen=True):
     dry_run: Annotated[bool, doc("Report the placement without submitting.")] = False
+    begin_utc: Annotated[Utc, doc("Keep the job out of the queue until this time.")] = 0.0
 
 
 _KEY = {
@@ -169,11 +172,14 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
         spec = resolved(node.cluster.state, spec, caller.name)
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if query.dry_run:
-        in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec.name)
+        in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec.name, caller.name)
         if in_use is not None:
             raise Refused(in_use.message, hint=in_use.hint, code=in_use.code)
         require_level(node, spec, node.cluster.state.feature_level)
         require_secrets(node, caller.name, spec)
+        if isinstance(allowed := admitted(node.cluster.state, caller.name, spec), Rejected):
+            raise error_of(allowed)
+        spec = allowed
         local = [each for each in spec.requirements.weights if each.startswith("file://")]
         return dry_run(node, await with_pinned_weights(node, spec, caller.name, local), caller.name)
     await check_bundle(request, spec)
@@ -186,6 +192,7 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
         idempotency_key=key,
         request_digest=asked.digest if key else "",
         owner=caller.name,
+        begin_utc=query.begin_utc,
     )
     document = await commit_job(node, command)
     return json_response(document, 200 if document["replayed"] else 201, {"Location": f"/v1/jobs/{document['id']}"})

@@ -19,10 +19,12 @@ from gpulayer.api.http.ndjson import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.remote.bundle_copies import is_handed_over
+from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.core.cluster import checkpoints
-from gpulayer.core.cluster.commands import RemoveNode, StopJob
+from gpulayer.core.cluster.commands import DrainNode, RemoveNode, StopJob
 from gpulayer.model.cluster import ClusterState, Job, Replica
-from gpulayer.model.errors import NotFound, Refused, Unreachable
+from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Reason
@@ -58,6 +60,7 @@ _LINES = [
     _line("stopping", left={"type": "integer", "minimum": 0, "description": "Replicas that have not ended yet."}),
     _line("left"),
     _line("left", warning={"type": "string", "description": "What remains to be done manually."}),
+    _line("stopping", left={"const": 0}, copying={"type": "string", "description": "What another node is copying."}),
 ]
 _Left: TypeAlias = Annotated[Json, Meta(title="Left", extra_json_schema={"anyOf": _LINES})]
 
@@ -150,7 +153,7 @@ async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncG
     progress, step = _Progress(), first
     last_seen_at = trio.current_time()
     while step["state"] != "left":
-        yield progress.items(step["left"])
+        yield progress.items(step["left"], step.get("copying", ""))
         if not _has_others(node):
             _check_may_stop(_live(node.cluster.state), stop_all)
             async for items in _leave_alone(node):
@@ -177,7 +180,7 @@ async def _step(node: NodeFacade, stop_all: bool) -> Json:
     If all nodes leave at once, the last leader has no successor and waits until the others have gone.
     """
     if node.cluster.leads:
-        live = _live_on(node.cluster.state, node.node_id)
+        live = _live_on(node.cluster.state, node.node_id, stop_all)
         _check_may_stop(live, stop_all, node.cluster.state.nodes[node.node_id])
         if not await _transfer_leadership(node):
             with trio.move_on_after(WAIT_SECONDS):
@@ -222,16 +225,18 @@ async def peer_leave(request: Request, body: _StepBody) -> Json:
     if leaving not in node.cluster.state.nodes:
         return {"state": "left", "left": 0}
     known = node.cluster.state.nodes[leaving]
-    _check_may_stop(_live_on(node.cluster.state, leaving), stop_all, known)
+    _check_may_stop(_live_on(node.cluster.state, leaving, stop_all), stop_all, known)
     node.placeable.keep_empty(leaving, KEPT_EMPTY_SECONDS)
-    await _stop(node, _live_on(node.cluster.state, leaving))
+    await _stop(node, _live_on(node.cluster.state, leaving, stop_all))
     with trio.move_on_after(WAIT_SECONDS):
         while node.cluster.state.assignments(leaving) or node.cluster.has_vote(leaving):
-            seen, live = node.changes.version, _live_on(node.cluster.state, leaving)
+            seen, live = node.changes.version, _live_on(node.cluster.state, leaving, stop_all)
             _check_may_stop(live, stop_all, known)  # a plan may have been in flight
             await _stop(node, live)
             await node.changes.wait(seen)
     left = len(node.cluster.state.assignments(leaving))
+    if not left and (waits := await _uncopied(node, leaving, stop_all)):
+        return {"state": "stopping", "left": 0, "copying": waits}
     if not left and not node.cluster.has_vote(leaving):
         # Another node has taken over its vote, so departed nodes never count towards the quorum.
         with suppress(NotFound):
@@ -240,17 +245,37 @@ async def peer_leave(request: Request, body: _StepBody) -> Json:
     return {"state": "stopping", "left": left}
 
 
+async def _uncopied(node: NodeFacade, leaving: NodeId, stop_all: bool) -> str:
+    """Have the node's checkpoints and bundles copied, and return what is still to be done."""
+    state, gone = node.cluster.state, {leaving, *node.placeable.leaving()}
+    if saved := next(checkpoints.left_on(state, leaving), None):
+        if "draining" not in state.nodes[leaving].marks:
+            await node.cluster.propose(DrainNode(node=leaving))
+        await trio.sleep(WAIT_SECONDS / 2)
+        return f"the checkpoint of {saved[0].name}"
+    for digest in needed_bundles(state) if state.nodes.keys() - gone else ():
+        try:
+            if not await is_handed_over(node, digest, leaving, gone):
+                return f"bundle {digest[:12]}"
+        except GpulayerError as error:
+            if not stop_all:
+                problem = f"bundle {digest[:12]} may be only on {state.nodes[leaving].name}: {error.message}"
+                raise Refused(problem, hint="start or fix another node, or add --stop-all to leave anyway") from None
+        node.placeable.keep_empty(leaving, KEPT_EMPTY_SECONDS)
+    return ""
+
+
 class _Progress:
     """Reports each count of remaining replicas once, and keepalives in between."""
 
     def __init__(self) -> None:
-        self._last = -1
+        self._last = -1, ""
 
-    def items(self, left: int) -> Sequence[Item]:
-        if left == self._last:
+    def items(self, left: int, copying: str = "") -> Sequence[Item]:
+        if (left, copying) == self._last:
             return KEEPALIVE
-        self._last = left
-        return [Item.of({"state": "stopping", "left": left})]
+        self._last = left, copying
+        return [Item.of({"state": "stopping", "left": left, **({"copying": copying} if copying else {})})]
 
 
 def _check_may_stop(live: list[Job], stop_all: bool, leaving: Node | None = None) -> None:
@@ -295,9 +320,13 @@ def _live(state: ClusterState) -> list[Job]:
     return [job for job in state.jobs.values() if job.is_live]
 
 
-def _live_on(state: ClusterState, node: NodeId) -> list[Job]:
-    """Return the jobs that hold resources on the node, or whose checkpoint is only there."""
-    saved = {job.id for job, _ in checkpoints.left_on(state, node)}
+def _live_on(state: ClusterState, node: NodeId, stop_all: bool) -> list[Job]:
+    """Return the jobs that hold resources on the node, or whose checkpoint is only there and will not be copied."""
+    saved = {
+        job.id
+        for job, each in checkpoints.left_on(state, node)
+        if stop_all or not checkpoints.targets(state, job, each)
+    }
     return [job for job in _live(state) if job.id in saved or any(_is_on(replica, node) for replica in job.replicas)]
 
 

@@ -19,22 +19,11 @@ from gpulayer.core.cluster.model_routes import names_in, resolver_of
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId
-from gpulayer.model.model_route import TARGETS_MAX, WEIGHT_MAX, ModelRoute, Resolver
+from gpulayer.model.model_route import Resolver
+from gpulayer.wire.api.description import RouteBody
 from gpulayer.wire.api.limits import ModelName
-from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.inference import RecentTraffic, RouteJson, RoutesJson
 from gpulayer.wire.api.schema import doc
-
-
-class TargetBody(Struct, frozen=True):
-    name: Annotated[ModelName, doc("A route, a served model, or a service that has models.")]
-    weight: Annotated[int, Meta(ge=0, le=WEIGHT_MAX), hint("use a whole number from 0 on, such as a percentage")] = 1
-
-
-class RouteBody(Struct, frozen=True):
-    name: Annotated[ModelName, doc("The model that clients ask for.")]
-    targets: Annotated[tuple[TargetBody, ...], Meta(min_length=1, max_length=TARGETS_MAX)]
-    fallbacks: Annotated[tuple[ModelName, ...], Meta(min_length=0, max_length=TARGETS_MAX)] = ()
 
 
 class _ListQuery(Struct, frozen=True):
@@ -70,8 +59,7 @@ async def routes(request: Request, query: _ListQuery) -> RoutesJson:
 @operation("POST", "/v1/routes", role="admin", errors=(404, 409, 507))
 async def set_route(request: Request, body: RouteBody) -> RouteJson:
     """Create or replace a route. Requests follow it at once."""
-    cluster, targets = node_of(request).cluster, tuple((each.name, each.weight) for each in body.targets)
-    route = ModelRoute(name=body.name, targets=targets, fallbacks=body.fallbacks)
+    cluster, route = node_of(request).cluster, body.route
     await cluster.propose(SetRoute(route=route))
     state = replace(cluster.state, routes={**cluster.state.routes, route.name: route})  # it may be gone already
     return _document(state, resolver_of(state), route.name, {})

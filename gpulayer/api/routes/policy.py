@@ -1,15 +1,18 @@
 """Show and change the cluster's policy."""
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
-from gpulayer.core.cluster.commands import SetPolicy
+from gpulayer.core.cluster.commands import SetOwnerLimits, SetPolicy
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.owner_limits import EVERYONE, LIMITS
 from gpulayer.model.policy import ClusterPolicy
 from gpulayer.model.units import DURATION_MAX
+from gpulayer.wire.api.description import Owner, limits_from_json, limits_to_json
 from gpulayer.wire.api.responses.access import PolicyJson
 from gpulayer.wire.api.schema import doc
 
@@ -21,6 +24,10 @@ class PolicyBody(Struct, frozen=True):
         None
     )
     idle_timeout_seconds: Annotated[_Seconds | None, doc("The default idle timeout of jobs. 0: none.")] = None
+    limits: Annotated[
+        dict[str, Any] | None, doc(f'Of {", ".join(LIMITS)}. Null removes a limit, and "unlimited" exempts the owner.')
+    ] = None
+    owner: Annotated[Owner | None, doc("Whose `limits` to change. Default: those of everyone.")] = None
 
 
 @operation("GET", "/v1/policy", role="read", users="all")
@@ -31,13 +38,24 @@ async def policy(request: Request) -> PolicyJson:
 
 @operation("POST", "/v1/policy", role="admin", errors=(409, 507))
 async def set_policy(request: Request, body: PolicyBody) -> PolicyJson:
-    """Change the settings that are given. They also apply to the jobs that are running."""
+    """Change the settings that are given. New limits stop nothing that runs."""
     cluster = node_of(request).cluster
-    if body != PolicyBody():
+    is_global = (body.half_life_seconds, body.idle_timeout_seconds) != (None, None)
+    if is_global and body.owner is not None:
+        raise InvalidRequest("the half-life and the idle timeout are the same for all owners", hint="remove the owner")
+    if changes := limits_from_json(body.limits or {}):
+        await cluster.propose(SetOwnerLimits(owner=body.owner or EVERYONE, changes=changes))
+    if is_global:
         change = SetPolicy(half_life_seconds=body.half_life_seconds, idle_timeout_seconds=body.idle_timeout_seconds)
         await cluster.propose(change)
     return _document(cluster.state.policy)
 
 
 def _document(found: ClusterPolicy) -> PolicyJson:
-    return {"half_life_seconds": found.half_life_seconds, "idle_timeout_seconds": found.idle_timeout_seconds}
+    owners = {owner: limits_to_json(each) for owner, each in sorted(found.limits.items())}
+    return {
+        "half_life_seconds": found.half_life_seconds,
+        "idle_timeout_seconds": found.idle_timeout_seconds,
+        "limits": owners.pop(EVERYONE, {}),
+        "owners": owners,
+    }

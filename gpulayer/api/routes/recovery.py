@@ -5,30 +5,38 @@ A node refuses to recover while there is a leader, or while a reachable node has
 
 import json
 import time
+from base64 import b64encode
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
 from typing import Annotated
 
 import trio
 from msgspec import Struct
 from starlette.requests import Request
+from starlette.responses import Response
 
 from gpulayer import __version__
 from gpulayer.api.components.cluster import LogStatus
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.auth import caller_of
-from gpulayer.api.http.operations import operation
+from gpulayer.api.http.ndjson import KEEPALIVE, Item, Stream
+from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.remote.whole_backup import WholeBackup
 from gpulayer.api.routes import cluster
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.wire.api.responses.cluster import RecoveredJson
 from gpulayer.wire.api.schema import doc
 from gpulayer.wire.backup import BackupJson, backup_of
+from gpulayer.wire.backup_archive import BackupPiece
 from gpulayer.wire.peer.messages import RequestHead
 
 # A healthy daemon responds within milliseconds.
 ASKED_SECONDS_MAX = 3.0
 LEADS_SECONDS_MAX = 10.0
+PIECE_BYTES = 96 * 1024
 
 
 class RecoverBody(Struct, frozen=True):
@@ -141,3 +149,22 @@ async def backup(request: Request) -> BackupJson:
     await node.cluster.read()
     state, now = node.cluster.state, time.time()
     return await trio.to_thread.run_sync(lambda: backup_of(state, made_at_utc=now, version=__version__))
+
+
+@operation(
+    "POST", "/v1/cluster/whole-backup", role="admin", responses={200: Content(stream=BackupPiece)}, errors=(507,)
+)
+async def whole_backup(request: Request) -> Response:
+    """Stream a file with the replicated state, the bundles and the usage records."""
+    made = WholeBackup(node_of(request))
+
+    async def items() -> AsyncGenerator[Sequence[Item]]:
+        async with aclosing(made.pieces()) as pieces:
+            async for piece in pieces:
+                for start in range(0, len(piece), PIECE_BYTES):
+                    yield [Item(b'{"data":"%s"}' % b64encode(piece[start : start + PIECE_BYTES]))]
+                if not piece:
+                    yield KEEPALIVE
+        yield [Item.of({"summary": made.summary})]
+
+    return Stream(request, items())

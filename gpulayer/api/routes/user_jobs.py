@@ -48,5 +48,7 @@ async def check_bundle(request: Request, spec: JobSpec) -> None:
 
 
 def _has_used(state: ClusterState, user: str, digest: str) -> bool:
+    if any((each.spec.bundle, each.spec.requirements.user) == (digest, user) for each in state.schedules.values()):
+        return True
     own = (job for job in state.jobs.values() if job.spec.requirements.user == user)
     return any(job.spec.bundle == digest or any(each.spec.bundle == digest for each in job.past) for job in own)

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, pairs, print_json, print_line, print_table, print_wrapped, utc
+from gpulayer.model.errors import GpulayerError
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.node_types import VersionGroup
-    from gpulayer.wire.api.responses.cluster import GossipKey, LogMemberState, LogState
+    from gpulayer.wire.api.responses.cluster import CaRotationJson, GossipKey, LogMemberState, LogState
 
 # All but seven nodes have no log, so only a few are explained.
+_QUIET_SECONDS = 8.0
 OTHERS_MAX = 5
 NAMES_PER_VERSION_MAX = 10
 
@@ -47,6 +50,8 @@ def cluster_status(*, json: Json = False, connection: Connection = LOCAL) -> Non
             print_line("this node has no log; gpulayer node list --json shows the voters")
     if found["authority"] is not None:
         print_line(f"authority {found['authority']}")
+    if rotation := found.get("ca_rotation"):
+        print_wrapped(f"rotation to {rotation['new_authority']}: {_progress(rotation)}", indent="  ", first="")
     for group in found.get("versions", ()):  # a daemon of release 0.1.0 reports none
         print_wrapped(_version_line(group), indent="  ", first="")
     if found["members"]:
@@ -115,3 +120,46 @@ def cluster_rotate_keys(*, json: Json = False, connection: Connection = LOCAL) -
         f"distributing key {newest}, which is used once all live nodes have it; the old key still decrypts for a "
         "day, or until the next rotation. gpulayer cluster status shows the progress"
     )
+
+
+def cluster_rotate_ca(*, finish: bool = False, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Replace the certificate authority without an outage, for example after removing a voter that had its key.
+
+    First run it alone: every node then also trusts a new CA. Give that to the remote clients, and run it again with
+    --finish. It waits for every node, so start or remove those that are down. Ctrl-C does not stop the rotation.
+
+    Parameters
+    ----------
+    finish
+        Switch to the new CA, and retire the old one. Clients that know only the old one stop working.
+    """
+    client, shown = connection.client(), ""
+    rotation: CaRotationJson | None = client.rotate_ca(finish=finish)
+    assert rotation is not None
+    new, since = rotation["new_authority"], time.monotonic()
+    while rotation is not None and (rotation["finishes"] or rotation["waiting_for"]):
+        if (text := _progress(rotation)) != shown and time.monotonic() - since > _QUIET_SECONDS:
+            note(shown := text)
+        time.sleep(0.2)
+        try:
+            found = client.cluster()
+        except GpulayerError as error:
+            if error.code != "wrong_authority":
+                raise
+            note("this login knows only the old CA; the rotation continues, and gpulayer cluster status shows it")
+            break
+        rotation = rotation if found["log_unknown"] else found["ca_rotation"]
+    if json:
+        print_json({"authority": new, "finished": rotation is None})
+    elif rotation is None:
+        note(f"the CA is now {new}; make a new backup, and have remote users log in again")
+    elif not rotation["finishes"]:
+        note(f"every node also trusts {new}; have remote users log in again, and then run this with --finish")
+
+
+def _progress(rotation: CaRotationJson) -> str:
+    if not (names := rotation["waiting_for"]):
+        return "continuing" if rotation["finishes"] else "waiting for gpulayer cluster rotate-ca --finish"
+    what = {"trusting": "trust the new CA", "issuing": "get a new certificate", "retiring": "drop the old CA"}
+    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
+    return f"waiting for {', '.join(names[:5])}{more} to {what[rotation['step']]}"

@@ -5,15 +5,16 @@ from __future__ import annotations
 import math
 import re
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.commands.jobs import check_replica, job_handle, replica_count
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, print_json, reason_sentence
-from gpulayer.client.sync import Job
+from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import UntilEnded, ended
-from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, WaitTimeout
+from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, NotFound, WaitTimeout
 from gpulayer.model.units import counted, format_duration, parse_duration
 
 if TYPE_CHECKING:
@@ -224,7 +225,12 @@ def follow_change(
 
 
 def job_cancel(
-    *job: str, wait: str | None = None, force: bool = False, json: Json = False, connection: Connection = LOCAL
+    *job: str,
+    owner: str | None = None,
+    wait: str | None = None,
+    force: bool = False,
+    json: Json = False,
+    connection: Connection = LOCAL,
 ) -> None:
     """Stop all replicas of one or more jobs permanently.
 
@@ -234,6 +240,8 @@ def job_cancel(
     ----------
     job
         One or more jobs.
+    owner
+        Instead of naming jobs: cancel all live jobs of this owner, and pause their schedules.
     wait
         Wait up to this long, such as 30s, until no process is left. Exits with 124 on a timeout.
     force
@@ -241,13 +249,15 @@ def job_cancel(
     """
     # Validate everything first, so that one bad argument cancels nothing.
     wait_seconds = None if wait is None else parse_duration(wait, "wait")
-    if not job:
+    if job and owner is not None:
+        raise InvalidRequest("--owner cannot be combined with names of jobs", hint="use the id of another owner's job")
+    if not job and owner is None:
         raise InvalidRequest("no job was given", hint="use gpulayer job cancel JOB; gpulayer job list shows the jobs")
     for name in job:
         whole_job(name, "cancel", "to stop only that replica or task: gpulayer job stop")
     client = connection.client()
     try:
-        handles = [client.job(name) for name in job]
+        handles = [client.job(name) for name in job] if owner is None else _of_owner(client, owner)
     except GpulayerError as error:
         if len(job) == 1:
             raise
@@ -270,7 +280,7 @@ def job_cancel(
                 hint = f"the cancellation continues; see gpulayer job status {handle.name}"
                 hint += "" if force else ", or add --force to kill it"
                 failed.insert(0, WaitTimeout(message, hint=hint))
-    if json and (responses or len(job) > 1):
+    if json and (responses or len(job) != 1):
         print_json(next(iter(responses.values())) if len(job) == 1 else list(responses.values()))
     for response in () if json else responses.values():
         note(f"job {response['name']} is {response['state']}")
@@ -278,3 +288,15 @@ def job_cancel(
         note(f"gpulayer: {other.message}")
     if failed:
         raise failed[0]
+
+
+def _of_owner(client: Client, owner: str) -> list[Job]:
+    """Pause an owner's schedules, and return their live jobs, newest first, so that none fails for a dependency."""
+    with suppress(NotFound):  # an older daemon has no schedules
+        for each in client.schedules():
+            if each["owner"] == owner and not each["paused"]:
+                client.pause_schedule(each["name"], owner=owner)
+                note(f"paused the schedule {each['name']}")
+    if not (found := client.jobs(owner=owner)):
+        note(f"{owner} has no live jobs")
+    return [Job(client, each["id"], each["name"]) for each in found]

@@ -87,6 +87,8 @@ def leave_and_wait(client: Client, *, stop_all: bool) -> None:
             if left and left != reported:
                 note(f"stopping: {left} {'replica' if left == 1 else 'replicas'} left")
                 reported = left
+            if copying := progress.get("copying"):
+                note(f"waiting until another node has {copying}")
     except Unreachable:
         # The daemon may exit before it has finished its response.
         if not has_left:

@@ -57,7 +57,7 @@ def login(
     address = _address(url)
     known = _known(address)
     ca_pem = _confirmed_ca(address, fingerprint, known)
-    trust = Trust(cluster="", ca_pem=ca_pem, token=_token(token_file))
+    trust = Trust(cluster="", ca_pem=ca_pem, token=_token(token_file, known, ca_pem))
     made = _tried(address, trust)
     save(made, os.environ)
     note(f"logged in to cluster {made.cluster} at {address}; commands use it unless you run a local daemon")
@@ -127,12 +127,13 @@ def _confirmed_ca(address: Secure, wanted: str | None, known: Login | None) -> s
                 code="wrong_authority",
             )
         return ca_pem
-    if known is not None and logins.fingerprint(known.ca_pem) != found:
+    if known is not None and found not in map(logins.fingerprint, logins.certificates_in(known.ca_pem)):
         raise PermissionDenied(
             f"the CA at {address} has changed: it was {logins.fingerprint(known.ca_pem)} and is {found}",
             hint=(
-                "the connection may be intercepted; if the cluster was recreated, run gpulayer logout "
-                f"{known.cluster} first"
+                "the connection may be intercepted; if the CA was replaced, add the --fingerprint that "
+                f"gpulayer cluster status shows on a node; if the cluster was recreated, run "
+                f"gpulayer logout {known.cluster} first"
             ),
             code="wrong_authority",
         )
@@ -164,15 +165,22 @@ def _user_confirms(address: Secure, found: str) -> bool:
     return sys.stdin.readline().strip().lower() in ("yes", "y")
 
 
-def _token(path: str | None) -> str:
+def _token(path: str | None, known: Login | None, ca_pem: str) -> str:
     if path is not None:
         return _token_in(path)
     if os.environ.get("GPULAYER_TOKEN"):
         return os.environ["GPULAYER_TOKEN"].strip()
+    # A token goes only to a CA with which it was saved.
+    saved = known.token if known is not None and ca_pem.strip() in logins.certificates_in(known.ca_pem) else ""
     if sys.stdin.isatty():
         from getpass import getpass
 
-        return getpass("Token (not shown): ").strip()
+        return (
+            getpass("Token (not shown; empty keeps the saved one): " if saved else "Token (not shown): ").strip()
+            or saved
+        )
+    if saved:
+        return saved
     raise InvalidRequest(
         "a token is needed", hint="use --token-file FILE or GPULAYER_TOKEN; gpulayer token create on a node issues one"
     )
@@ -201,4 +209,5 @@ def _tried(address: Secure, trust: Trust) -> Login:
         raise GpulayerError(f"the server at {address} is not a gpulayer daemon", hint="check the URL")
     nodes = transport.call(cluster_calls.nodes(transport))
     endpoints = dict.fromkeys((*address.endpoints, *endpoints_of(nodes)))
-    return Login(cluster=cluster, endpoints=tuple(endpoints), ca_pem=trust.ca_pem, token=trust.token)
+    ca_pem = transport.call(cluster_calls.ca_pem(transport))  # includes the next CA, if it is being replaced
+    return Login(cluster=cluster, endpoints=tuple(endpoints), ca_pem=ca_pem, token=trust.token)

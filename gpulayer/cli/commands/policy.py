@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.limit_options import KEY_OF_OPTION, limit_of, written_limit
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import print_json, print_line
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.owner_limits import LIMITS
 from gpulayer.model.units import format_duration, parse_duration
 
 if TYPE_CHECKING:
@@ -23,10 +25,20 @@ def policy_set(
     *,
     half_life: str | None = None,
     idle_timeout: str | None = None,
+    max_priority: str | None = None,
+    max_timeout: str | None = None,
+    max_stop_grace: str | None = None,
+    max_cpus: str | None = None,
+    max_memory: str | None = None,
+    max_queued_jobs: str | None = None,
+    max_sandbox: str | None = None,
+    owner: str | None = None,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Change the fair share's half-life, or the default idle timeout.
+    """Change the limits of every owner or of one, the fair share's half-life, or the default idle timeout.
+
+    A limit also takes the value unlimited. With --owner, the value default returns to the limit of everyone.
 
     Parameters
     ----------
@@ -35,12 +47,33 @@ def policy_set(
     idle_timeout
         End jobs whose GPUs have been unused for this long, such as 2h, including those that are running. Services with
         --model or --max-replicas are exempt. 0 turns it off.
+    max_priority
+        The highest priority of a job.
+    max_timeout
+        The longest run time of a batch, such as 48h. A batch without --timeout gets this one.
+    max_stop_grace
+        The longest --stop-grace, and the longest --pre-stop-timeout.
+    max_cpus
+        The CPUs that an owner's jobs reserve together. Further work waits.
+    max_memory
+        The memory that an owner's jobs reserve together, such as 512GiB. Further work waits.
+    max_queued_jobs
+        How many jobs of an owner may wait. A further submit is refused.
+    max_sandbox
+        The disk space of one sandbox, such as 200GiB. A job that uses more is stopped.
+    owner
+        Set the limits of this user only.
     """
-    if half_life is None and idle_timeout is None:
-        raise InvalidRequest("nothing to set", hint="add --half-life or --idle-timeout")
+    values = (max_priority, max_timeout, max_stop_grace, max_cpus, max_memory, max_queued_jobs, max_sandbox)
+    given = zip(KEY_OF_OPTION.items(), values, strict=True)
+    limits = {key: limit_of(option, value) for (option, key), value in given if value is not None}
+    if half_life is None and idle_timeout is None and not limits:
+        raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-cpus")
     changed = connection.client().set_policy(
         half_life_seconds=None if half_life is None else parse_duration(half_life, "--half-life"),
         idle_timeout_seconds=None if idle_timeout is None else parse_duration(idle_timeout, "--idle-timeout"),
+        limits=limits or None,
+        owner=owner,
     )
     _print(changed, json=json)
 
@@ -51,3 +84,10 @@ def _print(policy: PolicyJson, *, json: bool) -> None:
         return
     for name, seconds in (("half-life", policy["half_life_seconds"]), ("idle timeout", policy["idle_timeout_seconds"])):
         print_line(f"{name}: {format_duration(seconds) if seconds else 'off'}")
+    for owner, limits in {
+        "everyone": policy["limits"],
+        **{f"owner {k}": v for k, v in policy["owners"].items()},
+    }.items():
+        if limits:
+            shown = (f"{LIMITS[key].option} {written_limit(key, value)}" for key, value in limits.items())
+            print_line(f"limits of {owner}: {', '.join(shown)}")

@@ -6,8 +6,10 @@ import json as json_format
 import logging
 import os
 import sys
+from base64 import b64decode
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, BinaryIO
 
 from cyclopts import Parameter
 
@@ -18,6 +20,7 @@ from gpulayer.model.errors import InvalidRequest, StorageFailed, Unreachable
 from gpulayer.model.units import counted
 
 if TYPE_CHECKING:
+    from gpulayer.client.sync import Client
     from gpulayer.wire.api.responses.cluster import RecoveredJson
 
 
@@ -106,38 +109,61 @@ def _recover_stopped(path: Path, *, is_confirmed: bool, as_json: bool) -> None:
 
 
 def cluster_backup(
-    file: Annotated[str, Parameter(allow_leading_hyphen=True)], /, *, connection: Connection = LOCAL
+    file: Annotated[str, Parameter(allow_leading_hyphen=True)],
+    /,
+    *,
+    whole: bool = False,
+    connection: Connection = LOCAL,
 ) -> None:
     """Back up the cluster state to a file: jobs, nodes, tokens and keys.
 
-    Sandboxes and logs are not included. The file contains the secrets of the cluster and its jobs, so protect it like a
-    private key.
+    Sandboxes, logs and weights are not included. The file contains the secrets of the cluster and its jobs, so protect
+    it like a private key.
 
     Parameters
     ----------
     file
         The file to create, readable only by you; or - for stdout.
+    whole
+        Also include the bundles and the usage records. The file is then a tar archive.
     """
     if file.startswith("-") and file != "-":
         raise InvalidRequest(f"unknown option {file}", hint=f"use ./{file} for a file of that name, or - for stdout")
-    found = connection.client().backup()
-    content = json_format.dumps(found).encode() + b"\n"
+    write = partial(_write_whole if whole else _write_state, connection.client())
     if file == "-":
-        sys.stdout.buffer.write(content)
+        write(sys.stdout.buffer)
         sys.stdout.buffer.flush()
         return
-    from gpulayer.files.atomic import atomic_write
+    from gpulayer.files.atomic import replacing, sync_directory
 
     file = os.path.expanduser(file)
     if os.path.lexists(file):
         raise InvalidRequest(f"{file} already exists", hint="choose another name; backups are never overwritten")
     try:
-        atomic_write(file, content)
+        with replacing(file) as opened:
+            what = write(opened)
+        sync_directory(Path(file).parent)
     except OSError as error:
         raise StorageFailed(f"cannot write {file}: {error.strerror}", hint="choose another location") from error
-    note(
-        f"wrote {counted(found['jobs'], 'job')}, {counted(found['nodes'], 'node')} and the cluster's secrets to {file}"
-    )
+    note(f"wrote {what} and the cluster's secrets to {file}")
+
+
+def _write_state(client: Client, file: BinaryIO) -> str:
+    found = client.backup()
+    file.write(json_format.dumps(found).encode() + b"\n")
+    return f"{counted(found['jobs'], 'job')}, {counted(found['nodes'], 'node')}"
+
+
+def _write_whole(client: Client, file: BinaryIO) -> str:
+    for piece in client.whole_backup():
+        if (found := piece.get("summary")) is None:
+            file.write(b64decode(piece["data"]))
+            continue
+        if missing := found["missing"]:
+            note(f"warning: no reachable node has the bundle of {', '.join(missing[:10])}, so the backup lacks it")
+        counts = (counted(found["jobs"], "job"), counted(found["nodes"], "node"), counted(found["bundles"], "bundle"))
+        return f"{', '.join(counts)}, the usage records"
+    raise Unreachable("the backup was interrupted", hint="run it again")
 
 
 def cluster_restore(
@@ -159,21 +185,22 @@ def cluster_restore(
     name
         The node's name. Default: the host name.
     """
-    from gpulayer.files.text import read_bytes
     from gpulayer.node.config import UpOptions, load_config
     from gpulayer.node.raft.offline_recovery import restore
-    from gpulayer.wire.backup import STATE_BYTES_MAX, read_backup
+    from gpulayer.runtime.storage.backup_file import read_file
 
     given = load_config(UpOptions(config=config, data_dir=data_dir, name=name), os.environ, uid=os.getuid())
-    # base64 adds a third to the state. The JSON parser detects a byte order mark and UTF-16 by itself.
-    found = read_backup(read_bytes(file, "backup", 2 * STATE_BYTES_MAX), file)
+    found, is_whole = read_file(file)
     os.umask(0o077)
-    restore(given.data_dir, found, given.name)
+    restore(given.data_dir, found, given.name, file if is_whole else "")
     arguments = [f"--data-dir {data_dir}"] * bool(data_dir) + [f"--name {name}"] * bool(name)
     note(
         f"restored {counted(len(found.state.jobs), 'job')} as of {utc(found.made_at_utc)}; start the daemon with: "
         + " ".join(["gpulayer up", *arguments])
     )
+    if not is_whole and (bundled := sorted(job.name for job in found.state.live_jobs() if job.spec.bundle)):
+        named = ", ".join(bundled[:5]) + (" and others" if len(bundled) > 5 else "")
+        note(f"warning: only a backup with --whole has bundles; unless another node has them, upload those of {named}")
     if batches := [job.name for job in found.state.jobs.values() if job.is_live and job.spec.kind == "batch"]:
         named = ", ".join(sorted(batches)[:5]) + (" and others" if len(batches) > 5 else "")
         note(f"warning: batch jobs that had not ended at the backup may repeat work that they did since: {named}")

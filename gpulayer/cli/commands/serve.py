@@ -19,8 +19,6 @@ from gpulayer.cli.submission import is_local, submit_request, wait_seconds_of
 from gpulayer.client.model_calls import model_request
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.job import OPTIONS
-from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
@@ -139,35 +137,11 @@ def _print_plan(plan: ModelPlanJson, *, json: bool) -> int:
         return 0
     import tomlkit
 
+    from gpulayer.cli.job_file import job_file_of
+
     for line in (
         *(f"# {each}" for each in plan["explanation"]),
-        *tomlkit.dumps(job_file_of(plan["spec"])).splitlines(),
+        *tomlkit.dumps({"service": True} | job_file_of(plan["spec"], bundle=".")).splitlines(),
     ):
         print_line(line)
     return 0
-
-
-def job_file_of(spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keys of a job file for a service's specification in JSON."""
-    keys: dict[str, Any] = {"service": True}
-    for option in (each for each in OPTIONS.values() if spec.get(each.json) is not None):
-        key, value = option.cli, spec[option.json]
-        match option.kind:
-            case "command":
-                key = "command"
-            case "flag":
-                value = value != option.default
-            case "seconds":
-                value = format_duration(value)
-            case "size":
-                value = f"{value}MiB"
-            case "bundle":
-                value = "."
-            case "check":
-                value = {
-                    name.removesuffix("_seconds"): format_duration(each) if name.endswith("_seconds") else each
-                    for name, each in value.items()
-                    if each is not None
-                }
-        keys[key] = value
-    return keys

@@ -16,9 +16,9 @@ from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table, utc
 from gpulayer.client.address import Loopback, Secure, is_loopback, parse_url
 from gpulayer.client.sync import Client
-from gpulayer.model.errors import GpulayerError, InvalidRequest
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.model.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
-from gpulayer.model.units import format_duration, parse_duration
+from gpulayer.model.units import counted, format_duration, parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.access import ListedToken, NewJoinTokenJson
@@ -252,15 +252,22 @@ def token_update(
     _note_unknown_names(client, None, given.get("models", []))
 
 
-def token_revoke(token_id: str, /, *, connection: Connection = LOCAL) -> None:
+def token_revoke(token_id: str | None = None, /, *, user: str | None = None, connection: Connection = LOCAL) -> None:
     """Revoke a token. Other nodes stop accepting it within seconds.
 
     Parameters
     ----------
     token_id
         The id from `gpulayer token list`.
+    user
+        Instead of an id: revoke all tokens and keys of this user. Their jobs keep running.
     """
+    if (token_id is None) == (user is None):
+        raise InvalidRequest("give either a token's id or --user", hint="gpulayer token list shows both")
     client = connection.client()
+    if token_id is None:
+        _revoke_all(client, user or "")
+        return
     is_key = any(token["id"] == token_id and token.get("role") == "invoke" for token in client.tokens())
     client.revoke_token(token_id)
     if is_key:
@@ -271,3 +278,16 @@ def token_revoke(token_id: str, /, *, connection: Connection = LOCAL) -> None:
         f"revoked token {token_id}: it can no longer join or change anything, and stops working for reads within "
         f"{format_duration(APPROVED_SECONDS)} ({alone} on a node that cannot reach the leader)"
     )
+
+
+def _revoke_all(client: Client, user: str) -> None:
+    """The second round finds the keys that the user created meanwhile. The caller's own token goes last."""
+    own, revoked = client.whoami().get("token"), list[str]()
+    for is_last in (False, True):
+        ids = [each["id"] for each in client.tokens() if each.get("user") == user]
+        for id in sorted((each for each in ids if is_last or each != own), key=lambda each: each == own):
+            client.revoke_token(id)
+            revoked.append(id)
+    if not revoked:
+        raise NotFound(f"{user} has no tokens", hint="gpulayer token list shows the users")
+    note(f"revoked {counted(len(revoked), 'token')} of {user}; gpulayer job cancel --owner {user} ends their jobs")

@@ -8,11 +8,15 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from gpulayer.core.cluster.commands import Placement
-from gpulayer.model.cluster import ClusterState
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.errors import BY_CODE, GpulayerError, InvalidRequest, NotFound, Refused
 from gpulayer.model.event import Event
 from gpulayer.model.ids import JobId
+from gpulayer.model.owners import share_names
 
 NAME_LENGTH_MAX = 63
+
+_OWN_NAMES_LEVEL = 2
 
 
 class Accepted(Struct, frozen=True, kw_only=True):
@@ -52,6 +56,12 @@ def rejected(state: ClusterState, code: str, message: str, hint: str = "") -> Ap
     return Applied(state=state, result=Rejected(code=code, message=message, hint=hint))
 
 
+def error_of(rejected: Rejected) -> GpulayerError:
+    kinds = {"not_found": NotFound, "invalid_request": InvalidRequest}
+    kind = kinds.get(rejected.code, BY_CODE.get(rejected.code, Refused))
+    return kind(rejected.message, hint=rejected.hint, code=rejected.code)
+
+
 def event_of(
     state: ClusterState,
     kind: str,
@@ -78,9 +88,15 @@ def event_of(
     )
 
 
-def name_in_use(state: ClusterState, name: str) -> Rejected | None:
-    """Return a rejection if a live job has this name."""
-    namesake = state.live_job_named(name)
+def namesake_of(state: ClusterState, name: str, owner: str) -> Job | None:
+    """Return the live job that keeps an owner from using a name. Up to 0.2.0, every name is global."""
+    is_global = state.feature_level < _OWN_NAMES_LEVEL
+    return next((job for job in state.live_jobs_named(name) if is_global or share_names(owner, job.owner)), None)
+
+
+def name_in_use(state: ClusterState, name: str, owner: str) -> Rejected | None:
+    """Return a rejection if the owner cannot have a job with this name."""
+    namesake = namesake_of(state, name, owner)
     if namesake is None:
         return None
     if (user := namesake.spec.requirements.user) is not None:

@@ -12,13 +12,16 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping
+from itertools import combinations
 from typing import assert_never
 
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import (
+    applied_sets,
     arrays,
     autoscaling,
+    ca_rotation,
     checkpoints,
     credentials,
     eviction,
@@ -34,6 +37,8 @@ from gpulayer.core.cluster import (
     model_routes,
     moves,
     node_blocks,
+    notifications,
+    owner_limits,
     plans,
     policy,
     preemption,
@@ -42,6 +47,7 @@ from gpulayer.core.cluster import (
     relocation,
     retries,
     scaling,
+    schedules,
     secrets,
     submission,
     token_counts,
@@ -72,6 +78,7 @@ from gpulayer.model.event import Event
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job_table import JobTable
 from gpulayer.model.node import Accelerator
+from gpulayer.model.owners import share_names
 from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.shared_map import shared
 from gpulayer.model.units import MILLI, counted, format_duration
@@ -93,7 +100,8 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     if entry.by:
         # The reason of a cancellation names the caller, and its events quote the reason.
         events = tuple(event.made_by(entry.by, is_named=isinstance(entry.command, cmd.StopJob)) for event in events)
-    return replace(applied, state=policy.charged(stamped, applied.state), events=events)
+    after = notifications.with_notices(stamped, policy.charged(stamped, applied.state), events)
+    return replace(applied, state=after, events=events)
 
 
 def _applied(state: ClusterState, command: cmd.Command) -> Applied:
@@ -208,6 +216,34 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return policy.set_policy(state, command)
         case cmd.SetLimits():
             return keys.set_limits(state, command)
+        case cmd.SetOwnerLimits():
+            return owner_limits.set_limits(state, command)
+        case cmd.BeginJob():
+            return schedules.begin_job(state, command)
+        case cmd.SetSchedule():
+            return schedules.set_schedule(state, command)
+        case cmd.RemoveSchedule():
+            return schedules.remove_schedule(state, command)
+        case cmd.TimeSchedule():
+            return schedules.time_schedule(state, command)
+        case cmd.RunSchedule():
+            return schedules.run_schedule(state, command)
+        case cmd.SetDestination():
+            return notifications.set_destination(state, command)
+        case cmd.RemoveDestination():
+            return notifications.remove_destination(state, command)
+        case cmd.Announce():
+            return notifications.announce(state, command)
+        case cmd.NoticesDelivered():
+            return notifications.notices_delivered(state, command)
+        case cmd.RecordSet():
+            return applied_sets.record_set(state, command)
+        case cmd.RotateAuthority():
+            return ca_rotation.rotate(state, command)
+        case cmd.AdvanceAuthority():
+            return ca_rotation.advance(state, command)
+        case cmd.SkipTime():
+            return policy.skip_time(state, command)
         case cmd.SetRoute():
             return model_routes.set_route(state, command)
         case cmd.RemoveRoute():
@@ -647,8 +683,11 @@ def check(state: ClusterState) -> None:
     for node_id, node in state.nodes.items():
         assert node.id == node_id, f"node {node.id} is stored under {node_id}"
     assert len({node.name for node in state.nodes.values()}) == len(state.nodes), "two nodes share a name"
-    live_names = Counter(job.name for job in state.jobs.values() if job.is_live)
-    assert all(count == 1 for count in live_names.values()), f"live jobs share a name: {live_names}"
+    for name in state.job_table.live_names:
+        for job, other in combinations(state.live_jobs_named(name), 2):
+            is_one_url = job.spec.is_exposed and other.spec.is_exposed
+            assert not share_names(job.owner, other.owner), f"live jobs share a name: {name}"
+            assert not is_one_url, f"exposed services share a name: {name}"
     for job_id, job in state.jobs.items():
         assert job.id == job_id, f"job {job.id} is stored under {job_id}"
         _check_job(job)
@@ -693,7 +732,9 @@ def _check_job(job: Job) -> None:
             live = {tuple((each.attempt, each.leaving) for each in rank.copies if not each.withdrawn) for rank in ranks}
             is_group = job.spec.has_groups and first.outcome is None
             assert len(live) == 1 or not is_group, f"{job.id}: the ranks of a group differ: {live}"
-    assert not (job.awaited and job.attempts), f"{job.id} started before its dependencies succeeded"
+    assert not ((job.awaited or job.begin_utc) and job.attempts), (
+        f"{job.id} started before its dependencies or its time"
+    )
     for position, replica in enumerate(job.replicas):
         index = replica.index
         where = f"{job.id}.{index}"

@@ -83,9 +83,18 @@ def needed(job: Job, replica: Replica) -> set[Saved]:
 
 def needs_final_copy(state: ClusterState, job: Job, replica: Replica) -> bool:
     """Return whether a waiting replica's checkpoint is to be copied: its job asks for copies, or its node drains."""
-    if not depends_on_sandbox(job, replica) or (node := state.nodes.get(replica.checkpoints[0].node)) is None:
+    if (only := sole_place(state, job, replica)) is None or (node := state.nodes.get(only.node)) is None:
         return False
-    return job.spec.checkpoint_every_seconds is not None or "draining" in node.marks
+    return (job.spec.checkpoint_every_seconds is not None and not only.serial) or "draining" in node.marks
+
+
+def sole_place(state: ClusterState, job: Job, replica: Replica) -> Saved | None:
+    """Return the only place with a waiting replica's latest checkpoint: a sandbox, or a copy that has outlived it."""
+    if len(replica.checkpoints) > 1 and not _is_present(state.nodes, replica.checkpoints[0].node):
+        is_waiting = needed(job, replica) and not replica.copies
+        if is_waiting and replica.checkpoints[1].attempt == replica.checkpoints[0].attempt:
+            return replica.checkpoints[1]
+    return replica.checkpoints[0] if depends_on_sandbox(job, replica) else None
 
 
 def depends_on_sandbox(job: Job, replica: Replica) -> bool:
@@ -98,15 +107,17 @@ def depends_on_sandbox(job: Job, replica: Replica) -> bool:
 
 def left_on(state: ClusterState, node: NodeId) -> Iterator[tuple[Job, Replica]]:
     """Yield the replicas that would lose progress if the node, on which they no longer run, were gone."""
-    for job in map(state.jobs.__getitem__, state.job_table.live_names.values()):
+    for job in state.live_jobs():
         for replica in job.replicas if job.spec.checkpoint is not None else ():
-            if depends_on_sandbox(job, replica) and replica.checkpoints[0].node == node:
+            if (only := sole_place(state, job, replica)) is not None and only.node == node:
                 yield job, replica
 
 
 def targets(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:
     """Return the nodes that may take a copy, best first. The last copy's node needs only the files that changed."""
     own, last = replica.checkpoints[0].node, replica.checkpoints[-1].node
+    if (only := sole_place(state, job, replica)) is not None:
+        own = only.node
     usable = (id for id, node in state.nodes.items() if id != own and node.lost_at_utc is None)
     key = f"{job.id}.{replica.index}"
     others = (id for id in usable if "draining" not in state.nodes[id].marks)

@@ -6,10 +6,12 @@ and apply() validates it again, because the state may have changed in between.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
+from gpulayer.model.applied_set import SetMember
 from gpulayer.model.autoscaling import Decision, Measurements, StartFailure, Surplus, Use
 from gpulayer.model.cluster import Claim, Role
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
@@ -18,10 +20,12 @@ from gpulayer.model.job import JobSpec
 from gpulayer.model.keys import Batch, KeyRules, Limits
 from gpulayer.model.model_route import ModelRoute
 from gpulayer.model.node import Accelerator, Capabilities
+from gpulayer.model.notification import Destination
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.replica import DeviceShare, Outcome, Reason, Saved
+from gpulayer.model.schedule import Schedule, Span
 from gpulayer.model.secret import Sealed
-from gpulayer.model.trust import Authority, GossipKey
+from gpulayer.model.trust import Authority, CaStep, GossipKey
 
 
 class CreateCluster(Struct, frozen=True, kw_only=True):
@@ -123,6 +127,7 @@ class SubmitJob(Struct, frozen=True, kw_only=True):
     indices: Ranges = ()
     """For an array: run only these tasks."""
     owner: str = ""
+    begin_utc: float = 0.0
 
 
 class UpdateBatch(Struct, frozen=True, kw_only=True):
@@ -618,6 +623,102 @@ class SetPolicy(Struct, frozen=True, kw_only=True):
     idle_timeout_seconds: float | None = None
 
 
+class SetOwnerLimits(Struct, frozen=True, kw_only=True):
+    """Change some limits of an owner, or of everyone. None removes one."""
+
+    owner: str
+    changes: Mapping[str, float | None]
+
+
+class BeginJob(Struct, frozen=True, kw_only=True):
+    """Queue a job whose `begin_utc` has come."""
+
+    job: JobId
+
+
+class SetSchedule(Struct, frozen=True, kw_only=True):
+    """Create a schedule, or replace the job and the times of one."""
+
+    schedule: Schedule
+    replaces: bool = False
+
+
+class RemoveSchedule(Struct, frozen=True, kw_only=True):
+    key: str
+
+
+class TimeSchedule(Struct, frozen=True, kw_only=True):
+    """Pause or resume a schedule, or correct its next time. Refused unless that is still `was_utc`, if given."""
+
+    key: str
+    next_utc: float
+    is_paused: bool | None = None
+    was_utc: float | None = None
+
+
+class RunSchedule(Struct, frozen=True, kw_only=True):
+    """Submit a schedule's job for `due_utc`, which must be its next time. Without one, its times are unaffected."""
+
+    key: str
+    job: JobId
+    due_utc: float | None = None
+    next_utc: float = 0.0
+    served: tuple[Span, ...] = ()
+
+
+class SetDestination(Struct, frozen=True, kw_only=True):
+    destination: Destination
+
+
+class RemoveDestination(Struct, frozen=True, kw_only=True):
+    name: str
+
+
+class Announce(Struct, frozen=True, kw_only=True):
+    """Record an event that no other entry implies, so that its notification survives a change of leader."""
+
+    kind: str
+    text: str
+    job: str = ""
+    destination: str = ""
+    """For a test: the only destination to notify."""
+
+
+class NoticesDelivered(Struct, frozen=True, kw_only=True):
+    """Remove the first `count` notices and the `omitted` counts from an outbox that has had `deliveries` so far."""
+
+    destination: str
+    deliveries: int
+    count: int
+    omitted: Mapping[str, int] = {}
+
+
+class RotateAuthority(Struct, frozen=True, kw_only=True):
+    """Begin to replace the CA with `authority`, unless a rotation is in progress. Either one then `finishes`."""
+
+    authority: Authority
+    finishes: bool
+
+
+class AdvanceAuthority(Struct, frozen=True, kw_only=True):
+    """End the CA rotation's `step`, which all of `nodes` have completed."""
+
+    step: CaStep
+    trusted_pems: tuple[str, ...]
+    nodes: frozenset[NodeId]
+
+
+class SkipTime(Struct, frozen=True, kw_only=True):
+    """The leader's clock has jumped from `since_utc` to this entry's time. No GPU time is charged in between."""
+
+    since_utc: float
+
+
+class RecordSet(Struct, frozen=True, kw_only=True):
+    name: str
+    members: Mapping[str, SetMember]
+
+
 class RevokeToken(Struct, frozen=True, kw_only=True):
     """Revoke an API token or a join token."""
 
@@ -698,6 +799,20 @@ Command: TypeAlias = (
     | EndMoves
     | ReportIdleGpus
     | SetPolicy
+    | SetOwnerLimits
+    | BeginJob
+    | SetSchedule
+    | RemoveSchedule
+    | TimeSchedule
+    | RunSchedule
+    | SetDestination
+    | RemoveDestination
+    | Announce
+    | NoticesDelivered
+    | RecordSet
+    | RotateAuthority
+    | AdvanceAuthority
+    | SkipTime
     | SetLimits
     | SetRoute
     | RemoveRoute

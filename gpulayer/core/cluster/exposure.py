@@ -47,6 +47,9 @@ def exposure_conflict(state: ClusterState, job: JobId, spec: JobSpec) -> Rejecte
             continue
         claims = _claims(other)
         exposed += any(claim.is_exposed for claim in claims)
+        if other.name == spec.name and any(claim.is_exposed for claim in claims):
+            message = f"the URL /s/{spec.name}/ is already used by job {other.id} of {other.owner}"
+            return Rejected(code="refused", message=message, hint="choose another --name")
         for claim in claims:
             for model in claim.models:
                 if model in models:

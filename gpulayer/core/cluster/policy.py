@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
-from gpulayer.core.cluster.commands import SetPolicy
+from gpulayer.core.cluster.commands import SetPolicy, SkipTime
 from gpulayer.model.cluster import ClusterState, Job
-from gpulayer.model.policy import UNITS_PER_MILLI, ClusterPolicy, PastUse, faded
+from gpulayer.model.policy import UNITS_PER_MILLI, PastUse, faded
 from gpulayer.model.quota import milli_of
 from gpulayer.model.replica import Assignment
 from gpulayer.model.shared_map import differences
@@ -23,7 +23,8 @@ def set_policy(state: ClusterState, command: SetPolicy) -> Applied:
     old, half_life, idle = state.policy, command.half_life_seconds, command.idle_timeout_seconds
     if not all(0 <= seconds <= DURATION_MAX for seconds in (half_life, idle) if seconds is not None):
         return rejected(state, "invalid_request", "a duration of the policy is out of range")
-    policy = ClusterPolicy(
+    policy = replace(
+        old,
         half_life_seconds=old.half_life_seconds if half_life is None else half_life,
         idle_timeout_seconds=old.idle_timeout_seconds if idle is None else idle,
     )
@@ -32,6 +33,14 @@ def set_policy(state: ClusterState, command: SetPolicy) -> Applied:
     ]
     event = event_of(state, "policy.set", f"policy set: half-life {shown[0]}, idle timeout {shown[1]}")
     return Applied(state=replace(state, policy=policy), result=Accepted(), events=(event,))
+
+
+def skip_time(state: ClusterState, command: SkipTime) -> Applied:
+    if not 0 <= command.since_utc < state.time_utc:
+        return rejected(state, "refused", "the clock has not jumped")
+    text = f"the leader's clock has jumped ahead by {format_duration(state.time_utc - command.since_utc)}"
+    event = event_of(state, "clock.jumped", text, data=(("since_utc", repr(command.since_utc)),))
+    return Applied(state=state, result=Accepted(), events=(event,))
 
 
 def charged(before: ClusterState, after: ClusterState) -> ClusterState:

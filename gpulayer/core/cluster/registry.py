@@ -54,6 +54,10 @@ def join_node(state: ClusterState, command: JoinNode) -> Applied:
     refusal = _refusal_of_token(state, token, command) or _reject_invalid(state, command)
     if refusal is not None:
         return Applied(state=state, result=refusal)
+    if state.ca_rotation is not None and state.ca_rotation.step == "issuing":
+        # It would trust only the new CA, which has not certified every node yet.
+        hint = "join when gpulayer cluster status no longer shows that"
+        return rejected(state, "refused", "the cluster's certificate authority is being replaced", hint)
     if command.supported_level < state.feature_level:
         return rejected(
             state,

@@ -69,6 +69,15 @@ def remove_secret(state: ClusterState, command: RemoveSecret) -> Applied:
             f"secret {name} is in use by {', '.join(names[:_JOBS_NAMED_MAX])}{more}",
             f"cancel each job, or update a service with gpulayer job update JOB --unset secret.{name}",
         )
+    scheduled = (each for each in state.schedules.values() if name in map(name_of, each.spec.secrets))
+    users = [f"schedule {each.name}" for each in scheduled if each.owner == owner]
+    users += [
+        f"notification {key}"
+        for key, each in state.destinations.items()
+        if each.owner == owner and name in each.secrets
+    ]
+    if users:
+        return rejected(state, "refused", f"secret {name} is in use by {min(users)}", "change or remove that first")
     secrets = {each: kept for each, kept in {**state.secrets, owner: own}.items() if kept}
     data = (("owner", owner), ("name", name))
     event = event_of(state, "secret.removed", f"secret {name} of {owner} removed", data=data)
@@ -120,8 +129,7 @@ def assigned_secrets(state: ClusterState, job: Job, spec: JobSpec) -> tuple[Assi
 
 
 def _live_jobs(state: ClusterState, owner: str) -> Iterator[Job]:
-    jobs = (state.jobs[id] for id in state.job_table.live_names.values())
-    return (job for job in jobs if job.owner == owner)
+    return (job for job in state.live_jobs() if job.owner == owner)
 
 
 def _size(secrets: Mapping[str, Secret]) -> int:

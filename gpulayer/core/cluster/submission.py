@@ -10,6 +10,7 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.instances import with_job
+from gpulayer.core.cluster.owner_limits import obstacle_to_queue, within_limits
 from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
 from gpulayer.core.cluster.termination import after_end_of, finish
 from gpulayer.model import ranges
@@ -35,23 +36,28 @@ def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
         return rejected(state, "invalid_request", f"invalid job id {command.job!r}")
     if command.job in state.jobs:
         return rejected(state, "refused", f"job id {command.job} is already in use", "submit the job again")
-    in_use = name_in_use(state, command.spec.name)
+    in_use = name_in_use(state, command.spec.name, command.owner)
+    if command.name_is_derived and command.spec.is_exposed:
+        in_use = name_in_use(state, command.spec.name, "")  # its URL is global
     if in_use is not None and not command.name_is_derived:
         return Applied(state=state, result=in_use)
     table, name = state.job_table, command.spec.name
     if in_use is not None:
         name = free_name(table.live_names, name, first=table.lowest_suffix(name))
-    spec = command.spec.named(name)
+    spec = admitted(state, command.owner, command.spec.named(name))
+    if isinstance(spec, Rejected):
+        return Applied(state=state, result=spec)
     if (conflict := exposure_conflict(state, command.job, spec)) is not None:
         return Applied(state=state, result=conflict)
     if spec.is_autoscaled:
         spec = replace(spec, replicas=within_range(spec, spec.replicas))
     if not ranges.is_valid(command.indices, spec.completions or 0):
         return rejected(state, "invalid_request", f"{name} does not have the requested tasks")
-    if (obstacle := obstacle_to_wait(state, spec) or obstacle_to_secrets(state, command.owner, spec)) is not None:
+    if (obstacle := obstacle_to_wait(state, spec) or obstacle_to_queue(state, command.owner)) is not None:
         return Applied(state=state, result=obstacle)
     spec = pinned(state, command.owner, spec)
     job = new_job(state, command.job, spec, command.indices, owner=command.owner)
+    job = replace(job, begin_utc=command.begin_utc) if command.begin_utc > 0 else job
     if key:
         kept = IdempotentResult(at_utc=state.time_utc, request_digest=command.request_digest, job=job.id)
         state = replace(state, answers=shared(state.answers).changed({key: kept}))
@@ -66,6 +72,14 @@ def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
             job, more = after_end_of(state, other, job)
             events += more
     return finish(state, job, events)
+
+
+def admitted(state: ClusterState, owner: str, spec: JobSpec, before: JobSpec | None = None) -> JobSpec | Rejected:
+    """Return the specification as this owner may have it, or why they cannot."""
+    if spec.notify is not None and spec.notify not in (*state.destinations, before and before.notify):
+        message = f"notify: there is no destination {spec.notify}"
+        return Rejected(code="not_found", message=message, hint="see gpulayer notification list")
+    return obstacle_to_secrets(state, owner, spec) or within_limits(state, owner, spec, before)
 
 
 def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Ranges = (), *, owner: str = "") -> Job:
@@ -117,6 +131,9 @@ def update_batch(state: ClusterState, command: cmd.UpdateBatch) -> Applied:
         spec.__post_init__()  # older versions of msgspec skip it in `replace`
     except InvalidRequest as error:
         return rejected(state, error.code, error.message, error.hint)
+    if isinstance(allowed := within_limits(state, job.owner, spec, job.spec), Rejected):
+        return Applied(state=state, result=allowed)
+    spec, wanted = allowed, {name: getattr(allowed, name) for name in wanted}
     data = tuple((name, str(value)) for name, value in wanted.items() if value != getattr(job.spec, name))
     text = f"{job.name} updated: " + ", ".join(f"{name} {value}" for name, value in data)
     events = (event_of(state, "job.updated", text, job=job.id, data=data),) if data else ()

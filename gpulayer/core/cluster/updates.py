@@ -27,7 +27,8 @@ from gpulayer.core.cluster.instances import (
     without_copy,
 )
 from gpulayer.core.cluster.scaling import changeable, resized
-from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
+from gpulayer.core.cluster.secrets import pinned
+from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.cluster.termination import finish
 from gpulayer.model.autoscaling import within_range
 from gpulayer.model.cluster import ClusterState, Job, PastRevision, Replica, Rollout
@@ -73,10 +74,12 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
                 f"{what}: an update cannot change {job.name} from {value} to {getattr(spec, what)}",
                 "submit a new job instead",
             )
-    if (conflict := exposure_conflict(state, job.id, spec) or obstacle_to_secrets(state, job.owner, spec)) is not None:
+    if (conflict := exposure_conflict(state, job.id, spec)) is not None:
         return Applied(state=state, result=conflict)
+    if isinstance(allowed := admitted(state, job.owner, spec, job.spec), Rejected):
+        return Applied(state=state, result=allowed)
     kept_pins = () if command.renews else spec.secret_pins if command.back_to else job.spec.secret_pins
-    spec = pinned(state, job.owner, spec, kept_pins)
+    spec = pinned(state, job.owner, allowed, kept_pins)
     events: tuple[Event, ...] = ()
     if size != job.size:
         # JobSpec has validated the count.

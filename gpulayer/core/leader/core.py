@@ -34,7 +34,7 @@ from gpulayer.core.placement.score import written
 from gpulayer.core.views.job_status import why_restarted
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.fair_share import eviction_order
-from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.ids import RETRY_KEY_PREFIX, AttemptId, NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import Assignment, Reason, ReplicaStatus
@@ -45,6 +45,8 @@ from gpulayer.model.units import NEVER, Duration, Instant
 ENDED_JOBS_KEPT_SECONDS = 7 * 86400.0
 ENDED_JOBS_MAX = 10_000
 ANSWERS_KEPT_SECONDS = 24 * 3600.0
+# Longer than all of a client's tries together.
+RETRY_ANSWERS_KEPT_SECONDS = 300.0
 # For this long, an expired token is reported as expired rather than unknown.
 JOIN_TOKENS_KEPT_SECONDS = 24 * 3600.0
 # A host that is repaired within a weekend keeps its identity.
@@ -149,6 +151,7 @@ class _Inputs(Struct, frozen=True):
     nodes: Mapping[NodeId, Node]
     placeable: Mapping[NodeId, str] = {}
     quotas: Mapping[str, int] = {}
+    limits: Mapping[str, Mapping[str, float]] = {}
 
 
 class Leader:
@@ -340,7 +343,10 @@ class Leader:
         index.follow(self._state)
         if not index.queue.jobs:  # the common case
             return _Inputs(queue=None, free={}, nodes={})
-        return _Inputs(index.queue.digest(), dict(index.free), self._state.nodes, self.placeable(), self._state.quotas)
+        state = self._state
+        return _Inputs(
+            index.queue.digest(), dict(index.free), state.nodes, self.placeable(), state.quotas, state.policy.limits
+        )
 
     def placeable(self) -> Mapping[NodeId, str]:
         """Return why nodes are unschedulable. One that gossip has not seen may have died while joining."""
@@ -459,7 +465,8 @@ def overdue(state: ClusterState) -> ForgetJobs:
     answers = sorted(
         (answer.at_utc, key)
         for key, answer in state.answers.items()
-        if answer.at_utc + ANSWERS_KEPT_SECONDS <= state.time_utc
+        if answer.at_utc + (RETRY_ANSWERS_KEPT_SECONDS if key.startswith(RETRY_KEY_PREFIX) else ANSWERS_KEPT_SECONDS)
+        <= state.time_utc
     )[: FORGET_BATCH - len(jobs)]
     tokens = sorted(
         (token.expires_at_utc, id)

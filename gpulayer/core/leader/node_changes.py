@@ -17,8 +17,8 @@ from gpulayer.model.record import NodeFacts
 from gpulayer.model.units import NEVER, Duration, Instant
 
 OBSERVED_SECONDS = Duration(10.0)
-# Jobs wait for new weights to be committed.
-WEIGHTS_SECONDS = Duration(0.2)
+# Jobs wait for new weights to be committed, and peers for a new address.
+URGENT_SECONDS = Duration(0.2)
 
 
 class NodeChanges:
@@ -31,8 +31,8 @@ class NodeChanges:
         self._differing: dict[NodeId, Instant] = {}
         """When each difference may be proposed."""
         self._proposed: dict[NodeId, Instant] = {}
-        self._with_weights: set[NodeId] = set()
-        """The differing nodes whose weights have changed."""
+        self._urgent: set[NodeId] = set()
+        """The differing nodes whose weights or address have changed."""
         self._level = 0
 
     @property
@@ -65,7 +65,7 @@ class NodeChanges:
         for node, at in sorted(self._differing.items()):
             if at <= now:
                 self._proposed[node] = now
-                self._with_weights.discard(node)
+                self._urgent.discard(node)
                 self._differing[node] = Instant(now + self._interval)
                 facts = self._facts[node]
                 found.append(
@@ -83,7 +83,7 @@ class NodeChanges:
         """Assert the invariants that hold between steps."""
         assert self._differing.keys() <= self._facts.keys(), "a node without facts differs"
         for node, at in self._differing.items():
-            least = min(self._interval, WEIGHTS_SECONDS) if node in self._with_weights else self._interval
+            least = min(self._interval, URGENT_SECONDS) if node in self._urgent else self._interval
             assert at >= self._proposed.get(node, Instant(-NEVER)) + least, "the rate limit is exceeded"
 
     def _capabilities(self, facts: NodeFacts) -> Capabilities:
@@ -105,9 +105,9 @@ class NodeChanges:
             self._capabilities(facts),
         ):
             self._differing.pop(node, None)
-        elif known.capabilities.weights != self._capabilities(facts).weights:
-            self._with_weights.add(node)
-            due = max(now, self._proposed.get(node, -NEVER) + min(self._interval, WEIGHTS_SECONDS))
+        elif (known.advertise, known.capabilities.weights) != (facts.advertise, self._capabilities(facts).weights):
+            self._urgent.add(node)
+            due = max(now, self._proposed.get(node, -NEVER) + min(self._interval, URGENT_SECONDS))
             self._differing[node] = Instant(min(due, self._differing.get(node, NEVER)))
         elif node not in self._differing:
             last = self._proposed.get(node)

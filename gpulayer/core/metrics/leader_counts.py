@@ -81,7 +81,7 @@ class LeaderCounts:
 
 def _is_queued(job: Job) -> bool:
     """Return whether a job has nothing placed and waits for resources, and not for a dependency or a backoff."""
-    if job.outcome is not None or job.awaited or not is_waiting(job):
+    if job.outcome is not None or job.awaited or job.begin_utc or not is_waiting(job):
         return False
     return not job.replicas or not all(replica.retry_at_utc for replica in job.replicas)
 

@@ -512,7 +512,7 @@ class Draft:
             borrowed_from=hold.id if hold is not None and is_borrowed else None,
         )
         self.placements.append(placed)
-        self.shares.taken[job.owner] += needs.gpus_milli
+        self.shares.take(job, 1)
         self._taken.append((node, free))
         self._put(
             node, free.without(replace(job.assignment_on(node, found.devices), replica=ReplicaId(job.id, replica)))
@@ -526,7 +526,7 @@ class Draft:
 
     def _give_back(self, job: Job, number: int) -> None:
         """Undo the last `number` placements, which are the job's."""
-        self.shares.taken[job.owner] -= number * job.spec.requirements.gpus_milli
+        self.shares.take(job, -number)
         for _ in range(number):
             self._changed.append(self.placements.pop().node)
             self._index.put(*self._taken.pop())

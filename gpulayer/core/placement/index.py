@@ -36,7 +36,7 @@ from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Node
-from gpulayer.model.policy import UNITS_PER_MILLI, faded
+from gpulayer.model.policy import RESOURCES, UNITS_PER_MILLI, Resource, faded
 from gpulayer.model.quota import milli_of
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.shared_map import differences
@@ -117,6 +117,7 @@ class Index:
         self.with_image: dict[str, set[NodeId]] = {}
         """The nodes that have each image, by its key."""
         self.held_by = Counter[str]()
+        self.reserved_by = Counter[tuple[str, Resource]]()
         """The GPUs, in thousandths, that each owner holds."""
         self.borrowers: dict[JobId, dict[AttemptId, Assignment]] = {}
         """The instances that have borrowed each job's reserved room."""
@@ -189,6 +190,8 @@ class Index:
                     self._follow_borrower(copy.borrowed_from, copy, is_gone=job is old)
                 milli = -milli_of(copy) if job is old else milli_of(copy)
                 self.held_by[job.owner] += milli
+                for resource in RESOURCES:
+                    self.reserved_by[job.owner, resource] += getattr(copy, resource) * (-1 if job is old else 1)
                 if copy.placed_at_utc:
                     self._dated_by[job.owner] += milli
                     self._placed_by[job.owner] += milli * int(copy.placed_at_utc)

@@ -52,6 +52,8 @@ class RoomMaker:
         """Make room in the quota for `count` replicas, at the expense of the owner's less important work."""
         if not self.has_pool or job.is_waking or len(self._claims.of(job)) + count > waiting:
             return []
+        if self._shares.over_limit(job, count):
+            return []
         if not self.preemptor.has_victims(job) or len(self.new_claims) + count > CLAIMS_MAX:
             return []
         excess, evicted = self._shares.excess(job, count), len(self.preemptor.evicted)
@@ -83,7 +85,7 @@ class RoomMaker:
     def _claim(self, job: Job, rooms: list[Room], *, has_victims: bool) -> list[Room]:
         for room in rooms:
             self._reservations.claim(room.node, job)
-            self._shares.taken[job.owner] += job.spec.requirements.gpus_milli
+            self._shares.take(job, 1)
         if self.has_pool and has_victims and len(self.new_claims) + len(rooms) <= CLAIMS_MAX:
             self.new_claims += ((job.id, Claim(node=room.node, devices=room.devices)) for room in rooms)
         return rooms

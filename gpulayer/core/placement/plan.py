@@ -44,7 +44,7 @@ from gpulayer.model.cluster import Claim, ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.node import Node
-from gpulayer.model.quota import milli_of
+from gpulayer.model.policy import RESOURCES
 from gpulayer.model.replica import Assignment, DeviceShare, Reason
 from gpulayer.model.units import counted, format_gpus
 
@@ -264,7 +264,7 @@ class Planner:
         self.index.follow(state)
         excluded = {copy.node, *job.replica(copy.replica.index).failed_nodes(state.time_utc)}
         with Draft(self.index, placeable, why_of=()) as draft:
-            draft.shares.taken[job.owner] -= milli_of(copy)  # it stops first
+            draft.shares.give_back(job, copy)  # it stops first
             return bool(draft.shares.room(job, 1) and draft.best_except(job, own_replicas(job, state), excluded))
 
     def explain(self, state: ClusterState, job: Job, placeable: Mapping[NodeId, str]) -> tuple[ReplicaExplained, ...]:
@@ -324,7 +324,7 @@ class Planner:
                     found[node.name] = NotPlaceable(node=node.name, reason="earlier jobs are still being placed")
                 elif allowed := draft.shares.room(job, most):
                     found[node.name] = count = count_fitting(job.spec.requirements, node, self.index.free[id], allowed)
-                    draft.shares.taken[job.owner] += count * job.spec.requirements.gpus_milli
+                    draft.shares.take(job, count)
                 else:
                     found[node.name] = draft.shares.refusal(job, 1, node.name)
         return found
@@ -381,10 +381,17 @@ def _obstacle_to_gangs(state: ClusterState, spec: JobSpec, size: int, able: list
 def _quota_obstacle(state: ClusterState, spec: JobSpec, owner: str) -> Reason | None:
     """Return why the job could not start, or a service not run all its replicas, even if its owner ran nothing else."""
     quota, milli = state.quotas.get(owner), spec.requirements.gpus_milli
+    at_once = spec.nodes or (spec.replicas if spec.on_worker_loss == "service" else 1)
+    for resource in RESOURCES:
+        most, needed = state.policy.quota(owner, resource), getattr(spec.requirements, resource) * at_once
+        if most is not None and needed > most:
+            over = OverQuota(
+                node="", owner=owner, resource=resource, quota_milli=most, used_milli=0, needed_milli=needed
+            )
+            return quota_reason(over)
     if quota is None:
         return None
-    needed = milli * (spec.nodes or (spec.replicas if spec.on_worker_loss == "service" else 1))
-    if needed > quota:
+    if (needed := milli * at_once) > quota:
         return quota_reason(OverQuota(node="", owner=owner, quota_milli=quota, used_milli=0, needed_milli=needed))
     if spec.kind == "service" and spec.replicas * spec.ranks * milli > quota:
         enough = f"enough for {quota // (milli * spec.ranks)} of {spec.replicas} replicas"

@@ -16,6 +16,7 @@ from typing import Literal, TypeAlias, assert_never
 
 from msgspec import Struct
 
+from gpulayer.model.policy import Resource
 from gpulayer.model.replica import Reason
 from gpulayer.model.units import MILLI, format_gpus, format_size
 from gpulayer.model.wire_names import wire_name
@@ -69,13 +70,20 @@ class Preempting(Struct, frozen=True, kw_only=True):
 
 
 class OverQuota(Struct, frozen=True, kw_only=True):
-    """The owner's GPU quota has no room for the replica, or for all replicas that start together."""
+    """The owner's quota has no room for the replica, or for all replicas that start together."""
 
     node: str
     owner: str
     quota_milli: int
     used_milli: int
     needed_milli: int
+    resource: Resource | None = None
+    """None for GPUs. The amounts of memory are in MiB."""
+
+    @property
+    def room(self) -> int:
+        """How many times the need fits."""
+        return max(0, (self.quota_milli - self.used_milli) // self.needed_milli)
 
 
 class PinnedElsewhere(Struct, frozen=True, kw_only=True):
@@ -363,11 +371,12 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"waiting for {_listed(stopping)} to move away from {where}"
         case Preempting(stopping=stopping):
             return f"waiting for {_listed(stopping)} to stop on {where}"
-        case OverQuota(owner=owner, quota_milli=quota, needed_milli=needed) if needed > quota:
-            return f"the GPU quota of {owner} is {format_gpus(quota)}, but the job needs {format_gpus(needed)} at once"
-        case OverQuota(owner=owner, quota_milli=quota, used_milli=used, needed_milli=needed):
-            held = f"{format_gpus(used)} in use, {format_gpus(needed)} more needed"
-            return f"the GPU quota of {owner} is {format_gpus(quota)}: {held}"
+        case OverQuota(owner=owner, quota_milli=quota, used_milli=used, needed_milli=needed, resource=resource):
+            what = {None: "GPU quota", "cpus_milli": "CPU limit", "memory_mib": "memory limit"}[resource]
+            shown = format_size if resource == "memory_mib" else format_gpus
+            if needed > quota:
+                return f"the {what} of {owner} is {shown(quota)}, but the job needs {shown(needed)} at once"
+            return f"the {what} of {owner} is {shown(quota)}: {shown(used)} in use, {shown(needed)} more needed"
         case PinnedElsewhere(pinned=pinned):
             return f"{where} skipped: the job is pinned to {pinned}"
         case MissingLabel(key=key, needed=needed, there=None):
@@ -508,7 +517,7 @@ def _over_quota(refusals: Iterable[Refusal]) -> OverQuota | None:
 
 def quota_reason(over: OverQuota) -> Reason:
     if over.needed_milli > over.quota_milli:
-        hint = "request fewer GPUs, or ask an administrator to raise the quota"
+        hint = f"request {'less' if over.resource else 'fewer GPUs'}, or ask an administrator to raise the quota"
     else:
         hint = f"wait for jobs of {over.owner} to end or cancel one, or ask an administrator to raise the quota"
     return Reason(code="quota", text=explain(over), hint=hint)

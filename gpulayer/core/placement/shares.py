@@ -1,29 +1,62 @@
-"""Track each owner's GPUs during one plan, for the quotas and the fair order."""
+"""Track each owner's resources during one plan, for the quotas and the fair order."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+
+from msgspec.structs import replace
 
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.refusal import OverQuota
 from gpulayer.model.cluster import Job
-from gpulayer.model.policy import UNITS_PER_MILLI
-from gpulayer.model.quota import is_exempt, stopping_by_owner
+from gpulayer.model.policy import RESOURCES, UNITS_PER_MILLI, Resource
+from gpulayer.model.quota import is_exempt, milli_of, stopping_by_owner
+from gpulayer.model.replica import Assignment
 
 
 class Shares:
-    """All amounts are in thousandths of a GPU, by owner."""
+    """Amounts are in thousandths of a GPU, by owner, unless they name another resource."""
 
     def __init__(self, index: Index) -> None:
         self._state, self._index, self._held = index.state, index, index.held_by
         self._past: dict[str, int] = {}
+        self._taken = Counter[tuple[str, Resource]]()
         self.taken = Counter[str]()
         """What the plan has placed, or has made room for by preemption."""
         self.claimed = Counter[str]()
         """The room that earlier plans have claimed."""
         self.reserved = Counter[str]()
         """What the jobs that have reserved nodes are waiting for."""
+
+    def take(self, job: Job, replicas: int) -> None:
+        self.taken[job.owner] += replicas * job.spec.requirements.gpus_milli
+        for resource in RESOURCES if self._state.policy.limits else ():
+            self._taken[job.owner, resource] += replicas * getattr(job.spec.requirements, resource)
+
+    def give_back(self, job: Job, copy: Assignment) -> None:
+        """Count an instance as stopped."""
+        self.taken[job.owner] -= milli_of(copy)
+        for resource in RESOURCES:
+            self._taken[job.owner, resource] -= getattr(copy, resource)
+
+    def over_limit(self, job: Job, replicas: int) -> OverQuota | None:
+        """Return the limit on CPUs or memory that these replicas would exceed. No preemption makes room in it."""
+        return next((each for each in self._limits(job, replicas) if each.room < 1), None)
+
+    def _limits(self, job: Job, replicas: int) -> Iterator[OverQuota]:
+        for resource in RESOURCES if self._state.policy.limits else ():
+            quota, each = self._state.policy.quota(job.owner, resource), getattr(job.spec.requirements, resource)
+            if quota is not None and each:
+                used = self._index.reserved_by[job.owner, resource] + self._taken[job.owner, resource]
+                yield OverQuota(
+                    node="",
+                    owner=job.owner,
+                    resource=resource,
+                    quota_milli=quota,
+                    used_milli=used,
+                    needed_milli=each * replicas,
+                )
 
     def used(self, owner: str) -> int:
         """Return what counts against the owner's quota."""
@@ -48,6 +81,8 @@ class Shares:
     def room(self, job: Job, most: int) -> int:
         """Return how many more replicas of the job, up to `most`, are within the quota."""
         quota, milli = self._state.quotas.get(job.owner), job.spec.requirements.gpus_milli
+        for limit in self._limits(job, 1):
+            most = min(most, limit.room)
         return most if quota is None or not milli else max(0, min(most, (quota - self.used(job.owner)) // milli))
 
     def admitted(self, job: Job, waiting: list[int], together: Collection[int]) -> list[int]:
@@ -67,6 +102,8 @@ class Shares:
 
     def refusal(self, job: Job, replicas: int, node: str = "") -> OverQuota:
         """Return the refusal for this many replicas that start together."""
+        if (over := self.over_limit(job, replicas)) is not None:
+            return replace(over, node=node)
         return OverQuota(
             node=node,
             owner=job.owner,

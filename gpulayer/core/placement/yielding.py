@@ -133,12 +133,14 @@ class Yielding(Preemptor):
                 self.evicted, self._claimed = before
                 self._awaited_nodes.update(room.node for room in rooms)
                 return None
-            self._draft.shares.taken[job.owner] += job.spec.requirements.gpus_milli * len(rooms)
+            self._draft.shares.take(job, len(rooms))
             return Found(want, tuple(rooms), victims, is_busy=tier == Tier.BUSY)
         self._failed.add(key)
         return None
 
     def _search(self, job: Job, nodes: Sequence[NodeId]) -> list[Room]:
+        if self._draft.shares.over_limit(job, job.at_once):
+            return []
         if (excess := self._draft.shares.excess(job, job.at_once)) > 0:
             return self.make_room_in_quota(job, job.at_once, nodes, excess)
         return self.make_room(job, job.at_once, nodes, is_all_or_nothing=True)

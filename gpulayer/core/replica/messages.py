@@ -128,7 +128,7 @@ class PullProgressed(Struct, frozen=True, kw_only=True):
 
 
 class StartDelayed(Struct, frozen=True, kw_only=True):
-    """The run that is starting waits for its checkpoint or for other ranks. None: it no longer does."""
+    """The run that is starting waits for its bundle, its checkpoint or other ranks. None: it no longer does."""
 
     run: int
     reason: Reason | None

@@ -45,6 +45,16 @@ def hold_changes(before: ClusterState, after: ClusterState) -> list[HoldChange]:
     return changes
 
 
+def interrupted_holds(state: ClusterState, since_utc: float) -> list[HoldChange]:
+    """Return the changes that leave out the time from `since_utc` to the state's."""
+    return [
+        change
+        for job in state.job_table.active.values()
+        for id, copy in _holders(job.replicas).items()
+        for change in (HoldChange(to_ms(since_utc), id), HoldChange(to_ms(state.time_utc), id, _held(state, job, copy)))
+    ]
+
+
 def _changed(old: Sequence[Replica], new: Sequence[Replica]) -> tuple[list[Replica], list[Replica]]:
     """Drop the replicas that both sides share. An entry usually changes one of an array's thousand tasks."""
     head = _shared_length(old, new)

@@ -15,6 +15,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.image import IMAGE_FAILURES
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Reason
+from gpulayer.model.units import format_time
 
 _NAMED_MAX = 3
 
@@ -89,6 +90,8 @@ def reason_of_stranded(job: Job, replica: Replica, nodes: Mapping[NodeId, Node])
 
 def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
     """Return why an unplaced replica is not in the queue, if it waits for something other than resources."""
+    if job.begin_utc:
+        return Reason(code="deferred", text=f"waiting until {format_time(job.begin_utc, seen_from_utc=0)}")
     if job.awaited:
         names = ", ".join(name for _, name in job.awaited[:_NAMED_MAX])
         more = f" and {len(job.awaited) - _NAMED_MAX} more" if len(job.awaited) > _NAMED_MAX else ""
@@ -113,6 +116,8 @@ def next_while_waiting(replica: Replica, reason: Reason | None, now_utc: float) 
     match reason.code if reason is not None else "":
         case "dependency":
             return "starts when these jobs have ended, and fails if one that --after names does not succeed"
+        case "deferred":
+            return "joins the queue at that time"
         case "checkpoint_unavailable":
             return "starts when a node can get its checkpoint"
         case code if code == "retrying" or (code in IMAGE_FAILURES and replica.retry_at_utc):

@@ -763,7 +763,11 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     worst = min((view for view in replicas if _holds_job_back(job, view)), key=_urgency, default=None)
     if worst is None or worst.reason is None:
         return Reason(code="starting", text="no status reported yet")
-    if len(replicas) == 1 or job.tasks is not None or (state == "waiting" and (job.awaited or job.spec.nodes)):
+    if (
+        len(replicas) == 1
+        or job.tasks is not None
+        or (state == "waiting" and (job.awaited or job.begin_utc or job.spec.nodes))
+    ):
         return worst.reason
     summary = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"
     return replace(worst.reason, text=summary)

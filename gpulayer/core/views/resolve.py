@@ -25,6 +25,9 @@ def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
     if not text:
         raise InvalidRequest("no job specified", hint="give a job name or id; see `gpulayer job list`")
     found = state.jobs.get(JobId(text)) or (newest_named(state, text, {owner}) if owner else None)
+    if found is None and state.live_job_named(text) is None and (named := state.live_jobs_named(text)):
+        shown = ", ".join(f"{job.id} of {job.owner}" for job in named[:CANDIDATES_SHOWN])
+        raise InvalidRequest(f"{len(named)} owners have a job named {text}: {shown}", hint="give the id")
     if (found := found or newest_named(state, text)) is not None:
         return found
     begun = [
@@ -42,8 +45,8 @@ def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
 
 def newest_named(state: ClusterState, name: str, owners: Container[str] | None = None) -> Job | None:
     """Return the newest job with this name, among those of `owners` if they are given. A live job is the newest."""
-    live = state.live_job_named(name)
-    if live is not None and (owners is None or live.owner in owners):
+    own = (job for job in state.live_jobs_named(name) if owners is None or job.owner in owners)
+    if (live := state.live_job_named(name) if owners is None else next(own, None)) is not None:
         return live
     named = (job for job in state.jobs.values() if job.name == name and (owners is None or job.owner in owners))
     return max(named, key=lambda job: (job.submitted_at_index, job.id), default=None)

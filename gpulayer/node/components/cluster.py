@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gpulayer.api.components.changes import Changes
 from gpulayer.api.components.cluster import LogMember, LogStatus
 from gpulayer.api.http.caller import ACTOR
-from gpulayer.core.cluster.applied import Accepted
+from gpulayer.core.cluster.applied import Accepted, error_of
 from gpulayer.core.cluster.commands import Command
 from gpulayer.core.cluster.feature_levels import REFUSAL_CODE, rejection
 from gpulayer.core.placement.plan import Verdict
@@ -19,7 +19,6 @@ from gpulayer.model.secret import Sealed
 from gpulayer.node.components.peers import MeshPeers
 from gpulayer.node.config import Config
 from gpulayer.node.node_context import NodeContext
-from gpulayer.node.raft.proposals import error_of
 from gpulayer.node.worker.node_record import OwnRecord
 from gpulayer.runtime.pki.secret_keys import open_value, seal_value
 from gpulayer.runtime.storage.raft_db import LogStats
@@ -95,6 +94,14 @@ class RaftCluster:
 
     def secret(self, owner: str, name: str) -> str | None:
         return open_value(self.state, owner, name, self._config.secrets_keys, self._config.name)
+
+    def delivery_problem(self, destination: str) -> str:
+        loop = self._context.leader_loop
+        return "" if loop is None else loop.notifier.problems.get(destination, "")
+
+    def rotation_waits_for(self) -> list[NodeId]:
+        loop = self._context.leader_loop
+        return list(self.state.nodes) if loop is None else loop.ca_rotator.waiting_for()
 
     def has_vote(self, node: NodeId) -> bool:
         return node in self.state.voters | self.state.outgoing

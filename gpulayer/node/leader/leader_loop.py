@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from typing import assert_never
 
 import structlog
@@ -29,6 +30,7 @@ from gpulayer.core.leader.core import (
     StateAdvanced,
     node_report,
 )
+from gpulayer.core.leader.crash_loops import CrashLoops
 from gpulayer.core.leader.idle_gpus import IdleGpus
 from gpulayer.core.leader.node_loss import (
     FailoverPauseChanged,
@@ -44,6 +46,7 @@ from gpulayer.core.leader.node_loss import (
     ProbeHost,
 )
 from gpulayer.core.leader.pool import Pool
+from gpulayer.core.leader.timetable import Timetable
 from gpulayer.core.membership.joining import renewal_names
 from gpulayer.core.orders.messages import (
     LeaseGiven,
@@ -55,6 +58,7 @@ from gpulayer.core.orders.messages import (
     Returned,
 )
 from gpulayer.core.placement.plan import Planner
+from gpulayer.model import ids
 from gpulayer.model.activity import Activity
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError
@@ -65,11 +69,14 @@ from gpulayer.model.replica import ReplicaStatus
 from gpulayer.model.trust import GossipKey
 from gpulayer.model.units import Duration
 from gpulayer.node.gateway.catalog_publisher import CatalogPublisher
+from gpulayer.node.leader.ca_rotator import CaRotator
+from gpulayer.node.leader.notifier import Notifier
 from gpulayer.node.membership.admission import Admission
 from gpulayer.node.raft.proposals import Proposal
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.raft.reconfigure import VoterManager
 from gpulayer.node.worker.orders import AssignmentPublisher
+from gpulayer.runtime.cron import first_after
 from gpulayer.runtime.drive import Inbox, drive, now
 from gpulayer.runtime.pki import x509
 from gpulayer.runtime.ticks import next_tick
@@ -84,6 +91,7 @@ from gpulayer.wire.peer.messages import (
     KeyRingGiven,
     LoadReported,
     PeerFrame,
+    TrustHeld,
 )
 
 log = structlog.get_logger()
@@ -91,6 +99,7 @@ log = structlog.get_logger()
 ROTATION_POLL_SECONDS = 1.0
 MARK_POLL_SECONDS = 0.5
 IDLE_POLL_SECONDS = 2.0
+TIMETABLE_POLL_SECONDS = 1.0
 PLAN_PAUSE_SECONDS = 0.003
 # Each submission is a new state. When the event loop lags, planning pauses for this multiple of the lag, so that
 # heartbeats still reach the followers in time. It does not after a node's report, which may have freed a GPU.
@@ -124,6 +133,8 @@ class LeaderCallbacks(Struct, frozen=True, kw_only=True):
     daemon_answers: Callable[[NodeId], Awaitable[bool]]
     """Probes whether the node's daemon responds."""
     activity: Callable[[], Mapping[NodeId, Activity]]
+    secret: Callable[[str, str], str | None]
+    """Returns the value of an owner's secret."""
     report_throttle: Callable[[FailoverPauseChanged], None]
     on_hosts_changed: Callable[[], None]
     """Called when `hosts` has changed."""
@@ -163,6 +174,9 @@ class LeaderLoop:
         )
         self._forwarded = 0
         """The number of forwarded join requests in progress."""
+        self.notifier = Notifier(raft, callbacks.secret)
+        self._crash_loops = CrashLoops()
+        self.ca_rotator = CaRotator(raft, callbacks.send)
         self._has_reports = False
         """Whether a node has reported on a replica since the cores got the last state."""
         self._plan_trouble = ""
@@ -181,6 +195,7 @@ class LeaderLoop:
         report = node_report(node, facts, replicas, is_alive=is_alive)
         self._inbox.put_nowait(report)
         self._to_scalers(report)
+        self._crash_loops.observe(replicas)
 
     def members_changed(self) -> None:
         """Take note that a member's gossip state has changed."""
@@ -217,6 +232,8 @@ class LeaderLoop:
                 self._to_scalers(LoadObserved(node=node, worker=worker, loads=loads))
             case CertificateWanted():
                 self._certify(node, frame)
+            case TrustHeld():
+                self.ca_rotator.held(node, frame)
             case LeaseWanted(serial=serial):
                 assert self._nursery is not None, "the loop is running"
                 self._nursery.start_soon(self._lease, node, serial)
@@ -246,6 +263,10 @@ class LeaderLoop:
             self._nursery.start_soon(drive, self.autoscaler, self._autoscaler_inbox, self._perform_scaling)
             self._nursery.start_soon(drive, self._pool, self._pool_inbox, self._perform_scaling)
             self._nursery.start_soon(self._end_idle_jobs)
+            self._nursery.start_soon(self._keep_timetable)
+            self._nursery.start_soon(self._announce_crash_loops)
+            self._nursery.start_soon(self.notifier.run)
+            self._nursery.start_soon(self.ca_rotator.run)
             self._nursery.start_soon(self._given.run)
             self._nursery.start_soon(self._follow_state)
             self._nursery.start_soon(self._publish_plans)
@@ -344,6 +365,24 @@ class LeaderLoop:
             await next_tick(IDLE_POLL_SECONDS)
             for command in idle.due(self.raft.state.value, self._callbacks.activity(), self.raft.now_utc()):
                 self._perform_scaling(Propose(command=command))
+
+    async def _keep_timetable(self) -> None:
+        timetable = Timetable(_first_after, lambda: ids.job_id(secrets.token_bytes(8)))
+        while True:
+            await next_tick(TIMETABLE_POLL_SECONDS)
+            commands = timetable.due(self.raft.state.value, self.raft.callbacks.now_utc())
+            for proposal in [self.raft.propose_nowait(command) for command in commands]:
+                with suppress(GpulayerError):  # the next round decides again
+                    await proposal.wait()
+
+    async def _announce_crash_loops(self) -> None:
+        while True:
+            await next_tick(IDLE_POLL_SECONDS)
+            for command in self._crash_loops.due(self.raft.state.value, now()):
+                try:
+                    await self.raft.propose(command)
+                except GpulayerError:
+                    self._crash_loops.retry(command)
 
     def _perform_scaling(self, effect: Propose) -> None:
         assert self._nursery is not None
@@ -462,3 +501,11 @@ class LeaderLoop:
 
 def _new_key() -> GossipKey:
     return x509.new_gossip_key(secrets.token_bytes(KEY_BYTES))
+
+
+def _first_after(cron: str, timezone: str, at_utc: float) -> float:
+    try:
+        return first_after(cron, timezone, at_utc)
+    except GpulayerError as error:  # this node lacks the time zone; the next leader may have it
+        log.warning("schedule.not_timed", reason=error.message)
+        return 0.0

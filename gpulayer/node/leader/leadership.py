@@ -30,6 +30,7 @@ from gpulayer.node.node_context import NodeContext
 from gpulayer.node.raft.raft_server import RaftStatus
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
+from gpulayer.runtime.pki.secret_keys import open_value
 from gpulayer.wire.peer.messages import CertificateWanted, JoinForwardAnswered, JoinForwarded, JoinRejected, PeerFrame
 
 log = structlog.get_logger()
@@ -108,6 +109,9 @@ class Leadership:
                 host_answers=context.host_answers,
                 daemon_answers=context.daemon_answers,
                 activity=self._activity,
+                secret=lambda owner, name: open_value(
+                    context.raft.state.value, owner, name, self._config.secrets_keys, self._config.name
+                ),
                 report_throttle=self._own_events.report_throttle,
                 on_hosts_changed=self._own_record.publish,
             ),

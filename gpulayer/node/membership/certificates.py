@@ -21,7 +21,7 @@ from gpulayer.node.node_context import NodeContext
 from gpulayer.runtime.pki import x509
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.ticks import next_tick
-from gpulayer.wire.peer.messages import CertificateGiven, CertificateWanted
+from gpulayer.wire.peer.messages import CertificateGiven, CertificateWanted, TrustGiven, TrustHeld
 
 log = structlog.get_logger()
 
@@ -35,6 +35,7 @@ class Certificates:
         self.files = files
         self._node, self._config, self._context = node, config, context
         self._tls: SSLContext | None = None
+        self._changing = trio.Lock()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -90,7 +91,7 @@ class Certificates:
         assert authority is not None
         if self.files.exist:
             held = self.files.read(self._node, may_be_expired=True)
-            is_ours = held.ca_certificate_pem == authority.certificate_pem
+            is_ours = held.issuer_pem in state.trusted_pems
             if is_ours and not x509.needs_renewal(held.certificate_pem, self.names):
                 if held.key_ring.version < state.key_ring.version:
                     self.files.write_key_ring(state.key_ring)
@@ -101,18 +102,35 @@ class Certificates:
                 authority, self._node, state.cluster_id, keys.public_pem, self.names, member_as_of=OrderStamp.of(state)
             ),
             private_key_pem=keys.private_pem,
-            ca_certificate_pem=authority.certificate_pem,
+            ca_certificate_pem="".join(state.trusted_pems),
             key_ring=state.key_ring,
         )
 
     async def take(self, given: CertificateGiven) -> None:
         """Install a certificate that the leader has issued."""
         try:
-            await trio.to_thread.run_sync(self.files.replace_certificate, given.certificate_pem)
-            await self._use()
+            async with self._changing:
+                await trio.to_thread.run_sync(self.files.replace_certificate, given.certificate_pem)
+                await self._use()
             log.info("certificate.renewed", names=x509.names_of(given.certificate_pem))
         except GpulayerError as error:
             log.warning("certificate.not_taken", reason=error.message)
+
+    async def trust(self, leader: NodeId, given: TrustGiven) -> None:
+        """Follow a step of the CA's rotation. The leader repeats it until the response shows that it is complete."""
+        if self._changing.locked():
+            return
+        try:
+            async with self._changing:
+                held = await trio.to_thread.run_sync(partial(self.files.read, self._node, may_be_expired=True))
+                if held.ca_certificate_pem != "".join(given.trusted_pems):
+                    await trio.to_thread.run_sync(self.files.replace_authorities, given.trusted_pems)
+                await self._use()
+            if held.issuer_pem != given.trusted_pems[0]:
+                await self._ask()
+            self._context.send(leader, TrustHeld(trusted_pems=given.trusted_pems, issuer_pem=held.issuer_pem))
+        except GpulayerError as error:
+            log.warning("ca.not_taken", reason=error.message)
 
     async def _use(self) -> None:
         """Use the stored certificate from the next handshake on."""

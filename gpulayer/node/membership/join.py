@@ -142,9 +142,11 @@ def way_in(config: Config, data: DataDir) -> WayIn:
                 hint="to join another cluster, pass its token and --abandon-state, which sets the current state aside",
             )
         return "return"
-    own_pin = _own_pin(data)
-    if own_pin != config.join_token.pin:
-        whose = "is for another cluster" if own_pin else "cannot be checked against it, because trust/ca.pem is missing"
+    own_pins = _own_pins(data)
+    if config.join_token.pin not in own_pins:
+        whose = (
+            "is for another cluster" if own_pins else "cannot be checked against it, because trust/ca.pem is missing"
+        )
         raise Refused(
             f"data directory {data.path} belongs to cluster {member.cluster_id}, and the join token {whose}; "
             "joining would mix the workloads of two clusters",
@@ -412,12 +414,12 @@ def keep(data: DataDir, joined: Joined, keys: KeyPair) -> None:
     log.info("join.joined", cluster=accepted.cluster_id, name=accepted.name, advertise=joined.advertise)
 
 
-def _own_pin(data: DataDir) -> str:
-    """Return the pin of this node's CA, or an empty string if it is unreadable."""
+def _own_pins(data: DataDir) -> list[str]:
+    """Return the pins of this node's CAs, or none if they are unreadable. A unit file may still have an old token."""
     try:
-        return x509.pin(TrustFiles(data.path).ca_path.read_text("ascii"))
-    except (OSError, ValueError, GpulayerError):
-        return ""
+        return TrustFiles(data.path).pins()
+    except GpulayerError:
+        return []
 
 
 def _is_certified(data: DataDir, member: Membership) -> bool:

@@ -16,6 +16,7 @@ from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.node.membership.wipe import forget_cluster_if_left, has_left
 from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
+from gpulayer.runtime.storage.backup_file import restore_data
 from gpulayer.runtime.storage.data_dir import (
     DataDir,
     Membership,
@@ -87,10 +88,11 @@ async def _with_log(path: Path, is_confirmed: bool) -> Stopped:
             await raft.close()
 
 
-def restore(path: Path, backup: Backup, name: str) -> NodeId:
+def restore(path: Path, backup: Backup, name: str, archive: str = "") -> NodeId:
     """Restore a backup into a directory that belongs to no cluster, as the sole voter, or raise Refused.
 
     If the backup has a node with this name, the restored node takes its id, so that the other nodes recognise it.
+    `archive` is the file of a whole backup.
     """
     if membership(path) is not None or ((path / "log.db").exists() and not has_left(path)):
         raise Refused(
@@ -100,10 +102,10 @@ def restore(path: Path, backup: Backup, name: str) -> NodeId:
                 "to continue from the existing log"
             ),
         )
-    return trio.run(_restore, path, backup, name)
+    return trio.run(_restore, path, backup, name, archive)
 
 
-async def _restore(path: Path, backup: Backup, name: str) -> NodeId:
+async def _restore(path: Path, backup: Backup, name: str, archive: str) -> NodeId:
     lost = next((node.id for node in backup.state.nodes.values() if node.name == name), None)
     if lost is not None and known_node_id(path) not in (None, lost):
         raise Refused(
@@ -112,6 +114,8 @@ async def _restore(path: Path, backup: Backup, name: str) -> NodeId:
         )
     with open_data_dir(path, successor_of=lost) as data:
         forget_cluster_if_left(path)
+        if archive:
+            restore_data(archive, path)  # before the log, so that an interrupted restore can be run again
         pin_level(path, backup.state.feature_level)
         state = recovered_state(backup.state, data.node_id, backup.state.generation + GENERATIONS)
         # Usage is counted from the time of the restore. The backup's jobs may have ended long ago.

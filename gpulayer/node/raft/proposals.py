@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 import trio
 
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.applied import Accepted, Rejected
+from gpulayer.core.cluster.applied import Accepted, Rejected, error_of
 from gpulayer.core.replicated_state import Decided, NotDecided
 from gpulayer.model import errors
-from gpulayer.model.errors import BY_CODE, GpulayerError, InvalidRequest, NotFound, Refused
+from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.histogram import Recorder
 
 # Commands that are accepted on a nearly full disk, because they help to free it.
@@ -30,6 +30,7 @@ ENDING = (
     cmd.RemoveNode,
     cmd.ForgetJobs,
     cmd.RevokeToken,
+    cmd.NoticesDelivered,
 )
 # An election takes a second, and the new leader settles pending entries at once.
 DECIDED_SECONDS_MAX = 10.0
@@ -120,9 +121,3 @@ def _not_decided(answer: NotDecided) -> GpulayerError:
             return NotLeader(answer.text, hint="retry in a moment", code="busy")
         case _:
             return NotLeader(answer.text, hint="retry the request")
-
-
-def error_of(rejected: Rejected) -> GpulayerError:
-    kinds = {"not_found": NotFound, "invalid_request": InvalidRequest}
-    kind = kinds.get(rejected.code, BY_CODE.get(rejected.code, Refused))
-    return kind(rejected.message, hint=rejected.hint, code=rejected.code)

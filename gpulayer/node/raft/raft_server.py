@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.apply import check
-from gpulayer.core.cluster.commands import Command, ForgetJobs
+from gpulayer.core.cluster.commands import Command, ForgetJobs, SkipTime
 from gpulayer.core.cluster.recovery import recovered_state
 from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
@@ -42,10 +42,12 @@ from gpulayer.core.replicated_state import (
     ReplicatedStateEvent,
     StateArrived,
 )
+from gpulayer.core.steady_clock import JUMP_SECONDS_MIN, SteadyClock
 from gpulayer.core.usage.meter import HoldChange
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError, StorageFailed
 from gpulayer.model.event import Event
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.node.raft.log_files import decode_state, load_log, replay, set_log_aside, stored_entry, unlink_log
@@ -134,6 +136,7 @@ class RaftServer:
         self._pending = PendingProposals(self.counts.commit_duration)
         self._snapshots = Snapshots(snapshot_every)
         self._stamped_utc, self._stamped_at = 0.0, now()
+        self._clock = SteadyClock(self.callbacks.now_utc(), now())
         """The latest committed timestamp, and when it arrived."""
         self._members: tuple[Config, bool] | None = None
         self._nursery: trio.Nursery | None = None
@@ -306,7 +309,10 @@ class RaftServer:
 
     def now_utc(self) -> float:
         """Return cluster time. It keeps advancing if the wall clock is set back, so that timeouts expire."""
-        return max(self.callbacks.now_utc(), self._stamped_utc + now() - self._stamped_at)
+        return max(self._clock.read(self.callbacks.now_utc(), now()), self._continued_utc())
+
+    def _continued_utc(self) -> float:
+        return self._stamped_utc + now() - self._stamped_at
 
     async def propose(self, command: Command, *, by: str = "") -> Accepted:
         """Commit a command, and return once it is durable on a quorum and applied locally.
@@ -317,6 +323,11 @@ class RaftServer:
 
     def propose_nowait(self, command: Command, *, by: str = "") -> Proposal:
         """Propose a command without waiting. Commands enter the log in call order."""
+        is_ahead = self.now_utc() - self._continued_utc() > JUMP_SECONDS_MIN
+        if self._clock.has_jumped:
+            self._clock.has_jumped = False
+            if is_ahead and self.state.value.feature_level >= level_of("SkipTime"):
+                self.propose_nowait(SkipTime(since_utc=self._continued_utc()))
         proposal = Proposal(command, proposed_at=now())
         ends_something = isinstance(command, ENDING)
         # The free space is checked once per batch, and again if the batch has only passed the laxer check.

@@ -33,6 +33,7 @@ from gpulayer.wire.peer.messages import (
     HostTryWanted,
     JoinForwarded,
     PeerFrame,
+    TrustGiven,
 )
 
 log = structlog.get_logger()
@@ -72,6 +73,8 @@ class PeerRouter:
         match frame:
             case CertificateGiven() if is_of_leader:
                 self._nursery.start_soon(self._certificates.take, frame)
+            case TrustGiven() if is_of_leader:
+                self._nursery.start_soon(self._certificates.trust, run.node, frame)
             case EventsOffered() | EventBatch():
                 if self._context.leads:
                     self._context.send(run.node, keep_events(self._events, run.node, frame))

@@ -27,6 +27,7 @@ from gpulayer.node.worker.agent_loop import AgentLoop
 from gpulayer.node.worker.host_audit import audit_host
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
+from gpulayer.node.worker.sandbox_watch import watch_sandboxes
 from gpulayer.runtime.accelerators.declared import declared_accelerators
 from gpulayer.runtime.accelerators.device_locks import SHARED_DIRECTORIES, DeviceLocks, shared_directory
 from gpulayer.runtime.accelerators.devices import Devices
@@ -170,6 +171,14 @@ class ReplicaHost:
         self.supervisor.start_events()
         self.supervisor.follow_timeouts()
         nursery.start_soon(self.agent_loop.run)
+        nursery.start_soon(
+            watch_sandboxes,
+            self._data.path,
+            self._config.disk_free_min_mib,
+            self.supervisor.sandboxes,
+            lambda: self._context.orders,
+            self.agent_loop.put_nowait,
+        )
         if self._self_tests is not None:
             nursery.start_soon(
                 SelfTestRunner(self._self_tests, self.devices, self._data.path, dict(self._config.env)).run

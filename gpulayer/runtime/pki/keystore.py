@@ -15,6 +15,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -38,6 +39,7 @@ log = structlog.get_logger()
 NAME = "trust"
 # Far larger than any of the files.
 FILE_BYTES_MAX = 64 * 1024
+FORMER_PINS_MAX = 500
 
 
 class Trust(WithSecrets, frozen=True, kw_only=True):
@@ -47,6 +49,8 @@ class Trust(WithSecrets, frozen=True, kw_only=True):
 
     identity: Identity
     ca_certificate_pem: str
+    """Two certificates while the CA is being replaced."""
+    issuer_pem: str
     certificate_pem: str
     private_key_pem: str
     key_ring: KeyRing
@@ -61,6 +65,7 @@ class TrustFiles:
         self.key_path = self.directory / "node.key"
         self.joining_key_path = self.directory / "joining.key"
         self.ca_path = self.directory / "ca.pem"
+        self.former_pins_path = self.directory / "former-ca.pins"
         self.key_ring_path = self.directory / "keyring.cbor"
         self.secrets_key_path = self.directory / "secrets.key"
 
@@ -81,7 +86,7 @@ class TrustFiles:
         try:
             certificate_pem = x509.first_certificate(chain)
             x509.check_pair(certificate_pem, private_pem)
-            x509.check_issued(certificate_pem, ca_pem)
+            issuer_pem = x509.check_issued(certificate_pem, ca_pem)
             identity = x509.identity_of(certificate_pem)
             ring: KeyRing = decode(KeyRing, ring_bytes, bytes_max=FILE_BYTES_MAX)
         except GpulayerError as error:
@@ -104,6 +109,7 @@ class TrustFiles:
         return Trust(
             identity=identity,
             ca_certificate_pem=ca_pem,
+            issuer_pem=issuer_pem,
             certificate_pem=certificate_pem,
             private_key_pem=private_pem,
             key_ring=ring,
@@ -115,14 +121,14 @@ class TrustFiles:
         Raises PermissionDenied, without writing, if the key and certificates do not match, and StorageFailed.
         """
         x509.check_pair(certificate_pem, private_key_pem)
-        x509.check_issued(certificate_pem, ca_certificate_pem)
+        issuer_pem = x509.check_issued(certificate_pem, ca_certificate_pem)
         try:
             self._make_directory()
             self.certificate_path.unlink(missing_ok=True)
             atomic_write(self.key_path, private_key_pem.encode())
             atomic_write(self.ca_path, ca_certificate_pem.encode())
             atomic_write(self.key_ring_path, encode(key_ring))
-            atomic_write(self.certificate_path, (certificate_pem + ca_certificate_pem).encode())
+            atomic_write(self.certificate_path, (certificate_pem + issuer_pem).encode())
         except OSError as error:
             raise self._cannot("write", error) from error
 
@@ -169,11 +175,25 @@ class TrustFiles:
         """Store a renewed certificate. Raises PermissionDenied if the key or CA differs, and StorageFailed."""
         ca_pem = self._text(self.ca_path)
         x509.check_pair(certificate_pem, self._text(self.key_path))
-        x509.check_issued(certificate_pem, ca_pem)
+        issuer_pem = x509.check_issued(certificate_pem, ca_pem)
         try:
-            atomic_write(self.certificate_path, (certificate_pem + ca_pem).encode())
+            atomic_write(self.certificate_path, (certificate_pem + issuer_pem).encode())
         except OSError as error:
             raise self._cannot("write", error) from error
+
+    def replace_authorities(self, pems: Sequence[str]) -> None:
+        """Store the CAs to trust. Raises PermissionDenied if none has issued the certificate, and StorageFailed."""
+        x509.check_issued(self._text(self.certificate_path), "".join(pems))
+        try:
+            atomic_write(self.former_pins_path, "\n".join(self.pins()[-FORMER_PINS_MAX:]).encode())
+            atomic_write(self.ca_path, "".join(pems).encode())
+        except OSError as error:
+            raise self._cannot("write", error) from error
+
+    def pins(self) -> list[str]:
+        """Return the pins of this cluster's former and current CAs, one of which is in its join tokens."""
+        former = self._text(self.former_pins_path).split() if self.former_pins_path.exists() else []
+        return list(dict.fromkeys([*former, *map(x509.pin, x509.certificates_in(self._text(self.ca_path)))]))
 
     def public_key_pem(self) -> str:
         """Return the node's public key. Raises StorageFailed."""
@@ -184,6 +204,7 @@ class TrustFiles:
         for path in (self.certificate_path, self.key_path, self.joining_key_path, self.key_ring_path, self.ca_path):
             path.unlink(missing_ok=True)
         self.secrets_key_path.unlink(missing_ok=True)
+        self.former_pins_path.unlink(missing_ok=True)
 
     def write_key_ring(self, ring: KeyRing) -> None:
         """Durably store the gossip keys. Raises StorageFailed."""

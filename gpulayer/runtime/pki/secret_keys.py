@@ -148,8 +148,13 @@ class SecretKeys:
         return Reason(code="secret_unavailable", text=text, hint=hint)
 
 
+def with_secrets_key(new: Authority, old: Authority) -> Authority:
+    """Return a CA that opens the secrets of the one that it replaces."""
+    return replace(new, secrets_key=_cluster_key(old).key)
+
+
 def _cluster_key(authority: Authority) -> SecretKey:
-    return SecretKey(CLUSTER_KEY_ID, _derived(authority.private_key_pem, "cluster key"))
+    return SecretKey(CLUSTER_KEY_ID, authority.secrets_key or _derived(authority.private_key_pem, "cluster key"))
 
 
 def _derived(material: str, purpose: str) -> bytes:

@@ -13,6 +13,7 @@ import re
 import socket
 import ssl
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from ipaddress import ip_address
@@ -51,6 +52,7 @@ GOSSIP_SECRET_BYTES = 32
 RING_KEYS_MAX = 4
 PEM_CHARS_MAX = 16 * 1024
 
+_BEGIN = "-----BEGIN CERTIFICATE-----"
 _IDENTITY = re.compile(r"gpulayer://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._-]{1,64})")
 _MEMBER_AS_OF = re.compile(r"urn:gpulayer:member-as-of:([0-9]{1,20})\.([0-9]{1,20})\.([0-9]{1,20})")
 _DNS_NAME = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_]([A-Za-z0-9_-]{0,62})(\.[A-Za-z0-9_]([A-Za-z0-9_-]{0,62}))*")
@@ -89,11 +91,12 @@ class Contexts(Struct, frozen=True, kw_only=True):
 # --- issuing ---
 
 
-def new_authority(cluster_id: str, *, at: datetime | None = None) -> Authority:
-    """Create the CA of a new cluster. Raises InvalidRequest for an invalid cluster id."""
+def new_authority(cluster_id: str, *, number: int = 0, at: datetime | None = None) -> Authority:
+    """Create a CA. A `number` makes its name distinct. Raises InvalidRequest for an invalid cluster id."""
     _checked_identity(cluster_id, "n")
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"gpulayer cluster {cluster_id}"[:64])])
+    title = f"gpulayer cluster {cluster_id}" + (f" {number}" if number else "")
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, title[:64])])
     since = (at or datetime.now(UTC)) - BACKDATED
     certificate = (
         x509.CertificateBuilder()
@@ -208,6 +211,11 @@ def first_certificate(chain_pem: str) -> str:
     return _pem(read_certificate(chain_pem))
 
 
+def certificates_in(pem: str) -> tuple[str, ...]:
+    """Return each certificate of a PEM text. Raises InvalidRequest."""
+    return tuple(first_certificate(_BEGIN + each) for each in pem.split(_BEGIN)[1:] or [""])
+
+
 def pin(certificate_pem: str) -> str:
     """Return the certificate's `sha256:…` fingerprint, which identifies a CA."""
     return f"sha256:{read_certificate(certificate_pem).fingerprint(hashes.SHA256()).hex()}"
@@ -236,14 +244,15 @@ def member_as_of(certificate: Mapping[str, Any] | str) -> OrderStamp:
     return BEFORE_ALL
 
 
-def check_issued(certificate_pem: str, authority_pem: str) -> None:
-    """Raise PermissionDenied unless the CA signed the certificate."""
-    try:
-        read_certificate(certificate_pem).verify_directly_issued_by(read_certificate(authority_pem))
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm) as error:
-        raise PermissionDenied(
-            "the certificate was not issued by this cluster's CA", hint=rejoin_hint(), code="bad_certificate"
-        ) from error
+def check_issued(certificate_pem: str, authorities_pem: str) -> str:
+    """Return the CA that has signed the certificate. Raises PermissionDenied if none has."""
+    for each in certificates_in(authorities_pem):
+        with suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+            read_certificate(certificate_pem).verify_directly_issued_by(read_certificate(each))
+            return each
+    raise PermissionDenied(
+        "the certificate was not issued by this cluster's CA", hint=rejoin_hint(), code="bad_certificate"
+    )
 
 
 def check_pair(certificate_pem: str, private_pem: str) -> None:

@@ -140,6 +140,8 @@ class LogReader:
 
     def stop_at(self, end: tuple[int, int]) -> None:
         """Stop at a position that `newest_end` returned earlier."""
+        if self._fd < 0:
+            self._open_next()  # before a fast writer rotates it away
         self._end = end
 
     def go_on(self) -> None:
@@ -378,11 +380,6 @@ def last_lines(directory: Path, count: int, run: int | None = None) -> list[LogL
     return _last(directory, count, since_utc=None, run=run)
 
 
-def tail_cursor(directory: Path, count: int, run: int | None = None) -> Cursor:
-    """Return a cursor from which a reader gets at least the last `count` lines."""
-    return _place_before(directory, count, run)
-
-
 def newest_end(directory: Path) -> tuple[int, int]:
     """Return the newest segment's number and size, or (0, 0) if there is none."""
     try:
@@ -438,21 +435,28 @@ def _last(directory: Path, count: int, *, since_utc: float | None, run: int | No
     if count <= 0:
         return []
     kept: deque[LogLine] = deque(maxlen=count)
-    with LogReader(directory, since_utc=since_utc, run=run, cursor=_place_before(directory, count, run)) as reader:
-        reader.stop_at_present_end()
+    end = newest_end(directory)
+    with LogReader(directory, since_utc=since_utc, run=run, cursor=tail_cursor(directory, count, run, end)) as reader:
+        reader.stop_at(end)
         while lines := reader.read_available():
             kept.extend(lines)
         kept.extend(reader.unfinished())
     return list(kept)
 
 
-def _place_before(directory: Path, count: int, run: int | None) -> Cursor:
-    """Return a position followed by at least `count` lines, or the start of the log. Scans backwards."""
+def tail_cursor(directory: Path, count: int, run: int | None = None, end: tuple[int, int] | None = None) -> Cursor:
+    """Return a position followed by at least `count` lines, or the start of the log. Scans backwards from `end`.
+
+    A reader that will stop must take its `end` first, or it would read all that a fast writer adds during the scan.
+    """
     # Add two, because the first line of each stream may be a fragment.
     wanted = count + 2
     for number in reversed(log_format.segment_numbers(directory)):
+        if end is not None and number > end[0]:
+            continue
         try:
-            content = (directory / log_format.segment_name(number)).read_bytes()
+            with open(directory / log_format.segment_name(number), "rb") as file:
+                content = file.read(end[1] if end is not None and number == end[0] else -1)
         except OSError:
             break
         for position, header in reversed(_records(content)):

@@ -8,6 +8,7 @@ from functools import partial
 
 import trio
 
+from gpulayer.core.replica.messages import StartDelayed
 from gpulayer.model.errors import GpulayerError, StorageFailed, Unreachable
 from gpulayer.model.replica import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
@@ -49,18 +50,25 @@ class RunBundle:
         return False
 
     async def _until_stopped(self, run: int, step: Callable[[], Awaitable[None]]) -> Reason | None:
-        return await self._context.until_stopped(run, partial(self._with_retries, step), "its bundle was being fetched")
+        return await self._context.until_stopped(
+            run, partial(self._with_retries, run, step), "its bundle was being fetched"
+        )
 
-    async def _with_retries(self, step: Callable[[], Awaitable[None]]) -> Reason | None:
+    async def _with_retries(self, run: int, step: Callable[[], Awaitable[None]]) -> Reason | None:
+        reason = None
         for retries_left in reversed(range(int(UNAVAILABLE_SECONDS_MAX / RETRY_SECONDS))):
             try:
                 await step()
+                if reason is not None:
+                    self._context.emit(StartDelayed(run=run, reason=None))
                 break
             except StorageFailed as error:
                 code = "disk_full" if error.code == "disk_full" else "spawn_failed"
                 return Reason(code=code, text=error.message, hint=error.hint)
             except GpulayerError as error:
+                reason = Reason(code="bundle_unavailable", text=error.message, hint=error.hint)
                 if not retries_left or not isinstance(error, Unreachable):
-                    return Reason(code="bundle_unavailable", text=error.message, hint=error.hint)
+                    return reason
+                self._context.emit(StartDelayed(run=run, reason=reason))
             await trio.sleep(RETRY_SECONDS)
         return None

@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, ClassVar, TypeAlias, cast, get_args
@@ -48,6 +49,8 @@ KEPT_SECONDS = 7 * 86400.0
 KEPT_FRACTION_OF_DISK = 0.1
 # The tasks of the largest array. This bounds the daemon's start time and memory on a large disk.
 KEPT_COUNT = 100_000
+# The cluster keeps as many ended jobs, so nothing could refer to the sandboxes of more.
+KEPT_JOBS = 10_000
 # The files are under 2 KiB, so a larger one was not written by gpulayer.
 JSON_BYTES_MAX = 1024 * 1024
 CHECK_FILE_BYTES = 64
@@ -216,6 +219,7 @@ class Sandboxes:
         now_utc: float | None = None,
         kept_seconds: float = KEPT_SECONDS,
         kept_count: int = KEPT_COUNT,
+        kept_jobs: int = KEPT_JOBS,
         kept_bytes: int | None = None,
         kept_files: int | None = None,
     ) -> list[AttemptId]:
@@ -265,6 +269,14 @@ class Sandboxes:
                 if excess <= 0:
                     break
                 excess -= sizes[name] if remove(name) else 0
+        of_job: dict[str, list[str]] = {}
+        for name in reversed(oldest_first) if len(ended) > kept_jobs else ():
+            if name in ended and not ended[name].has_link:
+                of_job.setdefault(name.partition(".")[0], []).append(name)
+        jobs = [(job, ended[names[0]].user, 1) for job, names in reversed(of_job.items())]
+        for job in islice(eviction_order(jobs), max(0, len(jobs) - kept_jobs)):
+            for name in of_job[job]:
+                remove(name)
         # A reused directory counts towards its owner, which may change.
         self._ended = {name: each for name, each in ended.items() if not each.has_link}
         self.reused.remove_unowned()
@@ -274,6 +286,16 @@ class Sandboxes:
     def ended_count(self) -> int:
         """About how many sandboxes the last `prune` has kept. Reading this does not block."""
         return len(self._ended)
+
+    def sizes(self, attempts: Iterable[AttemptId]) -> dict[AttemptId, int]:
+        """Return the bytes that each attempt has stored. Its logs have a limit of their own."""
+        found = {}
+        for attempt in attempts:
+            with suppress(OSError):
+                link = link_in(self.path(attempt))
+                whole, _ = usage_below([self.path(attempt), *([] if link is None else [link.directory])])
+                found[attempt] = whole - usage_below([self.logs(attempt)])[0]
+        return found
 
     def _measure(self, attempt: AttemptId) -> _Ended:
         """Measure a sandbox, including the reused directory that it owns."""

@@ -1,6 +1,7 @@
 """usage.db: spans of GPU usage, and the periods for which they are complete (docs/decisions/0043-usage-ledger.md).
 
-Every function blocks, opens its own connection and is one transaction. They raise sqlite3.Error.
+Every function blocks, opens its own connection and is one transaction. They raise sqlite3.Error, and
+usage_checksums.Damaged until `repair` has been called.
 
 Invariant: every span lies within a covered period, and no covered period begins before the horizon.
 """
@@ -17,6 +18,7 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from gpulayer.core.usage.spans import Account, Period, Segment, Span, clipped, joined, uncovered
+from gpulayer.runtime.storage import usage_checksums as checksums
 from gpulayer.runtime.storage.sqlite_file import ensure_schema
 
 FILE_NAME = "usage.db"
@@ -29,6 +31,7 @@ SPANS_MAX = 500_000
 # Keeps a response to a peer at about 1 MB.
 PAGE_SPANS = 10_000
 _BUSY_SECONDS = 30.0
+_ALWAYS = 0, 2**62
 
 _FORMAT = 0x67707575, 2
 _ACCOUNT = ", ".join(Account.__struct_fields__)
@@ -77,7 +80,11 @@ def _transaction(path: Path, *, writes: bool = False) -> Iterator[sqlite3.Connec
         if found != _FORMAT and ensure_schema(db, _SCHEMA, *_FORMAT) != _FORMAT:
             raise sqlite3.NotSupportedError("it was written by another version of gpulayer")
         db.execute("BEGIN IMMEDIATE" if writes else "BEGIN")
+        if writes:
+            checksums.add_tables(db)
         yield db
+        if writes:
+            checksums.update(db)
         db.execute("COMMIT")
 
 
@@ -107,6 +114,7 @@ def totals(path: Path, window: Period, fields: Sequence[str], unwritten: Iterabl
     columns, is_exact = ", ".join(fields), True
     sums: dict[tuple[str, ...], float] = {}
     with _transaction(path) as db:
+        checksums.verify(db, window)
         known = _coverage(db)
         for row in db.execute(
             f"SELECT total(1.0 * milli * (min(until_ms, :until) - max(since_ms, :since))),"
@@ -138,6 +146,7 @@ def first_segment(path: Path, period: Period, *, spans_max: int = PAGE_SPANS) ->
             "SELECT until_ms FROM spans WHERE until_ms > ? ORDER BY until_ms LIMIT 1 OFFSET ?", (since, spans_max - 1)
         ).fetchone()
         until = until if last is None else min(until, last[0])
+        checksums.verify(db, (since, until))
         rows = db.execute(f"SELECT {_COLUMNS} FROM spans WHERE until_ms > ? AND since_ms < ?", (since, until))
         return Segment(since, until, tuple(clipped(map(_span, rows), (since, until))))
 
@@ -149,6 +158,8 @@ def add(path: Path, segments: Iterable[Segment], now_ms: int, *, spans_max: int 
     """Durably add the parts of the segments that are not covered yet, and enforce the retention and the size limit."""
     with _transaction(path, writes=True) as db:
         for segment in segments:
+            # A new checksum must not hide old damage.
+            checksums.verify(db, (segment.since_ms, segment.until_ms + DAY_MS))
             known = _coverage(db)
             missing = known.missing(segment.period)
             for period in missing:
@@ -157,9 +168,27 @@ def add(path: Path, segments: Iterable[Segment], now_ms: int, *, spans_max: int 
             db.executemany("INSERT INTO covered VALUES (?, ?)", joined([*known.periods, *missing]))
         expired_ms = (now_ms - RETENTION_MS) // DAY_MS * DAY_MS
         if db.execute("SELECT 1 FROM spans WHERE until_ms <= ?", (expired_ms,)).fetchone():
+            checksums.verify(db, (0, expired_ms + DAY_MS))
             _drop_before(db, expired_ms)
         if (count := db.execute("SELECT count(*) FROM spans").fetchone()[0]) > spans_max:
+            checksums.verify(db, _ALWAYS)
             _shrink(db, count - spans_max * 4 // 5)
+
+
+def repair(path: Path) -> None:
+    """Turn the periods of damaged spans into gaps, which other nodes can fill."""
+    with _transaction(path, writes=True) as db:
+        for day, period in checksums.damaged(db, _ALWAYS):
+            checksums.delete_day(db, day)
+            cut = {"since": period[0], "until": period[1]}
+            for table, columns in (("spans", _COLUMNS), ("covered", "since_ms, until_ms")):
+                overlap = "until_ms > :since AND since_ms < :until"
+                before = columns.replace("until_ms", ":since")
+                db.execute(
+                    f"INSERT INTO {table} SELECT {before} FROM {table} WHERE {overlap} AND since_ms < :since", cut
+                )
+                db.execute(f"DELETE FROM {table} WHERE {overlap} AND until_ms <= :until", cut)
+                db.execute(f"UPDATE {table} SET since_ms = :until WHERE {overlap}", cut)
 
 
 def _insert(db: sqlite3.Connection, segment: Segment) -> None:

@@ -6,6 +6,7 @@ from the log again. A failed write is retried, and stops nothing else (P10).
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
 import time
 from collections.abc import Callable, Sequence
@@ -22,6 +23,7 @@ from gpulayer.core.usage.spans import Period, Segment, to_ms, uncovered
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import StorageFailed
 from gpulayer.runtime.storage import usage_db
+from gpulayer.runtime.storage.usage_checksums import Damaged
 from gpulayer.runtime.ticks import next_tick
 from gpulayer.runtime.watch import Watch
 
@@ -117,7 +119,14 @@ class UsageLedger:
         )
         try:
             try:
-                return await run(call)
+                try:
+                    return await run(call)
+                except Damaged as error:
+                    log.error("usage.damaged", path=str(self.path), reason=str(error), kept_as=DAMAGED_NAME)
+                    await run(shutil.copyfile, self.path, self.path.with_name(DAMAGED_NAME))
+                    await run(usage_db.repair, self.path)
+                    self.resets.set(self.resets.value + 1)
+                    return await run(call)
             except sqlite3.DatabaseError as error:
                 # Corruption is the only error that has no subclass.
                 if type(error) is not sqlite3.DatabaseError:
@@ -128,7 +137,7 @@ class UsageLedger:
                 self.resets.set(self.resets.value + 1)
                 return await run(call)
         # Damage that SQLite does not notice yields values of any type. That file stays, because this may be a bug.
-        except (sqlite3.Error, OSError, TypeError, ValueError, ArithmeticError) as error:
+        except (sqlite3.Error, Damaged, OSError, TypeError, ValueError, ArithmeticError) as error:
             raise StorageFailed(
                 f"cannot {verb} the usage records in {self.path}: {error}",
                 hint="check the disk and its free space; if the file is damaged, move it away and restart the daemon",

@@ -1,11 +1,15 @@
 // The list of jobs.
 
+import { poll } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, number } from "../format.js";
 import { knowsJobs, live } from "../live.js";
 import { pageUrl, param } from "../router.js";
 import { session } from "../session.js";
 import { ago, jobBadge, jobLink, muted, nodeLink, pager, searchField, searchMatcher, table, tabs } from "../widgets.js";
+import { schedulesCard } from "./schedules.js";
+
+const SCHEDULES_SECONDS = 10;
 
 const FILTERS = {
   "": ["Live", (job) => job.ended_at_utc === null],
@@ -41,7 +45,8 @@ const COLUMNS = [
   ["Reason", (job) => (job.warning ?? job.reason)?.text, "wide"],
 ];
 
-export function jobsView() {
+export function jobsView(signal) {
+  const schedules = poll(signal, "/v1/schedules", SCHEDULES_SECONDS);
   const paging = pager(100);
   return () => {
     if (!live.overview) return h("p.empty", "Loading…");
@@ -76,6 +81,7 @@ export function jobsView() {
         }),
       ),
       limit && h("div.hint", `${limit} `, h("code", "gpulayer job list --all"), " lists all."),
+      schedulesCard(schedules.data),
     ];
   };
 }

@@ -42,7 +42,7 @@ class _Field(NamedTuple):
 def parse_body(struct: type[S], body: bytes) -> S:
     """Parse a JSON body. An empty body means `{}`. Raises InvalidRequest."""
     try:
-        return _build(struct, parse_json(body) if body.strip() else {})
+        return from_document(struct, parse_json(body) if body.strip() else {})
     except InvalidRequest as error:
         if not issubclass(struct, WithSecrets):
             raise
@@ -61,7 +61,7 @@ def parse_query(struct: type[S], pairs: Iterable[tuple[str, str]]) -> S:
             raise InvalidRequest(f"the parameter {key} is given twice", hint="remove one of them", field=key)
         Fields({key: text}, tuple(declared), noun="parameter")
         document[key] = _from_text(declared[key].type, text)
-    return _build(struct, document)
+    return from_document(struct, document)
 
 
 def _from_text(info: inspect.Type, text: str) -> object:
@@ -78,7 +78,8 @@ def _from_text(info: inspect.Type, text: str) -> object:
     return text
 
 
-def _build(struct: type[S], document: object) -> S:
+def from_document(struct: type[S], document: object) -> S:
+    """Read a parsed JSON object. Raises InvalidRequest."""
     declared = _fields_of(struct)
     fields = Fields(document, tuple(declared))
     values = {}
@@ -116,7 +117,7 @@ def _read(fields: Fields, key: str, info: inspect.Type) -> Any:
         case inspect.DictType():
             return fields.mapping(key)
         case inspect.StructType():
-            return _build(info.cls, fields.mapping(key))
+            return from_document(info.cls, fields.mapping(key))
         case inspect.VarTupleType(min_length=int(least), max_length=int(most)):
             items = fields.array(key)
             if not least <= len(items) <= most:

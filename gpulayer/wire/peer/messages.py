@@ -140,6 +140,19 @@ class CertificateGiven(Struct, frozen=True, kw_only=True):
     certificate_pem: str
 
 
+class TrustGiven(Struct, frozen=True, kw_only=True):
+    """During a rotation of the CA: the certificates of the CAs to trust. The first one issues."""
+
+    trusted_pems: tuple[str, ...]
+
+
+class TrustHeld(Struct, frozen=True, kw_only=True):
+    """The response: what the node has stored and uses."""
+
+    trusted_pems: tuple[str, ...]
+    issuer_pem: str
+
+
 # --- gossip ---
 
 
@@ -309,6 +322,8 @@ PeerFrame: TypeAlias = (
     | KeyRingGiven
     | CertificateWanted
     | CertificateGiven
+    | TrustGiven
+    | TrustHeld
     | GossipFrame
     | EventsOffered
     | EventBatch

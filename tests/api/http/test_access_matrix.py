@@ -89,6 +89,15 @@ EXPECTED = {
     "revoke_token": change(ADMINS, 204, before="create_token"),
     "policy": Row(CLUSTER),
     "set_policy": change(ADMINS, 200, {"half_life_seconds": 86400}),
+    **dict.fromkeys(("schedules", "destinations"), Row(CLUSTER)),
+    "export": Row(SUBMITTERS),
+    "apply": Row(SUBMITTERS, body={"set": "s", "description": {}}),
+    "create_schedule": Row(SUBMITTERS, 400, INVALID),
+    # tests/integration/test_schedules.py has those of other users.
+    **dict.fromkeys(("pause_schedule", "resume_schedule", "run_schedule", "remove_schedule"), Row(SUBMITTERS, 404)),
+    "set_destination": change(ADMINS, 200, {"webhook": "http://127.0.0.1:1/", "format": "slack", "events": []}),
+    "test_destination": Row(ADMINS, 404, before="remove_destination"),  # so that nothing is sent
+    "remove_destination": change(ADMINS, 204, before="set_destination"),
     "set_quota": change(ADMINS, 200, {"max_gpus": 2}),
     "remove_quota": change(ADMINS, 204, before="set_quota"),
     "cordon": change(ADMINS, 200, before="uncordon"),
@@ -98,10 +107,11 @@ EXPECTED = {
     "drain": change(ADMINS, 202, before="uncordon"),
     "rotate_keys": change(ADMINS, 200),
     "backup": Row(ADMINS),
+    "whole_backup": Row(ADMINS),
     "remove_node": Row(ADMINS, 409),
     "leave": Row(ADMINS, 409),
     # A valid request would disturb the other rows.
-    **dict.fromkeys(("recover", "connectivity"), Row(ADMINS, 400, INVALID)),
+    **dict.fromkeys(("recover", "connectivity", "rotate_ca"), Row(ADMINS, 400, INVALID)),
 }
 BY_ID = {each.id: each for each in OPERATIONS}
 numbers = itertools.count()
@@ -148,7 +158,7 @@ def test_each_role_gets_the_expected_answer(daemon, names, operation):
     for caller in CALLERS:
         role = "" if caller == "nobody" else caller
         values = {"node": node, "owner": "dave", "secret": "KEY", "token_id": "t-0", "job": "none", "digest": DIGEST}
-        values["key"] = "0" * 32
+        values |= {"key": "0" * 32, "schedule": "none", "destination": "ops"}
         if operation.id == "store_bundle":
             values["digest"] = "0" * 64
         if "{job}" in operation.path or operation.id == "prune":
@@ -158,7 +168,7 @@ def test_each_role_gets_the_expected_answer(daemon, names, operation):
         if row.before:
             is_own = row.before == "set_secret" and caller in row.allowed
             prepared = call(daemon, row.before, role if is_own else None, values)
-            values["token_id"] = prepared.json.get("id")
+            values["token_id"] = prepared.json.get("id") if prepared.status != 204 else None
         is_recorded = row.changes and caller in row.allowed
         offset = last_offset(daemon) if is_recorded else ""
         answers[caller] = call(daemon, operation.id, role, values).status

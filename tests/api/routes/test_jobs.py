@@ -136,7 +136,7 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         **{"keep_warm": False, "move": True, "idle_timeout_seconds": None},
         "model": [],
         "hold_timeout_seconds": 600,
-        **dict.fromkeys(("completions", "parallelism", "max_failures", "nodes", "same")),
+        **dict.fromkeys(("completions", "parallelism", "max_failures", "nodes", "same", "notify")),
         "retries": 0,
         "after": [],
         "preemptible": True,

@@ -303,6 +303,18 @@ def test_an_idle_leader_has_no_deadline() -> None:
     assert Led(admit("n1")).leader.deadline == NEVER
 
 
+def test_a_key_for_a_clients_own_retries_is_forgotten_after_minutes() -> None:
+    """Fault O4."""
+    led = Led(
+        *(
+            submit(service(name), idempotency_key=key, request_digest="d")
+            for name, key in (("a", "k"), ("b", "~retry~k"))
+        )
+    )
+    led.cluster.do(submit(service("c")), seconds_later=400)
+    assert overdue(led.cluster.state).answers == ("~retry~k",)
+
+
 def test_ended_jobs_and_old_answers_are_forgotten_after_their_keeping_time() -> None:
     led = Led(
         submit(service("a"), idempotency_key="k", request_digest="d"), StopJob(job=JobId("j-a"), reason=CANCELLED)
@@ -471,6 +483,16 @@ def test_a_node_that_changed_is_committed_at_once_and_then_once_in_ten_seconds()
     led.commit()
     assert led.proposed.pop() is not None
     assert wait(led, 60.0) == []
+
+
+def test_a_new_address_does_not_wait_for_the_interval() -> None:
+    """Fault O5: a node that has just joined has also just reported its devices."""
+    led = Led(admit("n1"))
+    says(led, about=facts("n1", gpu("g0")))
+    led.commit()
+    led.now = Instant(led.now + 1.0)
+    says(led, about=facts("n1", gpu("g0"), advertise="127.0.0.2"))
+    assert led.commit().advertise == "127.0.0.2"
 
 
 def test_a_device_that_comes_and_goes_between_two_entries_is_none() -> None:

@@ -114,6 +114,16 @@ def test_the_number_of_sandboxes_and_their_inodes_are_bounded(tmp_path: Path) ->
     assert sandboxes.prune((), now_utc=NOW, kept_files=2 * files_each) == attempts[1:2]
 
 
+def test_the_sandboxes_of_one_job_count_once_against_the_number_of_jobs(tmp_path: Path) -> None:
+    """Fault O4."""
+    sandboxes = Sandboxes(tmp_path)
+    made = [AttemptId(ReplicaId(job, index), 1) for job, index in (("j-a", 0), ("j-a", 1), ("j-b", 0), ("j-c", 0))]
+    for age, attempt in enumerate(reversed(made)):
+        os.utime(sandboxes.make(attempt, {}), (NOW - age, NOW - age))
+    assert sandboxes.prune((), now_utc=NOW, kept_jobs=3) == []
+    assert sorted(sandboxes.prune((), now_utc=NOW, kept_jobs=2)) == made[:2]
+
+
 def test_a_quick_pass_measures_only_the_new_sandboxes(tmp_path: Path) -> None:
     sandboxes = Sandboxes(tmp_path)
     old = ended(sandboxes, 1, at_utc=NOW - 2)

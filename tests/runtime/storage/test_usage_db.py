@@ -157,3 +157,37 @@ async def test_damage_that_sqlite_does_not_notice_is_a_warning_and_keeps_the_fil
     with pytest.raises(StorageFailed):
         await ledger.gaps()
     assert ledger.path.read_bytes() == damaged
+
+
+def flip(path, text):
+    content = path.read_bytes()
+    assert text in content
+    path.write_bytes(content.replace(text, text.upper()))
+
+
+async def test_a_changed_record_becomes_a_gap_of_its_own_day_that_another_node_fills(path):
+    days = [
+        Segment(
+            day * DAY_MS,
+            (day + 1) * DAY_MS,
+            (Span(Account("j", f"day{day}", "n", "m"), day * DAY_MS + 5, day * DAY_MS + 9, 1000),),
+        )
+        for day in range(3)
+    ]
+    usage_db.add(path, days, END)
+    flip(path, b"day1")
+    ledger, window = UsageLedger(path.parent), (0, 3 * DAY_MS)
+    ledger.follow(ClusterState(time_utc=END / 1000), None)
+    found = await ledger.totals(window, ["job"], END)
+    assert (set(found.milli_ms), found.gaps) == ({("day0",), ("day2",)}, [(DAY_MS + 5, 2 * DAY_MS)])
+    await ledger.add(days[1])
+    found = await ledger.totals(window, ["job"], END)
+    assert (set(found.milli_ms.values()), found.gaps, path.with_name(DAMAGED_NAME).exists()) == ({4000}, [], True)
+
+
+def test_a_write_by_a_release_without_checksums_is_no_damage(path):
+    usage_db.add(path, [Segment(0, 9, (Span(Account("j", "a", "n", "m"), 0, 9, 1000),))], END)
+    with closing(sqlite3.connect(path)) as db, db:
+        db.execute("UPDATE spans SET until_ms = 20")
+        db.execute("UPDATE covered SET until_ms = 20")
+    assert usage_db.totals(path, (0, 20), ["job"]).milli_ms == {("a",): 20_000}

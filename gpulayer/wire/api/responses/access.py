@@ -1,6 +1,6 @@
 """The responses about tokens, callers, quotas and secrets."""
 
-from typing import Annotated, TypedDict
+from typing import Annotated, Any, TypedDict
 
 from gpulayer.model.cluster import ROLES, Role
 from gpulayer.wire.api.jobs import Named
@@ -72,6 +72,8 @@ class QuotasJson(TypedDict):
 class PolicyJson(TypedDict):
     half_life_seconds: Annotated[float, doc("After this long, past GPU time counts half. At 0 it does not count.")]
     idle_timeout_seconds: Annotated[float, doc("The default idle timeout of jobs. 0 means never.")]
+    limits: Annotated[dict[str, Any], doc("The limits of every owner, such as max_priority.")]
+    owners: Annotated[dict[str, dict[str, Any]], doc('The limits of single owners. "unlimited" lifts one.')]
 
 
 class SecretUse(Named):

@@ -42,6 +42,13 @@ class LogState(TypedDict):
     age_seconds: Annotated[float, doc("An upper bound on how stale the replica is.")]
 
 
+class CaRotationJson(TypedDict):
+    step: Literal["trusting", "issuing", "retiring"]
+    finishes: Annotated[bool, doc("Otherwise it stays at the step `trusting`.")]
+    new_authority: Annotated[str, doc("The fingerprint of the new CA.")]
+    waiting_for: Annotated[list[str], doc("The nodes that have not completed this step.")]
+
+
 class ClusterJson(TypedDict):
     cluster_id: Annotated[str | None, doc("null if this node has no log and there is no leader.")]
     leader: str | None
@@ -57,6 +64,7 @@ class ClusterJson(TypedDict):
     others: Annotated[dict[str, str], doc("Why a node has no log replica, by name.")]
     log: LogState | None
     authority: Annotated[str | None, doc("The SHA-256 fingerprint of the CA certificate.")]
+    ca_rotation: CaRotationJson | None
     keys: KeysJson
     log_unknown: Annotated[str | None, doc("Why this comes from one node's log replica and not from the leader.")]
 
@@ -125,6 +133,7 @@ class RemovedJson(Named):
 class LeaveProgress(TypedDict):
     state: Literal["stopping", "left"]
     left: NotRequired[Annotated[Count, doc("While stopping: the replicas that have not ended yet.")]]
+    copying: NotRequired[Annotated[str, doc("While stopping: what another node is copying.")]]
     warning: NotRequired[Annotated[str, doc("What remains to be done manually.")]]
 
 

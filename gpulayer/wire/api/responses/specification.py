@@ -109,3 +109,4 @@ class Specification(TypedDict):
     checkpoint_every_seconds: float | None
     stop_target: str | None
     interactive: bool
+    notify: str | None

@@ -1,0 +1,112 @@
+"""Find the TOML files of a description, merge their objects, and point errors to a file, line and key."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from gpulayer.files.toml import TomlFile, line_of, read_toml
+from gpulayer.model.errors import GpulayerError, InvalidRequest
+from gpulayer.wire.api.fields import nearest
+
+SECTIONS = ("limits", "quotas", "notifications", "services", "models", "schedules", "routes")
+FILES_MAX = 5000
+_TOP_LEVEL = ("set", "policy", *SECTIONS)
+
+
+class Entry(NamedTuple):
+    """One object of a description."""
+
+    file: str
+    text: str
+    keys: tuple[str, ...]
+    """Its place in the file, such as ("services", "web")."""
+    value: Any
+
+    @property
+    def path(self) -> str:
+        """Its place in the API's description, in which a model is a service."""
+        return ".".join(("services" if self.keys[0] == "models" else self.keys[0], *self.keys[1:]))
+
+    def located(self, error: GpulayerError, key: str = "") -> GpulayerError:
+        """Put the place before an error's message. `key` may be spelled as in JSON."""
+        message = error.message.removeprefix(f"{self.file}: ")
+        known = {each.replace("_", "-"): each for each in self.value} if isinstance(self.value, dict) else {}
+        for guess in (key, re.split(r"[:\s]", message)[0]):
+            guess = re.sub(r"-(seconds|mib|utc)$", "", guess.lstrip("-").partition(".")[0].replace("_", "-"))
+            if found := next((known[each] for each in (guess, guess[:-1], f"{guess}s") if each in known), None):
+                break
+        keys = (*self.keys, found) if found else self.keys
+        subject, _, rest = message.partition(": ")
+        message = (
+            rest
+            if found and rest and re.fullmatch(rf"-*{re.escape(guess)}[a-z-]*", subject.replace("_", "-"))
+            else message
+        )
+        error.message = f"{self.file}:{line_of(self.text, keys)}: {'.'.join(keys):.200}: {message}"
+        error.args, error.field = (error.message,), ".".join(keys)
+        return error
+
+    @contextmanager
+    def blamed(self) -> Iterator[None]:
+        try:
+            yield
+        except GpulayerError as error:
+            raise self.located(error, error.field or "") from None
+
+
+def read_entries(path: str) -> tuple[str, dict[str, Entry]]:
+    """Return the name of the set, and its objects by their paths."""
+    entries: dict[str, Entry] = {}
+    for name in _files_of(path):
+        for entry in _entries_of(name, read_toml(name, "file")):
+            first = entries.setdefault(entry.path, entry)
+            if first is not entry and (entry.path != "set" or first.value != entry.value):
+                place = f"{first.file}:{line_of(first.text, first.keys)}"
+                raise entry.located(InvalidRequest(f"is also defined at {place}", hint="remove one of them"))
+    if (named := entries.pop("set", None)) is None:
+        stem = os.path.basename(os.path.abspath(path)).removesuffix(".toml")
+        return re.sub(r"[^A-Za-z0-9_.-]", "-", stem)[:63] or "default", entries
+    if not isinstance(named.value, str) or not re.fullmatch(r"[A-Za-z0-9_.-]{1,63}", named.value):
+        raise named.located(InvalidRequest("is not a name", hint="use up to 63 letters, digits, dots, - and _"))
+    return named.value, entries
+
+
+def _files_of(path: str) -> list[str]:
+    """A directory's subdirectories are left out: they hold bundles, which have TOML files of their own."""
+    if not os.path.isdir(path):
+        return [path]
+    try:
+        names = sorted(each for each in os.listdir(path) if each.endswith(".toml") and not each.startswith("."))
+    except OSError as error:
+        raise InvalidRequest(f"cannot list {path}: {error.strerror}", hint="check its permissions") from None
+    names = [each for each in names if each != "pyproject.toml"]
+    if not 0 < len(names) <= FILES_MAX:
+        problem = f"{path} has {len(names) or 'no'} .toml files"
+        raise InvalidRequest(problem, hint=f"name a directory with 1 to {FILES_MAX}; subdirectories are not read")
+    return [os.path.normpath(os.path.join(path, each)) for each in names]
+
+
+def _entries_of(name: str, file: TomlFile) -> Iterator[Entry]:
+    for key, value in file.table.items():
+        whole = Entry(name, file.text, (key,), value)
+        if key not in _TOP_LEVEL:
+            is_job = "command" in file.table or "image" in file.table
+            hint = "put a job's keys below [services.NAME] or [schedules.NAME]" if is_job else nearest(key, _TOP_LEVEL)
+            raise whole.located(InvalidRequest("unknown key", hint=hint))
+        if key != "set" and not isinstance(value, dict):
+            header = f"[{key}]" if key in ("policy", "quotas") else f"[{key}.NAME]"
+            raise whole.located(InvalidRequest("is not a table", hint=f"write it as {header}"))
+        if key not in SECTIONS:
+            yield whole
+            continue
+        for label, each in value.items():
+            entry = Entry(name, file.text, (key, label), each)
+            if isinstance(each, dict) == (key == "quotas"):
+                problem = "is not a number" if key == "quotas" else "is not a table"
+                hint = 'quote a name with a dot, as in "a.b" = 4' if key == "quotas" else f"put it below [{key}.NAME]"
+                raise entry.located(InvalidRequest(problem, hint=hint))
+            yield entry

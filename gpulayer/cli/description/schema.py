@@ -1,0 +1,88 @@
+"""The JSON Schema of the files that `gpulayer apply` reads, for editors."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from gpulayer.cli.job_file import TYPES
+from gpulayer.cli.job_options import FLAGS
+from gpulayer.cli.limit_options import KEY_OF_OPTION
+from gpulayer.model.notification import KINDS
+from gpulayer.wire.api.fields import Json
+
+_JSON_TYPES = {str: "string", bool: "boolean", int: "integer", float: "number", list: "array", dict: "object"}
+_TEXTS = {"type": ["string", "array"], "items": {"type": "string"}}
+
+
+def _text(description: str) -> Json:
+    return {"type": "string", "description": description}
+
+
+def _table(properties: Mapping[str, Json], *required: str) -> Json:
+    """A key may be written with - or with _."""
+    spelled = {key.replace("_", each): value for key, value in properties.items() for each in "-_"}
+    return {"type": "object", "properties": spelled, "additionalProperties": False, "required": list(required)}
+
+
+def _named(definition: str) -> Json:
+    return {"type": "object", "additionalProperties": {"$ref": f"#/definitions/{definition}"}}
+
+
+def _job_key(key: str) -> Json:
+    found: Json = {"type": [_JSON_TYPES[each] for each in TYPES[key][0]]}
+    if (flag := FLAGS.get(key)) is not None:
+        found["description"] = flag.help
+        found |= {"examples": list(flag.option.choices)} if flag.option.choices else {}
+    return found
+
+
+def schema() -> Json:
+    times = {
+        "cron": _text("Minute, hour, day, month and weekday; or @hourly, @daily, @weekly, @monthly or @yearly."),
+        "timezone": _text("An IANA name, such as Europe/Berlin. Default: UTC."),
+        "begin": _text("The date and time before which nothing is due."),
+    }
+    keys = {key: _job_key(key) for key in TYPES if key not in (*times, "after", "after_any")}
+    keys["owner"] = _text("Whose quota and secrets it uses. Default: who creates it.")
+    keys["user"] = _text("Its owner, under whose account it also runs.")
+    job = {key: {"$ref": f"#/definitions/keys/properties/{key}"} for key in keys}
+    model = {
+        "source": _text("ORG/NAME[@REVISION] on the hub, or a path that begins with . or /."),
+        "engine": _text("The name of an engine, or a .toml file that declares one."),
+        "lora": {"type": ["string", "array", "object"], "description": "Adapters, or a table of them by name."},
+        "arguments": _TEXTS | {"description": "Further arguments of the engine."},
+    }
+    limits = {option.replace("-", "_"): {"type": ["string", "number"]} for option in KEY_OF_OPTION}
+    destination = {
+        "webhook": _text("The URL to post to."),
+        "webhook_secret": _text("The name of the secret that holds the URL."),
+        "format": {"enum": ["json", "slack"]},
+        "signing_secret": _text("The name of the secret that signs requests. Required for json."),
+        "events": {"type": "array", "items": {"enum": list(KINDS)}},
+        "owner": _text("Whose secrets these are. Default: who creates it."),
+    }
+    targets = {"type": ["string", "array", "object"], "additionalProperties": {"type": "integer", "minimum": 0}}
+    durations = {
+        "half_life": _text("After this long, past GPU time counts half."),
+        "idle_timeout": _text("The default idle timeout of jobs."),
+    }
+    top = {
+        "set": _text("The name under which the cluster remembers what these files have created."),
+        "policy": _table(durations | limits),
+        "quotas": {"type": "object", "additionalProperties": {"type": "number", "minimum": 0}},
+        **{key: _named(key) for key in ("limits", "notifications", "services", "models", "schedules", "routes")},
+    }
+    return {
+        "$schema": "http://json-schema.org/draft-07/schema#",
+        "title": "A description of a gpulayer cluster",
+        **_table(top),
+        "definitions": {
+            "keys": {"properties": keys},
+            "limits": _table(limits),
+            "notifications": _table(destination),
+            "services": _table(job),
+            "models": _table(job | model, "source"),
+            "schedules": _table(job | times, "cron"),
+            "routes": _table({"targets": targets, "fallbacks": _TEXTS}, "targets"),
+        },
+    }

@@ -1,0 +1,211 @@
+"""Convert the objects of TOML files to the description that the API takes."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from gpulayer.cli.check_options import check_keys
+from gpulayer.cli.description.files import Entry
+from gpulayer.cli.job_file import job_keys
+from gpulayer.cli.job_options import python_arguments, request_from_keys
+from gpulayer.cli.limit_options import KEY_OF_OPTION, limit_of
+from gpulayer.client.requests import JobRequest
+from gpulayer.client.sync import Client
+from gpulayer.files.toml import scalar_text
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.job import OPTIONS
+from gpulayer.model.units import parse_duration
+from gpulayer.wire.api.description import short_json
+from gpulayer.wire.api.fields import Json, nearest
+
+DIGEST_PREFIX = "sha256:"
+DURATIONS = {"half-life": "half_life_seconds", "idle-timeout": "idle_timeout_seconds"}
+OF_DESTINATIONS = ("webhook", "webhook-secret", "format", "signing-secret", "events", "owner")
+OF_MODELS = ("source", "engine", "lora", "arguments")
+OF_SCHEDULES = ("cron", "timezone", "begin")
+WHOSE = ("owner", "user")
+
+
+class Converter:
+    """Checks each object as it is added. Local files are only read, until `upload` is called."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self.description: Json = {}
+        self.with_files: dict[str, JobRequest] = {}
+        """By path: the jobs that have a bundle or weights on this machine."""
+        self._files: dict[tuple[object, ...], Json] = {}
+
+    def add(self, entry: Entry) -> None:
+        with entry.blamed():
+            document = self._document(entry)
+        section, _, label = entry.path.partition(".")
+        if section == "policy":
+            self.description[section] = document
+        else:
+            self.description.setdefault(section, {})[label] = document
+
+    def upload(self, entry: Entry) -> None:
+        section, _, label = entry.path.partition(".")
+        with entry.blamed():
+            self.description[section][label]["spec"] = self._spec(entry, self.with_files[entry.path], uploads=True)
+
+    def _document(self, entry: Entry) -> object:
+        match entry.keys[0]:
+            case "policy" | "limits" as section:
+                keys = _known(entry.value, (*(DURATIONS if section == "policy" else ()), *KEY_OF_OPTION))
+                texts = {key: scalar_text(value, key) for key, value in keys.items()}
+                settings = {DURATIONS[key]: parse_duration(texts.pop(key), key) for key in DURATIONS if key in texts}
+                return settings | {KEY_OF_OPTION[key]: limit_of(key, text) for key, text in texts.items()}
+            case "quotas":
+                return _plain(entry.value)
+            case "notifications":
+                return {
+                    key.replace("-", "_"): _plain(each) for key, each in _known(entry.value, OF_DESTINATIONS).items()
+                }
+            case "routes":
+                return _route(_known(entry.value, ("targets", "fallbacks")))
+        return self._job(entry)
+
+    def _job(self, entry: Entry) -> Json:
+        section, table = entry.keys[0], dict(entry.value)
+        document = {key: _plain(table.pop(key)) for key in WHOSE if key in table}
+        own = {key: _plain(table.pop(key)) for key in OF_MODELS if key in table and section == "models"}
+        is_stored = re.fullmatch(f"{DIGEST_PREFIX}[0-9a-f]{{64}}", str(table.get("bundle")))
+        digest = table.pop("bundle").removeprefix(DIGEST_PREFIX) if is_stored else None
+        for key, value in table.items():
+            if (
+                isinstance(value, dict)
+                and value.keys() & {"command", "source", "cron"}
+                and key not in ("env", "check", "labels", "label")
+            ):
+                raise InvalidRequest("a job's name cannot have a dot", hint="use - instead", field=key)
+        keys = {"name": entry.keys[1]} | job_keys(table, entry.file)
+        is_service = section != "schedules"
+        if keys.setdefault("service", is_service) != is_service:
+            raise InvalidRequest(f"service: contradicts [{section}]", hint="remove it")
+        if is_service and (key := next((each for each in OF_SCHEDULES if each in keys), None)):
+            raise InvalidRequest(f"{key}: is only for schedules", hint="move the job to [schedules.NAME]")
+        if section == "models":
+            request = self._planned(entry, own, keys, document)
+        elif not keys.get("command") and "image" not in keys:
+            raise InvalidRequest("has no command", hint='add one, such as command = ["python", "run.py"]')
+        else:
+            request = request_from_keys(keys if digest else keys | {"script_directory": _directory_of(entry)})
+        document["spec"] = self._spec(entry, request, uploads=False) | ({"bundle": digest} if digest else {})
+        if digest and entry.path in self.with_files:
+            self.with_files[entry.path] = replace(request, spec=replace(request.spec, bundle=digest))
+        return document if is_service else document | _times(keys)
+
+    def _planned(self, entry: Entry, own: Mapping[str, Any], keys: Json, document: Json) -> JobRequest:
+        """Plan a model's job. What the plan has chosen is kept while the model's keys stay the same."""
+        from gpulayer.client.model_calls import model_request
+
+        lora, arguments, engine = own.get("lora", []), own.get("arguments", []), own.get("engine")
+        adapters = list(lora.items()) if isinstance(lora, dict) else [(None, each) for each in _listed(lora)]
+        for key, value in (
+            ("source", own.get("source")),
+            ("engine", engine or ""),
+            *(("lora", each) for _, each in adapters),
+        ):
+            if not isinstance(value, str):
+                raise InvalidRequest(f"{key}: needs a string", hint='as in source = "Qwen/Qwen3-8B"', field=key)
+        given = python_arguments(keys) | ({"check": check} if (check := check_keys(keys)) else {})
+        adapters = [(name, _beside(entry, each)) for name, each in adapters]
+        engine = os.path.join(_directory_of(entry), engine) if engine and engine.endswith(".toml") else engine
+        model = model_request(_beside(entry, own["source"]), engine, adapters, _listed(arguments), given, "cli")
+        request = model.job(self._client.plan_model(model))
+        is_local = any(each.startswith("file://") for each in request.spec.requirements.weights)
+        declared = [own, model.body.get("declaration"), model.body.get("facts"), model.body["options"]]
+        document["declaration"] = hashlib.sha256(json.dumps(declared, sort_keys=True).encode()).hexdigest()[:32]
+        chosen = {"name", "bundle", *model.body["options"], *(("weights",) if is_local else ())} - {
+            "env",
+            "check",
+            "labels",
+        }
+        document["derived"] = [each.json for each in OPTIONS.values() if each.json not in chosen]
+        return request
+
+    def _spec(self, entry: Entry, request: JobRequest, *, uploads: bool) -> Json:
+        """Files that several jobs share are read once."""
+        weights = request.spec.requirements.weights
+        spec = {
+            key: value
+            for key, value in short_json(request.spec).items()
+            if (key, value) not in (("kind", "service"), ("name", entry.keys[1]))
+        }
+        if request.bundle is None and not any(each.startswith("file://") for each in weights):
+            return spec
+        if request.bundle is not None and not os.path.isdir(request.bundle.directory):
+            raise InvalidRequest(f"bundle: {request.bundle.directory} is not a directory", hint="check the path")
+        self.with_files[entry.path], key = request, (request.bundle, request.spec.bundle, weights, uploads)
+        if key not in self._files:
+            stored = self._client.spec_of(request, upload=uploads)
+            self._files[key] = {each: stored[each] for each in ("bundle", "weights") if each in stored}
+        return spec | self._files[key]
+
+
+def _known(table: Mapping[str, Any], known: Collection[str]) -> Json:
+    """Return a table with - in its keys."""
+    found: Json = {}
+    for written, value in table.items():
+        if (key := written.replace("_", "-")) not in known:
+            hint = (
+                "quote a name that has a dot"
+                if isinstance(value, dict) and "targets" in known and "targets" not in table
+                else nearest(key, known)
+            )
+            raise InvalidRequest("unknown key", hint=hint, field=written)
+        if found.setdefault(key, value) is not value:
+            raise InvalidRequest("is given twice, with - and with _", hint="remove one of them", field=written)
+    return found
+
+
+def _plain(value: Any) -> Any:
+    """Return a value that JSON can hold. The API then reports a wrong type."""
+    if isinstance(value, dict):
+        return {key: _plain(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return list(map(_plain, value))
+    if isinstance(value, float):
+        return float(value) if abs(value) < 1e300 else str(value)
+    return value if isinstance(value, str | int) else str(value)
+
+
+def _listed(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def _directory_of(entry: Entry) -> str:
+    return os.path.dirname(os.path.abspath(entry.file))
+
+
+def _beside(entry: Entry, source: str) -> str:
+    return os.path.join(_directory_of(entry), source) if source.startswith(".") else source
+
+
+def _route(keys: Json) -> Json:
+    if "targets" not in keys:
+        raise InvalidRequest("has no targets", hint='add targets = "NAME", or targets = { old = 90, new = 10 }')
+    targets = _plain(keys["targets"])
+    weights = targets.items() if isinstance(targets, dict) else [(each, 1) for each in _listed(targets)]
+    named = [{"name": name, "weight": weight} for name, weight in weights]
+    return {"targets": named, "fallbacks": _listed(_plain(keys.get("fallbacks", [])))}
+
+
+def _times(keys: Json) -> Json:
+    from gpulayer.client.times import utc_of
+
+    if "cron" not in keys:
+        raise InvalidRequest("has no times", hint='add them, such as cron = "30 2 * * *"')
+    found = {"cron": keys["cron"], "timezone": keys.get("timezone", "UTC")}
+    if "begin" in keys and not re.match(r"\d{4}-", keys["begin"]):
+        raise InvalidRequest("begin: needs a date, because a file is applied more than once", hint="as in 2027-03-01")
+    return found | ({"begin_utc": utc_of(keys["begin"], found["timezone"])} if "begin" in keys else {})

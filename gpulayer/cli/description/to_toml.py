@@ -1,0 +1,62 @@
+"""Write the API's description as a file that `gpulayer apply` reads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+import tomlkit
+
+from gpulayer.cli.description.to_json import DIGEST_PREFIX, DURATIONS, WHOSE
+from gpulayer.cli.job_file import job_file_of
+from gpulayer.cli.limit_options import written_limit
+from gpulayer.model.owner_limits import LIMITS
+from gpulayer.model.units import format_exact_duration
+
+
+def toml_of(description: Mapping[str, Any]) -> str:
+    blocks = []
+    for header, table in _tables(description):
+        lines = (f"{tomlkit.key(key).as_string()} = {_inline(value)}\n" for key, value in table.items())
+        blocks.append(f"[{'.'.join(tomlkit.key(each).as_string() for each in header)}]\n{''.join(lines)}")
+    return "\n".join(blocks)
+
+
+def _inline(value: object) -> str:
+    """Keep every value on one line, and free of characters that a terminal would interpret."""
+    if isinstance(value, dict):
+        pairs = ", ".join(
+            f"{key if key.isascii() and key.isidentifier() else _inline(key)} = {_inline(each)}"
+            for key, each in value.items()
+        )
+        return f"{{ {pairs} }}" if value else "{}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_inline, value))}]"
+    text = tomlkit.item(value).as_string()
+    return "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)
+
+
+def _tables(description: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Mapping[str, Any]]]:
+    if policy := description["policy"]:
+        durations = {option: format_exact_duration(policy[key]) for option, key in DURATIONS.items() if key in policy}
+        yield ("policy",), durations | _limits(policy)
+    for owner, limits in description["limits"].items():
+        yield ("limits", owner), _limits(limits)
+    if description["quotas"]:
+        yield ("quotas",), description["quotas"]
+    for name, each in description["notifications"].items():
+        yield ("notifications", name), {key.replace("_", "-"): value for key, value in each.items()}
+    for section in ("services", "schedules"):
+        for label, each in description[section].items():
+            keys = {key: each[key] for key in (*WHOSE, "cron", "timezone") if key in each}
+            if "begin_utc" in each:
+                keys["begin"] = datetime.fromtimestamp(each["begin_utc"], UTC).isoformat()
+            keys |= job_file_of(each["spec"], bundle=f"{DIGEST_PREFIX}{each['spec'].get('bundle')}")
+            yield (section, label), {key: value for key, value in keys.items() if (key, value) != ("name", label)}
+    for name, each in description["routes"].items():
+        yield ("routes", name), each | {"targets": {target["name"]: target["weight"] for target in each["targets"]}}
+
+
+def _limits(limits: Mapping[str, Any]) -> dict[str, Any]:
+    return {LIMITS[key].option: written_limit(key, value) for key, value in limits.items() if key in LIMITS}

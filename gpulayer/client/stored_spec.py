@@ -1,0 +1,43 @@
+"""Turn a request with local files into a specification that names them by their digests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from gpulayer.client import calls
+from gpulayer.client.bundle_source import UploadProgress
+from gpulayer.client.requests import JobRequest
+from gpulayer.client.transport import Transport
+from gpulayer.wire.api.description import short_json
+
+
+def stored_spec(
+    request: JobRequest,
+    transport: Transport,
+    report: Callable[[UploadProgress], None] | None,
+    check_cancelled: Callable[[], None] = lambda: None,
+    *,
+    sends: bool,
+) -> dict[str, Any]:
+    """Without `sends`, the files are only read."""
+    named = calls.body_of(request).keys()
+    body = {key: value for key, value in short_json(request.spec).items() if key != "name" or key in named}
+    call: calls.Call[None] = replace(calls.post("", body), bundle=request.bundle)
+    if local := calls.local_among(request.spec.requirements.weights):
+        from gpulayer.client.weight_upload import with_weights
+
+        call = with_weights(replace(call, local_weights=local), transport, report, check_cancelled, sends=sends)
+    if (source := request.bundle) is not None and sends:
+        from gpulayer.client.bundle_upload import with_bundle
+
+        call = with_bundle(call, transport, report, check_cancelled)
+    body = cast(dict[str, Any], call.body)
+    if source is not None and not sends:
+        from gpulayer.files.bundle_pack import PackedBundle
+        from gpulayer.files.bundle_scan import scan
+
+        body["bundle"] = PackedBundle(source.directory, scan(source.directory, source.script)).digest
+    return body

@@ -1,0 +1,197 @@
+"""Compute the commands that make a cluster match a description, by trying them on its state. Pure.
+
+Nothing is validated twice: a description is valid if `apply` accepts each of its commands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple, TypeAlias, assert_never, cast
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.applied import Rejected, error_of
+from gpulayer.core.cluster.apply import apply
+from gpulayer.model.applied_set import SetMember
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.ids import JobId
+from gpulayer.model.job import JobSpec
+from gpulayer.model.model_route import ModelRoute
+from gpulayer.model.notification import Destination
+from gpulayer.model.owner_limits import EVERYONE, LIMITS
+from gpulayer.model.policy import ClusterPolicy
+from gpulayer.model.replica import Reason
+from gpulayer.model.schedule import Schedule
+
+Kind: TypeAlias = Literal["policy", "limits", "quotas", "notifications", "services", "schedules", "routes"]
+Value: TypeAlias = ClusterPolicy | Mapping[str, float] | int | Destination | JobSpec | Schedule | ModelRoute
+
+
+class Wanted(NamedTuple):
+    """One object, as it should be."""
+
+    kind: Kind
+    label: str
+    id: str
+    """As in `SetMember`. A service that does not exist has the id that it will get."""
+    value: Value | None
+    """None removes it."""
+    owner: str = ""
+    declaration: str = ""
+    next_utc: float = 0.0
+    """The first time of a schedule that is new, or has new times."""
+
+    @property
+    def path(self) -> str:
+        return f"{self.kind}.{self.label}" if self.label else self.kind
+
+
+class Change(NamedTuple):
+    wanted: Wanted
+    before: Value | None
+    after: Value | None
+    commands: Sequence[cmd.Command]
+    restarts: int
+    """How many of a service's replicas it stops or replaces."""
+
+
+def value_of(state: ClusterState, kind: Kind, id: str) -> Value | None:
+    """Return an object without what changes as it runs, or None if it does not exist."""
+    match kind:
+        case "policy":
+            limits = {owner: each for owner, each in state.policy.limits.items() if owner == EVERYONE}
+            return None if (policy := replace(state.policy, limits=limits)) == ClusterPolicy() else policy
+        case "limits":
+            return state.policy.limits.get(id)
+        case "quotas":
+            return state.quotas.get(id)
+        case "notifications":
+            return state.destinations.get(id)
+        case "services":
+            job = state.jobs.get(JobId(id))
+            if job is None or job.stopping is not None:
+                return None
+            replicas = 1 if job.spec.is_autoscaled else job.spec.replicas
+            return replace(
+                job.spec, replicas=replicas, image_pin=None, secret_pins=(), after=(), after_any=(), inputs=()
+            )
+        case "schedules":
+            found = state.schedules.get(id)
+            return found and replace(found, next_utc=0.0, is_paused=False, served=(), last_job=None, problem="")
+        case "routes":
+            route = state.routes.get(id)
+            return route and replace(route, owners=None)
+        case _:
+            assert_never(kind)
+
+
+def leftovers(state: ClusterState, set_name: str, wanted: Sequence[Wanted]) -> list[Wanted]:
+    """Return the removals of what a set has created, and no longer describes."""
+    kept, found = {(each.kind, each.id) for each in wanted}, []
+    for path, member in state.sets.get(set_name, {}).items():
+        kind, _, label = cast("tuple[Kind, str, str]", path.partition("."))
+        if member.is_created and (kind, member.id) not in kept and value_of(state, kind, member.id) is not None:
+            found.append(Wanted(kind, label, member.id, None))
+    return found
+
+
+def members(state: ClusterState, set_name: str, wanted: Sequence[Wanted]) -> dict[str, SetMember]:
+    """Return the record of a set that describes `wanted`. It keeps the leftovers, so that they can be pruned later."""
+    old = state.sets.get(set_name, {})
+    created = {(path.partition(".")[0], member.id) for path, member in old.items() if member.is_created}
+    found = {
+        each.path: SetMember(
+            id=each.id,
+            is_created=(each.kind, each.id) in created or value_of(state, each.kind, each.id) is None,
+            declaration=each.declaration,
+        )
+        for each in wanted
+    }
+    for each in leftovers(state, set_name, wanted):
+        path = f"{each.kind}.{each.id}" if each.path in found else each.path  # its label now means another object
+        found[path] = old[each.path]
+    return found
+
+
+def changes(state: ClusterState, wanted: Sequence[Wanted]) -> Iterator[Change | None]:
+    """Yield the changes in an order that works, and None after other work, so that the caller can pause.
+
+    An object that is refused is tried again after the others: a route may need a later one, and a model's name may be
+    free only after a removal. Raises the refusal, with the object's path as its `field`, if that does not help.
+    """
+    while wanted:
+        refused: list[tuple[Wanted, Rejected]] = []
+        for each in wanted:
+            before = value_of(state, each.kind, each.id)
+            commands = [] if before == each.value else _commands(state, each)
+            if isinstance(tried := tried_on(state, commands), Rejected):
+                refused.append((each, tried))
+                yield None
+            elif (after := value_of(tried, each.kind, each.id) if commands else before) == before:
+                yield None
+            else:
+                yield Change(each, before, after, commands, _restarts(state, tried, each))
+                state = tried
+        if len(refused) == len(wanted):
+            error = error_of(refused[0][1])
+            error.field = refused[0][0].path
+            raise error
+        wanted = [each for each, _ in refused]
+
+
+def tried_on(state: ClusterState, commands: Sequence[cmd.Command]) -> ClusterState | Rejected:
+    for command in commands:
+        entry = cmd.LogEntry(index=state.index + 1, term=state.term, at_utc=state.time_utc, command=command)
+        if isinstance((applied := apply(state, entry)).result, Rejected):
+            return applied.result
+        state = applied.state
+    return state
+
+
+def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
+    id, value = wanted.id, wanted.value
+    match wanted.kind, value:
+        case "policy", _:
+            policy = value if isinstance(value, ClusterPolicy) else ClusterPolicy()
+            change = cmd.SetPolicy(
+                half_life_seconds=policy.half_life_seconds, idle_timeout_seconds=policy.idle_timeout_seconds
+            )
+            return [change, _limits(EVERYONE, policy.limits.get(EVERYONE, {}))]
+        case "limits", _:
+            return [_limits(id, value if isinstance(value, Mapping) else {})]
+        case "quotas", int() | None:
+            return [cmd.SetQuota(owner=id, gpus_milli=value)]
+        case _, Destination():
+            return [cmd.SetDestination(destination=value)]
+        case "notifications", None:
+            return [cmd.RemoveDestination(name=id)]
+        case _, JobSpec() if (job := state.jobs.get(JobId(id))) is not None:
+            spec = replace(value, after=job.spec.after, after_any=job.spec.after_any, inputs=job.spec.inputs)
+            return [cmd.UpdateJob(job=job.id, spec=spec, revision=job.revision, scales=True)]
+        case _, JobSpec():
+            return [cmd.SubmitJob(job=JobId(id), spec=value, owner=wanted.owner)]
+        case "services", None:
+            return [
+                cmd.StopJob(job=JobId(id), reason=Reason(code="cancelled", text="removed by gpulayer apply --prune"))
+            ]
+        case _, Schedule():
+            return [cmd.SetSchedule(schedule=replace(value, next_utc=wanted.next_utc), replaces=True)]
+        case "schedules", None:
+            return [cmd.RemoveSchedule(key=id)]
+        case _, ModelRoute():
+            return [cmd.SetRoute(route=value)]
+    return [cmd.RemoveRoute(name=id)]
+
+
+def _limits(owner: str, limits: Mapping[str, float]) -> cmd.SetOwnerLimits:
+    return cmd.SetOwnerLimits(owner=owner, changes={key: limits.get(key) for key in LIMITS})
+
+
+def _restarts(before: ClusterState, after: ClusterState, wanted: Wanted) -> int:
+    if wanted.kind != "services" or (old := before.jobs.get(JobId(wanted.id))) is None:
+        return 0
+    new = after.jobs[old.id]
+    placed = (new.find_replica(each.index) for each in old.wanted if each.assignment and not each.assignment.withdrawn)
+    own = (each and each.assignment for each in placed)
+    return sum(not copy or copy.withdrawn is not None or copy.revision != new.revision for copy in own)

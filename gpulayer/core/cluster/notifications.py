@@ -1,0 +1,110 @@
+"""Queue notifications in the replicated state, in the entry that causes them, until a leader has delivered them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.event import Event
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.notification import DESTINATIONS_MAX, KINDS, PER_KIND_MAX, TEST, TEXT_MAX, Notice, Outbox
+
+_ENDS = {"succeeded": "job.succeeded", "cancelled": "job.cancelled"}
+
+
+def set_destination(state: ClusterState, command: cmd.SetDestination) -> Applied:
+    new = command.destination
+    destinations = {**state.destinations, new.name: new}
+    if len(destinations) > DESTINATIONS_MAX:
+        message = f"the cluster has {DESTINATIONS_MAX} destinations, which is the limit"
+        return rejected(state, "refused", message, "remove one with gpulayer notification remove")
+    for name in new.secrets:
+        if name not in state.secrets.get(new.owner, {}):
+            hint = f"as {new.owner}, run gpulayer secret set {name}"
+            return rejected(state, "not_found", f"{new.owner} has no secret {name}", hint)
+    event = event_of(state, "notification.set", f"destination {new.name} set")
+    return Applied(state=replace(state, destinations=destinations), result=Accepted(name=new.name), events=(event,))
+
+
+def remove_destination(state: ClusterState, command: cmd.RemoveDestination) -> Applied:
+    if (name := command.name) not in state.destinations:
+        return _missing(state, name)
+    if user := min((key for key, each in state.schedules.items() if each.spec.notify == name), default=None):
+        return rejected(state, "refused", f"schedule {user} notifies {name}", "change or remove the schedule first")
+    after = replace(
+        state,
+        destinations={key: each for key, each in state.destinations.items() if key != name},
+        outboxes={key: each for key, each in state.outboxes.items() if key != name},
+    )
+    event = event_of(state, "notification.removed", f"destination {name} removed")
+    return Applied(state=after, result=Accepted(name=name), events=(event,))
+
+
+def announce(state: ClusterState, command: cmd.Announce) -> Applied:
+    if command.destination and command.destination not in state.destinations:
+        return _missing(state, command.destination)
+    data = (("destination", command.destination),) if command.destination else ()
+    event = event_of(state, command.kind, command.text[:TEXT_MAX], job=command.job, data=data)
+    return Applied(state=state, result=Accepted(), events=(event,))
+
+
+def notices_delivered(state: ClusterState, command: cmd.NoticesDelivered) -> Applied:
+    outbox = state.outboxes.get(command.destination)
+    if outbox is None or outbox.deliveries != command.deliveries:
+        return rejected(state, "refused", f"that delivery to {command.destination} is already recorded")
+    rest = Outbox(
+        notices=outbox.notices[command.count :],
+        omitted=dict(Counter(outbox.omitted) - Counter(command.omitted)),
+        deliveries=outbox.deliveries + 1,
+        delivered_at_utc=state.time_utc,
+    )
+    return Applied(state=replace(state, outboxes={**state.outboxes, command.destination: rest}), result=Accepted())
+
+
+def with_notices(before: ClusterState, after: ClusterState, events: Sequence[Event]) -> ClusterState:
+    """Add the notices of one entry's events to the outboxes of the destinations that want them."""
+    outboxes = after.outboxes
+    for event in events if after.destinations else ():
+        for notice, named in _notices(before, after, event):
+            for name, destination in after.destinations.items():
+                if name == named or notice.kind in destination.events:
+                    outboxes = {**outboxes, name: _with_notice(outboxes.get(name, Outbox()), notice)}
+    return after if outboxes is after.outboxes else replace(after, outboxes=outboxes)
+
+
+def _with_notice(outbox: Outbox, notice: Notice) -> Outbox:
+    if sum(each.kind == notice.kind for each in outbox.notices) < PER_KIND_MAX:
+        return replace(outbox, notices=(*outbox.notices, notice))
+    return replace(outbox, omitted={**outbox.omitted, notice.kind: outbox.omitted.get(notice.kind, 0) + 1})
+
+
+def _notices(before: ClusterState, after: ClusterState, event: Event) -> Iterator[tuple[Notice, str | None]]:
+    """Yield what an event means to a destination, with the one that its job names."""
+    data = dict(event.data)
+    kind = _ENDS.get(data["result"], "job.failed") if event.kind == "job.ended" else event.kind
+    if kind not in (*KINDS, TEST, "node.changed"):
+        return
+    id = f"{after.cluster_id[:8]}-{event.epoch}-{event.seq}"
+    notice = Notice(id=id, at_utc=event.at_utc, kind=kind, text=event.text[:TEXT_MAX], node=event.node)
+    if kind == "node.changed":
+        node = NodeId(data["id"])
+        faults = {each.uuid: each.fault for each in before.nodes[node].capabilities.accelerators}
+        for number, gpu in enumerate(after.nodes[node].capabilities.accelerators):
+            if gpu.fault and gpu.fault != faults.get(gpu.uuid):
+                text = f"{gpu.label} on {event.node} {'is lost' if gpu.fault == 'lost' else 'has hardware errors'}"
+                yield replace(notice, id=f"{id}-{number}", kind="gpu.failed", text=text), None
+    elif (job := after.jobs.get(JobId(event.job))) is not None:
+        yield replace(notice, job_id=job.id, job=job.name, owner=job.owner), job.spec.notify
+    elif (schedule := after.schedules.get(data.get("schedule", ""))) is not None:
+        yield replace(notice, job=schedule.name, owner=schedule.owner), schedule.spec.notify
+    else:
+        yield notice, data.get("destination")
+
+
+def _missing(state: ClusterState, name: str) -> Applied:
+    return rejected(state, "not_found", f"there is no destination {name}", "see gpulayer notification list")

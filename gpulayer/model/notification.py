@@ -1,0 +1,57 @@
+"""The destinations of notifications, and what waits for delivery to each."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+Format: TypeAlias = Literal["json", "slack"]
+
+DESTINATIONS_MAX = 32
+# For each destination. Further events of a kind are only counted, so that a storm hides no event of another kind.
+PER_KIND_MAX = 20
+TEXT_MAX = 500
+TROUBLE = (
+    *("job.failed", "job.crash_looping", "job.rolled_back", "schedule.skipped"),
+    *("node.lost", "gpu.failed", "key.budget_spent", "backup.failed"),
+)
+KINDS = (*TROUBLE, "job.succeeded", "job.cancelled")
+TEST = "notification.test"
+
+
+class Destination(Struct, frozen=True, kw_only=True):
+    name: str
+    format: Format = "json"
+    webhook: str = ""
+    webhook_secret: str = ""
+    """Instead of `webhook`: the secret that holds the URL."""
+    signing_secret: str = ""
+    owner: str = ""
+    """Whose secrets these are."""
+    events: tuple[str, ...] = TROUBLE
+    """The kinds that it gets from the whole cluster. It also gets all events of the jobs that name it."""
+
+    @property
+    def secrets(self) -> list[str]:
+        return [each for each in (self.webhook_secret, self.signing_secret) if each]
+
+
+class Notice(Struct, frozen=True, kw_only=True):
+    id: str
+    at_utc: float
+    kind: str
+    text: str
+    job_id: str = ""
+    job: str = ""
+    owner: str = ""
+    node: str = ""
+
+
+class Outbox(Struct, frozen=True, kw_only=True):
+    notices: tuple[Notice, ...] = ()
+    omitted: Mapping[str, int] = {}
+    """By kind: how many events found no room."""
+    deliveries: int = 0
+    delivered_at_utc: float = 0.0

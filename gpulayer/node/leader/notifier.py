@@ -1,0 +1,115 @@
+"""Deliver each destination's outbox from the leader. Every destination has its own task, so none waits for another."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import structlog
+import trio
+
+from gpulayer import __version__
+from gpulayer.core.cluster.commands import NoticesDelivered
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.notification import Destination, Outbox
+from gpulayer.node.raft.raft_server import RaftServer
+from gpulayer.wire.webhook import request_of
+
+if TYPE_CHECKING:
+    import httpx
+
+log = structlog.get_logger()
+
+REQUEST_SECONDS_MAX = 10.0
+# The pause after a request doubles for as long as there is more to send, which summarizes a storm.
+FIRST_PAUSE_SECONDS = 1.0
+STORM_PAUSE_SECONDS_MAX = 60.0
+RETRY_PAUSE_SECONDS_MAX = 300.0
+
+
+class Notifier:
+    def __init__(self, raft: RaftServer, secret: Callable[[str, str], str | None]) -> None:
+        """`secret` returns the value of an owner's secret."""
+        self._raft, self._secret = raft, secret
+        self._tasks: dict[Destination, trio.CancelScope] = {}
+        self.problems: dict[str, str] = {}
+        """By destination: why the last request failed."""
+
+    async def run(self) -> None:
+        """A destination that changes gets a new task, and so a new try at once."""
+        seen = ClusterState().destinations
+        async with trio.open_nursery() as nursery:
+            while True:
+                seen = (await self._raft.state.wait_for(lambda new, old=seen: new.destinations != old)).destinations  # type: ignore[misc]
+                for gone in self._tasks.keys() - seen.values():
+                    self._tasks.pop(gone).cancel()
+                    self.problems.pop(gone.name, None)
+                for new in set(seen.values()) - self._tasks.keys():
+                    self._tasks[new] = trio.CancelScope()
+                    nursery.start_soon(self._serve, new, self._tasks[new])
+
+    async def _serve(self, destination: Destination, scope: trio.CancelScope) -> None:
+        name, pause, state = destination.name, FIRST_PAUSE_SECONDS, self._raft.state
+        with scope:
+            while True:
+                if not _has_news(state.value, name):
+                    await state.wait_for(lambda new: _has_news(new, name))
+                    pause = FIRST_PAUSE_SECONDS
+                if problem := await self._delivered(destination, state.value.outboxes.get(name, Outbox())):
+                    if self.problems.get(name) != problem:
+                        log.warning("notification.not_delivered", destination=name, reason=problem)
+                    self.problems[name] = problem
+                else:
+                    self.problems.pop(name, None)
+                await trio.sleep(pause := min(pause, RETRY_PAUSE_SECONDS_MAX if problem else STORM_PAUSE_SECONDS_MAX))
+                pause *= 2
+
+    async def _delivered(self, destination: Destination, outbox: Outbox) -> str:
+        """Send an outbox and record that. Return the problem, which never has the URL, or an empty string."""
+        try:
+            url = self._value(destination, destination.webhook_secret) or destination.webhook
+            secret = self._value(destination, destination.signing_secret)
+            if problem := await _post(url.strip(), *request_of(outbox, destination.format, secret, time.time())):
+                return problem
+            await self._raft.propose(
+                NoticesDelivered(
+                    destination=destination.name,
+                    deliveries=outbox.deliveries,
+                    count=len(outbox.notices),
+                    omitted=outbox.omitted,
+                )
+            )
+        except GpulayerError as error:
+            return error.message
+        return ""
+
+    def _value(self, destination: Destination, name: str) -> str | None:
+        return self._secret(destination.owner, name) if name else None
+
+
+def _has_news(state: ClusterState, name: str) -> bool:
+    return (outbox := state.outboxes.get(name)) is not None and bool(outbox.notices or outbox.omitted)
+
+
+def _client() -> httpx.AsyncClient:
+    import httpx
+
+    logging.getLogger("httpx").setLevel(logging.WARNING)  # it would log the URL
+    return httpx.AsyncClient(timeout=None, headers={"User-Agent": f"gpulayer/{__version__}"})
+
+
+async def _post(url: str, headers: dict[str, str], body: bytes) -> str:
+    try:
+        # The import and the trusted certificates would block the event loop.
+        client = await trio.to_thread.run_sync(_client, abandon_on_cancel=True)
+        with trio.fail_after(REQUEST_SECONDS_MAX):
+            async with client, client.stream("POST", url, headers=headers, content=body) as response:
+                return "" if response.is_success else f"the receiver responded with status {response.status_code}"
+    except trio.TooSlowError:
+        return f"the receiver did not respond within {REQUEST_SECONDS_MAX:.0f}s"
+    except Exception as error:  # noqa: BLE001
+        # No URL, proxy or receiver may end the leader's loop. The error's message may quote the URL.
+        return f"the request failed: {type(error).__name__}"

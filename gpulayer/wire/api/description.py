@@ -1,0 +1,145 @@
+"""The JSON of schedules, destinations, routes and limits: in their own requests, and in a cluster's description."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, TypeAlias
+
+from msgspec import Meta, Struct
+
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.ids import checked_name
+from gpulayer.model.job import OPTIONS, JobSpec
+from gpulayer.model.model_route import TARGETS_MAX, WEIGHT_MAX, ModelRoute
+from gpulayer.model.notification import KINDS, TROUBLE, Destination, Format
+from gpulayer.model.owner_limits import LIFTED, LIMITS
+from gpulayer.model.owners import OWNER_PATTERN, USER_PATTERN
+from gpulayer.wire.api.fields import Fields, Json, invalid
+from gpulayer.wire.api.job_spec import spec_to_json
+from gpulayer.wire.api.limits import ModelName
+from gpulayer.wire.api.request_structs import hint
+from gpulayer.wire.api.schema import doc
+
+SECTIONS = ("limits", "quotas", "notifications", "services", "schedules", "routes")
+"""The parts of a description that have named objects, in the order in which they are applied."""
+LABEL = re.compile(r"[!-~]{1,256}")
+# The year 2200.
+Utc: TypeAlias = Annotated[float, Meta(ge=0, le=7_258_118_400)]
+Owner: TypeAlias = Annotated[str, Meta(pattern=f"^{OWNER_PATTERN.pattern}$"), hint("use a user's name, such as alice")]
+_User: TypeAlias = Annotated[str, Meta(pattern=f"^{USER_PATTERN.pattern}$"), hint("use a user's name, such as alice")]
+_Text: TypeAlias = Annotated[str, Meta(max_length=200)]
+_URL = re.compile(r"https?://[^\s/?#@\x00-\x1f]+([/?][!-~]*)?")
+
+
+class ScheduleBody(Struct, frozen=True):
+    spec: Annotated[dict[str, Any], doc("The batch job, as in POST /v1/jobs. Its name is the schedule's.")]
+    cron: Annotated[_Text, doc("Minute, hour, day, month and weekday; or @hourly, @daily, @weekly, @monthly, @yearly.")]
+    timezone: Annotated[_Text, doc("An IANA name, such as Europe/Berlin.")] = "UTC"
+    begin_utc: Annotated[Utc, doc("No earlier time is due.")] = 0.0
+
+
+class DescribedSchedule(ScheduleBody, frozen=True):
+    owner: Owner | None = None
+    user: _User | None = None
+
+
+class DescribedService(Struct, frozen=True):
+    spec: dict[str, Any]
+    owner: Owner | None = None
+    user: _User | None = None
+    declaration: _Text = ""
+    """For a model: a digest of what the user wrote. While it stays the same, so do the `derived` keys."""
+    derived: Annotated[tuple[_Text, ...], Meta(min_length=0, max_length=200)] = ()
+
+
+class DestinationBody(Struct, frozen=True):
+    webhook: Annotated[Annotated[str, Meta(max_length=2000)] | None, doc("Where to post. Every admin can read it.")] = (
+        None
+    )
+    webhook_secret: Annotated[
+        _Text | None, doc("Instead of `webhook`: the name of the caller's secret that holds it.")
+    ] = None
+    format: Format = "json"
+    signing_secret: Annotated[_Text | None, doc("The name of the secret that signs requests. Required for json.")] = (
+        None
+    )
+    events: Annotated[
+        Annotated[tuple[Literal[KINDS], ...], Meta(min_length=0, max_length=50)] | None,  # type: ignore[valid-type]
+        doc("The kinds to send from the whole cluster. Default: all but job.succeeded and job.cancelled."),
+    ] = None
+
+    def named(self, name: str, owner: str) -> Destination:
+        """Raises InvalidRequest, which never quotes the URL."""
+        if (self.webhook is None) == (self.webhook_secret is None):
+            raise invalid(
+                "webhook", "give either it, or the secret that holds it", "a URL of Slack belongs in a secret"
+            )
+        if self.webhook is not None and not _URL.fullmatch(self.webhook):
+            raise invalid("webhook", "is not an http or https URL without a password", "keep such a URL in a secret")
+        if self.format == "json" and not self.signing_secret:
+            advice = "store a random text with gpulayer secret set NAME, and give that name"
+            raise invalid("signing_secret", "is required for the format json", advice)
+        return Destination(
+            name=checked_name(name),
+            format=self.format,
+            webhook=self.webhook or "",
+            webhook_secret=self.webhook_secret or "",
+            signing_secret=self.signing_secret or "",
+            owner=owner,
+            events=TROUBLE if self.events is None else tuple(each for each in KINDS if each in self.events),
+        )
+
+
+class DescribedDestination(DestinationBody, frozen=True):
+    owner: Owner | None = None
+
+
+class TargetBody(Struct, frozen=True):
+    name: Annotated[ModelName, doc("A route, a served model, or a service that has models.")]
+    weight: Annotated[int, Meta(ge=0, le=WEIGHT_MAX), hint("use a whole number from 0 on, such as a percentage")] = 1
+
+
+class RouteBody(Struct, frozen=True):
+    name: Annotated[ModelName, doc("The model that clients ask for.")]
+    targets: Annotated[tuple[TargetBody, ...], Meta(min_length=1, max_length=TARGETS_MAX)]
+    fallbacks: Annotated[tuple[ModelName, ...], Meta(min_length=0, max_length=TARGETS_MAX)] = ()
+
+    @property
+    def route(self) -> ModelRoute:
+        targets = tuple((each.name, each.weight) for each in self.targets)
+        return ModelRoute(name=self.name, targets=targets, fallbacks=self.fallbacks)
+
+
+def limits_from_json(document: object) -> dict[str, float | None]:
+    """Read limits. Null removes one, and "unlimited" exempts an owner from the one for everyone."""
+    fields, found = Fields(document, tuple(LIMITS), "limits"), dict[str, float | None]()
+    for key, limit in LIMITS.items():
+        if not fields.given(key):
+            found |= {key: None} if fields.has(key) else {}
+        elif fields.raw(key) == "unlimited":
+            found[key] = LIFTED
+        elif limit.kind in ("count", "size"):
+            found[key] = float(fields.whole(key, int(limit.least), int(limit.most)))
+        else:
+            found[key] = float(fields.number(key, limit.least, limit.most))
+    return found
+
+
+def limits_to_json(limits: Mapping[str, float]) -> dict[str, float | str]:
+    known = ((key, limits[key]) for key in LIMITS if key in limits)
+    return {
+        key: "unlimited" if value == LIFTED else int(value) if value == int(value) else value for key, value in known
+    }
+
+
+def short_json(spec: JobSpec) -> Json:
+    """Return a specification without the keys that have their defaults."""
+    unused = {each.json for each in OPTIONS.values() if each.value_in(spec) == each.default_for(spec.kind)}
+    return {key: value for key, value in spec_to_json(spec).items() if key not in unused}
+
+
+def checked_label(label: str) -> str:
+    if not LABEL.fullmatch(label):
+        raise InvalidRequest(f"{label!r:.80} is not a valid name", hint="use 1 to 256 ASCII characters, without spaces")
+    return label

@@ -1,0 +1,37 @@
+"""Which sandbox is stopped when a disk fills."""
+
+import pytest
+
+from gpulayer.core.agent.sandbox_guard import MIB, SandboxGuard
+from gpulayer.model.ids import ReplicaId
+from gpulayer.model.replica import Assignment
+
+
+def stopped(rates, *, foreign=0, free=20_000, seconds=2000, **fields):
+    """Run sandboxes that grow by `rates` MiB a second. Return the one that is stopped, the free MiB, and the walks."""
+    copy = Assignment(replica=ReplicaId("j", 0), attempt=1, node="n", revision=1, devices=(), **fields)
+    guard, live, walks = SandboxGuard(1000 * MIB), dict.fromkeys(rates, copy), 0
+    for now in range(seconds):
+        left = max(0, free - now * (foreign + sum(rates.values())))
+        due = guard.to_measure(live, left * MIB, now)
+        walks += len(due)
+        for name in guard.to_stop(live, {each: (500 + rates[each] * now) * MIB for each in due}, now):
+            return name, left, walks
+    return None, left, walks
+
+
+@pytest.mark.parametrize("rate", [10, 200, 2000])
+def test_the_sandbox_that_grows_most_is_stopped_above_the_floor(rate):
+    name, left, _ = stopped({"still": 0, "slow": 1, "fast": rate})
+    assert (name, 1000 <= left <= 1000 + 4 * rate) == ("fast", True)
+
+
+def test_no_job_is_stopped_for_another_program_or_within_its_reservation():
+    assert stopped({"slow": 1}, foreign=100, seconds=210)[0] is None
+    assert stopped({"fast": 100}, seconds=199, disk_mib=30_000)[0] is None
+
+
+def test_a_limit_is_noticed_at_once_without_constant_walks():
+    name, left, walks = stopped({"a": 10}, sandbox_mib_max=2000)
+    assert (name, left, walks <= 7) == ("a", 20_000 - 1510, True)
+    assert stopped({"a": 1})[2] == 0

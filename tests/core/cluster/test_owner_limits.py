@@ -1,0 +1,130 @@
+"""The limits of owners, and the names that belong to them."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Rejected
+from gpulayer.core.cluster.commands import SetOwnerLimits, SetPolicy, StopJob, UpdateBatch, UpdateJob
+from gpulayer.core.placement.plan import obstacle, plan
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.owner_limits import EVERYONE, LIFTED
+from gpulayer.model.replica import Reason
+from tests.core.cluster.states import batch, service, submit
+from tests.core.placement.test_owners import Shared
+
+
+def limited(*sizes, owner=EVERYONE, **limits):
+    cluster = Shared(*sizes)
+    cluster.do(SetOwnerLimits(owner=owner, changes=limits))
+    return cluster
+
+
+def needing(spec, **needs):
+    return replace(spec, requirements=replace(spec.requirements, **needs))
+
+
+def refusal(cluster, command):
+    result = cluster.do(command).result
+    return result.message if isinstance(result, Rejected) else None
+
+
+def test_defaults_are_lowered_to_the_limits_but_a_service_gets_no_timeout():
+    cluster = limited(1, max_priority=30, max_timeout_seconds=60, max_stop_grace_seconds=5, max_sandbox_mib=100)
+    cluster.do(SetPolicy(half_life_seconds=0))
+    cluster.start("ann", batch(), service())
+    train, web = cluster.job("j-train").spec, cluster.job().spec
+    assert (train.priority, train.timeout_seconds, train.stop_grace_seconds, web.timeout_seconds) == (30, 60, 5, None)
+    assert {copy.sandbox_mib_max for copy in cluster.of("ann")} == {100}
+
+
+@pytest.mark.parametrize(
+    ("spec", "text"),
+    [
+        (batch(priority=100), "priority: 100 exceeds the limit of 60 for ann"),
+        (batch(timeout_seconds=7200.0), "timeout: 2h exceeds the limit of 1h for ann"),
+        (service(stop_grace_seconds=61.0), "stop-grace: 61s exceeds"),
+        (service(pre_stop="true", pre_stop_timeout_seconds=90.0), "pre-stop-timeout: 90s exceeds"),
+        (needing(batch(), disk_mib=2048), "disk: 2GiB exceeds the limit of 1GiB"),
+    ],
+)
+def test_a_value_above_a_limit_is_refused_unless_the_owner_is_exempt(spec, text):
+    limits = {"max_priority": 60, "max_timeout_seconds": 3600, "max_stop_grace_seconds": 60, "max_sandbox_mib": 1024}
+    cluster = limited(1, **limits)
+    cluster.do(SetOwnerLimits(owner="bob", changes=dict.fromkeys(limits, LIFTED)))
+    assert text in refusal(cluster, submit(spec, owner="ann"))
+    assert refusal(cluster, submit(spec, owner="bob")) is None
+
+
+def test_an_update_cannot_exceed_a_limit_but_keeps_what_the_job_had():
+    cluster = Shared(1)
+    cluster.submit("ann", service(priority=90), batch(timeout_seconds=30.0))
+    cluster.do(SetOwnerLimits(owner="ann", changes={"max_priority": 60, "max_timeout_seconds": 60}))
+    assert refusal(cluster, UpdateJob(job="j-web", spec=service(priority=90, ports=2), revision=1)) is None
+    assert "exceeds" in refusal(cluster, UpdateJob(job="j-web", spec=service(priority=91), revision=2))
+    change = UpdateBatch(job="j-train", parallelism=None, priority=50, preemptible=False, timeout_seconds=0.0)
+    assert "exceeds" in refusal(cluster, replace(change, priority=61))
+    assert (refusal(cluster, change), cluster.job("j-train").spec.timeout_seconds) == (None, 60)
+
+
+@pytest.mark.parametrize(
+    ("limit", "needs", "text"),
+    [
+        ({"max_cpus": 2.5}, {"cpus_milli": 1000}, "the CPU limit of ann is 2.5: 2 in use, 1 more needed"),
+        ({"max_memory_mib": 2048}, {"memory_mib": 1024}, "the memory limit of ann is 2GiB: 2GiB in use, 1GiB more"),
+    ],
+)
+def test_work_above_a_limit_on_cpus_or_memory_waits_and_lets_others_pass(limit, needs, text):
+    cluster = limited(4, owner="ann", **limit)
+    cluster.submit("ann", needing(batch("sweep", completions=9), **needs))
+    cluster.start("bob", needing(batch("other", completions=3), **needs))
+    assert (len(cluster.of("ann")), len(cluster.of("bob"))) == (2, 3)
+    assert text in cluster.reason("sweep", 2).text
+    cluster.end(cluster.of("ann")[0])
+    assert cluster.planned() == ["sweep"]
+    large = needing(batch(), **{key: value * 3 for key, value in needs.items()})
+    assert "at once" in obstacle(cluster.state, large, "ann").text
+
+
+def test_a_job_above_its_cpu_limit_preempts_nothing_until_the_limit_is_raised():
+    cluster = limited(1, owner="ann", max_cpus=0)
+    cluster.start("bob", batch("low", gpus=1, priority=10, preemptible=True))
+    cluster.submit("ann", needing(batch("high", gpus=1, priority=90), cpus_milli=1000))
+    assert not plan(cluster.state, {}).preemptions
+    cluster.do(SetOwnerLimits(owner="ann", changes={"max_cpus": None}))
+    assert (bool(plan(cluster.state, {}).preemptions), cluster.state.policy.limits) == (True, {})
+
+
+def test_only_jobs_that_wait_count_as_queued():
+    cluster = limited(1, max_queued_jobs=1)
+    cluster.start("ann", batch("runs", gpus=1))
+    cluster.start("ann", batch("waits", gpus=1))
+    assert "is 1, and 1 are queued" in refusal(cluster, submit(batch("more"), owner="ann"))
+    assert refusal(cluster, submit(batch("more"), owner="bob")) is None
+
+
+def test_two_people_can_each_have_a_job_with_one_name():
+    cluster = Shared(1)
+    for owner in ("ann", "bob"):
+        assert refusal(cluster, submit(batch(), f"j-{owner}", owner=owner)) is None
+        assert resolve_job(cluster.state, "train", owner).id == f"j-{owner}"
+    with pytest.raises(InvalidRequest, match="2 owners have a job named train: j-ann of ann, j-bob of bob"):
+        resolve_job(cluster.state, "train", "root")
+    for owner in ("ann", "token:t-1", ""):
+        assert "already used" in refusal(cluster, submit(batch(), "j-other", owner=owner))
+    cluster.do(StopJob(job="j-ann", reason=Reason(code="cancelled")))
+    assert [resolve_job(cluster.state, "train", each).id for each in ("ann", "root")] == ["j-ann", "j-bob"]
+
+
+def test_a_url_keeps_its_service_and_names_are_global_while_an_older_node_remains():
+    cluster = Shared(1)
+    cluster.submit("ann", service(expose=True))
+    assert "the URL /s/web/ is already used" in refusal(cluster, submit(service(expose=True), "j-2", owner="bob"))
+    assert cluster.do(submit(service(expose=True), "j-2", owner="bob", name_is_derived=True)).result.name == "web-2"
+    assert refusal(cluster, submit(service(), "j-3", owner="bob")) is None
+    assert "the URL /s/web/" in refusal(cluster, UpdateJob(job="j-3", spec=service(expose=True), revision=1))
+    assert resolve_job(cluster.state, "web", "root").id == "j-web"
+    cluster = Shared(1)
+    cluster.state = replace(cluster.state, feature_level=1)
+    cluster.submit("ann", batch())
+    assert "already used" in refusal(cluster, submit(batch(), "j-2", owner="bob"))

@@ -1,0 +1,89 @@
+"""A cluster is built from files, destroyed, and restored from one backup onto new hosts."""
+
+import os
+import shutil
+import tarfile
+
+from tests.gateway.harness import request
+from tests.integration.conftest import ONE_GPU
+from tests.integration.daemon import wait_for
+from tests.integration.local_cluster import Hosts
+from tests.integration.test_apply import ADMIN, JOBS, changes, write_site
+from tests.integration.test_schedules import run
+from tests.integration.traffic import gateway_port
+
+
+def built(node, directory):
+    directory.mkdir()
+    write_site(directory)
+    (directory / "site" / "large").write_bytes(os.urandom(3 * 2**20))
+    (directory / "admin.toml").write_text(ADMIN)
+    (directory / "jobs.toml").write_text(JOBS.replace("public = true", 'public = true\ngpus = 1\nlost-after = "5s"'))
+    node.client().set_secret("HOOK", "http://127.0.0.1:1/")
+    run(node, "apply", str(directory))
+    return str(directory)
+
+
+def wait_served(node):
+    port = gateway_port(node)
+    wait_for(lambda: request(port, "GET", "/s/site/", None, {}).body == b"one", what=lambda: node.job("site"))
+
+
+def test_one_file_restores_the_services_the_bundles_and_the_usage(tmp_path, make_daemon):
+    old, file = Hosts(tmp_path / "old", 2, config=ONE_GPU), tmp_path / "whole.tar"
+    try:
+        directory = built(old.start()[2], tmp_path / "cluster")
+        wait_served(old[2])
+        usage = old[1].client().usage(by=["job"])
+        run(old[2], "cluster", "backup", "--whole", str(file))
+        name = old[1].replica("site")["node"]
+    finally:
+        old.end()
+    shutil.rmtree(tmp_path / "old")
+    with tarfile.open(file) as archive:
+        assert (archive.getnames()[0], file.stat().st_mode & 0o777) == ("state.json", 0o600)
+    new, content = make_daemon(name=name, config=ONE_GPU), file.read_bytes()
+    for damaged in (content[:-2000], content[:2000000] + b"?" + content[2000001:], content[:300]):
+        (bad := tmp_path / "bad.tar").write_bytes(damaged)
+        assert "is damaged" in new.cli("cluster", "restore", str(bad), "--name", name).stderr
+    run(new, "cluster", "restore", str(file), "--name", name)
+    wait_served(new.start())
+    again = new.client().usage(by=["job"], since_utc=usage["since_utc"], until_utc=usage["until_utc"])
+    assert (again["rows"], usage["gpu_hours"] > 0) == (usage["rows"], True)
+    assert changes(new, directory) == {}
+    new.kill9()  # it cannot leave a cluster whose other node is gone
+
+
+def test_a_backup_without_bundles_is_repaired_by_an_update(tmp_path, make_daemon):
+    """Fault O2."""
+    old, file = Hosts(tmp_path / "old", 2, config=ONE_GPU), str(tmp_path / "state.json")
+    try:
+        directory = built(old.start()[1], tmp_path / "cluster")
+        wait_served(old[1])
+        run(old[1], "cluster", "backup", file)
+        new = make_daemon(name=old[1].replica("site")["node"], config=ONE_GPU)
+    finally:
+        old.end()
+    assert "upload those of site" in new.cli("cluster", "restore", file, "--name", new.name).stderr
+    digest = new.start().call("GET", "/v1/jobs/site/spec")["bundle"]
+    new.wait_job("site", lambda found: digest[:12] in (found["reason"] or {}).get("text", ""))
+    run(new, "job", "update", "site", "--bundle", f"{directory}/site")
+    wait_served(new)
+    new.kill9()
+
+
+def test_the_leader_writes_backups_keeps_the_newest_and_announces_a_failure(tmp_path, make_daemon):
+    directory = tmp_path / "backups"
+    node = make_daemon(config=f'[backup]\ndirectory = "{directory}"\nevery = "1s"\nkeep = 2\n').start()
+    wait_for(lambda: any(each["kind"] == "backup.failed" for each in node.client().events()))
+    directory.mkdir()
+    (directory / "other.tar").touch()
+    first = wait_for(lambda: min(directory.glob("gpulayer-*.tar"), default=None))
+    wait_for(lambda: not first.exists())
+    node.stop()
+    kept = sorted(directory.glob("gpulayer-*.tar"))
+    assert (2 <= len(kept) <= 3, (directory / "other.tar").exists()) == (
+        True,
+        True,
+    )
+    run(make_daemon(), "cluster", "restore", str(kept[-1]))
