@@ -39,7 +39,7 @@ if TYPE_CHECKING:
         CancelledJson,
         HeldJson,
         ListedRevision,
-        RerunJson,
+        RerunJobJson,
         RestartedJson,
         ScaledJson,
         StoppedJson,
@@ -188,7 +188,7 @@ def cancel(self: Handle, force: bool) -> Call[CancelledJson]:
 
 def rerun_document(
     self: Handle, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None
-) -> Call[RerunJson]:
+) -> Call[RerunJobJson]:
     """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
     from gpulayer.client.requests import bundle_source
 

@@ -19,8 +19,9 @@ class SteadyClock:
         self.has_jumped = False
         """Set when a jump is accepted. The caller resets it."""
 
-    def read(self, wall_utc: float, now: Instant) -> float:
-        if wall_utc - now - self._offset > JUMP_SECONDS_MIN:
+    def read(self, wall_utc: float, now: Instant, cluster_utc: float) -> float:
+        """A jump that only catches up with cluster time is believed at once."""
+        if wall_utc - max(now + self._offset, cluster_utc) > JUMP_SECONDS_MIN:
             self._ahead_since = min(self._ahead_since, now)
             if now - self._ahead_since < DOUBT_SECONDS:
                 return now + self._offset

@@ -26,7 +26,14 @@ OWN_TOKEN = os.environ["GPULAYER_TEST_OWN_TOKEN"]
 REPLICAS_MAX = 3
 RELAYED_PORT = free_port()
 # Their bodies have file trees, engine declarations and partial specifications, whose rules no schema states.
-_READ_AS_A_WHOLE = ("/v1/model-plans", "/v1/weight-uploads")
+_READ_AS_A_WHOLE = (
+    "/v1/model-plans",
+    "/v1/weight-uploads",
+    "/v1/apply",
+    "/v1/schedules",
+    "/v1/policy",
+    "/v1/notifications/{destination}",
+)
 
 
 @schemathesis.deserializer("application/x-ndjson")
@@ -44,6 +51,12 @@ def before_call(context: schemathesis.HookContext, case: schemathesis.Case, kwar
         _make_harmless(case.body)
     if case.path.endswith(("/exec", "/forward", "/download", "/upload", "/collect")) and isinstance(case.body, dict):
         _make_session_harmless(case.body)
+    if (
+        case.path.startswith("/v1/notifications/")
+        and isinstance(case.body, dict)
+        and "://" in str(case.body.get("webhook"))
+    ):
+        case.body["webhook"] = f"http://127.0.0.1:{RELAYED_PORT}/"  # the daemon would post to it
     if case.path.endswith("/update") and isinstance(case.body, dict):
         _name_what_goes_with_the_job(case.body)
     if case.operation.label == "POST /v1/leave" and isinstance(case.body, dict) and case.body.get("stop_all") is True:

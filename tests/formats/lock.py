@@ -35,6 +35,7 @@ RELAXED = {
     "api: Batch.after<items>": _NAME_AND_PATH,
     "api: Service.after<items>": _NAME_AND_PATH,
     "api: Service.nodes": "integer|null maximum=500 minimum=1",
+    "api: POST /v1/jobs/{job}/rerun 201 application/json schema": "RerunJob",  # it named the request's schema
     "cli: usage --by": "values",
 }
 

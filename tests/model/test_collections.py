@@ -78,7 +78,7 @@ def test_the_indexes_of_a_job_table_match_its_jobs(steps):
             elif old.is_live if old else all(job.name != name for job in plain.values() if job.is_live):
                 changed[id] = plain[id] = Job(id, old.name if old else name, what != "e", what == "a")
         table = table.with_jobs(changed.values())
-        live = {job.name: id for id, job in plain.items() if job.is_live}
+        live = {job.name: (id,) for id, job in plain.items() if job.is_live}
         for each in (table, JobTable(plain)):
             assert (dict(each), dict(each.live_names)) == (plain, live)
             assert dict(each.active) == {id: job for id, job in plain.items() if job.is_active}

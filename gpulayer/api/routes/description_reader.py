@@ -34,7 +34,7 @@ from gpulayer.wire.api.description import (
     DescribedDestination,
     DescribedSchedule,
     DescribedService,
-    RouteBody,
+    RouteRequestBody,
     checked_label,
     limits_from_json,
     short_json,
@@ -101,7 +101,7 @@ class DescriptionReader:
             case "schedules":
                 return await self._schedule(label, from_document(DescribedSchedule, entry))
         named = Fields({"route": entry}, ("route",)).mapping("route") | {"name": label}
-        return Wanted("routes", label, label, from_document(RouteBody, named).route)
+        return Wanted("routes", label, label, from_document(RouteRequestBody, named).route)
 
     async def _service(self, label: str, body: DescribedService) -> Wanted:
         document = {"name": label, **body.spec, "kind": "service"}

@@ -22,7 +22,7 @@ from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.owners import OWNER_PATTERN
 from gpulayer.model.units import DURATION_MAX
-from gpulayer.wire.api.responses.job_actions import PrunedJson, RerunJson
+from gpulayer.wire.api.responses.job_actions import PrunedJson, RerunJobJson
 from gpulayer.wire.api.schema import doc
 
 
@@ -58,7 +58,7 @@ class PruneBody(Struct, frozen=True):
 @operation(
     "POST", "/v1/jobs/{job}/rerun", role="submit", users="own", headers=GIT_HEADERS, status=201, errors=(404, 409, 507)
 )
-async def rerun(request: Request, body: RerunBody) -> RerunJson:
+async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     """Submit an ended job again, as a new job with the same name, owner and specification."""
     node = node_of(request)
     state = node.cluster.state

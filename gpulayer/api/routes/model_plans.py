@@ -43,7 +43,7 @@ class ModelSource(Struct, frozen=True):
     facts: Annotated[dict[str, Any] | None, doc("For a client's directory, given as file://: its description.")] = None
 
 
-class ModelPlanBody(ModelSource, frozen=True):
+class ModelPlanRequestBody(ModelSource, frozen=True):
     engine: Annotated[str | None, doc("The name of a built-in engine.")] = None
     declaration: Annotated[dict[str, Any] | None, doc("Another engine, with the keys of its TOML file.")] = None
     lora: Annotated[tuple[ModelSource, ...], Meta(min_length=0, max_length=ADAPTERS_MAX), doc("LoRA adapters.")] = ()
@@ -54,7 +54,7 @@ class ModelPlanBody(ModelSource, frozen=True):
 
 
 @operation("POST", "/v1/model-plans", role="submit", users="all", errors=(404, 409))
-async def plan_model(request: Request, body: ModelPlanBody) -> ModelPlanJson:
+async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJson:
     """Choose an engine and GPUs for a model, and return the job to submit. Nothing is changed."""
     node, caller, options = node_of(request), caller_of_request(request), body.options
     state, engine = node.cluster.state, _engine_of(body.engine if body.declaration is None else body.declaration)

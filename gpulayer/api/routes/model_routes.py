@@ -20,7 +20,7 @@ from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId
 from gpulayer.model.model_route import Resolver
-from gpulayer.wire.api.description import RouteBody
+from gpulayer.wire.api.description import RouteRequestBody
 from gpulayer.wire.api.limits import ModelName
 from gpulayer.wire.api.responses.inference import RecentTraffic, RouteJson, RoutesJson
 from gpulayer.wire.api.schema import doc
@@ -57,7 +57,7 @@ async def routes(request: Request, query: _ListQuery) -> RoutesJson:
 
 
 @operation("POST", "/v1/routes", role="admin", errors=(404, 409, 507))
-async def set_route(request: Request, body: RouteBody) -> RouteJson:
+async def set_route(request: Request, body: RouteRequestBody) -> RouteJson:
     """Create or replace a route. Requests follow it at once."""
     cluster, route = node_of(request).cluster, body.route
     await cluster.propose(SetRoute(route=route))

@@ -9,7 +9,7 @@ from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.core.cluster.commands import Announce, RemoveDestination, SetDestination
 from gpulayer.model.errors import NotFound
 from gpulayer.model.notification import TEST, Destination, Outbox
-from gpulayer.wire.api.description import DestinationBody
+from gpulayer.wire.api.description import DestinationRequestBody
 from gpulayer.wire.api.fields import nearest, shown
 from gpulayer.wire.api.responses.administration import DestinationJson, DestinationsJson
 
@@ -22,7 +22,7 @@ async def destinations(request: Request) -> DestinationsJson:
 
 
 @operation("POST", "/v1/notifications/{destination}", role="admin", errors=(404, 409, 507))
-async def set_destination(request: Request, body: DestinationBody) -> DestinationJson:
+async def set_destination(request: Request, body: DestinationRequestBody) -> DestinationJson:
     """Create or replace a destination. What waits for it is kept."""
     node, made = node_of(request), body.named(request.path_params["destination"], caller_of_request(request).name)
     await node.cluster.propose(SetDestination(destination=made))

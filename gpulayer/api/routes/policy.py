@@ -19,7 +19,7 @@ from gpulayer.wire.api.schema import doc
 _Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=DURATION_MAX)]
 
 
-class PolicyBody(Struct, frozen=True):
+class PolicyRequestBody(Struct, frozen=True):
     half_life_seconds: Annotated[_Seconds | None, doc("After this long, past GPU time counts half. 0: not at all.")] = (
         None
     )
@@ -37,7 +37,7 @@ async def policy(request: Request) -> PolicyJson:
 
 
 @operation("POST", "/v1/policy", role="admin", errors=(409, 507))
-async def set_policy(request: Request, body: PolicyBody) -> PolicyJson:
+async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     """Change the settings that are given. New limits stop nothing that runs."""
     cluster = node_of(request).cluster
     is_global = (body.half_life_seconds, body.idle_timeout_seconds) != (None, None)

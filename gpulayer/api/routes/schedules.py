@@ -23,7 +23,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.job import JobSpec
 from gpulayer.model.schedule import Schedule
 from gpulayer.runtime.cron import first_after
-from gpulayer.wire.api.description import Owner, ScheduleBody
+from gpulayer.wire.api.description import Owner, ScheduleRequestBody
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.job_spec import spec_from_json
 from gpulayer.wire.api.responses.administration import ScheduleJson, SchedulesJson
@@ -45,7 +45,7 @@ async def schedules(request: Request) -> SchedulesJson:
 
 
 @operation("POST", "/v1/schedules", role="submit", users="all", headers=GIT_HEADERS, status=201, errors=_ERRORS)
-async def create_schedule(request: Request, body: ScheduleBody) -> ScheduleJson:
+async def create_schedule(request: Request, body: ScheduleRequestBody) -> ScheduleJson:
     """Submit a batch job at the times of a cron expression."""
     node, caller = node_of(request), caller_of_request(request)
     spec = for_user(spec_from_json(body.spec), caller.user)
@@ -61,7 +61,7 @@ async def create_schedule(request: Request, body: ScheduleBody) -> ScheduleJson:
     return _document(request, made)
 
 
-def timed(body: ScheduleBody, spec: JobSpec, owner: str) -> Schedule:
+def timed(body: ScheduleRequestBody, spec: JobSpec, owner: str) -> Schedule:
     """Return a new schedule with its first time. Raises InvalidRequest."""
     cron = " ".join(body.cron.split())
     made = Schedule(owner=owner, spec=spec, cron=cron, timezone=body.timezone, begin_utc=body.begin_utc, next_utc=0.0)

@@ -28,7 +28,7 @@ from gpulayer.model.owners import USER_PATTERN, token_owner
 from gpulayer.model.token_counts import Spent
 from gpulayer.model.units import DURATION_MAX, MILLI
 from gpulayer.wire.api.fields import Json, invalid, shown
-from gpulayer.wire.api.limits import LimitsBody, limits_json
+from gpulayer.wire.api.limits import LimitsRequestBody, limits_json
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.access import CallerJson, ListedToken, NewTokenJson, TokensJson
 from gpulayer.wire.api.schema import doc
@@ -36,10 +36,10 @@ from gpulayer.wire.api.schema import doc
 # One line, without control characters or characters that change the text direction.
 _LABEL = r"^[^\u0000-\u001f\u007f-\u009f\u200e\u200f\u2028-\u202e\u2066-\u2069]{0,200}$"
 _NULL = {"type": "null"}
-_NO_LIMITS = dict.fromkeys(LimitsBody.__struct_fields__, _NULL)
+_NO_LIMITS = dict.fromkeys(LimitsRequestBody.__struct_fields__, _NULL)
 
 
-class TokenRequestBody(LimitsBody, frozen=True, kw_only=True):
+class TokenRequestBody(LimitsRequestBody, frozen=True, kw_only=True):
     SCHEMA: ClassVar[Json] = {
         "anyOf": [
             {"properties": {"role": {"const": "invoke"}, "user": {}, "lasts_seconds": {}, "max_gpus": _NULL}},
@@ -225,7 +225,7 @@ def _needs_admin(caller: Caller, action: str) -> PermissionDenied:
 
 
 @operation("POST", "/v1/tokens/{token_id}", role="submit", users="all", errors=(404, 409, 507))
-async def update_token(request: Request, body: LimitsBody) -> ListedToken:
+async def update_token(request: Request, body: LimitsRequestBody) -> ListedToken:
     """Change the limits of a gateway key. Only an admin can change a key that an admin has created."""
     node, caller = node_of(request), caller_of_request(request)
     key = node.cluster.state.tokens.get(TokenId(request.path_params["token_id"]))

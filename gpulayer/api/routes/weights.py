@@ -58,7 +58,7 @@ class UploadedFile(Struct, frozen=True):
     sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 
 
-class WeightUploadBody(Struct, frozen=True):
+class WeightUploadRequestBody(Struct, frozen=True):
     name: Annotated[str, Meta(pattern="^[A-Za-z0-9_.-]{1,96}$")]
     files: Annotated[tuple[UploadedFile, ...], Meta(min_length=1, max_length=FILES_MAX)]
 
@@ -171,7 +171,7 @@ async def remove_weights(request: Request, body: RemoveWeightsBody) -> RemovedWe
 
 
 @operation("POST", "/v1/weight-uploads", role="submit", users="all", served_by="any_node", errors=(409, 507))
-async def upload_weights(request: Request, body: WeightUploadBody) -> WeightUploadJson:
+async def upload_weights(request: Request, body: WeightUploadRequestBody) -> WeightUploadJson:
     """Begin or continue to upload a directory to this node, and list how much of each missing file it has."""
     node, caller = node_of(request), caller_of_request(request)
     files = tuple(File(each.path, each.size, each.sha256) for each in body.files)

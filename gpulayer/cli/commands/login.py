@@ -165,7 +165,7 @@ def _user_confirms(address: Secure, found: str) -> bool:
     return sys.stdin.readline().strip().lower() in ("yes", "y")
 
 
-def _token(path: str | None, known: Login | None, ca_pem: str) -> str:
+def _token(path: str | None, known: Login | None = None, ca_pem: str = "") -> str:
     if path is not None:
         return _token_in(path)
     if os.environ.get("GPULAYER_TOKEN"):

@@ -309,7 +309,8 @@ class RaftServer:
 
     def now_utc(self) -> float:
         """Return cluster time. It keeps advancing if the wall clock is set back, so that timeouts expire."""
-        return max(self._clock.read(self.callbacks.now_utc(), now()), self._continued_utc())
+        continued_utc = self._continued_utc()
+        return max(self._clock.read(self.callbacks.now_utc(), now(), continued_utc), continued_utc)
 
     def _continued_utc(self) -> float:
         return self._stamped_utc + now() - self._stamped_at

@@ -32,14 +32,14 @@ _Text: TypeAlias = Annotated[str, Meta(max_length=200)]
 _URL = re.compile(r"https?://[^\s/?#@\x00-\x1f]+([/?][!-~]*)?")
 
 
-class ScheduleBody(Struct, frozen=True):
+class ScheduleRequestBody(Struct, frozen=True):
     spec: Annotated[dict[str, Any], doc("The batch job, as in POST /v1/jobs. Its name is the schedule's.")]
     cron: Annotated[_Text, doc("Minute, hour, day, month and weekday; or @hourly, @daily, @weekly, @monthly, @yearly.")]
     timezone: Annotated[_Text, doc("An IANA name, such as Europe/Berlin.")] = "UTC"
     begin_utc: Annotated[Utc, doc("No earlier time is due.")] = 0.0
 
 
-class DescribedSchedule(ScheduleBody, frozen=True):
+class DescribedSchedule(ScheduleRequestBody, frozen=True):
     owner: Owner | None = None
     user: _User | None = None
 
@@ -53,7 +53,7 @@ class DescribedService(Struct, frozen=True):
     derived: Annotated[tuple[_Text, ...], Meta(min_length=0, max_length=200)] = ()
 
 
-class DestinationBody(Struct, frozen=True):
+class DestinationRequestBody(Struct, frozen=True):
     webhook: Annotated[Annotated[str, Meta(max_length=2000)] | None, doc("Where to post. Every admin can read it.")] = (
         None
     )
@@ -91,7 +91,7 @@ class DestinationBody(Struct, frozen=True):
         )
 
 
-class DescribedDestination(DestinationBody, frozen=True):
+class DescribedDestination(DestinationRequestBody, frozen=True):
     owner: Owner | None = None
 
 
@@ -100,7 +100,7 @@ class TargetBody(Struct, frozen=True):
     weight: Annotated[int, Meta(ge=0, le=WEIGHT_MAX), hint("use a whole number from 0 on, such as a percentage")] = 1
 
 
-class RouteBody(Struct, frozen=True):
+class RouteRequestBody(Struct, frozen=True):
     name: Annotated[ModelName, doc("The model that clients ask for.")]
     targets: Annotated[tuple[TargetBody, ...], Meta(min_length=1, max_length=TARGETS_MAX)]
     fallbacks: Annotated[tuple[ModelName, ...], Meta(min_length=0, max_length=TARGETS_MAX)] = ()

@@ -20,7 +20,7 @@ _Limit: TypeAlias = Annotated[
 ]
 
 
-class LimitsBody(Struct, frozen=True):
+class LimitsRequestBody(Struct, frozen=True):
     """The limits to change. 0 or an empty list removes one."""
 
     requests_per_minute: _Limit = None

@@ -69,7 +69,7 @@ class Schemas:
         }
 
     def _share(self, name: str, schema: Json) -> Json:
-        self.shared[name] = schema
+        assert self.shared.setdefault(name, schema) == schema, f"two schemas are named {name}"
         return ref(name)
 
     def _schema(self, info: inspect.Type) -> Json:

@@ -47,6 +47,7 @@ async def leading(path: Path) -> AsyncIterator[House]:
         placeable=dict,
         leaving=tuple,
         distrusted=tuple,
+        secret=lambda owner, name: None,
         send=lambda node, frame: sent.append(frame),
         broadcast=sent.append,
         answers=_not_there,

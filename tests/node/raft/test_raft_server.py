@@ -137,8 +137,8 @@ async def test_time_goes_on_in_the_cluster_where_the_clock_of_its_leader_was_set
         assert 9000.05 <= voter.now_utc() < 9030.0
         await voter.propose(CreateToken(token=TokenId("t-1"), role="read", digest="0" * 64))
         assert 9000.05 <= voter.state.value.time_utc < 9030.0
-        clock[0] = 9500.0
-        assert voter.now_utc() == 9500.0
+        clock[0] = 9050.0
+        assert voter.now_utc() == 9050.0
 
 
 async def test_the_only_voter_goes_on_leading_while_its_disk_is_slow(

@@ -43,7 +43,7 @@ class StoppedJson(Named):
     stopped: list[Count]
 
 
-class RerunJson(SubmittedJson):
+class RerunJobJson(SubmittedJson):
     rerun_of: Annotated[str, doc("The id of the ended job.")]
     tasks: Annotated[Count | None, doc("The number of tasks; null unless the job is an array.")]
 
