@@ -148,3 +148,9 @@ def error_of(tmp_path, text):
     with pytest.raises(InvalidRequest) as caught:
         described(tmp_path / "a.toml", text)
     return f"{caught.value.message.removeprefix(f'{tmp_path}/')}; {caught.value.hint}"
+
+
+def test_an_exported_job_does_not_gain_the_script_that_lies_beside_the_file(tmp_path):
+    first = described(tmp_path / "a.toml", '[services.web]\ncommand = ["python", "serve.py"]\nimage = "x.invalid/x"')
+    (tmp_path / "serve.py").touch()
+    assert described(tmp_path / "b.toml", toml_of(first)) == first

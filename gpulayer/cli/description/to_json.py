@@ -26,6 +26,8 @@ from gpulayer.wire.api.description import short_json
 from gpulayer.wire.api.fields import Json, nearest
 
 DIGEST_PREFIX = "sha256:"
+NO_BUNDLE = ""
+"""As `bundle`: ship nothing, not even a script that lies beside the file."""
 DURATIONS = {"half-life": "half_life_seconds", "idle-timeout": "idle_timeout_seconds"}
 OF_DESTINATIONS = ("webhook", "webhook-secret", "format", "signing-secret", "events", "owner")
 OF_MODELS = ("source", "engine", "lora", "arguments")
@@ -80,6 +82,9 @@ class Converter:
         own = {key: _plain(table.pop(key)) for key in OF_MODELS if key in table and section == "models"}
         is_stored = re.fullmatch(f"{DIGEST_PREFIX}[0-9a-f]{{64}}", str(table.get("bundle")))
         digest = table.pop("bundle").removeprefix(DIGEST_PREFIX) if is_stored else None
+        ships_script = not digest and table.get("bundle") != NO_BUNDLE
+        if table.get("bundle") == NO_BUNDLE:
+            del table["bundle"]
         for key, value in table.items():
             if (
                 isinstance(value, dict)
@@ -98,7 +103,7 @@ class Converter:
         elif not keys.get("command") and "image" not in keys:
             raise InvalidRequest("has no command", hint='add one, such as command = ["python", "run.py"]')
         else:
-            request = request_from_keys(keys if digest else keys | {"script_directory": _directory_of(entry)})
+            request = request_from_keys(keys | {"script_directory": _directory_of(entry)} if ships_script else keys)
         document["spec"] = self._spec(entry, request, uploads=False) | ({"bundle": digest} if digest else {})
         if digest and entry.path in self.with_files:
             self.with_files[entry.path] = replace(request, spec=replace(request.spec, bundle=digest))

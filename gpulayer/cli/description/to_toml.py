@@ -8,9 +8,10 @@ from typing import Any
 
 import tomlkit
 
-from gpulayer.cli.description.to_json import DIGEST_PREFIX, DURATIONS, WHOSE
+from gpulayer.cli.description.to_json import DIGEST_PREFIX, DURATIONS, NO_BUNDLE, WHOSE
 from gpulayer.cli.job_file import job_file_of
 from gpulayer.cli.limit_options import written_limit
+from gpulayer.client.bundle_source import script_in
 from gpulayer.model.owner_limits import LIMITS
 from gpulayer.model.units import format_exact_duration
 
@@ -53,6 +54,8 @@ def _tables(description: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], M
             if "begin_utc" in each:
                 keys["begin"] = datetime.fromtimestamp(each["begin_utc"], UTC).isoformat()
             keys |= job_file_of(each["spec"], bundle=f"{DIGEST_PREFIX}{each['spec'].get('bundle')}")
+            if not keys.keys() & {"bundle", "workdir"} and script_in(keys.get("command", ())):
+                keys["bundle"] = NO_BUNDLE
             yield (section, label), {key: value for key, value in keys.items() if (key, value) != ("name", label)}
     for name, each in description["routes"].items():
         yield ("routes", name), each | {"targets": {target["name"]: target["weight"] for target in each["targets"]}}
