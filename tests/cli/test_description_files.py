@@ -154,3 +154,18 @@ def test_an_exported_job_does_not_gain_the_script_that_lies_beside_the_file(tmp_
     first = described(tmp_path / "a.toml", '[services.web]\ncommand = ["python", "serve.py"]\nimage = "x.invalid/x"')
     (tmp_path / "serve.py").touch()
     assert described(tmp_path / "b.toml", toml_of(first)) == first
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('[services.web.check]\npath = "/"\ninterval = "5x"', "a.toml:5: services.web.check.interval: '5x' is not"),
+        ('[services.web.check]\npath = "/"\nrestart-after = "2"', "a.toml:5: services.web.check.restart-after: "),
+        ('[services.web.check]\ntimeout = "1s"\npath = "health"', "a.toml:5: services.web.check.path: "),
+        ('[services.web.check]\npath = "/"\ngpus = 1', "a.toml:5: services.web.check.gpus: unknown key"),
+        ('check = { path = "/", status = "ok" }', "a.toml:3: services.web.check.status: "),
+        ("[services.web.env]\nA = 1\nB = [1]", "a.toml:5: services.web.env.B: "),
+    ],
+)
+def test_an_error_in_a_table_of_a_job_names_its_line_and_key(tmp_path, text, error):
+    assert error_of(tmp_path, SERVICE + text).startswith(error)

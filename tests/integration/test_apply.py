@@ -174,7 +174,10 @@ def test_prune_removes_only_what_the_set_has_created(node, files):
         ('[services.b]\ncommand = ["x"]\nmodel = "m"', "z.toml:3: services.b.model: model m is already served"),
         ("\n[services.a]", "z.toml:2: services.a: is also defined at"),
         ('[schedules.s]\ncommand = ["x"]\ncron = "* *"', "z.toml:3: schedules.s.cron: "),
-        ('[routes.r]\ntargets = "nothing"', "z.toml:1: routes.r: no route, model or service"),
+        ('[routes.r]\ntargets = "nothing"', "z.toml:2: routes.r.targets: no route, model or service"),
+        ('[routes.r]\ntargets = "m"\nfallbacks = ["gone"]', "z.toml:3: routes.r.fallbacks: no route, model or"),
+        ("[routes.r]\ntargets = { m = -1 }", "z.toml:2: routes.r.targets: weight: -1 is not"),
+        ('[notifications.n]\nformat = "slack"\nwebhook-secret = "NOPE"', "z.toml:3: notifications.n.webhook-secret: "),
         ("[quotas]\nbob = 1\nann = -1", "z.toml:3: quotas.ann: "),
         (
             "[policy]\nmax-priority = 10\n[services.b]\ncommand = ['x']\npriority = 20",

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from gpulayer.files.toml import TomlFile, line_of, read_toml
+from gpulayer.model.check import OPTIONS as CHECK_OPTIONS
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.wire.api.fields import nearest
 
 SECTIONS = ("limits", "quotas", "notifications", "services", "models", "schedules", "routes")
 FILES_MAX = 5000
 _TOP_LEVEL = ("set", "policy", *SECTIONS)
+_REFERENCES = ("targets", "fallbacks", "webhook-secret", "signing-secret")
 
 
 class Entry(NamedTuple):
@@ -34,18 +36,11 @@ class Entry(NamedTuple):
     def located(self, error: GpulayerError, key: str = "") -> GpulayerError:
         """Put the place before an error's message. `key` may be spelled as in JSON."""
         message = error.message.removeprefix(f"{self.file}: ")
-        known = {each.replace("_", "-"): each for each in self.value} if isinstance(self.value, dict) else {}
-        for guess in (key, re.split(r"[:\s]", message)[0]):
-            guess = re.sub(r"-(seconds|mib|utc)$", "", guess.lstrip("-").partition(".")[0].replace("_", "-"))
-            if found := next((known[each] for each in (guess, guess[:-1], f"{guess}s") if each in known), None):
-                break
-        keys = (*self.keys, found) if found else self.keys
+        found = _key_at_fault(self.value, key, message) if isinstance(self.value, dict) else ()
+        keys = (*self.keys, *found)
         subject, _, rest = message.partition(": ")
-        message = (
-            rest
-            if found and rest and re.fullmatch(rf"-*{re.escape(guess)}[a-z-]*", subject.replace("_", "-"))
-            else message
-        )
+        if found and rest and _is_subject(subject, found):
+            message = rest
         error.message = f"{self.file}:{line_of(self.text, keys)}: {'.'.join(keys):.200}: {message}"
         error.args, error.field = (error.message,), ".".join(keys)
         return error
@@ -56,6 +51,43 @@ class Entry(NamedTuple):
             yield
         except GpulayerError as error:
             raise self.located(error, error.field or "") from None
+
+
+def _key_at_fault(table: Mapping[str, Any], field: str, message: str) -> tuple[str, ...]:
+    """Return the key that an error concerns. The key of a nested table, such as `check`, follows that table's."""
+    check = table["check"] if isinstance(table.get("check"), dict) else {}
+    if (stray := re.match(r"unknown key '(.*)' in \[check\]", message)) and stray[1] in check:
+        return "check", stray[1]
+    for guess in (field, re.split(r"[:\s]", message)[0]):
+        outer, _, inner = re.sub(r"\[\d+\]", "", guess.lstrip("-")).partition(".")
+        if outer == "check" and not inner and message.startswith("check: "):
+            inner = "path"  # the option --check
+        if found := _written("targets" if outer == "weight" else outer, table):
+            nested = _written(inner, table[found]) if isinstance(table[found], dict) else None
+            return (found, nested) if nested else (found,)
+        if outer in CHECK_OPTIONS.values() and (found := _written(outer.removeprefix("check-"), check)):
+            return "check", found
+    # The cluster reports a missing secret or target by its name alone, at the end of the message.
+    name = message.rpartition(" ")[2]
+    references = (each for each in table if each.replace("_", "-") in _REFERENCES)
+    return next(((each,) for each in references if _mentions(table[each], name)), ())
+
+
+def _written(guess: str, table: Mapping[str, Any]) -> str | None:
+    """Return the table's spelling of an option or a JSON key."""
+    known = {each.replace("_", "-"): each for each in table}
+    guess = re.sub(r"-(seconds|mib|utc)$", "", guess.replace("_", "-"))
+    return next((known[each] for each in (guess, guess[:-1], f"{guess}s") if guess and each in known), None)
+
+
+def _mentions(value: object, name: str) -> bool:
+    return name in value if isinstance(value, list | dict) else value == name
+
+
+def _is_subject(subject: str, keys: tuple[str, ...]) -> bool:
+    """Return whether the start of a message only repeats the key."""
+    stems = "|".join(re.escape(each.replace("_", "-").removesuffix("s")) for each in keys)
+    return re.fullmatch(rf"-*({stems})[a-z-]*", subject.replace("_", "-")) is not None
 
 
 def read_entries(path: str) -> tuple[str, dict[str, Entry]]:
