@@ -44,7 +44,8 @@ class Misplaced(NamedTuple):
 
     @property
     def hint(self) -> str:
-        move = f"move {self.key} above {self.header} and every other table"
+        others = "the job's other tables" if "." in self.header else "every other table"
+        move = f"move {self.key} above {self.header} and {others}"
         if self.table in ("env", "labels", "label", "volumes"):
             return f'{move}; if it does belong there, use an inline table: {self.table} = {{ {self.key} = "…" }}'
         return move
@@ -96,6 +97,12 @@ _TOKEN = re.compile(
     r'''|"""(?:[^\\]|\\[\s\S])*?"""+|'{3}[\s\S]*?'{3,}|"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|#.*''',
     re.MULTILINE,
 )
+
+
+def has_header(text: str, path: Sequence[str]) -> bool:
+    """Return whether a valid file opens a table with a header, rather than inline or with dotted keys."""
+    headers = (token["table"] for token in _TOKEN.finditer(text) if token["table"])
+    return any([each.strip("\"'") for each in re.findall(_KEY, header)] == list(path) for header in headers)
 
 
 def line_of(text: str, path: Sequence[str]) -> int:

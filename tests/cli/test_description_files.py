@@ -169,3 +169,21 @@ def test_an_exported_job_does_not_gain_the_script_that_lies_beside_the_file(tmp_
 )
 def test_an_error_in_a_table_of_a_job_names_its_line_and_key(tmp_path, text, error):
     assert error_of(tmp_path, SERVICE + text).startswith(error)
+
+
+@pytest.mark.parametrize("key", ["gpus", "max-replicas", "owner"])
+@pytest.mark.parametrize("header", ["[services.web.env]", '[ services . "web" . env ]  # of web'])
+def test_a_key_of_the_job_below_its_env_table_is_refused(tmp_path, header, key):
+    error = error_of(tmp_path, f"{SERVICE}{header}\nA = 1\n{key} = 2")
+    assert error.startswith(f"a.toml:5: services.web.env.{key}: {key} is below [services.web.env]")
+
+
+def test_a_key_of_the_job_below_its_labels_gets_a_note(tmp_path, capsys):
+    described(tmp_path / "a.toml", f'{SERVICE}[services.web.labels]\ndisk = "ssd"')
+    assert "a.toml:4: services.web.labels.disk: disk is below [services.web.labels]" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("line", ["env = { gpus = 2 }", "env.gpus = 2"])
+def test_a_variable_may_have_the_name_of_an_option_where_that_is_unambiguous(tmp_path, line):
+    found = described(tmp_path / "a.toml", f'{SERVICE}{line}\n[services.b]\ncommand = ["x"]\n[services.b.env]\nA = 1')
+    assert found["services"]["web"]["spec"]["env"] == {"gpus": "2"}

@@ -13,12 +13,13 @@ from msgspec.structs import replace
 
 from gpulayer.cli.check_options import check_keys
 from gpulayer.cli.description.files import Entry
-from gpulayer.cli.job_file import job_keys
+from gpulayer.cli.job_file import TYPES, job_keys
 from gpulayer.cli.job_options import python_arguments, request_from_keys
 from gpulayer.cli.limit_options import KEY_OF_OPTION, limit_of
+from gpulayer.cli.render import note
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client
-from gpulayer.files.toml import scalar_text
+from gpulayer.files.toml import Misplaced, has_header, scalar_text
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import OPTIONS
 from gpulayer.model.units import parse_duration
@@ -77,6 +78,7 @@ class Converter:
         return self._job(entry)
 
     def _job(self, entry: Entry) -> Json:
+        _check_misplaced(entry)
         section, table = entry.keys[0], dict(entry.value)
         document = {key: _plain(table.pop(key)) for key in WHOSE if key in table}
         own = {key: _plain(table.pop(key)) for key in OF_MODELS if key in table and section == "models"}
@@ -155,6 +157,19 @@ class Converter:
             stored = self._client.spec_of(request, upload=uploads)
             self._files[key] = {each: stored[each] for each in ("bundle", "weights") if each in stored}
         return spec | self._files[key]
+
+
+def _check_misplaced(entry: Entry) -> None:
+    """Refuse a job's key below the header of its `env`. Below that of its labels, note it, as for a job file."""
+    for table in ("env", "labels", "label"):
+        value, path = entry.value.get(table), (*entry.keys, table)
+        keys = [key for key in value if key.replace("-", "_") in (*TYPES, *WHOSE)] if isinstance(value, dict) else []
+        if keys and has_header(entry.text, path):
+            found = Misplaced(table, keys[0], f"[{'.'.join(path)}]")
+            error = InvalidRequest(found.problem, hint=found.hint, field=f"{table}.{found.key}")
+            if table == "env":
+                raise error
+            note(f"note: {entry.located(error, f'{table}.{found.key}').message}; {found.hint}")
 
 
 def _known(table: Mapping[str, Any], known: Collection[str]) -> Json:
