@@ -187,3 +187,12 @@ def test_a_key_of_the_job_below_its_labels_gets_a_note(tmp_path, capsys):
 def test_a_variable_may_have_the_name_of_an_option_where_that_is_unambiguous(tmp_path, line):
     found = described(tmp_path / "a.toml", f'{SERVICE}{line}\n[services.b]\ncommand = ["x"]\n[services.b.env]\nA = 1')
     assert found["services"]["web"]["spec"]["env"] == {"gpus": "2"}
+
+
+@pytest.mark.parametrize(
+    ("begin", "error"),
+    [("22:00", "needs a date"), ("+2h", "needs a date"), ("01/03/2027", "'01/03/2027' is not a date")],
+)
+def test_a_schedule_begins_at_an_iso_date(tmp_path, begin, error):
+    text = f'[schedules.s]\ncommand = ["x"]\ncron = "@daily"\nbegin = "{begin}"'
+    assert error_of(tmp_path, text).startswith(f"a.toml:4: schedules.s.begin: {error}")

@@ -227,5 +227,11 @@ def _times(keys: Json) -> Json:
         raise InvalidRequest("has no times", hint='add them, such as cron = "30 2 * * *"')
     found = {"cron": keys["cron"], "timezone": keys.get("timezone", "UTC")}
     if "begin" in keys and not re.match(r"\d{4}-", keys["begin"]):
-        raise InvalidRequest("begin: needs a date, because a file is applied more than once", hint="as in 2027-03-01")
+        is_relative = re.match(r"(now)?\+|\d\d?:", keys["begin"])
+        problem = (
+            "needs a date, because a file is applied more than once"
+            if is_relative
+            else f"{keys['begin']!r:.80} is not a date in ISO form"
+        )
+        raise InvalidRequest(f"begin: {problem}", hint="use a form such as 2027-03-01 or 2027-03-01T06:00")
     return found | ({"begin_utc": utc_of(keys["begin"], found["timezone"])} if "begin" in keys else {})
