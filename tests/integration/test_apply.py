@@ -105,7 +105,7 @@ def files(node, tmp_path):
     yield write
     for each in tmp_path.glob("*.toml"):
         each.write_text("")
-    run(node, "apply", write(empty=""), "--prune")
+    run(node, "apply", write(empty=f'set = "{tmp_path.name}"'), "--prune")
 
 
 def write_site(directory):
@@ -191,6 +191,17 @@ def test_an_error_names_the_file_the_line_and_the_key_and_nothing_is_applied(nod
     done = node.cli("apply", str(tmp_path))
     assert (done.returncode != 0, error in done.stderr) == (True, True), done.stderr
     assert "a" not in [each["name"] for each in node.client().jobs("all")]
+
+
+def test_an_empty_file_prunes_nothing_unless_it_names_its_set(node, tmp_path):
+    file = tmp_path / "emptied.toml"
+    file.write_text("[quotas]\nzoe = 1")
+    assert node.cli("apply", str(file)).returncode == 0
+    file.write_text("")
+    done = node.cli("apply", str(file), "--prune")
+    assert (done.returncode, "zoe" in node.client().export()["quotas"]) == (2, True), done.stderr
+    file.write_text('set = "emptied"')
+    assert node.cli("apply", str(file), "--prune").stdout == "- quotas.zoe\n"
 
 
 def test_a_user_applies_only_their_own_jobs(node):

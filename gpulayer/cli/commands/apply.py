@@ -54,7 +54,7 @@ def apply(
         return
     if path is None:
         raise InvalidRequest("no file was given", hint="name a file or a directory; gpulayer export prints a start")
-    name, entries = read_entries(path)
+    name, entries = read_entries(path, prune=prune)
     client = connection.client()
     client.on_upload, converter = UploadPrinter(), Converter(client)
     for entry in entries.values():

@@ -90,7 +90,7 @@ def _is_subject(subject: str, keys: tuple[str, ...]) -> bool:
     return re.fullmatch(rf"-*({stems})[a-z-]*", subject.replace("_", "-")) is not None
 
 
-def read_entries(path: str) -> tuple[str, dict[str, Entry]]:
+def read_entries(path: str, *, prune: bool = False) -> tuple[str, dict[str, Entry]]:
     """Return the name of the set, and its objects by their paths."""
     entries: dict[str, Entry] = {}
     for name in _files_of(path):
@@ -99,6 +99,9 @@ def read_entries(path: str) -> tuple[str, dict[str, Entry]]:
             if first is not entry and (entry.path != "set" or first.value != entry.value):
                 place = f"{first.file}:{line_of(first.text, first.keys)}"
                 raise entry.located(InvalidRequest(f"is also defined at {place}", hint="remove one of them"))
+    if prune and not entries:  # such as the file that a failed `gpulayer export > FILE` leaves
+        hint = 'to remove all that a set has created, apply a file with only set = "NAME"'
+        raise InvalidRequest(f"{path} describes nothing, so --prune would remove the whole set", hint=hint)
     if (named := entries.pop("set", None)) is None:
         stem = os.path.basename(os.path.abspath(path)).removesuffix(".toml")
         return re.sub(r"[^A-Za-z0-9_.-]", "-", stem)[:63] or "default", entries
