@@ -14,6 +14,7 @@ import resource
 import socket
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -65,7 +66,7 @@ class Worker:
         self.loop = loop = Loop(lambda text: self._notify("internal_error", traceback=text))
         self._settings, self._index, self._port = settings, index, http.getsockname()[1]
         self._http = http
-        self._control_name = os.path.basename(control.getsockname())
+        self._control_name, self._directory = os.path.basename(control.getsockname()), os.getcwd()
         self._certificates = Certificates(settings)
         self._context = Context(
             loop=loop,
@@ -203,7 +204,7 @@ class Worker:
             service.tick()
         is_needless = self._daemon is None and self._updates and not self.router.services
         if self._exit_at is None:
-            if self.is_retiring_on_request or is_needless or not os.path.exists(self._control_name):
+            if self.is_retiring_on_request or is_needless or self._is_abandoned():
                 self._retire()
         elif not self.clients.open or self.loop.now >= self._exit_at:
             self._idle_since = min(self._idle_since, self.loop.now)
@@ -211,6 +212,13 @@ class Worker:
             if not is_awaited or self.loop.now - self._idle_since >= LAST_COUNTS_SECONDS:
                 self._report()
                 self.loop.is_running = False
+
+    def _is_abandoned(self) -> bool:
+        """Return whether its data directory was deleted, or replaced by another one, as in a restore."""
+        with suppress(OSError):
+            if not os.path.samefile(self._directory, os.curdir):
+                return True
+        return not os.path.exists(self._control_name)
 
     def _maintain(self) -> None:
         self._notices_left = NOTICES_PER_REPORT

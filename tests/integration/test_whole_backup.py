@@ -6,11 +6,12 @@ import tarfile
 
 from tests.gateway.harness import request
 from tests.integration.conftest import ONE_GPU
-from tests.integration.daemon import wait_for
+from tests.integration.daemon import end_process, is_alive, wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.test_apply import ADMIN, JOBS, changes, write_site
 from tests.integration.test_schedules import run
-from tests.integration.traffic import gateway_port
+from tests.integration.traffic import SERVER, gateway_port
+from tests.own_ports import free_port
 
 
 def built(node, directory):
@@ -87,3 +88,23 @@ def test_the_leader_writes_backups_keeps_the_newest_and_announces_a_failure(tmp_
         True,
     )
     run(make_daemon(), "cluster", "restore", str(kept[-1]))
+
+
+def test_a_restore_on_the_same_host_ends_the_old_gateway(tmp_path, make_daemon):
+    node, file = make_daemon(env={"GPULAYER_GATEWAY_PORT": str(free_port())}).start(), str(tmp_path / "whole.tar")
+    node.wait_ready(node.submit(SERVER, name="web", expose=True, public=True))
+    port = gateway_port(node)
+    wait_for(lambda: request(port, "GET", "/s/web/", None, {}).status == 200)
+    run(node, "cluster", "backup", "--whole", file)
+    old = node.gateway_workers()
+    node.stop()
+    node.data_dir.rename(tmp_path / "aside")
+    try:
+        run(node, "cluster", "restore", file, "--name", "n1")
+        node.start()
+        wait_for(lambda: not any(map(is_alive, old)))
+    finally:
+        for pid in filter(is_alive, old):
+            end_process(pid)
+    assert gateway_port(node) == port
+    wait_for(lambda: request(port, "GET", "/s/web/", None, {}).status == 200)

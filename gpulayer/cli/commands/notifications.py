@@ -10,7 +10,7 @@ from cyclopts import Parameter
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, ago, note, print_json, print_table
-from gpulayer.model.errors import GpulayerError
+from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.notification import TROUBLE
 
 _Name: TypeAlias = Annotated[str, Parameter(help="The destination's name, which jobs give to --notify.")]
@@ -60,6 +60,9 @@ def notification_set(
         A kind of event to send, such as node.lost. Repeatable. With none, it gets only the events of the jobs that
         name it. Default: all but job.succeeded and job.cancelled.
     """
+    if format == "json" and signing_secret is None:
+        hint = "store a random text with gpulayer secret set NAME and give that name, or use --format slack"
+        raise InvalidRequest("--signing-secret is required for the format json", hint=hint)
     events = [each for each in event if each and each != "none"] if event else None
     made = connection.client().set_destination(
         name,
