@@ -18,7 +18,7 @@ instances remain outdated, so each is replaced if a new instance gets ready besi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Iterator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 
@@ -28,6 +28,7 @@ from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, JobId, NodeId
+from gpulayer.model.policy import RESOURCES
 from gpulayer.model.quota import held_by_job, held_by_owner
 from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.units import NEVER, Duration, Instant
@@ -400,17 +401,27 @@ def _frees_room_soon(job: Job) -> bool:
 
 def _within_quota(state: ClusterState, job: Job) -> Job:
     """Return the job as if the unplaced replicas that exceed its owner's quota had ended. They delay no update."""
-    quota, milli = state.quotas.get(job.owner), job.spec.requirements.gpus_milli * job.spec.ranks
     live = [each for each in job.wanted if each.outcome is None]
     unplaced = [each.index for each in live if each.assignment is None]
-    if quota is None or not milli or not unplaced or job.starts_together:
+    if not unplaced or job.starts_together or (allowed := min(_allowed(state, job), default=None)) is None:
         return job
-    allowed = (quota - held_by_owner(state)[job.owner] + held_by_job(job)) // milli
     surplus = set(unplaced[max(0, max(1, allowed) - (len(live) - len(unplaced))) :])
     over = Outcome(result="cancelled", reason=Reason(code="quota"))
     return replace(
         job, replicas=tuple(replace(each, outcome=over) if each.index in surplus else each for each in job.replicas)
     )
+
+
+def _allowed(state: ClusterState, job: Job) -> Iterator[int]:
+    """Yield how many replicas fit beside the owner's other jobs, for the quota and for each limit."""
+    needs, ranks = job.spec.requirements, job.spec.ranks
+    if (quota := state.quotas.get(job.owner)) is not None and needs.gpus_milli:
+        yield (quota - held_by_owner(state)[job.owner] + held_by_job(job)) // (needs.gpus_milli * ranks)
+    for resource in RESOURCES:
+        if (most := state.policy.quota(job.owner, resource)) is not None and (needed := getattr(needs, resource)):
+            others = (each for each in state.job_table.active.values() if each.owner == job.owner and each.id != job.id)
+            used = sum(getattr(copy, resource) for other in others for each in other.replicas for copy in each.copies)
+            yield (most - used) // (needed * ranks)
 
 
 def _with_staying(job: Job, indexes: Collection[int]) -> Job:

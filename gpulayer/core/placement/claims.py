@@ -37,9 +37,9 @@ class Claims:
             for claim in job.claims:
                 if claim.node in nodes:
                     self.add(job, Room(claim.node, claim.devices, ()))
-        self._shares.claimed.clear()  # a claim that has not been checked yet takes nobody's quota
+        self._shares.forget_claims()  # a claim that has not been checked yet takes nobody's quota
         for job in jobs:
-            self._shares.claimed[job.owner] += len(self.of(job)) * job.spec.requirements.gpus_milli
+            self._shares.claim(job, len(self.of(job)))
             self.hold(job, self.release(job))
 
     def claimants(self) -> list[Job]:
@@ -67,7 +67,7 @@ class Claims:
     def _change(self, job: Job, room: Room, change: Callable[[Free, Assignment], Free], sign: int) -> None:
         free = self._index.free[room.node]
         self._put(room.node, replace(change(free, job.assignment_on(room.node, room.devices)), replicas=free.replicas))
-        self._shares.claimed[job.owner] += sign * job.spec.requirements.gpus_milli
+        self._shares.claim(job, sign)
 
     def _is_usable(self, job: Job, node: NodeId) -> bool:
         if node in self._closed or job.spec.node not in (None, self._index.state.nodes[node].name):
@@ -78,7 +78,8 @@ class Claims:
         own = (each for each in self._index.held_on(node) if each.replica.job == job.id)
         if not job.spec.shares_nodes and any(not (each.withdrawn or each.leaving) for each in own):
             return False
-        return self._shares.excess(job, 1) <= 0 or any(is_exempt(self._index.state, job, each) for each in job.replicas)
+        is_within = self._shares.excess(job, 1) <= 0 and self._shares.will_be_within_limits(job)
+        return is_within or any(is_exempt(self._index.state, job, each) for each in job.replicas)
 
     def _room(self, job: Job, node: NodeId, devices: tuple[DeviceShare, ...]) -> Room | None:
         """Return the room that the fewest departures make, beginning with those on the claimed devices."""

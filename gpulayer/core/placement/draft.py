@@ -143,10 +143,8 @@ class Draft:
                 continue
             if job.spec.nodes is None and all(room.awaited for room in rooms):
                 continue
-            # Other claims must not take the quota that this job's own instance has freed.
-            claims, others = self.claims.release(job), self.shares.claimed.pop(job.owner)
-            waiting = self.shares.admitted(job, job.waiting_replicas(), _starting_together(job))
-            self.shares.claimed[job.owner] = others
+            claims = self.claims.release(job)
+            waiting = self.shares.admitted_on_claims(job, _starting_together(job))
             if job.spec.nodes is not None:
                 self._place_gangs_on_claims(job, waiting if any(not room.awaited for room in rooms) else [], claims)
                 continue

@@ -117,8 +117,8 @@ class Index:
         self.with_image: dict[str, set[NodeId]] = {}
         """The nodes that have each image, by its key."""
         self.held_by = Counter[str]()
-        self.reserved_by = Counter[tuple[str, Resource]]()
         """The GPUs, in thousandths, that each owner holds."""
+        self.reserved_by = Counter[tuple[str, Resource]]()
         self.borrowers: dict[JobId, dict[AttemptId, Assignment]] = {}
         """The instances that have borrowed each job's reserved room."""
         self._dated_by, self._placed_by = Counter[str](), Counter[str]()

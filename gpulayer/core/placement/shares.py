@@ -24,8 +24,8 @@ class Shares:
         self._taken = Counter[tuple[str, Resource]]()
         self.taken = Counter[str]()
         """What the plan has placed, or has made room for by preemption."""
-        self.claimed = Counter[str]()
-        """The room that earlier plans have claimed."""
+        self._claimed = Counter[tuple[str, Resource | None]]()
+        """The room that earlier plans have claimed. None stands for GPUs."""
         self.reserved = Counter[str]()
         """What the jobs that have reserved nodes are waiting for."""
 
@@ -33,6 +33,14 @@ class Shares:
         self.taken[job.owner] += replicas * job.spec.requirements.gpus_milli
         for resource in RESOURCES if self._state.policy.limits else ():
             self._taken[job.owner, resource] += replicas * getattr(job.spec.requirements, resource)
+
+    def claim(self, job: Job, replicas: int) -> None:
+        self._claimed[job.owner, None] += replicas * job.spec.requirements.gpus_milli
+        for resource in RESOURCES if self._state.policy.limits else ():
+            self._claimed[job.owner, resource] += replicas * getattr(job.spec.requirements, resource)
+
+    def forget_claims(self) -> None:
+        self._claimed.clear()
 
     def give_back(self, job: Job, copy: Assignment) -> None:
         """Count an instance as stopped."""
@@ -44,11 +52,25 @@ class Shares:
         """Return the limit on CPUs or memory that these replicas would exceed. No preemption makes room in it."""
         return next((each for each in self._limits(job, replicas) if each.room < 1), None)
 
+    def will_be_within_limits(self, job: Job) -> bool:
+        """Return whether the limits have room for one more replica, once the stopping instances are gone."""
+        if not (full := [each for each in self._limits(job, 1) if each.room < 1]):
+            return True
+        own = (each for each in self._state.job_table.active.values() if each.owner == job.owner)
+        replicas = (replica for each in own for replica in each.replicas)
+        stopping = [copy for each in replicas for copy in each.copies if copy.withdrawn or each.outcome]
+        return all(
+            each.used_milli + each.needed_milli - sum(getattr(copy, str(each.resource)) for copy in stopping)
+            <= each.quota_milli
+            for each in full
+        )
+
     def _limits(self, job: Job, replicas: int) -> Iterator[OverQuota]:
         for resource in RESOURCES if self._state.policy.limits else ():
             quota, each = self._state.policy.quota(job.owner, resource), getattr(job.spec.requirements, resource)
             if quota is not None and each:
-                used = self._index.reserved_by[job.owner, resource] + self._taken[job.owner, resource]
+                key = job.owner, resource
+                used = self._index.reserved_by[key] + self._taken[key] + self._claimed[key]
                 yield OverQuota(
                     node="",
                     owner=job.owner,
@@ -60,7 +82,7 @@ class Shares:
 
     def used(self, owner: str) -> int:
         """Return what counts against the owner's quota."""
-        return self._held.get(owner, 0) + self.taken.get(owner, 0) + self.claimed.get(owner, 0)
+        return self._held.get(owner, 0) + self.taken.get(owner, 0) + self._claimed.get((owner, None), 0)
 
     def of(self, owner: str) -> int:
         """Return the owner's rank in the fair order, in UNITS_PER_MILLI: the GPUs of now, and the mean of the past.
@@ -94,6 +116,13 @@ class Shares:
         rest = [index for index in waiting if index not in exempt and index not in together]
         room = max(0, self.room(job, len(waiting)) - len(exempt))
         return [*sorted(exempt), *rest[: room - room % job.spec.ranks]]
+
+    def admitted_on_claims(self, job: Job, together: Collection[int]) -> list[int]:
+        """Like `admitted`, but other claims cannot take the quota that this job's own instance has freed."""
+        others, self._claimed = self._claimed, Counter()
+        found = self.admitted(job, job.waiting_replicas(), together)
+        self._claimed = others
+        return found
 
     def may_reserve(self, job: Job, milli: int) -> bool:
         """Return whether the quota has room for the job beside the owner's jobs that have reserved nodes."""

@@ -4,14 +4,15 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
-from gpulayer.core.cluster.commands import SetOwnerLimits, SetPolicy, StopJob, UpdateBatch, UpdateJob
+from gpulayer.core.cluster.commands import DrainNode, SetOwnerLimits, SetPolicy, StopJob, UpdateBatch, UpdateJob
+from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import obstacle, plan
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.owner_limits import EVERYONE, LIFTED
 from gpulayer.model.replica import Reason
 from tests.core.cluster.states import batch, service, submit
-from tests.core.placement.test_owners import Shared
+from tests.core.placement.test_owners import Shared, array, run_leader
 
 
 def limited(*sizes, owner=EVERYONE, **limits):
@@ -93,6 +94,59 @@ def test_a_job_above_its_cpu_limit_preempts_nothing_until_the_limit_is_raised():
     assert not plan(cluster.state, {}).preemptions
     cluster.do(SetOwnerLimits(owner="ann", changes={"max_cpus": None}))
     assert (bool(plan(cluster.state, {}).preemptions), cluster.state.policy.limits) == (True, {})
+
+
+def one_cpu(spec):
+    return needing(spec, cpus_milli=1000)
+
+
+def test_preemption_makes_only_as_much_room_as_the_cpu_limit_allows_while_the_victims_stop():
+    cluster = limited(4, owner="ann", max_cpus=1)
+    cluster.start("bob", array("cheap", priority=10, preemptible=True))
+    cluster.submit("ann", *(one_cpu(batch(f"urgent{each}", gpus=1, priority=90)) for each in range(4)))
+    for _ in range(4):
+        cluster.do(as_command(plan(cluster.state, {})))
+    assert sum(bool(copy.withdrawn) for copy in cluster.of("bob")) == 1
+
+
+def test_a_claim_keeps_its_cpus_from_the_owners_other_jobs():
+    cluster = limited(1, owner="ann", max_cpus=1)
+    cluster.start("bob", batch("cheap", gpus=1, priority=10, preemptible=True))
+    cluster.submit("ann", one_cpu(batch("urgent", gpus=1, priority=90)))
+    cluster.do(as_command(plan(cluster.state, {})))
+    cluster.submit("ann", one_cpu(batch("cpu", priority=95)))
+    assert cluster.planned() == []
+    cluster.release_stopped()
+    assert cluster.planned() == ["urgent"]
+
+
+def test_a_claim_above_a_lowered_cpu_limit_keeps_no_gpu_idle():
+    cluster = Shared(1)
+    cluster.start("bob", batch("cheap", gpus=1, priority=10, preemptible=True))
+    cluster.submit("ann", one_cpu(batch("urgent", gpus=1, priority=90)))
+    cluster.do(as_command(plan(cluster.state, {})), SetOwnerLimits(owner="ann", changes={"max_cpus": 0}))
+    cluster.release_stopped()
+    assert cluster.planned() == ["cheap"]
+
+
+@pytest.mark.parametrize("gpus", [0, 1])
+@pytest.mark.parametrize(("replicas", "cpus"), [(1, 1), (3, 3), (4, 2), (3, 1)])
+def test_a_rolling_update_at_the_cpu_limit_finishes_within_it(replicas, cpus, gpus):
+    cluster, spec = limited(8, max_cpus=cpus), one_cpu(service(gpus=gpus, replicas=replicas, spread="any"))
+    cluster.start("ann", spec)
+    cluster.start("ann", one_cpu(array("more", gpus=0, priority=90)))
+    cluster.do(UpdateJob(job="j-web", spec=replace(spec, argv=("/bin/new",)), revision=1))
+    assert max(len(cluster.of("ann")) for _ in run_leader(cluster)) == cpus
+    assert cluster.job().rollout is None
+    assert [(copy.replica.job, copy.revision) for copy in cluster.of("ann")] == [("j-web", 2)] * cpus
+
+
+def test_an_owner_at_the_cpu_limit_does_not_block_a_drain():
+    cluster = limited(2, 2, max_cpus=1)
+    cluster.start("ann", one_cpu(service(gpus=1)), one_cpu(array("more")))
+    cluster.do(DrainNode(node="n-n1"))
+    assert max(len(cluster.of("ann")) for _ in run_leader(cluster, 20)) == 2
+    assert [(copy.replica.job, copy.node) for copy in cluster.of("ann")] == [("j-web", "n-n2")]
 
 
 def test_only_jobs_that_wait_count_as_queued():
