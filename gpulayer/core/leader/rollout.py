@@ -18,7 +18,7 @@ instances remain outdated, so each is replaced if a new instance gets ready besi
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 
