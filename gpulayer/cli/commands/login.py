@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import ssl
 import sys
 
 from gpulayer.cli.known_nodes import endpoints_of
@@ -117,8 +118,10 @@ def _known(address: Secure) -> Login | None:
 def _confirmed_ca(address: Secure, wanted: str | None, known: Login | None) -> str:
     """Fetch the CA, and return it once a fingerprint, an earlier login or the user has confirmed it."""
     expected = _checked_fingerprint(wanted) if wanted is not None else ""
-    ca_pem = fetch_ca(address)
-    found = logins.fingerprint(ca_pem)
+    offered = fetch_ca(address)
+    found = logins.fingerprint(offered)
+    # The response is unverified, so trust only the bytes that the fingerprint covers.
+    ca_pem = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(logins.certificates_in(offered)[0]))
     if expected:
         if expected != found:
             raise PermissionDenied(
