@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.replica import SandboxState
-from gpulayer.runtime.storage.removal import remove_tree
+from gpulayer.runtime.storage.removal import remove_tree, usage_below
 
 # The keys are part of the node's record and of the replicated state. Other keys are still reused, but not preferred.
 KEYS_REPORTED_MAX = 32
@@ -47,16 +47,22 @@ class ReusedDirectories:
         self.keys: tuple[tuple[str, int], ...] = ()
         """The most recently used keys, sorted, each with its number of directories. Reading this does not block."""
 
-    def attach(self, sandbox: Path, key: str, stopped_at: Callable[[Path], float | None]) -> SandboxState:
+    def attach(
+        self, sandbox: Path, key: str, stopped_at: Callable[[Path], float | None], bytes_max: int = 0
+    ) -> SandboxState:
         """Give the sandbox the directory of the key's most recently stopped sandbox, or else a new one. Idempotent.
 
-        `stopped_at` returns when a sandbox stopped, or None if its directory must not be taken.
+        `stopped_at` returns when a sandbox stopped, or None if its directory must not be taken. A directory
+        above `bytes_max` is not taken either, because its new attempt would be killed at once. 0 is no limit.
         """
         with self._lock:
             if not os.path.lexists(sandbox / "work"):
                 owners = [(stopped_at(link.sandbox), link) for link in self._links() if link.key == key]
                 stopped = sorted(((at, link) for at, link in owners if at is not None), reverse=True)
-                if not any(_take(link, sandbox) for _, link in stopped):
+                fitting = (
+                    link for _, link in stopped if not bytes_max or usage_below([link.directory])[0] <= bytes_max
+                )
+                if not any(_take(link, sandbox) for link in fitting):
                     os.symlink(f"../reused/{key}/{sandbox.name}/work", sandbox / "work")
             if self._owners is not None:
                 self._owners.add(sandbox)

@@ -303,7 +303,8 @@ class RunStarter:
             **confinement(context, order),
         }
         key = reuse_key(spec.reuse, spec.requirements.user)
-        services.sandboxes.make(context.id, context.content, reuse=key, live=live)
+        bytes_max = order.assignment.sandbox_mib_max * 2**20
+        services.sandboxes.make(context.id, context.content, reuse=key, live=live, bytes_max=bytes_max)
         if context.runs_as.account is not None and spec.image is not None:
             write_group_file(context.directory, context.runs_as.account)
 

@@ -99,12 +99,18 @@ class Sandboxes:
         return self.path(attempt) / "work"
 
     def make(
-        self, attempt: AttemptId, content: Json, *, reuse: str | None = None, live: Container[AttemptId] = ()
+        self,
+        attempt: AttemptId,
+        content: Json,
+        *,
+        reuse: str | None = None,
+        live: Container[AttemptId] = (),
+        bytes_max: int = 0,
     ) -> Path:
         """Durably create the sandbox and its attempt.json. Idempotent.
 
         With the key `reuse`, it takes over the working directory of a sandbox that is not in `live`, if there is one
-        with the same account.
+        with the same account and within `bytes_max`.
         """
         path, account = self.path(attempt), parse_account(content.get("account"))
         with suppress(FileExistsError):
@@ -118,7 +124,8 @@ class Sandboxes:
         if reuse is None:
             (path / "work").mkdir(mode=0o700, exist_ok=True)
         else:
-            self.states[attempt] = self.reused.attach(path, reuse, partial(self._stopped_at_utc, live, account))
+            stopped_at = partial(self._stopped_at_utc, live, account)
+            self.states[attempt] = self.reused.attach(path, reuse, stopped_at, bytes_max)
             content = {**content, "sandbox_state": self.states[attempt]}
         if account is not None:
             hand_over(path, account)

@@ -40,6 +40,13 @@ def test_the_most_recently_stopped_directory_is_reused_under_the_same_path(sandb
     assert sandboxes.reused.keys == (("k", 2),)
 
 
+def test_a_directory_above_the_sandbox_limit_is_not_reused(sandboxes: Sandboxes) -> None:
+    (start(sandboxes, A) / "cache").write_bytes(os.urandom(2**20))
+    sandboxes.make(B, {}, reuse="k", live=(B,), bytes_max=2**21)
+    sandboxes.make(C, {}, reuse="k", live=(C,), bytes_max=2**19)
+    assert sandboxes.states == {A: "fresh", B: "reused", C: "fresh"}
+
+
 def test_nothing_is_reused_with_another_key_without_a_key_or_after_seven_days(sandboxes: Sandboxes) -> None:
     first = start(sandboxes, A, age=6 * DAY)
     assert first not in (start(sandboxes, B, key="other", age=8 * DAY), start(sandboxes, C, key=None))
