@@ -11,10 +11,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.recovery import recovered_state
+from gpulayer.files.atomic import sync_directory
 from gpulayer.model.cluster import ClusterState
-from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.errors import GpulayerError, Refused, StorageFailed
 from gpulayer.model.ids import NodeId
 from gpulayer.node.membership.wipe import forget_cluster_if_left, has_left
+from gpulayer.node.raft.log_files import unlink_log
 from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from gpulayer.runtime.storage.backup_file import restore_data
 from gpulayer.runtime.storage.data_dir import (
@@ -120,19 +122,38 @@ async def _restore(path: Path, backup: Backup, name: str, archive: str) -> NodeI
         state = recovered_state(backup.state, data.node_id, backup.state.generation + GENERATIONS)
         # Usage is counted from the time of the restore. The backup's jobs may have ended long ago.
         state = replace(state, time_utc=max(state.time_utc, time.time()))
-        store, _ = await open_store(path / "log.db", node_id=data.node_id, disk_free_min_bytes=0)
+        # A daemon would start a new cluster from an empty log.db, so the log gets that name when it is complete.
+        staged = path / "restoring.db"
+        _unlink(staged)
+        store, _ = await open_store(staged, node_id=data.node_id, disk_free_min_bytes=0)
         try:
             hard = HardState(cluster_id=state.cluster_id, generation=state.generation, term=state.term + 1)
             await store.append((), hard_state=hard)
             await store.save_snapshot(state.index, state.term, encode_large(state), keep_entries=0)
         except GpulayerError:
             await store.close()
-            with suppress(OSError):
-                (path / "log.db").unlink()
+            _unlink(staged)
             raise
         await store.close()
+        _rename_log(staged, path / "log.db")
         _note(data, state, is_restored=True)
         return data.node_id
+
+
+def _unlink(log: Path) -> None:
+    with suppress(OSError):
+        unlink_log(log)
+
+
+def _rename_log(log: Path, to: Path) -> None:
+    """Rename a closed log after the files that accompany it. Raises StorageFailed."""
+    _unlink(to)
+    try:
+        for file in sorted(log.parent.glob(f"{log.name}*"), reverse=True):
+            file.rename(f"{to}{file.name.removeprefix(log.name)}")
+            sync_directory(to.parent)
+    except OSError as error:
+        raise StorageFailed(f"cannot write {to}: {error.strerror}", hint="make room, and run this again") from error
 
 
 def _note(data: DataDir, state: ClusterState, *, is_restored: bool) -> None:
