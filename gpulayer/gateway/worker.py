@@ -66,7 +66,7 @@ class Worker:
         self.loop = loop = Loop(lambda text: self._notify("internal_error", traceback=text))
         self._settings, self._index, self._port = settings, index, http.getsockname()[1]
         self._http = http
-        self._control_name, self._directory = os.path.basename(control.getsockname()), os.getcwd()
+        self._control_name, self._data_dir = os.path.basename(control.getsockname()), os.path.dirname(os.getcwd())
         self._certificates = Certificates(settings)
         self._context = Context(
             loop=loop,
@@ -216,7 +216,7 @@ class Worker:
     def _is_abandoned(self) -> bool:
         """Return whether its data directory was deleted, or replaced by another one, as in a restore."""
         with suppress(OSError):
-            if not os.path.samefile(self._directory, os.curdir):
+            if not os.path.samefile(self._data_dir, os.pardir):
                 return True
         return not os.path.exists(self._control_name)
 
