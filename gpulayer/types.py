@@ -138,7 +138,7 @@ from gpulayer.wire.api.responses.models import (
 from gpulayer.wire.api.responses.specification import CheckSpecification, Specification
 from gpulayer.wire.api.responses.usage import GpuSeries, JobSeriesJson, NodeSeriesJson, UsageGap, UsageJson, UsageRow
 from gpulayer.wire.backup import BackupJson
-from gpulayer.wire.backup_archive import BackupPiece
+from gpulayer.wire.backup_archive import BackupPiece, BackupSummary
 
 __all__ = [
     "AcceleratorFields",
@@ -151,6 +151,7 @@ __all__ = [
     "AwayNodeJson",
     "BackupJson",
     "BackupPiece",
+    "BackupSummary",
     "Block",
     "CaRotationJson",
     "CallerJson",

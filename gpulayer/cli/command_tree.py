@@ -166,7 +166,7 @@ _NOT_A_COMMAND = {
     "run": "use gpulayer submit -- CMD ARG…",
     "ssh": "use gpulayer job shell JOB, or set up ssh itself with gpulayer job ssh-config --install",
     **dict.fromkeys(
-        ("apply", "edit", "rollout", "deploy", "upgrade"),
+        ("edit", "rollout", "deploy", "upgrade"),
         "gpulayer job update JOB changes a service and gpulayer submit creates a job; both take --file job.toml",
     ),
 }

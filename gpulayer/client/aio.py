@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from gpulayer.client.requests import JobRequest
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, SubmittedJson
+    from gpulayer.wire.api.responses.specification import Specification
 
 __all__ = ["Client", "Job", "connect"]
 
@@ -221,7 +222,7 @@ class Client:
                 pause_seconds = retries.pause_after(error)
             await anyio.sleep(pause_seconds)
 
-    async def spec_of(self, request: JobRequest, *, upload: bool = True) -> dict[str, Any]:
+    async def spec_of(self, request: JobRequest, *, upload: bool = True) -> Specification:
         """Return a job's `spec` for `apply`, with the digests of its local files. `upload` also stores them."""
         from gpulayer.client.stored_spec import stored_spec
 

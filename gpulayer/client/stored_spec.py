@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, cast
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -11,7 +11,8 @@ from gpulayer.client import calls
 from gpulayer.client.bundle_source import UploadProgress
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.transport import Transport
-from gpulayer.wire.api.description import short_json
+from gpulayer.wire.api.job_spec import spec_to_json
+from gpulayer.wire.api.responses.specification import Specification
 
 
 def stored_spec(
@@ -21,10 +22,10 @@ def stored_spec(
     check_cancelled: Callable[[], None] = lambda: None,
     *,
     sends: bool,
-) -> dict[str, Any]:
+) -> Specification:
     """Without `sends`, the files are only read."""
-    named = calls.body_of(request).keys()
-    body = {key: value for key, value in short_json(request.spec).items() if key != "name" or key in named}
+    calls.body_of(request)  # checks its type
+    body = spec_to_json(request.spec)
     call: calls.Call[None] = replace(calls.post("", body), bundle=request.bundle)
     if local := calls.local_among(request.spec.requirements.weights):
         from gpulayer.client.weight_upload import with_weights
@@ -34,10 +35,10 @@ def stored_spec(
         from gpulayer.client.bundle_upload import with_bundle
 
         call = with_bundle(call, transport, report, check_cancelled)
-    body = cast(dict[str, Any], call.body)
+    spec = cast(Specification, call.body)
     if source is not None and not sends:
         from gpulayer.files.bundle_pack import PackedBundle
         from gpulayer.files.bundle_scan import scan
 
-        body["bundle"] = PackedBundle(source.directory, scan(source.directory, source.script)).digest
-    return body
+        spec["bundle"] = PackedBundle(source.directory, scan(source.directory, source.script)).digest
+    return spec

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from gpulayer.model.session import Collected, Copied
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, SubmittedJson
+    from gpulayer.wire.api.responses.specification import Specification
 
 __all__ = ["Client", "Job", "connect"]
 
@@ -209,7 +210,7 @@ class Client:
                 pause_seconds = retries.pause_after(error)
             time.sleep(pause_seconds)
 
-    def spec_of(self, request: JobRequest, *, upload: bool = True) -> dict[str, Any]:
+    def spec_of(self, request: JobRequest, *, upload: bool = True) -> Specification:
         """Return a job's `spec` for `apply`, with the digests of its local files. `upload` also stores them."""
         from gpulayer.client.stored_spec import stored_spec
 

@@ -124,7 +124,7 @@ def test_a_client_command_imports_neither_rich_nor_the_daemon() -> None:
         (["nodes"], 2),
         (["run", "--", "ls"], 2),
         (["job", "ssh", "web"], 2),
-        (["apply", "-f", "job.toml"], 2),
+        (["deploy", "-f", "job.toml"], 2),
         (["job", "update", "web"], 2),
         (["job", "update", "web.0", "--env", "A=1"], 2),
         (["job", "update", "web", "--gpu-model", "A100", "--unset", "gpu-model"], 2),

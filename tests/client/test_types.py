@@ -22,9 +22,10 @@ RESULT_TYPES = [getattr(types, name) for name in types.__all__]
 # These handle options, request bodies, files or undecoded JSON, whose keys no type describes.
 WITH_UNTYPED_DICTS = {
     *(f"cli/{name}" for name in ("check_options", "job_file", "job_options", "plain_submit")),
-    *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "serve", "systemd", "updates")),
+    *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "systemd", "updates")),
     *(f"client/{name}" for name in ("model_calls", "weight_upload")),
     *(f"cli/doctor/{name}" for name in ("gpu_test", "report")),
+    *("cli/description/to_json", "cli/description/to_toml", "cli/description/files", "cli/later", "client/admin_calls"),
     *("cli/commands/sbatch", "cli/sbatch/translation", "client/executor"),
     *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),
 }

@@ -206,7 +206,7 @@ def test_an_empty_file_prunes_nothing_unless_it_names_its_set(node, tmp_path):
 
 def test_a_user_applies_only_their_own_jobs(node):
     alice, bob = as_user(node, "alice"), as_user(node, "bob")
-    own = {"services": {"own": {"spec": alice.spec_of(gl.service(["true"], labels={"nowhere": "1"}))}}}
+    own = {"services": {"own": {"spec": alice.spec_of(gl.service(["true"], name="own", labels={"nowhere": "1"}))}}}
     (first,), (second,) = (each.apply(own, "s")["changes"] for each in (alice, bob))
     assert first["job_id"] != second["job_id"]
     for whose in ({"user": "alice"}, {"owner": "alice"}, {"owner": "carol"}):

@@ -154,8 +154,8 @@ class Converter:
             raise InvalidRequest(f"bundle: {request.bundle.directory} is not a directory", hint="check the path")
         self.with_files[entry.path], key = request, (request.bundle, request.spec.bundle, weights, uploads)
         if key not in self._files:
-            stored = self._client.spec_of(request, upload=uploads)
-            self._files[key] = {each: stored[each] for each in ("bundle", "weights") if each in stored}
+            stored = dict(self._client.spec_of(request, upload=uploads))
+            self._files[key] = {each: stored[each] for each in ("bundle", "weights") if stored[each]}
         return spec | self._files[key]
 
 
