@@ -38,7 +38,7 @@ def preempt(daemon, job):
     return urgent
 
 
-def test_leave_is_refused_until_a_checkpoint_is_on_another_node(tmp_path):
+def test_leave_waits_until_a_checkpoint_is_on_another_node(tmp_path):
     with running(Hosts(tmp_path, 2, config=ONE_GPU)) as hosts:
         daemon = hosts[1]
         blocker = daemon.batch(SLEEP, gpus=1, node="n1")
@@ -49,11 +49,12 @@ def test_leave_is_refused_until_a_checkpoint_is_on_another_node(tmp_path):
         daemon.call("POST", "/v1/nodes/n2/cordon", {})
         daemon.cancel(urgent)
         daemon.wait_ended(urgent)
+        daemon.call("POST", "/v1/nodes/n1/drain", {})  # so that no node can take a copy
         with pytest.raises(Answered, match="train, whose checkpoint is only here"):
             hosts[2].call("POST", "/v1/leave", {})
 
-        assert daemon.cli("node", "drain", "n2", "--wait").returncode == 0
-        hosts[2].call("POST", "/v1/leave", {})
+        daemon.call("POST", "/v1/nodes/n1/uncordon", {})
+        assert "another node has the checkpoint of train" in hosts[2].cli("leave").stderr
         hosts[2].process.wait(60)
         daemon.cancel(blocker)
         assert wait_line(daemon, job, "start 2") == "start 2 stopped=1 files=n stopped"
