@@ -7,7 +7,7 @@ import pytest
 
 from gpulayer.runtime.pki import x509
 from tests.integration.daemon import wait_for
-from tests.integration.local_cluster import Hosts, free_port
+from tests.integration.local_cluster import Hosts, free_port, once_led
 from tests.integration.test_schedules import run
 from tests.integration.traffic import SERVER, Traffic, gateway_port
 
@@ -64,6 +64,7 @@ def test_the_ca_is_replaced_under_load_through_a_change_of_leader(hosts):
     assert ([trusted(each) for each in hosts.all], is_refused(stolen, node)) == ([[new]] * 3, True)
     hosts.join(node)
     node.restart9()
+    once_led(lambda: node.call("GET", "/v1/jobs"))
     assert run(node, "submit", "--secret", "WORD", "--node", "n4", "--", "sh", "-c", "test $WORD = kept") == ""
 
 

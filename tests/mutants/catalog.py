@@ -263,7 +263,7 @@ JOBS = (
         file="api/routes/leave.py",
         old="if job.id in saved or any(",
         new="if any(",
-        test="integration/test_checkpoint_faults.py::test_leave_is_refused_until_a_checkpoint_is_on_another_node",
+        test="integration/test_checkpoint_faults.py::test_leave_waits_until_a_checkpoint_is_on_another_node",
         fails_at="whose checkpoint is only here",
     ),
     Mutant(
