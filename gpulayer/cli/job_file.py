@@ -17,6 +17,7 @@ from gpulayer.model.units import format_exact_duration
 from gpulayer.wire.api.fields import nearest
 
 _NOT_OF_THE_JOB = ("target", "wait", "detach", "dry_run", "json", "file", "url", "token", "data_dir")
+_TIMES = ("begin", "cron", "timezone")
 _TEXT = ((str,), "a string")
 _VERSION = ((str, int, float), "a version")
 _WHOLE = ((int,), "a whole number")
@@ -47,7 +48,7 @@ _ALIASES = {
 TYPES = {key: _TYPES_OF_KIND.get(FLAGS[_ALIASES.get(key, key)].option.kind, _TEXT) for key in (*FLAGS, *_ALIASES)} | {
     "command": ((list,), 'an array of arguments, like ["python", "train.py"]'),
     "service": _TYPES_OF_KIND["flag"],
-    **dict.fromkeys(("begin", "cron", "timezone"), _TEXT),
+    **dict.fromkeys(_TIMES, _TEXT),
     "env_file": ((str, list), "a path, or an array of them"),
     "check": ((str, dict), "a path, or a table"),
     "check_header": ((str, list, dict), 'a table, or an array like ["Name: value"]'),
@@ -67,9 +68,11 @@ _LISTS = (
 )
 
 
-def with_file(path: str, flags: Mapping[str, Any]) -> dict[str, Any]:
+def with_file(path: str, flags: Mapping[str, Any], *, takes_times: bool = False) -> dict[str, Any]:
     """Return the file's keys, overridden by `flags`. Variables, secrets and labels are overridden one by one."""
     from_file = _read(path)
+    if not takes_times and (time_key := next((each for each in _TIMES if each in from_file), None)):
+        raise InvalidRequest(f"{path}: {time_key} is only for gpulayer submit", hint="remove it from the file")
     merged = without_replaced(from_file, flags) | dict(flags)
     for key in from_file.keys() & flags.keys() & FLAGS.keys():
         if FLAGS[key].option.kind == "labels":

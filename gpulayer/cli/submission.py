@@ -91,7 +91,7 @@ def submit(
     if file is not None:
         from gpulayer.cli.job_file import with_file
 
-        keys = with_file(file, keys)
+        keys = with_file(file, keys, takes_times=True)
     if keys.keys() & {"begin", "cron", "timezone"}:
         from gpulayer.cli.later import submit_later
 

@@ -162,3 +162,10 @@ def test_an_export_of_several_variables_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="line 1: one export sets several"):
         env_of("export A=1 B=2\n")
     assert env_of('export A="1 B=2"\nC=--opt key=1\n') == {"A": "1 B=2", "C": "--opt key=1"}
+
+
+def test_only_submit_takes_the_times_of_a_job_file(tmp_path):
+    (file := tmp_path / "job.toml").write_text('command = ["true"]\ncron = "@daily"\n')
+    with pytest.raises(InvalidRequest, match="cron is only for gpulayer submit"):
+        with_file(str(file), {})
+    assert with_file(str(file), {}, takes_times=True)["cron"] == "@daily"
