@@ -90,7 +90,7 @@ def test_a_download_holds_no_gpu_is_shared_while_it_runs_and_is_not_repeated(hos
     half = lambda each: [path.stat().st_size for path in each.data_dir.glob("weights/partial/*")] == [4 * MIB]  # noqa: E731
     wait_for(lambda: all(map(half, hosts.all)), what=lambda: node.call("GET", "/v1/weights"))
     node.wait_replica(job, lambda replica: "50% of 8" in replica["reason"]["text"])
-    assert "50%" in node.cli("model", "list").stdout
+    wait_for(lambda: "50%" in node.cli("model", "list").stdout)  # each node reports its progress by itself
     run(node, ["true"], gpus=1, replicas=3)
     hub.resumed.set()
     assert node.wait_ended(job)["state"] == "succeeded"

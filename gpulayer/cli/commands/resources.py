@@ -366,7 +366,7 @@ def _print_fits(keys: Mapping[str, Any], file: str | None, connection: Connectio
     if file is not None:
         from gpulayer.cli.job_file import with_file
 
-        keys = {key: value for key, value in with_file(file, keys).items() if key in _FIT_KEYS}
+        keys = {key: value for key, value in with_file(file, keys, takes_times=True).items() if key in _FIT_KEYS}
     request = request_from_keys({**keys, "command": ["true"]})
     client = connection.client()
     found = client.fits(request)
