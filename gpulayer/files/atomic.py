@@ -42,6 +42,23 @@ def replacing(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[Binar
         raise
 
 
+@contextmanager
+def creating(path: Path, mode: int = 0o600) -> Iterator[BinaryIO]:
+    """Like `replacing`, for a file that does not exist. With O_TMPFILE, not even a killed process leaves a part."""
+    try:
+        fd = os.open(path.parent, os.O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, mode)
+    except (AttributeError, OSError):  # macOS, or a file system such as NFS
+        with replacing(path, mode) as file:
+            yield file
+        return
+    with open(fd, "wb") as file:
+        yield file
+        file.flush()
+        os.fsync(fd)
+        # The unused directory makes Python call linkat(), which follows the link in /proc.
+        os.link(f"/proc/self/fd/{fd}", path, src_dir_fd=fd)
+
+
 def sync_directory(path: Path) -> None:
     """Make a directory's entries durable. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

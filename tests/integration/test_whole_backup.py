@@ -2,7 +2,11 @@
 
 import os
 import shutil
+import signal
+import subprocess
 import tarfile
+from contextlib import suppress
+from pathlib import Path
 
 from tests.gateway.harness import request
 from tests.integration.conftest import ONE_GPU
@@ -83,11 +87,31 @@ def test_the_leader_writes_backups_keeps_the_newest_and_announces_a_failure(tmp_
     wait_for(lambda: not first.exists())
     node.stop()
     kept = sorted(directory.glob("gpulayer-*.tar"))
-    assert (2 <= len(kept) <= 3, (directory / "other.tar").exists()) == (
-        True,
-        True,
-    )
+    assert 2 <= len(kept) <= 3
+    assert (directory / "other.tar").exists()
     run(make_daemon(), "cluster", "restore", str(kept[-1]))
+
+
+def open_files(pid):
+    for each in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            yield os.readlink(each)
+
+
+def test_a_killed_backup_leaves_no_file(tmp_path, make_daemon):
+    node, directory = make_daemon().start(), tmp_path / "backups"
+    directory.mkdir()
+    command = [*node.command, "cluster", "backup", "--whole", str(directory / "all.tar"), "--data-dir", node.data_dir]
+    os.kill(node.pid, signal.SIGSTOP)
+    with subprocess.Popen(command, env=node.env) as client:
+        try:
+            wait_for(lambda: any(each.startswith(f"{directory}/") for each in open_files(client.pid)))
+        finally:
+            client.kill()
+            os.kill(node.pid, signal.SIGCONT)
+    assert list(directory.iterdir()) == []
+    subprocess.run(command, env=node.env, check=True)
+    assert list(directory.iterdir()) == [directory / "all.tar"]
 
 
 def test_a_restore_on_the_same_host_ends_the_old_gateway(tmp_path, make_daemon):

@@ -134,13 +134,13 @@ def cluster_backup(
         write(sys.stdout.buffer)
         sys.stdout.buffer.flush()
         return
-    from gpulayer.files.atomic import replacing, sync_directory
+    from gpulayer.files.atomic import creating, sync_directory
 
     file = os.path.expanduser(file)
     if os.path.lexists(file):
         raise InvalidRequest(f"{file} already exists", hint="choose another name; backups are never overwritten")
     try:
-        with replacing(file) as opened:
+        with creating(Path(file)) as opened:
             what = write(opened)
         sync_directory(Path(file).parent)
     except OSError as error:
