@@ -1,23 +1,35 @@
-"""A restore that ends before it has written the state."""
+"""A restore that ends before it is complete."""
 
 import pytest
 
 from gpulayer.model.cluster import ClusterState
+from gpulayer.model.errors import Refused
+from gpulayer.node.raft import offline_recovery
 from gpulayer.node.raft.offline_recovery import inspect_stopped, restore
 from gpulayer.runtime.storage.raft_store import LogStore
 from gpulayer.wire.backup import Backup
 
 
-def test_it_leaves_no_empty_log_and_can_be_run_again(tmp_path, monkeypatch):
-    async def interrupt(store, *_arguments, **_keywords):
-        await store.close()
-        raise InterruptedError
+async def close_and_interrupt(store, *_arguments, **_keywords):
+    await store.close()
+    raise InterruptedError
 
+
+def interrupt(*_arguments):
+    raise InterruptedError
+
+
+@pytest.mark.parametrize(
+    "step", [(LogStore, "save_snapshot", close_and_interrupt), (offline_recovery, "note_membership", interrupt)]
+)
+def test_it_leaves_no_empty_log_and_can_be_run_again(tmp_path, monkeypatch, step):
     backup = Backup(made_at_utc=0.0, state=ClusterState(cluster_id="c-1", index=1, term=1))
     with monkeypatch.context() as patched:
-        patched.setattr(LogStore, "save_snapshot", interrupt)
+        patched.setattr(*step)
         with pytest.raises(InterruptedError):
             restore(tmp_path, backup, "n1")
     restore(tmp_path, backup, "n1")
     assert inspect_stopped(tmp_path).state.cluster_id == "c-1"
     assert not list(tmp_path.glob("restoring*"))
+    with pytest.raises(Refused, match="already belongs"):
+        restore(tmp_path, backup, "n1")

@@ -35,6 +35,8 @@ from gpulayer.wire.codec import encode_large
 
 # Added to a backup's generation, so that it outranks recoveries made since the backup.
 GENERATIONS = 1_000_000
+# Exists while a restored log has its name, but cluster.json has not been written.
+_UNFINISHED = "restoring"
 
 
 class Stopped(Struct, frozen=True, kw_only=True):
@@ -96,7 +98,8 @@ def restore(path: Path, backup: Backup, name: str, archive: str = "") -> NodeId:
     If the backup has a node with this name, the restored node takes its id, so that the other nodes recognise it.
     `archive` is the file of a whole backup.
     """
-    if membership(path) is not None or ((path / "log.db").exists() and not has_left(path)):
+    has_log = (path / "log.db").exists() and not has_left(path) and not (path / _UNFINISHED).exists()
+    if membership(path) is not None or has_log:
         raise Refused(
             f"data directory {path} already belongs to a cluster",
             hint=(
@@ -137,6 +140,7 @@ async def _restore(path: Path, backup: Backup, name: str, archive: str) -> NodeI
         await store.close()
         _rename_log(staged, path / "log.db")
         _note(data, state, is_restored=True)
+        (path / _UNFINISHED).unlink()
         return data.node_id
 
 
@@ -149,6 +153,7 @@ def _rename_log(log: Path, to: Path) -> None:
     """Rename a closed log after the files that accompany it. Raises StorageFailed."""
     _unlink(to)
     try:
+        to.with_name(_UNFINISHED).touch()
         for file in sorted(log.parent.glob(f"{log.name}*"), reverse=True):
             file.rename(f"{to}{file.name.removeprefix(log.name)}")
             sync_directory(to.parent)

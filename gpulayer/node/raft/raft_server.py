@@ -136,8 +136,8 @@ class RaftServer:
         self._pending = PendingProposals(self.counts.commit_duration)
         self._snapshots = Snapshots(snapshot_every)
         self._stamped_utc, self._stamped_at = 0.0, now()
-        self._clock = SteadyClock(self.callbacks.now_utc(), now())
         """The latest committed timestamp, and when it arrived."""
+        self._clock = SteadyClock(self.callbacks.now_utc(), now())
         self._members: tuple[Config, bool] | None = None
         self._nursery: trio.Nursery | None = None
 
