@@ -1,6 +1,7 @@
 """The playground, the keys, the usage and the routes in Chromium, as a user who owns a private model."""
 
 import re
+import time
 
 from playwright.sync_api import expect
 
@@ -28,6 +29,7 @@ def test_an_owner_chats_makes_a_key_and_opens_a_private_service(make_daemon, pag
         follow(page, "Models")
         expect(region(page, "Routes")).to_contain_text("25%")
 
+        wait_for(lambda: time.time() % 3600 < 3570, 40)  # the legend of History has only the current hour
         follow(page, "Playground")
         page.get_by_role("combobox").select_option("org/llm")
         page.get_by_label("Message").fill("Hello")
