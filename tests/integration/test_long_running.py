@@ -57,6 +57,19 @@ def test_a_job_above_its_sandbox_limit_fails_and_an_owner_can_be_removed(make_da
     assert (node.client().tokens(), node.client().schedules()[0]["paused"], node.job(quiet)["ready"]) == ([], True, 1)
 
 
+@pytest.mark.shared_daemon
+def test_a_name_that_two_other_owners_use_cancels_nothing(daemon):
+    waiting = {"name": "web", "labels": {"nowhere": "1"}}
+    exposed = as_user(daemon, "alice").submit_document(gl.service(["true"], expose=True, **waiting))["id"]
+    bob = as_user(daemon, "bob")
+    other = bob.submit_document(gl.batch(["true"], **waiting))["id"]
+    assert "2 owners have a job named web" in daemon.cli("job", "cancel", "web").stderr
+    assert (daemon.job("web")["id"], daemon.job("web")["state"]) == (exposed, "waiting")
+    bob.job("web").cancel()
+    assert daemon.wait_ended(other)["state"] == "cancelled"
+    run(daemon, "job", "cancel", "web")
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
 def test_the_job_that_fills_the_disk_is_stopped_while_there_is_room(make_daemon):
     node = make_daemon()

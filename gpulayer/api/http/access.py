@@ -5,7 +5,7 @@ from __future__ import annotations
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
 from gpulayer.api.http.problems import no_such_path
-from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.views.resolve import check_sole_owner, resolve_job
 from gpulayer.model.cluster import ROLES, ClusterState
 from gpulayer.model.errors import GpulayerError, PermissionDenied
 
@@ -40,7 +40,8 @@ def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, te
     """Return the `{job}` of a request with the id of the job that this caller means.
 
     The handler must resolve the result in `state` before its first await. Raises PermissionDenied if a user names
-    somebody else's job, and the operation is only for their own.
+    somebody else's job, and the operation is only for their own. Raises InvalidRequest if the operation changes a
+    job, and the name is that of several other owners' jobs.
     """
     name, dot, replica = text.partition(".")
     try:
@@ -49,6 +50,8 @@ def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, te
         return text  # the handler reports it
     if operation.users == "own" and not caller.may_enter(job):
         raise not_own(caller, job.name, job.owner)
+    if operation.method != "GET" and job.owner != caller.name:
+        check_sole_owner(state, name)
     return f"{job.id}{dot}{replica}"
 
 

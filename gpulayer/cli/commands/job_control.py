@@ -266,7 +266,9 @@ def job_cancel(
     failed: list[GpulayerError] = []
     for handle in handles:
         try:
-            responses[handle.id] = handle.cancel(force=force)
+            # The daemon refuses a name that several other owners use.
+            asked = job_handle(client, handle.name) if handle.name in job and handle.id not in job else handle
+            responses[handle.id] = asked.cancel(force=force)
         except GpulayerError as error:
             failed.append(error)
     if wait_seconds is not None:

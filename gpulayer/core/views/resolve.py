@@ -25,9 +25,8 @@ def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
     if not text:
         raise InvalidRequest("no job specified", hint="give a job name or id; see `gpulayer job list`")
     found = state.jobs.get(JobId(text)) or (newest_named(state, text, {owner}) if owner else None)
-    if found is None and state.live_job_named(text) is None and (named := state.live_jobs_named(text)):
-        shown = ", ".join(f"{job.id} of {job.owner}" for job in named[:CANDIDATES_SHOWN])
-        raise InvalidRequest(f"{len(named)} owners have a job named {text}: {shown}", hint="give the id")
+    if found is None and state.live_job_named(text) is None:
+        check_sole_owner(state, text)
     if (found := found or newest_named(state, text)) is not None:
         return found
     begun = [
@@ -41,6 +40,13 @@ def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
             f"{text!r} matches {len(begun)} jobs: {_candidates(begun)}", hint="give a longer prefix, or the id"
         )
     raise NotFound(f"job {text!r} not found", hint=_near(state, text))
+
+
+def check_sole_owner(state: ClusterState, name: str) -> None:
+    """Raise InvalidRequest if several live jobs have this name."""
+    if len(named := state.live_jobs_named(name)) > 1:
+        shown = ", ".join(f"{job.id} of {job.owner}" for job in named[:CANDIDATES_SHOWN])
+        raise InvalidRequest(f"{len(named)} owners have a job named {name}: {shown}", hint="give the id")
 
 
 def newest_named(state: ClusterState, name: str, owners: Container[str] | None = None) -> Job | None:
