@@ -29,8 +29,9 @@ from gpulayer.runtime.storage.sqlite_file import ensure_schema
 FORMAT = 1
 # "gplL" in the file header, so that no other database is mistaken for a Raft log.
 APPLICATION_ID = 0x67706C4C
-# The WAL is checkpointed when the store is idle, or at the latest at this size.
-WAL_BYTES_MAX = 64 * 1024 * 1024
+# The WAL is checkpointed when the store is idle, or at the latest at this size. The file is then overwritten, which
+# syncs faster than a file that grows.
+WAL_BYTES_MAX = 4 * 1024 * 1024
 # Free space for one transaction that stops or removes something; the rest of the reserve serves later ones.
 ENDING_BYTES = 1024 * 1024
 # Their locks and syncs are too weak for Raft. 9p and other FUSE file systems are usually local.
@@ -159,6 +160,7 @@ class LogFile:
         # Some SQLite builds default to NORMAL in WAL mode, which can lose commits.
         db.execute("PRAGMA synchronous=FULL")
         db.execute("PRAGMA wal_autocheckpoint=0")
+        db.execute(f"PRAGMA journal_size_limit={WAL_BYTES_MAX}")
         db.execute("PRAGMA cell_size_check=ON")
         application_id, found = ensure_schema(db, _SCHEMA, APPLICATION_ID, FORMAT)
         if application_id != APPLICATION_ID:
@@ -267,7 +269,7 @@ class LogFile:
             self._commits += 1
             self.wants_checkpoint = True
             if self._wal_bytes() > WAL_BYTES_MAX:
-                self.checkpoint(shrink=True)
+                self.checkpoint()
         return answers
 
     def _commit(self, accepted: list[tuple[Write, _Bounds]], ends: _Bounds) -> None:
@@ -340,12 +342,12 @@ class LogFile:
             self._check_disk()
         self.checkpoint()
 
-    def checkpoint(self, *, shrink: bool = False) -> None:
-        """Copy the WAL into the database. `shrink` also truncates the WAL, although reusing it is faster."""
+    def checkpoint(self) -> None:
+        """Copy the WAL into the database. The next commit restarts the WAL, and cuts it to WAL_BYTES_MAX."""
         if not self.wants_checkpoint:
             return
         try:
-            self._connection.execute(f"PRAGMA wal_checkpoint({'TRUNCATE' if shrink else 'PASSIVE'})").fetchone()
+            self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except sqlite3.OperationalError as exc:
             # A full disk loses nothing: the data stays in the WAL until the next idle checkpoint.
             if exc.sqlite_errorcode != sqlite3.SQLITE_FULL:

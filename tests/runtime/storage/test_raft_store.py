@@ -277,15 +277,18 @@ async def test_a_cancelled_write_is_written_all_the_same(path: Path) -> None:
 async def test_the_write_ahead_log_is_emptied_when_idle_and_when_large(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(raft_db, "WAL_BYTES_MAX", 300_000)
     store = await opened(path)
     await store.append([entry(1, payload=b"x" * 100_000)])
     with trio.fail_after(60):
         while path.stat().st_size < 100_000:
             await trio.sleep(0.05)
-    monkeypatch.setattr(raft_db, "WAL_BYTES_MAX", 300_000)
+    sizes = []
     for index in range(2, 12):
         await store.append([entry(index, payload=b"x" * 100_000)])
-        assert store.stats().wal_bytes < 420_000
+        sizes.append(store.stats().wal_bytes)
+    # The file is reused, because a commit that extends it is slower.
+    assert 300_000 <= min(sizes[4:]) <= max(sizes) < 420_000
     await store.close()
 
 
