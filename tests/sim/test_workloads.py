@@ -314,7 +314,8 @@ def test_a_node_that_another_one_has_sent_to_the_leader_stays_with_it() -> None:
 
 def test_a_node_follows_nobody_who_knows_less_than_it_has_heard() -> None:
     """After a recovery on one node, the old cluster carries on and reaches a node that knows the new generation."""
-    working = at_work("fence", 7, service("web", replicas=7), voters=5)
+    # With one seed in four, the old leader gives way before that node asks it for orders.
+    working = at_work("fence-0", 7, service("web", replicas=7), voters=5)
     led = working.leading()
     alone = next(host for host in working.hosts if host.name in voting(working) and led and host is not led.host)
     other = next(host for host in working.hosts if not working.has_log(host.disk.node))

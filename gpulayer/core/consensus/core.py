@@ -430,6 +430,7 @@ class Consensus:
             self._promise(source, refused)
             return
         assert append.term > self.term or self._leading is None, f"two leaders in term {append.term}"
+        known, commit = (self._session, self._round, self._match), self.commit
         self._on_leader(source, append.term, append.session, append.quorum_age)
         self._round = max(self._round, append.round)
         if append.prev_index > self.commit and self.log.term_at(append.prev_index) != append.prev_term:
@@ -437,6 +438,8 @@ class Consensus:
             return
         self._take(append)
         self._commit_to(min(append.commit, self._match))
+        if not append.entries and self.commit > commit and known == (self._session, self._round, self._match):
+            return  # it only announced a commit, so a response would repeat the last one
         if self._durable.upto >= self._match or not append.entries:
             self._answer_leader()
 

@@ -418,7 +418,8 @@ def test_a_leader_may_die_at_any_moment_of_a_swap(seed: int, wait: float) -> Non
     world.change(voters)
     world.run(wait)
     leader.crash()
-    lead(world)
+    if lead(world).node == out:
+        world.run(1.0)  # the swap may remove this leader, which then hands over and accepts no command
     commit(world, 2.0)
     leader.start()
     world.run(2.0)
@@ -567,3 +568,21 @@ def test_under_overload_a_late_leader_stays_and_a_lost_one_is_still_replaced() -
     assert (world.leader, core(leader).term) == (leader, term)
     world.isolate({leader.node}, set(world.machines) - {leader.node})
     assert world.run(12.0, lambda: world.leader not in (None, leader) and core(leader).role != "leader")
+
+
+def test_a_follower_learns_of_a_commit_at_once_and_does_not_respond_to_that() -> None:
+    world = World(1, 3)
+    leader = lead(world)
+    world.run(1.0)
+    round_before, responses, carry = core(others(world, leader)[0])._round, [], world.carry
+
+    def counted(source, to, message):
+        if to == leader.node and message.round == round_before:
+            responses.append(source)
+        carry(source, to, message)
+
+    world.carry = counted
+    commit(world)
+    assert world.run(0.02, lambda: all(core(each).commit == core(leader).commit for each in others(world, leader)))
+    world.run(0.02)
+    assert sorted(responses) == sorted(each.node for each in others(world, leader))
