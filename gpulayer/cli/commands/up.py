@@ -90,7 +90,9 @@ def up(
     import gpulayer.runtime.observe.lean_structlog  # noqa: F401  (must be imported first)
     from gpulayer.node.config import UpOptions
     from gpulayer.node.startup import run
+    from gpulayer.runtime.host.allocator import return_large_blocks
 
+    return_large_blocks()
     gc.freeze()  # the modules
     gc.set_threshold(OBJECTS_PER_COLLECTION)
     gc.enable()
