@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from gpulayer.api.logs.interleave import LogMerge, SelectedLog, parse_offset
 from gpulayer.runtime.process.replica_logs import (
     LINE_BYTES_MAX,
     Cursor,
@@ -276,6 +277,38 @@ def test_a_tail_reads_nothing_that_was_written_while_it_was_being_found(tmp_path
         reader.stop_at(end)
         assert [line.text for line in reader.read_available(100_000)] == [str(each) for each in range(993, 1000)]
     log.writer.close()
+
+
+def test_a_merged_tail_starts_inside_a_large_record_and_ends_where_the_log_was_when_it_was_added(log: Log) -> None:
+    log.out(b"".join(b"%d\n" % number for number in range(30_000)))
+    merge = LogMerge(since_utc=None, places={})
+    merge.add(SelectedLog(replica=0, attempt=1, where=log.path), tail=5)
+    log.out(b"later\n")
+    merge.until_now()
+    lines = merge.batch()
+    assert [line["text"] for line in lines] == [str(each) for each in range(29_993, 30_000)]
+    merge.go_on()
+    assert [line["text"] for line in merge.batch()] == ["later"]
+    merge.close()
+    assert texts(read(log.path, cursor=parse_offset(lines[-2]["offset"])[0, 1])) == ["29999", "later"]
+
+
+def test_a_record_that_was_half_written_at_the_end_is_read_only_afterwards(log: Log) -> None:
+    log.out(b"first\n")
+    log.out(b"second\n")
+    segment, size = newest_end(log.path)
+    with LogReader(log.path) as reader:
+        reader.stop_at((segment, size - 3))
+        assert texts(reader.read_available()) == ["first"]
+        reader.go_on()
+        assert texts(reader.read_available()) == ["second"]
+
+
+def test_a_cursor_counts_the_parts_of_an_overlong_line(log: Log) -> None:
+    log.out(b"a\n" + b"x" * (LINE_BYTES_MAX + 1) + b"\nb\nc\n")
+    every, start = texts(read(log.path)), tail_cursor(log.path, 2)
+    for skipped in range(6):
+        assert texts(read(log.path, cursor=start._replace(lines=skipped))) == every[skipped:]
 
 
 @pytest.mark.full

@@ -122,6 +122,7 @@ class FileLog:
     ) -> None:
         self._directory = directory
         self._reader = LogReader(directory, since_utc=since_utc, run=run, cursor=cursor)
+        self._has_end = end is not None
         if end is not None:
             self._reader.stop_at(end)
         self._size = self._seen = (0, -1)
@@ -149,9 +150,11 @@ class FileLog:
         self._seen = self._size
 
     def stop_at_present_end(self) -> None:
-        self._reader.stop_at_present_end()
+        if not self._has_end:
+            self._reader.stop_at_present_end()
 
     def go_on(self) -> None:
+        self._has_end = False
         self._reader.go_on()
         self._seen = (0, -1)
 
@@ -219,7 +222,10 @@ class LogMerge:
         return list(self._reading)
 
     def add(self, wanted: SelectedLog, *, tail: int | None = None) -> None:
-        """Open a log at its position in the offset, at about its last `tail` lines, or else at its start."""
+        """Open a log at its position in the offset, at about its last `tail` lines, or else at its start.
+
+        A tail ends at the log's current end, until `go_on` is called.
+        """
         with self._using():
             self._add(wanted, tail)
 
@@ -248,10 +254,10 @@ class LogMerge:
             log: Log = wanted.where
         else:
             if cursor is None and tail is not None:
-                end = newest_end(wanted.where) if self._is_until_now else None
+                end = newest_end(wanted.where)
                 cursor = tail_cursor(wanted.where, tail, wanted.run, end)
             log = FileLog(wanted.where, since_utc=self._since_utc, run=wanted.run, cursor=cursor, end=end)
-        if self._is_until_now and end is None:
+        if self._is_until_now:
             log.stop_at_present_end()
         reading = self._reading[wanted.copy] = _Reading(wanted, log, cursor or Cursor(0, 0, 0))
         self._note_place(wanted.copy, reading.before)

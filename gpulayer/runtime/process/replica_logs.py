@@ -175,9 +175,12 @@ class LogReader:
             if self._lines:
                 return True
         header, payload = record
+        following = self._position + log_format.RECORD_HEADER.size + header.payload_bytes
+        if self._end is not None and (self._segment, following) > self._end:
+            return False  # it was still being written then
         if not self._unfinished:
             self._anchor = Cursor(self._segment, self._position, 0)
-        self._position += log_format.RECORD_HEADER.size + header.payload_bytes
+        self._position = following
         if self._at_beginning:
             self._at_beginning = False
             self._note_what_came_before(header)
@@ -330,6 +333,13 @@ class LogReader:
         key, run, stream = (header.run, header.stream), header.run, _STREAMS.get(header.stream, "supervisor")
         begun, begun_at_utc = self._unfinished.pop(key, (b"", at_utc))
         *complete, rest = (begun + payload).split(b"\n")
+        if self._skip_lines and not self._lines and max(map(len, complete), default=0) <= LINE_BYTES_MAX:
+            # All at once, because a record can hold 100,000 lines.
+            skipped = min(self._skip_lines, len(complete))
+            del complete[:skipped]
+            self._skip_lines -= skipped
+            self._anchor = self._anchor._replace(lines=self._anchor.lines + skipped)
+            begun_at_utc = at_utc if skipped else begun_at_utc
         append = self._lines.append
         for content in complete:
             if len(content) > LINE_BYTES_MAX:
@@ -466,7 +476,7 @@ def tail_cursor(directory: Path, count: int, run: int | None = None, end: tuple[
             is_output = header.kind == log_format.OUTPUT
             wanted -= content.count(b"\n", start, start + header.payload_bytes) if is_output else 1
             if wanted <= 0:
-                return Cursor(number, position, 0)
+                return Cursor(number, position, -wanted)
     return Cursor(0, 0, 0)
 
 
