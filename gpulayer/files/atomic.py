@@ -9,6 +9,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+# conda's Python lacks the name. A system without the flag refuses to open a directory for writing.
+_O_TMPFILE = 0o20000000 | os.O_DIRECTORY
+
 TEMPORARY_GLOB = ".*.[0-9]*-[0-9]*.tmp"
 """Matches the files that a crash leaves beside their targets."""
 
@@ -46,8 +49,8 @@ def replacing(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[Binar
 def creating(path: Path, mode: int = 0o600) -> Iterator[BinaryIO]:
     """Like `replacing`, for a file that does not exist. With O_TMPFILE, not even a killed process leaves a part."""
     try:
-        fd = os.open(path.parent, os.O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, mode)
-    except (AttributeError, OSError):  # macOS, or a file system such as NFS
+        fd = os.open(path.parent, _O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, mode)
+    except OSError:  # macOS, or a file system such as NFS
         with replacing(path, mode) as file:
             yield file
         return
