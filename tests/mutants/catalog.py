@@ -261,10 +261,10 @@ JOBS = (
     Mutant(
         name="leave-abandons-a-checkpoint",
         file="api/routes/leave.py",
-        old="if job.id in saved or any(",
-        new="if any(",
+        old="if saved := next(checkpoints.left_on(state, leaving), None):",
+        new="if saved := None:",
         test="integration/test_checkpoint_faults.py::test_leave_waits_until_a_checkpoint_is_on_another_node",
-        fails_at="whose checkpoint is only here",
+        fails_at="another node has the checkpoint of train",
     ),
     Mutant(
         name="rank-starts-before-its-gang",

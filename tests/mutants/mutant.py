@@ -19,6 +19,7 @@ from tests.integration.daemon import WAIT_VARIABLE
 ROOT = Path(__file__).parents[2]
 # Long enough for the waits before the one that the mutant blocks, also on a busy machine.
 SHORT_WAIT_SECONDS = 20
+TRIAL_SECONDS_MAX = 300
 # Loading every installed plugin would add a second to each run.
 PYTEST = ("-m", "pytest", "--disable-plugin-autoload", "-p", "xdist.plugin", "-p", "pytest_trio.plugin")
 
@@ -69,7 +70,20 @@ def trial(mutant: Mutant) -> Verdict:
             env[WAIT_VARIABLE] = str(SHORT_WAIT_SECONDS)
         report = copy / "report.xml"
         options = ("-q", "-x", "-rs", "--tb=short", "-m", "not full", f"--junitxml={report}")
-        command = [sys.executable, *PYTEST, *options, f"tests/{mutant.test}"]
+        # An interrupt lets the test end its daemons.
+        command = [
+            "timeout",
+            "--foreground",
+            "-s",
+            "INT",
+            "-k",
+            "60",
+            str(TRIAL_SECONDS_MAX),
+            sys.executable,
+            *PYTEST,
+            *options,
+            f"tests/{mutant.test}",
+        ]
         done = subprocess.run(command, cwd=copy, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
         return Verdict(_result(mutant, report, done.returncode), done.stdout + done.stderr)
 
