@@ -47,6 +47,7 @@ CALM_SECONDS = 120.0
 # A link is retried within a second, and an election may need two rounds.
 LED_SECONDS = 5.0
 COMMITTED_SECONDS = 2.0
+CATCH_UP_SECONDS = 0.5
 WELL_SECONDS = 30.0
 # One node runs the tasks of twenty arrays in turn, with retries.
 BATCHES_SECONDS = 900.0
@@ -311,6 +312,7 @@ def calm(lived: Life) -> None:
     assert together.leading() is led, f"another leads, and nothing has happened\n{together.tail()}"
     assert together.promises.elections == elections, f"an election, and nothing has happened\n{together.tail()}"
     _commit(together)
+    _catch_up(together)
     _judge(lived)
 
 
@@ -341,6 +343,23 @@ def _commit(together: Together) -> None:
     together.run(0.5)
 
 
+def _catch_up(together: Together) -> None:
+    """Wait until every log has applied what the leader has. A job that ends just now leaves a commit in flight."""
+
+    def lagging() -> list[str]:
+        led = together.leading()
+        assert led is not None, f"nobody leads\n{together.tail()}"
+        state = led.machine.state
+        logs = [together.log_on(node) for node in state.voters | state.standbys]
+        applied = {log.process: log.machine.state.index for log in logs}
+        return [f"{process} is at {at} of {state.index}" for process, at in applied.items() if at != state.index]
+
+    try:
+        together.wait_for(lambda: not lagging(), CATCH_UP_SECONDS)
+    except AssertionError as error:
+        raise AssertionError(f"{lagging()}: {error}") from error
+
+
 def _judge(lived: Life) -> None:
     together, clients = lived.together, lived.clients
     led = together.leading()
@@ -349,13 +368,7 @@ def _judge(lived: Life) -> None:
     state = led.machine.state
     for key, id in clients.jobs.items():
         assert id in state.jobs, f"{key} ({id}) was acknowledged, and is gone"
-    blob = encode(state)
-    for node in state.voters | state.standbys:
-        log = together.log_on(node)
-        assert log is not None
-        assert log.machine is not None
-        assert log.machine.state.index == state.index, f"{log.process} is at {log.machine.state.index} of {state.index}"
-    assert encode(_replayed(together, state)) == blob, "the whole log, applied anew, makes another state"
+    assert encode(_replayed(together, state)) == encode(state), "the whole log, applied anew, makes another state"
     together.across.check_log(together.promises.whole_log(state))
     verdict = check(clients.history, JobOfAKey())
     assert isinstance(verdict, Linearizable), verdict.told()
