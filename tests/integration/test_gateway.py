@@ -50,7 +50,9 @@ def test_an_exposed_service_is_served_with_a_key_through_a_daemon_restart(make_d
     assert (traffic.failures, daemon.gateway_workers()) == ([], workers)
 
     assert daemon.request("DELETE", f"/v1/tokens/{key['id']}")[0] == 204
-    wait_for(lambda: request(port, "GET", "/s/web/x", None, headers).status == 401)
+    # Poll with HEAD: the revocation ends the key's open requests, so it could cut the body of a GET.
+    wait_for(lambda: request(port, "HEAD", "/s/web/x", None, headers).status == 401)
+    assert request(port, "GET", "/s/web/x", None, headers).code == "invalid_api_key"
     daemon.call("POST", "/v1/leave", {"stop_all": True})
     wait_for(lambda: not daemon.gateway_workers())
     daemon.process.wait(60)
