@@ -67,13 +67,21 @@ def columns(title: str, rows: Iterable[tuple[str, str]]) -> str:
     return "\n".join(lines)
 
 
-# The trailing arguments of a command. The default is a list of jobs.
+# The optional or repeated arguments of each command, which cyclopts shows only as ARGS.
 _REST = {
     "submit": "[--] CMD ARG…",
     "sbatch": "[SCRIPT ARG…]",
-    "update": "[-- CMD ARG…]",
-    "exec": "-- CMD ARG…",
-    "prune": "[JOB…]",
+    "serve": "[-- ARGUMENTS…]",
+    "chat": "[MESSAGE…]",
+    "apply": "[PATH]",
+    "job update": "[-- CMD ARG…]",
+    "job exec": "-- CMD ARG…",
+    "job ssh-config": "[JOB]",
+    "job wait": "JOB…",
+    "job cancel": "JOB…",
+    "job prune": "[JOB…]",
+    "route set": "TARGET…",
+    "token revoke": "[TOKEN_ID]",
     "login": "[URL]",
     "completion": "[SHELL]",
 }
@@ -89,7 +97,7 @@ class Pages:
 
     def render_usage(self, console: Any, options: Any, usage: Any) -> None:
         text = _plain(usage).strip()
-        rest = next((each for command, each in _REST.items() if f" {command} " in text), "JOB…")
+        rest = next((each for command, each in _REST.items() if f" {command} " in text), "[ARGS]")
         text = text.removeprefix("Usage:").strip().replace("[ARGS...]", rest)
         print(f"Usage: {text.replace('[ARGS]', rest)}\n")
 

@@ -34,3 +34,15 @@ def test_the_help_lists_every_option_of_the_parser(command: str, capsys: pytest.
 def test_the_usage_names_the_trailing_arguments(command: str, usage: str, capsys: pytest.CaptureFixture[str]) -> None:
     make_app().help_print(command.split())
     assert capsys.readouterr().out.splitlines()[0] == f"Usage: gpulayer {command} [OPTIONS] {usage}"
+
+
+@pytest.mark.parametrize("command", NAMES)
+def test_the_usage_has_no_placeholder_of_another_command(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """`apply`, `chat` and others showed their trailing arguments as a list of jobs."""
+    app = make_app()
+    arguments = app.parse_commands(command.split())[1][-1].assemble_argument_collection()
+    lists = [each.field_info.name for each in arguments if each.field_info.kind is each.field_info.VAR_POSITIONAL]
+    app.help_print(command.split())
+    usage = capsys.readouterr().out.splitlines()[0]
+    assert ("JOB…" in usage) == (lists == ["job"])
+    assert "[ARGS" not in usage
