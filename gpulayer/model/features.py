@@ -2,7 +2,7 @@
 
 An older node drops fields that it does not know and cannot decode commands that it does not know. A cluster therefore
 uses an addition only after `ClusterState.feature_level` has reached the level declared here. Level 0 is release 0.1.0,
-and level 1 is release 0.2.0.
+level 1 is release 0.2.0, and level 2 is release 0.3.0.
 
 To add a feature, add a row to FEATURES. A released level is closed: new rows take the next one.
 """
