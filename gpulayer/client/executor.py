@@ -44,7 +44,7 @@ _watchers = weakref.WeakSet[Watcher]()
 
 
 class Executor(concurrent.futures.Executor):
-    """Runs each call as a task on the cluster. It needs cloudpickle: `pip install 'gpulayer[executor]'`.
+    """Runs each call as a task on the cluster. It needs cloudpickle: `pip install cloudpickle`.
 
     `options` are arguments of `gl.batch(…)`, such as `gpus=1` and `bundle="."`, and apply to each task. The bundle is
     read now. `max_workers` limits the tasks that run at a time. `python` is the interpreter on the nodes, which must

@@ -44,7 +44,7 @@ def pickler() -> ModuleType:
     try:
         return import_module("cloudpickle")
     except ImportError:
-        raise InvalidRequest("gl.Executor needs cloudpickle", hint="pip install 'gpulayer[executor]'") from None
+        raise InvalidRequest("gl.Executor needs cloudpickle", hint="pip install cloudpickle") from None
 
 
 def command(python: str | None, workdir: str | None) -> list[str]:
