@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from gpulayer.files.gguf_header import TOKENS
-from gpulayer.model.model_facts import Shape
+from gpulayer.model.model_shape import Shape
 
 # Published configurations of these types leave out what equals the defaults of transformers.
 _DEFAULTS: Mapping[str, Mapping[str, int]] = {

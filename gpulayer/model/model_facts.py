@@ -6,32 +6,14 @@ from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
+from gpulayer.model.model_shape import Shape
+
 Format: TypeAlias = Literal["safetensors", "pytorch", "gguf"]
-Task: TypeAlias = Literal["chat", "completion", "embedding", "rerank"]
+Task: TypeAlias = Literal["chat", "completion", "embedding", "rerank", "transcription"]
 
 _Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**31)]
-_Positive: TypeAlias = Annotated[int, Meta(ge=1, le=2**31)]
 _Bytes: TypeAlias = Annotated[int, Meta(ge=0, le=2**50)]
 _Text: TypeAlias = Annotated[str, Meta(max_length=1024)]
-
-
-class Shape(Struct, frozen=True, kw_only=True):
-    """The dimensions of a transformer."""
-
-    layers: _Positive
-    heads: _Positive
-    kv_heads: _Positive
-    head_dim: _Positive
-    vocabulary: _Positive
-    context: _Positive
-    sliding_layers: _Count = 0
-    stateful_layers: _Count = 0
-    """Those without attention, which keep a fixed state per sequence instead of a KV cache."""
-    state_elements: _Bytes = 0
-    """That state, over all layers."""
-    latent: _Count = 0
-    """With latent attention (MLA), the elements that a layer caches per token."""
-    has_experts: bool = False
 
 
 class ModelFacts(Struct, frozen=True, kw_only=True):
@@ -46,7 +28,12 @@ class ModelFacts(Struct, frozen=True, kw_only=True):
     """They select the files that an engine reads."""
     main_file: _Text = ""
     """The GGUF file, or the first of its parts."""
+    projector_file: _Text = ""
+    """The GGUF file that encodes images for the model (mmproj). `weight_bytes` includes it."""
+    has_vision: bool = False
     has_code: bool = False
+    code_repositories: Annotated[tuple[_Text, ...], Meta(max_length=4)] = ()
+    """The other repositories, as ORG/NAME, from which the model loads code."""
     adapter_of: _Text | None = None
     """For a LoRA adapter, its base model."""
     adapter_rank: _Count = 0

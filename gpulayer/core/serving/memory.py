@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from gpulayer.core.serving.engines import Engine
-from gpulayer.model.model_facts import ModelFacts, Shape
+from gpulayer.model.model_facts import ModelFacts
+from gpulayer.model.model_shape import Shape
 
 GIB = 2**30
 KV_ELEMENT_BYTES: Mapping[str, float] = {"fp8": 1, "q8_0": 34 / 32, "q4_0": 18 / 32, "f32": 4, "float32": 4}

@@ -7,14 +7,17 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.serving.choice import Asked, choose
+from gpulayer.core.serving.command import Part
 from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.serving.memory import GIB
-from gpulayer.core.serving.model_job import Part, job_for, notes_on, wishes_of
+from gpulayer.core.serving.model_job import job_for, notes_on
 from gpulayer.core.serving.sizing import Wishes
+from gpulayer.core.serving.wishes import wishes_of
 from gpulayer.model.errors import Refused
 from gpulayer.model.image import Containers
 from gpulayer.model.job import Requirements
-from gpulayer.model.model_facts import ModelFacts, Shape
+from gpulayer.model.model_facts import ModelFacts
+from gpulayer.model.model_shape import Shape
 from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.wire.api.job_spec import spec_from_json
 

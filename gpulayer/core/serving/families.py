@@ -1,0 +1,47 @@
+"""What an engine must be told about a family of models. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.model_facts import ModelFacts
+
+
+class Family(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    name: str
+
+
+class Support(NamedTuple):
+    """How one version of an engine runs a model."""
+
+    arguments: tuple[str, ...] = ()
+    """They precede the user's arguments, and repeat none of their options."""
+    notes: tuple[str, ...] = ()
+    lacks: str = ""
+    """Why this version cannot run the model, such as `does not know the architecture X`. Empty if it can."""
+    remedy: str = ""
+    """What the user can do about `lacks`."""
+    capability: str = ""
+    """The lowest compute capability of an NVIDIA GPU on which it runs the model as planned, such as `8.0`."""
+    capability_reason: str = ""
+    """What needs that capability, such as `MXFP4`."""
+
+
+def families_of(tables: Sequence[Mapping[str, Any]]) -> tuple[Family, ...]:
+    """Validate a user's families. Raises InvalidRequest."""
+    try:
+        return msgspec.convert(tables, tuple[Family, ...])
+    except msgspec.ValidationError as error:
+        raise InvalidRequest(f"families: {error}", hint="see docs/models.md for the keys", field="families") from None
+
+
+def support_of(
+    facts: ModelFacts, engine: str, version: str, arguments: Sequence[str], families: Sequence[Family] = ()
+) -> Support:
+    """`version` is empty if it is unknown. `arguments` are the user's, and `families` precede the built-in ones."""
+    return Support()
