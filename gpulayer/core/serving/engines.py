@@ -28,6 +28,11 @@ class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     images: dict[Literal["cuda", "rocm", "cpu"], str] = {}
     packages: str = ""
     """An environment with these wheels is installed for NVIDIA GPUs and CPUs."""
+    cuda: str = ""
+    """The lowest CUDA version that its images and packages need of the driver, such as `12.8`."""
+    compute_capability: str = ""
+    """The lowest compute capability that its images and packages need of an NVIDIA GPU, such as `8.0`."""
+    env: dict[str, str] = {}
     check: str = "/health"
     check_timeout_seconds: float = 10.0
     memory: Literal["pool", "context"] = "context"

@@ -28,6 +28,9 @@ class Hardware(NamedTuple):
     model: str
     memory_mib: int
     count: int  # type: ignore[assignment]
+    host_memory_mib: int = 0
+    """Of the node that has the devices. 0 if it is unknown."""
+    compute_capability: str = ""
 
 
 class Wishes(NamedTuple):
@@ -53,6 +56,8 @@ class Size(NamedTuple):
     """The KV cache that is promised."""
     nodes: int = 1
     """How many nodes make one replica. Each has `gpus_milli`."""
+    host_memory_mib: int = 0
+    """The host memory to reserve beside the GPUs, for weights that they do not hold."""
 
     @property
     def is_tight(self) -> bool:
@@ -103,6 +108,21 @@ def sizes_on(hardware: Hardware, facts: ModelFacts, engine: Engine, wishes: Wish
             tokens = max(context, min(room // 1024 * 1024, contexts * context))
             yield Size(rank, milli, hardware, fraction, need, context, tokens, nodes)
             break
+
+
+def forced_size(hardware: Hardware, facts: ModelFacts, engine: Engine, wishes: Wishes, nodes: int = 1) -> Size | None:
+    """Return the size for an explicit choice of the user that does not fit by the estimate, or None to refuse it."""
+    if wishes.gpus_milli is None and wishes.context is None:
+        return None
+    for milli in reversed(_allocations(hardware, engine, wishes)):
+        split = tensor_split(engine, -(-milli // MILLI), nodes)
+        if can_split(facts.shape, engine, split or 1):
+            need = need_of(facts, engine, split, element_bytes=wishes.element_bytes)
+            need = need_in_group(need, facts.shape, engine, nodes)
+            fraction = FRACTION * (min(milli, MILLI) or MILLI) / MILLI
+            context = wishes.context or SHORTEST_CONTEXT
+            return Size(4, milli, hardware, fraction, need, context, context, nodes)
+    return None
 
 
 def _allocations(hardware: Hardware, engine: Engine, wishes: Wishes) -> list[int]:
