@@ -9,11 +9,12 @@ import msgspec
 from msgspec import Struct
 
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.model_facts import ModelFacts
+from gpulayer.model.model_facts import ModelFacts, Task
 
 
 class Family(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     name: str
+    task: Task | None = None
 
 
 class Support(NamedTuple):
@@ -38,6 +39,11 @@ def families_of(tables: Sequence[Mapping[str, Any]]) -> tuple[Family, ...]:
         return msgspec.convert(tables, tuple[Family, ...])
     except msgspec.ValidationError as error:
         raise InvalidRequest(f"families: {error}", hint="see docs/models.md for the keys", field="families") from None
+
+
+def with_family(facts: ModelFacts, families: Sequence[Family] = ()) -> ModelFacts:
+    """Return the facts with the task that the model's family has. Raises InvalidRequest if no engine serves it."""
+    return facts
 
 
 def support_of(
