@@ -226,6 +226,7 @@ def service(
     nodes: int | None = None,
     same: str | None = None,
     notify: str | None = None,
+    software: str | None = None,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -241,6 +242,7 @@ def service(
     - `gpu_model` and `volumes` take one string or several. `env` and `labels` map names to strings.
     - `secrets` names secrets from `client.set_secret`: "HF_TOKEN" sets that variable, and so does "hf=HF_TOKEN".
     - `compute_capability`, `driver`, `cuda` and `rocm` take a minimum version ("12.4") or a range (">=12.4,<13").
+    - `software` names what the node must report, such as "glibc>=2.34,compiler".
     - With `port`, the node sets $PORT and the service must listen on it. `ports` reserves a range from $PORT on.
     - `check` is a health check: a path such as "/health", or a `gl.Check`.
     - `node` pins the job to the node with that name.
@@ -328,6 +330,7 @@ def batch(
     interactive: bool = False,
     same: str | None = None,
     notify: str | None = None,
+    software: str | None = None,
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 

@@ -43,6 +43,7 @@ from gpulayer.model.inputs import Input
 from gpulayer.model.node import ACCELERATOR_KINDS
 from gpulayer.model.options import InvalidOption, Option, Setting, option, options_of
 from gpulayer.model.secret import checked_references, variable_of
+from gpulayer.model.software import SOFTWARE_PATTERN
 from gpulayer.model.units import MILLI
 from gpulayer.model.versions import parse_range
 
@@ -224,6 +225,17 @@ class Requirements(Struct, frozen=True, kw_only=True):
         ),
     ] = ()
     """Pinned in the log (model/weights.py)."""
+    software: Annotated[
+        str | None,
+        option(
+            "text",
+            "Software that the node must report, such as glibc>=2.34,compiler. `node status` lists what it has.",
+            group="needs",
+            pattern=SOFTWARE_PATTERN,
+            example="glibc>=2.34,compiler",
+            added=True,
+        ),
+    ] = None
     user: str | None = None
     """Not an option. The owner of a job that was submitted with the role `user`, whose account it runs as."""
 

@@ -149,6 +149,8 @@ class Capabilities(Struct, frozen=True, kw_only=True):
     """The limits (`memory`, `cpu`, `pids`) that it cannot enforce, each with the reason. None until it reports."""
     weights: tuple[str, ...] = ()
     """The sorted keys of the sets of weights that it has."""
+    software: tuple[tuple[str, str], ...] | None = None
+    """Sorted names (model/software.py), each with its version or "". None until the node reports them."""
 
 
 class Block(Struct, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.to_leader import ask_leader, ask_node
-from gpulayer.core.serving.engines import BUILT_IN
+from gpulayer.core.serving.environments import ENVIRONMENTS
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
 from gpulayer.model.ids import NodeId
@@ -116,7 +116,7 @@ async def pinned_reference(node: NodeFacade, text: str, owner: str, *, is_user: 
         case "file":
             hint = "upload it first, as the CLI and the Python client do"
             raise InvalidRequest(f"weights: {text:.200} is a client's directory", hint=hint, field="weights")
-        case "env" if is_user and all(reference.name != each.packages for each in BUILT_IN.values()):
+        case "env" if is_user and reference.name not in ENVIRONMENTS:
             text = f"weights: the role user cannot install {reference.name:.200} on the nodes"
             raise PermissionDenied(text, hint="install it with --setup, or use an image", field="weights")
         case "upload" if is_user and unquote(reference.name.partition("/")[0]) != owner:

@@ -96,6 +96,8 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
         _print_pairs(labels=",".join(f"{key}={value}" for key, value in found["labels"].items()))
     if found["volumes"]:
         _print_pairs(volumes=",".join(f"{name}={path}" for name, path in found["volumes"].items()))
+    if software := found.get("software"):  # absent before 0.4.0
+        _print_pairs(software=",".join(f"{name}={version}" if version else name for name, version in software.items()))
     if engine := found.get("containers"):  # absent from a 0.1.0 daemon's response
         _print_pairs(engine=engine["engine"], engine_version=engine["version"], engine_error=engine["error"])
     if gpus_of(found):

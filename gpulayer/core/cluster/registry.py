@@ -340,6 +340,7 @@ def _what_changed_beside_devices(was: Capabilities, now: Capabilities) -> list[s
         ("labels", words(was.labels), words(now.labels)),
         ("volumes", words(was.volumes), words(now.volumes)),
         ("drivers", words(was.drivers), words(now.drivers)),
+        ("software", words(was.software or ()), words(now.software or ())),
         ("container engine", str(was.containers or ""), str(now.containers or "")),
         ("users without an account", refused(was), refused(now)),
         ("unenforced limits", " ".join(dict(was.unenforced or ())), " ".join(dict(now.unenforced or ()))),

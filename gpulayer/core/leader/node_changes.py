@@ -89,6 +89,8 @@ class NodeChanges:
     def _capabilities(self, facts: NodeFacts) -> Capabilities:
         """Leave out the newer capabilities while the cluster's level would reject them, and so every change."""
         has = facts.capabilities
+        if self._level < level_of("Capabilities.software"):
+            has = replace(has, software=None)
         if self._level < level_of("Capabilities.weights"):
             has = replace(has, weights=())
         if self._level < level_of("Capabilities.containers"):

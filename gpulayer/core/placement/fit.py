@@ -21,6 +21,7 @@ from gpulayer.core.placement.refusal import (
     DevicesInUse,
     LimitNotEnforced,
     MissingLabel,
+    MissingSoftware,
     MissingVolume,
     MissingWeights,
     NoAccelerators,
@@ -48,6 +49,7 @@ from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.job import JobSpec, Requirements
 from gpulayer.model.node import DRIVER_OF_VENDOR, Accelerator, Node, excluded_by
 from gpulayer.model.replica import Assignment, DeviceShare
+from gpulayer.model.software import parse_software
 from gpulayer.model.units import MILLI
 from gpulayer.model.versions import accepts, serves_cuda
 from gpulayer.model.weights import key_of, parse_reference
@@ -187,7 +189,7 @@ def count_fitting(needs: Requirements, node: Node, free: Free, most: int) -> int
 
 
 def _place_refusal(needs: Requirements, node: Node) -> Refusal | None:
-    """Check labels, volumes, accounts, limits and the container engine."""
+    """Check labels, volumes, accounts, limits, the container engine and other software."""
     there = dict(node.capabilities.labels) if needs.labels else {}
     for key, value in needs.labels:
         if there.get(key) != value:
@@ -201,6 +203,11 @@ def _place_refusal(needs: Requirements, node: Node) -> Refusal | None:
         return refusal
     if needs.image is not None and ((engine := node.capabilities.containers) is None or engine.error):
         return NoContainerEngine(node=node.name, error="" if engine is None else engine.error)
+    if needs.software is not None:
+        reported = dict(node.capabilities.software or ())
+        for each in parse_software(needs.software):
+            if not each.is_in(reported):
+                return MissingSoftware(node=node.name, needed=str(each), there=reported.get(each.name))
     return None
 
 

@@ -239,6 +239,7 @@ class Index:
             has.accounts,
             has.unenforced,
             has.weights,
+            has.software,
         )
         kinds = [kind_of(device) for device in devices]
         # Refusals name unhealthy and foreign-used devices, so each of those is unique.

@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from gpulayer.model.policy import Resource
 from gpulayer.model.replica import Reason
+from gpulayer.model.software import parse_software
 from gpulayer.model.units import MILLI, format_gpus, format_size
 from gpulayer.model.wire_names import wire_name
 
@@ -104,6 +105,14 @@ class MissingVolume(Struct, frozen=True, kw_only=True):
     node: str
     needed: str
     there: tuple[str, ...]
+
+
+class MissingSoftware(Struct, frozen=True, kw_only=True):
+    """`needed` is a term such as glibc>=2.34. `there` is the node's version, or None if it has none."""
+
+    node: str
+    needed: str
+    there: str | None
 
 
 class MissingWeights(Struct, frozen=True, kw_only=True):
@@ -283,6 +292,7 @@ Refusal: TypeAlias = (
     | PinnedElsewhere
     | MissingLabel
     | MissingVolume
+    | MissingSoftware
     | MissingWeights
     | NoContainerEngine
     | NoAccount
@@ -332,6 +342,8 @@ def is_permanent(refusal: Refusal) -> bool:
         case TooLittleMemory(needed_mib=needed, all_mib=all_mib) | TooLittleDisk(needed_mib=needed, all_mib=all_mib):
             return needed > all_mib
         case MissingLabel() | MissingVolume() | WrongAcceleratorKind() | WrongVendor() | WrongModel() | WrongVersion():
+            return True
+        case MissingSoftware():
             return True
         case NoAccelerators(undetected=why) | NoContainerEngine(error=why):
             return not why  # a failing driver or engine may recover
@@ -385,6 +397,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"label {key} is {there} on {where}, {needed} needed"
         case MissingVolume(needed=needed):
             return f"volume {needed} missing on {where}"
+        case MissingSoftware(needed=needed, there=there):
+            return f"{needed} missing on {where}" + (f", which has {there}" if there else "")
         case MissingWeights(name=name):
             return f"{name} has not been fetched to {where}"
         case NoContainerEngine(error=""):
@@ -588,7 +602,7 @@ def _never_fits_hint(refusals: Iterable[Refusal]) -> str:
         return "install podman or Docker on a node, or omit --image to run the command directly"
     if all(isinstance(refusal, NoAccelerators) for refusal in refusals):
         return "omit --gpus; `gpulayer resources detect` on that node shows why it has no GPU"
-    if hint := next(filter(None, map(_isolation_hint, refusals)), ""):
+    if hint := next(filter(None, map(_setup_hint, refusals)), ""):
         return hint
     wrong_models = [refusal for refusal in refusals if isinstance(refusal, WrongModel)]
     too_small = [refusal for refusal in refusals if isinstance(refusal, TooLittleGpuMemory)]
@@ -614,8 +628,12 @@ def _never_fits_hint(refusals: Iterable[Refusal]) -> str:
     return f"change the job's requirements{otherwise}"
 
 
-def _isolation_hint(refusal: Refusal) -> str:
+def _setup_hint(refusal: Refusal) -> str:
+    """Return how a node can be set up for the job, if that is what it lacks."""
     match refusal:
+        case MissingSoftware(needed=needed):
+            remedy = parse_software(needed)[0].remedy
+            return f"on a node, {remedy}" if remedy else "check --software; `gpulayer node status NODE` lists the names"
         case NoAccount(user=""):
             return "ask an administrator to set up a node with `gpulayer systemd --run-as NAME`"
         case NoAccount(user=user):

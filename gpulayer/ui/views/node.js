@@ -80,6 +80,9 @@ function summary(node) {
     Drivers: Object.entries(node.drivers)
       .map((entry) => entry.join(" "))
       .join(", "),
+    Software: Object.entries(node.software ?? {})
+      .map((each) => each.join(" ").trim())
+      .join(", "),
     Containers: containers && `${containers.engine} ${containers.error ?? containers.version ?? ""}`,
     Gateway: node.gateway?.url,
     Volumes: Object.keys(node.volumes).join(", "),

@@ -117,6 +117,7 @@ class NodeFields(NodeFacts):
     disk_free_mib: Annotated[Count, doc("MiB that no replica has requested.")]
     volumes: Annotated[dict[str, str], doc("Directories by name.")]
     containers: Annotated[ContainersJson | None, doc("Its container engine; null if it has none.")]
+    software: Annotated[dict[str, str], doc("What `software` of a job can require, with versions where known.")]
     limits: Annotated[list[str], doc("The limits that it can enforce: cpu, memory, pids.")]
     numa: list[NumaNode]
     gpus_excluded: Annotated[Count, doc("GPUs that the configuration excludes.")]

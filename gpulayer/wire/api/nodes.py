@@ -77,6 +77,7 @@ def node_fields(usage: NodeUsage) -> NodeFields:
         "disk_free_mib": usage.disk_idle_mib,
         "volumes": dict(has.volumes),
         "containers": containers_to_json(has.containers),
+        "software": dict(has.software or ()),
         "limits": [] if has.unenforced is None else sorted({"cpu", "memory", "pids"} - dict(has.unenforced).keys()),
         "numa": [{"id": near.id, "cpus": near.cpus, "memory_mib": near.memory_mib} for near in has.numa],
         "gpu_detect": has.gpu_detect,

@@ -103,6 +103,7 @@ class Specification(TypedDict):
     pull: str
     secrets: list[str]
     weights: list[str]
+    software: str | None
     indices: str | None
     after_any: list[str]
     checkpoint: str | None
