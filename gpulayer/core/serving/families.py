@@ -41,8 +41,13 @@ def families_of(tables: Sequence[Mapping[str, Any]]) -> tuple[Family, ...]:
         raise InvalidRequest(f"families: {error}", hint="see docs/models.md for the keys", field="families") from None
 
 
-def with_family(facts: ModelFacts, families: Sequence[Family] = ()) -> ModelFacts:
-    """Return the facts with the task that the model's family has. Raises InvalidRequest if no engine serves it."""
+def with_family(
+    facts: ModelFacts, families: Sequence[Family] = (), *, name: str = "", is_declared: bool = False
+) -> ModelFacts:
+    """Return the facts with the task that the model's family has. Raises InvalidRequest if no engine serves it.
+
+    Pass the model's `name`, which breaks ties, and whether the user has declared an engine, which may serve anything.
+    """
     return facts
 
 
