@@ -18,7 +18,9 @@ from gpulayer.model.units import counted, parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.model.finding import Finding
+    from gpulayer.model.node import Accelerator
     from gpulayer.node.config import Config
+    from gpulayer.runtime.containers.diagnosis import EngineCheck
 
 IMAGE = "python:3.13-slim"
 _INDENT = " " * 18
@@ -35,7 +37,7 @@ def doctor(
     timeout: str | None = None,
     connection: Connection = LOCAL,
 ) -> int:
-    """Check this host's driver, accounts, cgroups, limits, disk, clock and ports, and show how to fix each problem.
+    """Check this host's driver, engines, accounts, limits, disk, clock and ports, and show how to fix each problem.
 
     Run it as the daemon's user. With a running daemon, it checks that daemon's limits and has the other nodes test this
     node's ports. Exits with 1 if there is an error; warnings do not count.
@@ -148,7 +150,9 @@ def _findings(config: Config) -> Iterator[Finding]:
     yield from diagnosis.check_uvm(host_root())
     usable = [each for each in found.devices if each.state in ("usable", "in_use")]
     nvidia = [each.device.uuid for each in usable if each.device.source == "nvml"]
-    yield from check_engine(config.containers, nvidia, [path for each in usable for path in each.device_files])
+    engine = check_engine(config.containers, nvidia, [path for each in usable for path in each.device_files])
+    yield from engine.findings
+    yield from _inference_engines(config, [each.device for each in usable], found.drivers, engine)
     yield from diagnosis.check_accounts(config.accounts)
     # The pid is 0 if the daemon is in another pid namespace.
     own = [*diagnosis.check_cgroups(pid or os.getpid(), config.cgroups), *diagnosis.check_limits(pid or os.getpid())]
@@ -168,6 +172,29 @@ def _findings(config: Config) -> Iterator[Finding]:
         yield from diagnosis.check_network(report)
     else:
         yield Finding("network", "skipped", "the test needs a running daemon and another node")
+
+
+def _inference_engines(
+    config: Config, devices: Sequence[Accelerator], drivers: Sequence[tuple[str, str]], engine: EngineCheck
+) -> Iterator[Finding]:
+    """Judge this host as `serve` would judge its node."""
+    from gpulayer.core.diagnosis.engines import check_engines
+    from gpulayer.model.node import Capabilities
+    from gpulayer.model.software import software_of_node
+    from gpulayer.runtime.accelerators.declared import declared_drivers
+    from gpulayer.runtime.host.software import detect_software
+
+    on_host = detect_software({**os.environ, **dict(config.env)})
+    has = Capabilities(
+        accelerators=tuple(devices),
+        cpus_milli=0,
+        memory_mib=0,
+        labels=config.all_labels,
+        drivers=tuple({**declared_drivers(config.accelerators), **dict(drivers)}.items()),
+        containers=engine.containers,
+        software=software_of_node(on_host, devices, containers_pass_gpus=engine.passes_gpus),
+    )
+    return check_engines(has)
 
 
 def _unavailable(config: Config) -> list[str]:

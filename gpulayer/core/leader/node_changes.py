@@ -107,10 +107,15 @@ class NodeChanges:
             self._capabilities(facts),
         ):
             self._differing.pop(node, None)
-        elif (known.advertise, known.capabilities.weights) != (facts.advertise, self._capabilities(facts).weights):
+        elif _awaited(known.advertise, known.capabilities) != _awaited(facts.advertise, self._capabilities(facts)):
             self._urgent.add(node)
             due = max(now, self._proposed.get(node, -NEVER) + min(self._interval, URGENT_SECONDS))
             self._differing[node] = Instant(min(due, self._differing.get(node, NEVER)))
         elif node not in self._differing:
             last = self._proposed.get(node)
             self._differing[node] = now if last is None else max(now, Instant(last + self._interval))
+
+
+def _awaited(advertise: str, has: Capabilities) -> tuple[object, ...]:
+    """Return the facts for whose change a client, a job or the plan of a model may be waiting."""
+    return advertise, has.weights, has.software

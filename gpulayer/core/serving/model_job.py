@@ -4,23 +4,30 @@ from __future__ import annotations
 
 import glob
 import re
+import shlex
 from collections.abc import Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from gpulayer.core.placement.fit import count_fitting, left_of
-from gpulayer.core.serving.choice import Asked, Chosen
+from gpulayer.core.serving.choice import Chosen
 from gpulayer.core.serving.command import Part, concurrency_of, filled, script_of
 from gpulayer.core.serving.engines import INSTALLED
 from gpulayer.core.serving.explanation import arithmetic_of, notes_on_size
+from gpulayer.core.serving.offers import Asked
+from gpulayer.core.serving.remedies import title_of
 from gpulayer.core.serving.sizing import Size
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Node
+from gpulayer.model.software import format_software
 from gpulayer.model.units import MILLI, format_gpus
+from gpulayer.model.weights import parse_reference
 
 REPLICAS_MAX = 4
 TRUST_OPTION = "--trust-remote-code"
+# The engine has every file, and must neither ask the hub for others nor send usage statistics.
+_QUIET = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}
 
 
 def name_for(model: str) -> str:
@@ -29,18 +36,31 @@ def name_for(model: str) -> str:
 
 
 def job_for(
-    parts: Sequence[Part], names: Sequence[str], chosen: Chosen, arguments: Sequence[str], nodes: Sequence[Node]
+    parts: Sequence[Part],
+    names: Sequence[str],
+    chosen: Chosen,
+    arguments: Sequence[str],
+    nodes: Sequence[Node],
+    code: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Return a specification in JSON. `parts` are the model and its adapters, and `names` the model's own names."""
-    engine, source, size = chosen
-    weights = [each.reference for each in parts] + [f"env://{engine.packages}"] * (source == "environment")
+    """Return a specification in JSON.
+
+    `parts` are the model and its adapters, `names` the model's own names, and `code` the references to the other
+    repositories from which it loads code.
+    """
+    engine, build, size = chosen.engine, chosen.build, chosen.size
+    weights = [each.reference for each in parts]
+    prefix = ""
+    if build.source == "wheels":
+        prefix += f'export PATH="$GPULAYER_WEIGHTS_{len(weights)}"/bin:"$PATH"; '
+        weights += [f"env://{build.origin}"]
+    if TRUST_OPTION in arguments:
+        prefix += _cache_of_code(code, first_index=len(weights))
+        weights += code
     adapters = [filled(engine.lora_model, {"model": names[0], "adapter": each.name}) for each in parts[1:]]
-    needs = Requirements(gpus_milli=size.gpus_milli, gpu_memory_mib=_gpu_memory_mib(size)) if size.gpus_milli else None
-    if needs is not None and size.nodes > 1:  # an engine cannot divide a model among unequal GPUs
-        needs = replace(needs, gpu_models=(glob.escape(size.hardware.model),))
+    needs = _requirements_of(chosen)
     most = REPLICAS_MAX if size.nodes == 1 else 1
-    fitting = sum(count_fitting(needs, each, left_of(each), most) for each in nodes) // size.nodes if needs else 1
-    prefix = f'export PATH="$GPULAYER_WEIGHTS_{len(parts)}"/bin:"$PATH"; ' if source == "environment" else ""
+    fitting = sum(count_fitting(needs, each, left_of(each), most) for each in nodes) // size.nodes
     job: dict[str, Any] = {
         "kind": "service",
         "name": name_for(names[0]),
@@ -50,27 +70,62 @@ def job_for(
         "check": {"path": engine.check, "timeout_seconds": engine.check_timeout_seconds},
         **({"spread": "any"} if size.nodes == 1 else {"nodes": size.nodes}),
         "min_replicas": 0,
-        "max_replicas": min(REPLICAS_MAX, max(1, fitting)),
+        "max_replicas": min(REPLICAS_MAX, max(1, fitting)) if size.gpus_milli else 1,
         "keep_warm": True,
         "target_concurrency": concurrency_of(engine, size),
-        # The engine has every file, and must not ask the hub for others.
-        "env": {"HF_HUB_OFFLINE": "1"},
+        "env": {**_QUIET, **engine.env},
     }
-    if needs is None:
-        job["memory_mib"] = size.memory_mib
-    else:
-        job |= {
-            "accelerator": size.hardware.kind,
-            "gpus": size.gpus_milli / MILLI,
-            "gpu_memory_mib": needs.gpu_memory_mib,
-        }
-    if needs is not None and needs.gpu_models:
-        job["gpu_model"] = list(needs.gpu_models)
-    if source == "installed":
-        job["labels"] = {engine.name: INSTALLED}
-    if source == "image":
-        job["image"] = {str(kind): image for kind, image in engine.images.items()}[size.hardware.kind]
-    return job
+    required = {
+        "accelerator": needs.accelerator,
+        "gpus": needs.gpus_milli / MILLI,
+        "gpu_memory_mib": needs.gpu_memory_mib,
+        "gpu_model": list(needs.gpu_models),
+        "compute_capability": needs.compute_capability,
+        "cuda": needs.cuda,
+        "memory_mib": needs.memory_mib,
+        "software": needs.software,
+        "labels": dict(needs.labels),
+        "image": needs.image,
+    }
+    return job | {key: value for key, value in required.items() if value}
+
+
+def _requirements_of(chosen: Chosen) -> Requirements:
+    """Return what every replica needs, so that one that starts later avoids a node on which it could not run."""
+    build, size = chosen.build, chosen.size
+    of_host = Requirements(
+        software=format_software(chosen.needs.software) or None,
+        labels=((chosen.engine.name, INSTALLED),) if build.source == "installed" else (),
+        image=build.origin if build.source == "image" else None,
+    )
+    if not size.gpus_milli:
+        return replace(of_host, memory_mib=min(size.memory_mib, size.hardware.memory_mib))
+    return replace(
+        of_host,
+        accelerator=size.hardware.kind,
+        gpus_milli=size.gpus_milli,
+        gpu_memory_mib=_gpu_memory_mib(size),
+        # An engine cannot divide a model among unequal GPUs.
+        gpu_models=(glob.escape(size.hardware.model),) if size.nodes > 1 else (),
+        compute_capability=chosen.needs.capability and f">={chosen.needs.capability}",
+        cuda=chosen.needs.cuda and f">={chosen.needs.cuda}",
+        memory_mib=size.host_memory_mib,
+    )
+
+
+def _cache_of_code(code: Sequence[str], *, first_index: int) -> str:
+    """Return shell text that lays repositories out as a hub's cache, where transformers finds them while offline."""
+    # transformers copies a model's code to HF_MODULES_CACHE, and an account may have no home to hold that.
+    lines = ['export HF_MODULES_CACHE="$GPULAYER_SANDBOX/work/.modules"']
+    lines += ['export HF_HUB_CACHE="$GPULAYER_SANDBOX/work/.hub"'] if code else []
+    for index, reference in enumerate(map(parse_reference, code), start=first_index):
+        folder = '"$HF_HUB_CACHE"/' + shlex.quote("models--" + reference.name.replace("/", "--"))
+        lines += [
+            f"mkdir -p {folder}/refs {folder}/snapshots",
+            f"printf {shlex.quote(reference.revision)} >{folder}/refs/main",
+            f'ln -sfn "$GPULAYER_WEIGHTS_{index}" {folder}/snapshots/{shlex.quote(reference.revision)}',
+        ]
+    return "".join(f"{each}; " for each in lines)
 
 
 def _gpu_memory_mib(size: Size) -> int:
@@ -81,23 +136,21 @@ def _gpu_memory_mib(size: Size) -> int:
 
 def explanation_of(asked: Asked, chosen: Chosen) -> list[str]:
     """Describe the choice in the first line, and then its arithmetic."""
-    (engine, source, size), facts = chosen, asked.facts
-    hardware = size.hardware
-    origin = {"given": "", "installed": " (installed)", "image": " (its image)", "environment": " (from its wheels)"}
-    where = f"{format_gpus(size.gpus_milli)} x {hardware.model}" if size.gpus_milli else "the CPU"
-    where += f" of each of {size.nodes} nodes" * (size.nodes > 1)
+    engine, size = chosen.engine, chosen.size
+    where = f"{format_gpus(size.gpus_milli)} x {size.hardware.model}" if size.gpus_milli else "the CPU"
+    if size.nodes > 1:
+        where += f" of each of {size.nodes} nodes"
     context = f", with a context of {size.context}" if size.context else ""
-    return [
-        f"{asked.name}: {facts.task} with {engine.name}{origin[source]} on {where}{context}",
-        *arithmetic_of(facts, engine, size),
-    ]
+    summary = f"{asked.name}: {asked.facts.task} with {title_of(engine, chosen.build)} on {where}{context}"
+    return [summary, *arithmetic_of(asked.facts, engine, size)]
 
 
 def notes_on(asked: Asked, chosen: Chosen, arguments: Sequence[str]) -> list[str]:
-    (engine, source, size), facts, notes = chosen, asked.facts, []
-    notes += notes_on_size(facts, engine, size, asked.wishes)
-    if source == "environment":
-        notes += [f"a node installs {engine.name} at its first use, which takes minutes and several GiB of disk"]
-    if facts.has_code and TRUST_OPTION not in arguments:
+    notes = [chosen.unused_gpus] if chosen.unused_gpus else []
+    notes += notes_on_size(asked.facts, chosen.engine, chosen.size, asked.wishes)
+    notes += chosen.support.notes
+    if chosen.build.source == "wheels":
+        notes += [f"a node installs {chosen.engine.name} at its first use, which takes minutes and several GiB of disk"]
+    if asked.facts.has_code and TRUST_OPTION not in arguments:
         notes += [f"the model's own code is not run; if the engine needs it, and you trust it, add -- {TRUST_OPTION}"]
     return notes

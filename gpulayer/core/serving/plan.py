@@ -8,11 +8,14 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from gpulayer.core.serving.choice import Asked, choose
+from gpulayer.core.serving.addressing import names_and_rest
+from gpulayer.core.serving.builds import Source, is_built_in
+from gpulayer.core.serving.choice import choose
 from gpulayer.core.serving.command import Part
 from gpulayer.core.serving.engines import Engine
-from gpulayer.core.serving.families import Family, support_of
+from gpulayer.core.serving.families import Family, with_family
 from gpulayer.core.serving.model_job import explanation_of, job_for, notes_on
+from gpulayer.core.serving.offers import Asked
 from gpulayer.core.serving.wishes import wishes_of
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import JobSpec
@@ -38,6 +41,8 @@ class ModelOrder(NamedTuple):
     families: Sequence[Family] = ()
     code: Sequence[str] = ()
     """Pinned references to the other repositories from which the model loads code."""
+    source: Source | None = None
+    """Where the engine must come from."""
 
 
 class ModelPlan(NamedTuple):
@@ -54,35 +59,59 @@ class ModelPlan(NamedTuple):
 
 def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
     """Raises InvalidRequest or Refused."""
-    model, adapters, engine, arguments, given, is_sized = order[:6]
-    if (base := model.facts.adapter_of) is not None:
-        hint = f"serve it with its base model: gpulayer serve {base or 'BASE'} --lora {model.name}"
-        raise InvalidRequest(f"{model.name} is a LoRA adapter", hint=hint)
-    for each in adapters:
-        if not each.facts.adapter_rank:
-            raise InvalidRequest(
-                f"lora: {each.name} has no adapter_config.json", hint="name an adapter in PEFT's format"
-            )
-    names = list(given.models) or [model.name]
-    for name in (*names, *(each.name for each in adapters)):
+    _require_model_and_adapters(order)
+    given, is_declared = order.given, order.engine is not None and not is_built_in(order.engine)
+    # A declared engine's options are unknown.
+    renamed, arguments = ([], list(order.arguments)) if is_declared else names_and_rest(order.arguments)
+    names = list(dict.fromkeys([*given.models, *renamed])) or [order.model.name]
+    for name in (*names, *(each.name for each in order.adapters)):
         if not _NAME.fullmatch(name):
             raise InvalidRequest(f"{name!r:.120} is unusable as a model's name", hint="choose one with --model")
-    needs = given.requirements
-    wishes = wishes_of(arguments, needs.gpus_milli if is_sized else None, engine)
+    facts = with_family(order.model.facts, order.families, name=order.model.name, is_declared=is_declared)
+    parts = [order.model._replace(facts=facts), *order.adapters]
+    asked = _asked(order, names[0], parts, arguments)
+    pinned = [each for each in nodes if given.node in (None, each.name)]
+    candidates = [each for each in pinned if not (each.closed or each.lost_at_utc)] or pinned
+    chosen = choose(asked, candidates)
+    return ModelPlan(
+        model=names[0],
+        engine=chosen.engine.name,
+        version=chosen.build.version,
+        task=facts.task,
+        job=job_for(parts, names, chosen, [*chosen.support.arguments, *arguments], candidates, order.code),
+        explanation=explanation_of(asked, chosen),
+        notes=notes_on(asked, chosen, arguments),
+    )
+
+
+def _require_model_and_adapters(order: ModelOrder) -> None:
+    if (base := order.model.facts.adapter_of) is not None:
+        hint = f"serve it with its base model: gpulayer serve {base or 'BASE'} --lora {order.model.name}"
+        raise InvalidRequest(f"{order.model.name} is a LoRA adapter", hint=hint)
+    for each in order.adapters:
+        if not each.facts.adapter_rank:
+            hint = "name an adapter in PEFT's format"
+            raise InvalidRequest(f"lora: {each.name} has no adapter_config.json", hint=hint)
+
+
+def _asked(order: ModelOrder, name: str, parts: Sequence[Part], arguments: Sequence[str]) -> Asked:
+    given, needs, facts = order.given, order.given.requirements, parts[0].facts
+    wishes = wishes_of(arguments, needs.gpus_milli if order.is_sized else None, order.engine)
     wishes = wishes._replace(nodes=1 if given.node or given.spread == "any" else given.nodes)
-    if model.facts.shape is None and wishes.gpus_milli is None:
-        text = f"cannot size {model.name}: its architecture {model.facts.architecture!r} is unknown"
+    if facts.shape is None and wishes.gpus_milli is None:
+        text = f"cannot size {order.model.name}: its architecture {facts.architecture!r} is unknown"
         text += ", or its configuration lacks a number such as the layers, the heads or the context length"
-        raise InvalidRequest(
-            text, hint="say what it needs with --gpus N, or use --gpus 0 for the CPU", code="unknown_architecture"
-        )
-    facts = replace(model.facts, weight_bytes=sum(each.facts.weight_bytes for each in (model, *adapters)))
-    needs = replace(needs, weights=(), accelerator=None if needs.accelerator == "cpu" else needs.accelerator)
-    asked = Asked(names[0], facts, engine, bool(adapters), wishes, needs, bool(given.image or given.setup))
-    nodes = [each for each in nodes if given.node in (None, each.name)]
-    nodes = [each for each in nodes if not (each.closed or each.lost_at_utc)] or nodes
-    chosen = choose(asked, nodes)
-    support = support_of(facts, chosen.engine.name, "", arguments, order.families)
-    job = job_for([model, *adapters], names, chosen, [*support.arguments, *arguments], nodes)
-    notes = [*notes_on(asked, chosen, arguments), *support.notes]
-    return ModelPlan(names[0], chosen.engine.name, "", facts.task, job, explanation_of(asked, chosen), notes)
+        hint = "say what it needs with --gpus N, or use --gpus 0 for the CPU"
+        raise InvalidRequest(text, hint=hint, code="unknown_architecture")
+    return Asked(
+        name=name,
+        facts=replace(facts, weight_bytes=sum(each.facts.weight_bytes for each in parts)),
+        engine=order.engine,
+        has_adapters=bool(order.adapters),
+        wishes=wishes,
+        needs=replace(needs, weights=(), accelerator=None if needs.accelerator == "cpu" else needs.accelerator),
+        brings_engine=bool(given.image or given.setup),
+        source=order.source,
+        arguments=arguments,
+        families=order.families,
+    )

@@ -28,6 +28,7 @@ from gpulayer.model.node import Capabilities
 from gpulayer.model.record import Load, MarkedNode, NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.replica import ReplicaStatus
 from gpulayer.model.scraping import valid_metrics_path
+from gpulayer.model.software import software_of_node
 from gpulayer.node.config import Config
 from gpulayer.node.node_context import NodeContext
 from gpulayer.runtime.accelerators.declared import declared_drivers
@@ -36,6 +37,7 @@ from gpulayer.runtime.accelerators.nvml import PciGpu
 from gpulayer.runtime.accelerators.survey import cards_of_other_vendors
 from gpulayer.runtime.host.detect import Host
 from gpulayer.runtime.host.load import DiskBudget, LoadMeter, disk_free_mib
+from gpulayer.runtime.host.software import detect_software
 from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.storage.data_dir import pin_level, pinned_level
 from gpulayer.runtime.ticks import Pace, next_tick
@@ -76,6 +78,7 @@ class OwnRecord:
         statuses: Callable[[], Mapping[AttemptId, ReplicaStatus]],
         reuse_keys: Callable[[], tuple[tuple[str, int], ...]],
         containers: Callable[[], Containers | None],
+        containers_pass_gpus: Callable[[], bool],
         weights: Callable[[], Iterable[str]],
         accounts: NodeAccounts,
         unenforced: tuple[tuple[str, str], ...],
@@ -91,6 +94,9 @@ class OwnRecord:
         self._statuses, self._context, self._on_published = statuses, context, on_published
         self._reuse_keys, self._containers, self._accounts = reuse_keys, containers, accounts
         self._unenforced, self._weights = unenforced, weights
+        self._containers_pass_gpus = containers_pass_gpus
+        self._job_env = {**os.environ, **dict(config.env)}
+        self._software = detect_software(self._job_env)
         self._load: Load | None = None
         self._gpu_load = GpuLoadMeter()
         self._room = DiskBudget(host.disk_free_mib)
@@ -152,6 +158,9 @@ class OwnRecord:
             accounts=self._accounts.state,
             unenforced=self._unenforced,
             weights=tuple(sorted(self._weights())),
+            software=software_of_node(
+                self._software, inventory.accelerators, containers_pass_gpus=self._containers_pass_gpus()
+            ),
         )
 
     def facts(self) -> NodeFacts:
@@ -212,6 +221,7 @@ class OwnRecord:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._measure_load)
             nursery.start_soon(self._measure_gpu_load)
+            nursery.start_soon(self._watch_software)
             nursery.start_soon(self._pin_supported_levels)
             seen, pace = -1, Pace(burst=PUBLISH_BURST, seconds_min=PUBLISH_SECONDS, seconds_max=BUSY_PUBLISH_SECONDS)
             while True:
@@ -250,6 +260,16 @@ class OwnRecord:
             await self.check_volumes()
             # Publish even without a known change. That costs no traffic, and bounds the delay of a missed one.
             self.publish()
+
+    async def _watch_software(self) -> None:
+        """Notice a package that was installed, so that `serve` succeeds when its user retries. No restart is needed."""
+        while True:
+            await next_tick(LOAD_SECONDS)
+            # A directory on the PATH may be on a hung file system.
+            found = await trio.to_thread.run_sync(detect_software, self._job_env, abandon_on_cancel=True)
+            if found != self._software:
+                self._software = found
+                self.publish()
 
     async def _measure_gpu_load(self) -> None:
         """Sample the GPUs of the replicas whose service balances on their utilization."""

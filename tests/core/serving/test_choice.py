@@ -6,11 +6,12 @@ import subprocess
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.serving.choice import Asked, choose
+from gpulayer.core.serving.choice import choose
 from gpulayer.core.serving.command import Part
 from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.serving.memory import GIB
 from gpulayer.core.serving.model_job import job_for, notes_on
+from gpulayer.core.serving.offers import Asked
 from gpulayer.core.serving.sizing import Wishes
 from gpulayer.core.serving.wishes import wishes_of
 from gpulayer.model.errors import Refused
@@ -62,9 +63,7 @@ def test_a_context_that_does_not_fit_is_cut_and_the_user_is_told():
     """Case M1."""
     assert "cut from 40960 to 17408" in notes_on(asked(), choose(asked(), [node(1, 24)]), ())[0]
     assert choose(asked(wishes=Wishes(context=40960)), [node(2, 24)]).size.gpus_milli == 2000
-    with pytest.raises(Refused) as raised:
-        choose(asked(wishes=Wishes(context=40960)), [node(1, 24)])
-    assert raised.value.hint == "it fits with --gpus 1 and a context of 17408"
+    assert choose(asked(wishes=Wishes(context=40960)), [node(1, 24)]).size.context == 40960
 
 
 def test_the_split_divides_the_heads_and_the_vocabulary():
@@ -78,10 +77,9 @@ def test_the_split_divides_the_heads_and_the_vocabulary():
         choose(asked(5, shape, Wishes(gpus_milli=5000)), [node(5, 24)])
 
 
-def test_a_share_that_is_smaller_than_the_weights_is_refused():
+def test_a_share_that_is_smaller_than_the_weights_is_the_users_choice():
     """Case M3."""
-    with pytest.raises(Refused, match=r"does not fit on 0\.1 x G80"):
-        choose(asked(wishes=Wishes(gpus_milli=100)), [node(1, 80)])
+    assert choose(asked(wishes=Wishes(gpus_milli=100)), [node(1, 80)]).size.gpus_milli == 100
 
 
 @pytest.mark.parametrize(
@@ -90,23 +88,23 @@ def test_a_share_that_is_smaller_than_the_weights_is_refused():
         ([node(1, 80, labels=INSTALLED, containers=Containers(engine="docker"))], {}, "vllm", "installed"),
         ([node(1, 80, labels=(("sglang", "installed"),))], {}, "sglang", "installed"),
         ([node(1, 80, kind="rocm", containers=Containers(engine="docker"))], {}, "vllm", "image"),
-        ([node(1, 80, containers=Containers(engine="docker", error="hangs"))], {}, "vllm", "environment"),
-        ([node(1, 80, containers=Containers(engine="podman"))], {}, "vllm", "environment"),
-        ([node(1, 8, labels=INSTALLED), node(1, 80)], {}, "vllm", "environment"),
-        ([node(0, 0, labels=INSTALLED)], {}, "transformers", "environment"),
-        ([node(0, 0)], {"task": "rerank"}, "sentence-transformers", "environment"),
+        ([node(1, 80, containers=Containers(engine="docker", error="hangs"))], {}, "vllm", "wheels"),
+        ([node(1, 80, containers=Containers(engine="podman"))], {}, "vllm", "image"),
+        ([node(1, 8, labels=INSTALLED), node(1, 80)], {}, "vllm", "wheels"),
+        ([node(0, 0, labels=INSTALLED)], {}, "transformers", "wheels"),
+        ([node(0, 0)], {"task": "rerank"}, "sentence-transformers", "wheels"),
         ([node(1, 80, labels=(("llama.cpp", "installed"),))], {"format": "gguf"}, "llama.cpp", "installed"),
     ],
 )
-def test_the_engine_is_installed_or_else_an_image_or_else_an_environment(nodes, model, engine, source):
+def test_the_engine_is_installed_or_else_an_image_or_else_its_wheels(nodes, model, engine, source):
     chosen = choose(asked(**model), nodes)
-    assert (chosen.engine.name, chosen.source) == (engine, source)
+    assert (chosen.engine.name, chosen.build.source) == (engine, source)
 
 
 def test_options_select_the_gpus_and_a_missing_engine_is_named():
     needs = Requirements(gpus_milli=1000, gpu_models=("G24",))
     assert choose(asked(needs=needs), [node(1, 80), node(1, 24)]).size.hardware.model == "G24"
-    with pytest.raises(Refused, match=r"no node can run llama\.cpp"):
+    with pytest.raises(Refused, match=r"llama\.cpp .* needs a container engine"):
         choose(asked(format="gguf"), [node(1, 80)])
 
 

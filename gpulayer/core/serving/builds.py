@@ -1,0 +1,136 @@
+"""The builds of each engine: where one comes from, and what it needs from a host. Pure.
+
+Each need is taken from the source that docs/engines.md names. needs.py compares them with what a node reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal, NamedTuple, TypeAlias, cast
+
+from gpulayer.core.serving import environments
+from gpulayer.core.serving.engines import BUILT_IN, INSTALLED, Engine
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.node import Capabilities
+from gpulayer.model.software import COMPILER, CONTAINER_GPUS, CUDA_COMPAT, GLIBC, PYTHON_HEADERS, UV, Software
+
+Source: TypeAlias = Literal["given", "installed", "image", "wheels"]
+"""`given`: the job's own options provide the engine."""
+SELECTABLE: tuple[Source, ...] = ("installed", "image", "wheels")
+
+
+class Build(NamedTuple):
+    """One way to get an engine for one kind of device."""
+
+    source: Source
+    kind: str
+    """`cuda`, `rocm` or `cpu`."""
+    version: str = ""
+    """The engine's. Empty if it is unknown."""
+    origin: str = ""
+    """The image, or the name of the env:// reference."""
+    cuda: str = ""
+    """The lowest CUDA version that the driver must serve."""
+    capability: str = ""
+    """The lowest compute capability."""
+    software: tuple[Software, ...] = ()
+    needs_report: bool = False
+    """It cannot be assumed to run on a node that reports no software, as none did before 0.4.0."""
+
+
+def _cuda_image(image: str, version: str, *, cuda: str, exempt_from: str, capability: str) -> tuple[Build, Build]:
+    """NVIDIA's base images refuse a driver below their own CUDA version, except on data-centre and workstation cards.
+
+    `exempt_from` is the lowest version for those cards.
+    """
+    anywhere = Build("image", "cuda", version, image, cuda, capability, (Software(CONTAINER_GPUS),))
+    software = (*anywhere.software, Software(CUDA_COMPAT))
+    return anywhere._replace(cuda=exempt_from, software=software, needs_report=True), anywhere
+
+
+# Triton compiles a C extension when it is first used.
+_TRITON = (Software(COMPILER), Software(PYTHON_HEADERS))
+_VLLM_WHEELS = (Software(UV), Software(GLIBC, "2.31"), *_TRITON)
+_SGLANG_WHEELS = (Software(UV), Software(GLIBC, "2.34"), *_TRITON)
+_LLAMA_CPP = "ghcr.io/ggml-org/llama.cpp:server"
+_ON_CPU = Build("wheels", "cpu", "", environments.TRANSFORMERS, software=(Software(UV), Software(GLIBC, "2.28")))
+_ON_NVIDIA = _ON_CPU._replace(kind="cuda", cuda="13.0", capability="7.5")
+
+# The newest version first, and then the source that starts soonest.
+_PUBLISHED: Mapping[str, tuple[Build, ...]] = {
+    "vllm": (
+        *_cuda_image("docker.io/vllm/vllm-openai:v0.36.0", "0.36.0", cuda="13.2", exempt_from="13.0", capability="7.5"),
+        Build("wheels", "cuda", "0.36.0", environments.VLLM, "13.0", "7.5", _VLLM_WHEELS),
+        # The last release with a CUDA 12 build.
+        *_cuda_image(
+            "docker.io/vllm/vllm-openai:v0.32.0-cu129", "0.32.0", cuda="12.9", exempt_from="12.2", capability="7.5"
+        ),
+        Build("wheels", "cuda", "0.32.0", environments.VLLM_CUDA_12, "12.0", "7.5", _VLLM_WHEELS, needs_report=True),
+        Build("image", "rocm", "0.36.0", "docker.io/vllm/vllm-openai-rocm:v0.36.0"),
+    ),
+    "sglang": (
+        Build("image", "cuda", "1.0.1", "docker.io/lmsysorg/sglang:v1.0.1", "13.0", "8.0", (Software(CONTAINER_GPUS),)),
+        Build("wheels", "cuda", "1.0.1", environments.SGLANG, "13.0", "8.0", _SGLANG_WHEELS),
+    ),
+    "llama.cpp": (
+        *_cuda_image(f"{_LLAMA_CPP}-cuda-b12407", "b12407", cuda="12.8", exempt_from="12.2", capability="5.0"),
+        Build("image", "rocm", "b12316", f"{_LLAMA_CPP}-rocm-b12316"),
+        Build("image", "cpu", "b12407", f"{_LLAMA_CPP}-b12407"),
+    ),
+    "transformers": (_ON_CPU._replace(version="5.27.1"), _ON_NVIDIA._replace(version="5.27.1")),
+    "sentence-transformers": (_ON_CPU._replace(version="6.3.0"), _ON_NVIDIA._replace(version="6.3.0")),
+}
+
+
+def is_built_in(engine: Engine) -> bool:
+    return BUILT_IN.get(engine.name) is engine
+
+
+def builds_of(engine: Engine, kind: str, has: Capabilities, *, is_given: bool = False) -> list[Build]:
+    """Return the builds for a kind of device on a node, in the order of preference, whether or not they run there."""
+    published = _PUBLISHED.get(engine.name, ()) if is_built_in(engine) else _declared(engine)
+    if is_given or not (engine.program or published):
+        return [Build("given", kind)]
+    installed = [_installed(engine, kind, has)] if dict(has.labels).get(engine.name) == INSTALLED else []
+    return [*installed, *(each for each in published if each.kind == kind)]
+
+
+def _declared(engine: Engine) -> list[Build]:
+    builds = [Build("image", kind, origin=image) for kind, image in engine.images.items()]
+    if engine.packages:
+        kinds = ("cuda", "cpu") if "cpu" in engine.accelerators else ("cuda",)
+        builds += [Build("wheels", kind, origin=engine.packages, software=(Software(UV),)) for kind in kinds]
+    return [_with_declared_needs(each, engine) if each.kind == "cuda" else each for each in builds]
+
+
+def _with_declared_needs(build: Build, engine: Engine) -> Build:
+    in_container = (Software(CONTAINER_GPUS),) if build.source == "image" else ()
+    return build._replace(
+        cuda=engine.cuda, capability=engine.compute_capability, software=(*build.software, *in_container)
+    )
+
+
+def _installed(engine: Engine, kind: str, has: Capabilities) -> Build:
+    """A node reports the version of an installed Python engine, and the CUDA version of the PyTorch beside it."""
+    reported = dict(has.software or ())
+    build = Build("installed", kind, reported.get(engine.name, ""))
+    major = reported.get(f"{engine.name}-cuda", "").partition(".")[0]
+    if kind != "cuda" or not major.isdecimal():
+        return build
+    # A driver runs every build of its major version. CUDA 13 has dropped the cards before Turing.
+    capability = "7.5" if int(major) >= 13 else "7.0"
+    return build._replace(cuda=f"{major}.0", capability=capability, software=(Software(COMPILER),))
+
+
+def parse_engine(text: str) -> tuple[Engine, Source | None]:
+    """Parse NAME or NAME:SOURCE. Raises InvalidRequest."""
+    name, colon, source = text.partition(":")
+    if name not in BUILT_IN:
+        hint = f"use one of {', '.join(BUILT_IN)}, or a .toml file that declares it"
+        raise InvalidRequest(f"engine: {name!r:.80} is unknown", hint=hint, field="engine")
+    engine = BUILT_IN[name]
+    sources = {each.source for each in _PUBLISHED.get(name, ())} | ({"installed"} if engine.program else set())
+    if colon and source not in sources:
+        hint = "use " + " or ".join(f"{name}:{each}" for each in SELECTABLE if each in sources)
+        raise InvalidRequest(f"engine: {name} has no source {source!r:.80}", hint=hint, field="engine")
+    return engine, cast(Source, source) if colon else None

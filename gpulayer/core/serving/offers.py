@@ -1,0 +1,102 @@
+"""List every way in which the nodes could run a model: each kind of device, with each build of each engine. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from functools import cache
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from gpulayer.core.placement.fit import Choice, fit, gpus_of, left_of
+from gpulayer.core.serving.builds import Build, Source, builds_of
+from gpulayer.core.serving.engines import Engine
+from gpulayer.core.serving.families import Family, Support, support_of
+from gpulayer.core.serving.needs import Needs, Obstacle, needs_on, obstacles_on
+from gpulayer.core.serving.sizing import Hardware, Wishes
+from gpulayer.model.job import Requirements
+from gpulayer.model.model_facts import ModelFacts
+from gpulayer.model.node import Accelerator, Node
+from gpulayer.model.units import MILLI
+
+
+class Asked(NamedTuple):
+    name: str
+    facts: ModelFacts
+    engine: Engine | None
+    has_adapters: bool
+    wishes: Wishes
+    needs: Requirements
+    """From the user's options. They restrict the nodes and the GPUs."""
+    brings_engine: bool
+    """The options have an image or a setup command."""
+    source: Source | None = None
+    """The user's choice."""
+    arguments: Sequence[str] = ()
+    """The user's arguments for the engine."""
+    families: Sequence[Family] = ()
+    """The user's additions to the table of families."""
+
+
+class Offer(NamedTuple):
+    node: str
+    hardware: Hardware
+    engine: Engine
+    build: Build
+    place: int
+    """Of the build among those of its engine. Lower is preferred."""
+    support: Support
+    needs: Needs
+    obstacles: list[Obstacle]
+    """Empty if the build runs there."""
+
+
+def offers_for(asked: Asked, engines: Sequence[Engine], nodes: Sequence[Node]) -> list[Offer]:
+    @cache
+    def support_in(engine: str, version: str) -> Support:
+        return support_of(asked.facts, engine, version, asked.arguments, asked.families)
+
+    offers = []
+    for node in nodes:
+        has = node.capabilities
+        for hardware, device in hardware_of(node, asked):
+            # An engine that the user names also runs where it would not be chosen.
+            for engine in (each for each in engines if asked.engine or hardware.kind in each.accelerators):
+                builds = builds_of(engine, hardware.kind, has, is_given=asked.brings_engine)
+                published = [each for each in builds if each.source != "installed"]
+                for build in (each for each in builds if asked.source in (None, each.source)):
+                    support = support_in(engine.name, build.version)
+                    place = published.index(build) if build in published else -1
+                    if asked.source == "installed":  # its owner knows more about it than the node could detect
+                        build = Build("installed", build.kind, build.version)
+                    obstacles = obstacles_on(build, support, has, device) + _account_obstacles(asked, build, node)
+                    needs = needs_on(build, support, has, device)
+                    offers.append(Offer(node.name, hardware, engine, build, place, support, needs, obstacles))
+    return offers
+
+
+def hardware_of(node: Node, asked: Asked) -> Iterator[tuple[Hardware, Accelerator | None]]:
+    """Yield what the node offers a job with the user's requirements, whoever is using it now, with one such device."""
+    needs, has = asked.needs, node.capabilities
+    devices = [replace(each, foreign="", foreign_milli=0) for each in gpus_of(node) if not each.unhealthy]
+    counts = Counter((each.kind, each.model, each.memory_mib) for each in devices)
+    for key, device in {(each.kind, each.model, each.memory_mib): each for each in devices}.items():
+        alone = replace(node, capabilities=replace(has, accelerators=(device,)), blocks=())
+        if asked.wishes.gpus_milli != 0 and _fits(replace(needs, gpus_milli=MILLI), alone):
+            count = 1 if device.is_instance else counts[key]
+            yield Hardware(*key, count, has.memory_mib, device.compute_capability), device
+    selects_gpus = needs.gpu_models or needs.gpu_memory_mib or needs.vendor or needs.versions or needs.accelerator
+    if not asked.wishes.gpus_milli and not selects_gpus and _fits(replace(needs, gpus_milli=0), node):
+        yield Hardware("cpu", "host memory", has.memory_mib, 1), None
+
+
+def _account_obstacles(asked: Asked, build: Build, node: Node) -> list[Obstacle]:
+    has = node.capabilities
+    if build.source != "image" or asked.needs.user is None or has.accounts is None or not has.accounts.image_error:
+        return []
+    return [Obstacle(f"needs containers for the role user: {has.accounts.image_error}")]
+
+
+def _fits(needs: Requirements, node: Node) -> bool:
+    return isinstance(fit(needs, node, left_of(node)), Choice)

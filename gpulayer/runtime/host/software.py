@@ -1,0 +1,64 @@
+"""Detect the software that a node reports (model/software.py). It only reads files, and blocks briefly."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from gpulayer.core.serving.engines import BUILT_IN
+from gpulayer.model.software import COMPILER, GLIBC, PYTHON_HEADERS, UV
+from gpulayer.runtime.host.pythons import VERSIONS, choose_python
+from gpulayer.shim import tree
+
+_VERSION = r"[0-9]{1,9}(?:\.[0-9]{1,9}){0,3}"
+
+
+def detect_software(env: Mapping[str, str]) -> dict[str, str]:
+    """Return each name with its version, or "". `env` is the daemon's environment, with the node's [env] table."""
+    path, found = env.get("PATH", os.defpath), {}
+    with suppress(ValueError, OSError):  # another C library
+        if version := re.search(_VERSION, os.confstr("CS_GNU_LIBC_VERSION") or ""):
+            found[GLIBC] = version[0]
+    if _has_compiler(env.get("CC", ""), path):
+        found[COMPILER] = ""
+    if find_uv(env):
+        found[UV] = ""
+    if (python := choose_python()) is None:
+        found[PYTHON_HEADERS] = VERSIONS[0]  # the one that uv downloads has them
+    elif python.has_headers:
+        found[PYTHON_HEADERS] = python.version
+    return found | dict(_engine_versions(path))
+
+
+def find_uv(env: Mapping[str, str]) -> str | None:
+    return shutil.which("uv", path=os.pathsep.join((os.path.dirname(sys.executable), env.get("PATH", os.defpath))))
+
+
+def _has_compiler(configured: str, path: str) -> bool:
+    """Look for a compiler as Triton does."""
+    names = [configured] if configured else ["gcc", "clang"]
+    program = next(filter(None, (shutil.which(each, path=path) for each in names)), None)
+    if program is None:
+        return False
+    # Debian's gcc only recommends the C library's headers. A compiler in another place brings its own.
+    return not os.path.realpath(program).startswith("/usr/bin/") or os.path.exists("/usr/include/stdlib.h")
+
+
+def _engine_versions(path: str) -> Iterator[tuple[str, str]]:
+    """Yield the version of each installed Python engine, and as NAME-cuda the CUDA version of its PyTorch."""
+    for name, engine in BUILT_IN.items():
+        if not (program := engine.program and shutil.which(engine.program, path=path)):
+            continue
+        prefix = Path(os.path.realpath(program)).parent.parent
+        with suppress(OSError):
+            for record in sorted(prefix.glob(f"lib*/python3*/*-packages/{name}-[0-9]*.dist-info"))[-1:]:
+                if version := re.match(_VERSION, record.name.removeprefix(f"{name}-")):
+                    yield name, version[0]
+                of_torch = os.fsdecode(tree.read(str(record.parent / "torch/version.py")))
+                if cuda := re.search(rf"^cuda\b.*= *['\"]({_VERSION})['\"]", of_torch, re.MULTILINE):
+                    yield f"{name}-cuda", cuda[1]
