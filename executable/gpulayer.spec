@@ -1,13 +1,13 @@
 # What PyInstaller bundles. pack.py runs it.
 import os
 
-from PyInstaller.utils.hooks import collect_submodules
+from PyInstaller.utils.hooks import collect_data_files, collect_submodules
 
 import gpulayer
 
 # gpulayer starts or reads these files by their path.
 SCRIPTS = ["shim/__main__.py", "runtime/accelerators/nvml_child.py", "probes/gpu.py", "probes/network.py"]
-SCRIPTS += ["runtime/weights/embedding_server.py", "runners/slurm.py"]
+SCRIPTS += ["runtime/weights/embedding_server.py", "runtime/weights/speech_server.py", "runners/slurm.py"]
 # Their modules are imported by name at run time.
 DYNAMIC = ["gpulayer", "anyio._backends", "cyclopts"]
 # Only the demo's service imports this.
@@ -20,7 +20,8 @@ EXCLUDED = ["readline", "tkinter", "curses", "pydoc", "unittest", "setuptools", 
 found = Analysis(
     [f"{SPECPATH}/entry.py"],
     datas=[(f"{gpulayer.__path__[0]}/{script}", f"gpulayer/{os.path.dirname(script)}") for script in SCRIPTS]
-    + [(f"{gpulayer.__path__[0]}/ui", "gpulayer/ui")],
+    + [(f"{gpulayer.__path__[0]}/{folder}", f"gpulayer/{folder}") for folder in ("ui", "runtime/weights/locks")]
+    + collect_data_files("gpulayer", includes=["core/**/*.toml", "core/**/*.jinja"]),
     hiddenimports=[module for package in DYNAMIC for module in collect_submodules(package)] + EXTRA,
     excludes=EXCLUDED,
 )

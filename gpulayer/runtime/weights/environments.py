@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import os
-import re
-import shutil
 import subprocess
-import sys
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from importlib.resources import files
+from importlib.resources.abc import Traversable
 from pathlib import Path
 
+import structlog
 import trio
 
+from gpulayer.core.serving.environments import ENVIRONMENTS, Environment, packages_of
 from gpulayer.model.errors import Refused
+from gpulayer.runtime.host.pythons import PRIVATE_PYTHON_HINT, VERSIONS, choose_python
+from gpulayer.runtime.host.software import find_uv
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.shim.tree import printable
 
+log = structlog.get_logger()
+
+# Each environment gets these scripts.
+_SERVERS = ("embedding_server.py", "speech_server.py")
 # Room for vLLM with PyTorch and CUDA's libraries, before their real size is known.
 EXPECTED_BYTES = 12 * 2**30
 INSTALL_SECONDS_MAX = 3600.0
@@ -24,56 +31,79 @@ INSTALL_SECONDS_MAX = 3600.0
 _PIP_SETTINGS = {"PIP_INDEX_URL": "UV_DEFAULT_INDEX", "PIP_FIND_LINKS": "UV_FIND_LINKS"}
 
 
-async def install(packages: str, directory: Path, env: Mapping[str, str]) -> None:
-    """Raises Refused or OSError. `packages` is the name of an env:// reference."""
+async def install(name: str, directory: Path, env: Mapping[str, str]) -> None:
+    """Raises Refused or OSError. `name` is that of an env:// reference."""
     await trio.to_thread.run_sync(remove_tree, directory)
-    wanted = re.split(r",(?![^[]*\])", packages)
+    if (program := find_uv(env)) is None:
+        hint = "install uv on the node, or the engine itself, or podman or Docker"
+        raise Refused("the node has no uv with which to install it", hint=hint, code="install_failed")
     # The cache is on the same disk, so that files are linked instead of copied, and it is removed afterwards.
     cache = directory.with_suffix(".cache")
     of_pip = {ours: env[its] for its, ours in _PIP_SETTINGS.items() if env.get(its)}
-    settings = {
-        **of_pip,
-        **env,
-        "UV_CACHE_DIR": str(cache),
-        "UV_PYTHON_INSTALL_DIR": f"{directory}/python",
-        "NO_COLOR": "1",
-    }
-    create = ("venv", "--allow-existing", "--no-project", "--python", _python(), str(directory))
-    options = ("--python", f"{directory}/bin/python", "--only-binary", ":all:", "--compile-bytecode")
+    own = {"UV_CACHE_DIR": str(cache), "UV_PYTHON_INSTALL_DIR": f"{directory}/python", "NO_COLOR": "1"}
+    uv = partial(_run_uv, program, {**of_pip, **env, **own})
+    environment = ENVIRONMENTS.get(name, Environment())
     try:
-        for arguments in (create, ("pip", "install", *options, "--", *wanted)):
-            problem = f"it took more than {INSTALL_SECONDS_MAX:g}s"
-            with trio.move_on_after(INSTALL_SECONDS_MAX):
-                done = await trio.run_process(
-                    ["sh", "-c", 'umask 022; exec "$@"', "sh", _uv(env), "--quiet", *arguments],
-                    env=settings,
-                    cwd="/",
-                    capture_stdout=True,
-                    stderr=subprocess.STDOUT,
-                    check=False,
-                )
-                if not done.returncode:
-                    continue
-                problem = printable(" ".join(done.stdout[:2000].decode(errors="replace").split())[:400])
-            hint = "check that the node reaches a package index (UV_DEFAULT_INDEX under [env]), or install the engine"
-            raise Refused(f"uv cannot install it: {problem}", hint=hint, code="install_failed")
+        await _create(uv, directory)
+        await uv("pip", "install", *await _options(environment, directory, env), "--", *packages_of(name))
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(remove_tree, cache)
-    server = files(__package__) / "embedding_server.py"
-    await trio.Path(directory / server.name).write_bytes(await trio.to_thread.run_sync(server.read_bytes))
-    await trio.Path(directory / server.name).chmod(0o644)
+    for server in _SERVERS:
+        await _copy(files(__package__) / server, directory / server)
     await trio.to_thread.run_sync(os.sync)
 
 
-def _python() -> str:
-    # The single executable's interpreter cannot have an environment. uv then finds one, or downloads it.
-    return "3.12" if getattr(sys, "frozen", False) else os.path.realpath(sys.executable)
+async def _create(uv: Callable[..., Awaitable[None]], directory: Path) -> None:
+    """Create an empty environment whose interpreter every job of this node may run."""
+    create = ("venv", "--allow-existing", "--no-project", str(directory), "--python")
+    python = await trio.to_thread.run_sync(choose_python)
+    if python is not None and (python.is_public or os.geteuid()):
+        await uv(*create, python.path)
+        return
+    try:
+        # uv downloads this interpreter into the environment.
+        await uv(*create, VERSIONS[0], "--managed-python")
+    except Refused as error:
+        if python is None:
+            raise
+        log.warning("weights.private_python", python=python.path, reason=error.message, hint=PRIVATE_PYTHON_HINT)
+        await uv(*create, python.path)
 
 
-def _uv(env: Mapping[str, str]) -> str:
-    beside = os.pathsep.join((os.path.dirname(sys.executable), env.get("PATH", os.defpath)))
-    if (found := shutil.which("uv", path=beside)) is None:
-        hint = "install uv on the node, or the engine itself, or podman or Docker"
-        raise Refused("the node has no uv with which to install it", hint=hint, code="install_failed")
-    return found
+async def _options(environment: Environment, directory: Path, env: Mapping[str, str]) -> list[str]:
+    options = ["--python", f"{directory}/bin/python", "--only-binary", ":all:", "--compile-bytecode"]
+    # A PyTorch for another CUDA version has other dependencies than the locked one.
+    if environment.lock and env.get("UV_TORCH_BACKEND", "cpu") == "cpu":
+        # As constraints, the versions leave the choice of PyTorch's variant to the node, which may need no CUDA.
+        await _copy(files(__package__) / "locks" / environment.lock, directory / "constraints.txt")
+        # uv splits this option's value at spaces.
+        options += ["--constraints", (directory / "constraints.txt").absolute().as_uri()]
+    if environment.torch_backend:
+        options += ["--torch-backend", environment.torch_backend]
+    if environment.own_index:
+        options += ["--index", environment.own_index]
+    return options
+
+
+async def _copy(source: Traversable, target: Path) -> None:
+    await trio.Path(target).write_bytes(await trio.to_thread.run_sync(source.read_bytes))
+    await trio.Path(target).chmod(0o644)
+
+
+async def _run_uv(program: str, env: Mapping[str, str], *arguments: str) -> None:
+    problem = f"it took more than {INSTALL_SECONDS_MAX:g}s"
+    with trio.move_on_after(INSTALL_SECONDS_MAX):
+        done = await trio.run_process(
+            ["sh", "-c", 'umask 022; exec "$@"', "sh", program, "--quiet", *arguments],
+            env=env,
+            cwd="/",
+            capture_stdout=True,
+            stderr=subprocess.STDOUT,
+            check=False,
+        )
+        if not done.returncode:
+            return
+        problem = printable(" ".join(done.stdout[:2000].decode(errors="replace").split())[:400])
+    hint = "check that the node reaches a package index (UV_DEFAULT_INDEX under [env]), or install the engine"
+    raise Refused(f"uv cannot install it: {problem}", hint=hint, code="install_failed")
