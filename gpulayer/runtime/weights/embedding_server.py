@@ -8,6 +8,7 @@ import base64
 import json
 import socket
 import threading
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
 from typing import Any
@@ -27,13 +28,67 @@ def _texts(request: dict[str, Any], key: str) -> list[str]:
     return texts
 
 
-def _embed(model: Any, request: dict[str, Any]) -> dict[str, Any]:
-    texts, is_packed = _texts(request, "input"), request.get("encoding_format") == "base64"
-    vectors = model.encode(texts, show_progress_bar=False).astype("<f4")
-    encoded = [base64.b64encode(each.tobytes()).decode() if is_packed else each.tolist() for each in vectors]
-    tokens = sum(map(len, model.tokenizer(texts, truncation=True)["input_ids"]))
+def _is_tokens(value: object) -> bool:
+    return isinstance(value, list) and bool(value) and all(type(each) is int for each in value)
+
+
+def _text_of(tokenizer: Any, tokens: list[int]) -> str:
+    """Return the text that has these tokens. Those of another tokenizer would get an embedding without any meaning."""
+    if all(0 <= each < len(tokenizer) for each in tokens):
+        text = str(tokenizer.decode(tokens, skip_special_tokens=True))
+        if tokenizer(text)["input_ids"] == tokens:
+            return text
+    raise ValueError(
+        "input has tokens that this model's tokenizer does not produce; send text instead "
+        "(in LangChain, set check_embedding_ctx_length=False)"
+    )
+
+
+def _inputs(model: Any, request: dict[str, Any]) -> list[str]:
+    given = [request["input"]] if _is_tokens(request.get("input")) else request.get("input")
+    if isinstance(given, list) and len(given) <= TEXTS_MAX:
+        given = [_text_of(model.tokenizer, each) if _is_tokens(each) else each for each in given]
+    return _texts({"input": given}, "input")
+
+
+def _shortened(vectors: Any, dimensions: object, *, is_matryoshka: bool) -> Any:
+    """Cut the vectors to the requested length, and normalize them again, as OpenAI does."""
+    full = vectors.shape[1]
+    if dimensions is None or dimensions == full:
+        return vectors
+    if not is_matryoshka:
+        raise ValueError(
+            f"this model has {full} dimensions, and does not declare that fewer work; remove dimensions, "
+            "or serve it with -- --matryoshka if it was trained for that"
+        )
+    if type(dimensions) is not int or not 0 < dimensions < full:
+        raise ValueError(f"dimensions must be a whole number from 1 to {full}")
+    cut = vectors[:, :dimensions]
+    return cut / ((cut**2).sum(axis=1, keepdims=True) ** 0.5).clip(min=1e-12)
+
+
+def _embed(model: Any, request: dict[str, Any], *, is_matryoshka: bool) -> dict[str, Any]:
+    if (encoding := request.get("encoding_format") or "float") not in ("float", "base64"):
+        raise ValueError("encoding_format must be float or base64")
+    texts = _inputs(model, request)
+    lengths = [len(each) for each in model.tokenizer(texts, verbose=False)["input_ids"]]
+    if (longest := max(lengths)) > model.max_seq_length:
+        index, limit = lengths.index(longest), model.max_seq_length
+        raise ValueError(f"this model's maximum context length is {limit} tokens, but input {index} has {longest}")
+    vectors = model.encode(texts, show_progress_bar=False)
+    vectors = _shortened(vectors, request.get("dimensions"), is_matryoshka=is_matryoshka).astype("<f4")
+    encoded = [base64.b64encode(each.tobytes()).decode() if encoding == "base64" else each.tolist() for each in vectors]
     data = [{"object": "embedding", "index": index, "embedding": each} for index, each in enumerate(encoded)]
-    return {"object": "list", "data": data, "usage": {"prompt_tokens": tokens, "total_tokens": tokens}}
+    return {"object": "list", "data": data, "usage": {"prompt_tokens": sum(lengths), "total_tokens": sum(lengths)}}
+
+
+def _use_all_positions(model: Any) -> None:
+    """Raise the length at which sentence-transformers would cut an input to the context that the model has."""
+    network = model.transformers_model
+    if positions := getattr(getattr(network, "config", None), "max_position_embeddings", 0):
+        # RoBERTa and its relatives number the positions from after their padding index.
+        padding = getattr(getattr(network, "embeddings", None), "padding_idx", None)
+        model.max_seq_length = max(model.max_seq_length, positions - (0 if padding is None else padding + 1))
 
 
 def _rerank(model: Any, request: dict[str, Any]) -> dict[str, Any]:
@@ -47,12 +102,17 @@ def main() -> None:
     parser.add_argument("directory")
     for option in ("--host", "--port", "--name"):
         parser.add_argument(option, required=True)
-    for option in ("--rerank", "--trust-remote-code"):
+    for option in ("--rerank", "--matryoshka", "--trust-remote-code"):
         parser.add_argument(option, action="store_true")
     given, library, lock = parser.parse_args(), import_module("sentence_transformers"), threading.Lock()
     load = library.CrossEncoder if given.rerank else library.SentenceTransformer
     model = load(given.directory, trust_remote_code=given.trust_remote_code)
-    route, compute = ("/v1/rerank", _rerank) if given.rerank else ("/v1/embeddings", _embed)
+    route, compute = "/v1/rerank", partial(_rerank, model)
+    if not given.rerank:
+        _use_all_positions(model)
+        config = getattr(model.transformers_model, "config", None)
+        is_declared = any(getattr(config, key, None) for key in ("is_matryoshka", "matryoshka_dimensions"))
+        route, compute = "/v1/embeddings", partial(_embed, model, is_matryoshka=given.matryoshka or is_declared)
 
     class Handler(BaseHTTPRequestHandler):
         timeout = 60
@@ -69,7 +129,7 @@ def main() -> None:
                 if self.path != route:
                     raise ValueError(f"{given.name} serves only {route}")
                 with lock:
-                    response = compute(model, request)
+                    response = compute(request)
             except (ValueError, TypeError) as error:
                 self._respond(400, {"error": {"message": str(error), "type": "invalid_request_error"}})
             else:
