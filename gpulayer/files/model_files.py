@@ -9,25 +9,23 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from gpulayer.files import model_traits
+from gpulayer.files.gguf_choice import PART, choose_model, choose_projector, gguf_files, is_projector
 from gpulayer.files.gguf_header import HEADER_BYTES_MAX, read_metadata
 from gpulayer.files.model_shapes import shape_of_config, shape_of_gguf
+from gpulayer.files.text import decode_text
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.model_facts import Format, ModelFacts, Task
+from gpulayer.model.model_facts import CODE_REPOSITORIES_MAX, TEMPLATE_CHARS_MAX, Format, ModelFacts
 
 Read = Callable[[str, int, int], bytes]
 
-_PART = re.compile(r"-\d{5}-of-(\d{5})")
-_QUANTIZATION = re.compile(
-    r"(?:^|[-_./])((?:UD-)?(?:I?Q\d|TQ\d|MXFP4|B?F16|F32)(?:_[A-Z0-9]+)*)(?=[-./])", re.IGNORECASE
-)
-_USUAL_QUANTIZATIONS = ("Q4_K_M", "Q4_K_S", "Q4_0", "MXFP4", "Q5_K_M", "Q8_0", "F16", "BF16")
 # Configurations, tokenizers and chat templates.
 _SMALL = (".json", ".txt", ".model", ".jinja", ".tiktoken")
 _WEIGHTS: Mapping[Format, tuple[str, str]] = {
     "safetensors": ("model", ".safetensors"),
     "pytorch": ("pytorch_model", ".bin"),
 }
-_GGUF_POOLING_OF_RERANKERS = 4
+_MISTRAL_TOKENIZER = re.compile(r"tekken\.json|tokenizer\.model\.v\w+")
 _LFS_POINTER = b"version https://git-lfs"
 _LFS_POINTER_BYTES_MAX = 1024
 
@@ -38,11 +36,15 @@ def describe(sizes: Mapping[str, int], read: Read, quantization: str = "", *, is
     `is_filtered` means that there are further files, which a pattern such as *.json might match.
     """
     files = _Files(sizes, read, is_filtered)
-    # macOS writes a file ._NAME beside each file on other systems' disks.
-    ggufs = [path for path in sizes if path.lower().endswith(".gguf") and not re.search(r"(?i)mmproj|(^|/)\._", path)]
-    if quantization or (ggufs and not files.weights()[1]):
-        return files.gguf(ggufs, quantization)
-    return files.adapter() if "adapter_config.json" in sizes and "config.json" not in sizes else files.checkpoint()
+    has_gguf = not all(map(is_projector, gguf_files(sizes)))
+    if quantization or (has_gguf and not files.weights()[1]):
+        return files.gguf(quantization)
+    if "adapter_config.json" in sizes and "config.json" not in sizes:
+        return files.adapter()
+    if "model_index.json" in sizes:
+        hint = "run your own server for it with gpulayer submit --weights"
+        raise InvalidRequest("it is a diffusion pipeline, which no built-in engine serves", hint=hint)
+    return files.mistral_checkpoint() if files.needs_mistral_format() else files.checkpoint()
 
 
 def _malformed(path: str, problem: object) -> InvalidRequest:
@@ -54,8 +56,16 @@ def _incomplete(problem: str) -> InvalidRequest:
 
 
 def _require_all_parts(paths: Sequence[str]) -> None:
-    if (part := _PART.search(paths[0])) and len(paths) < int(part[1]):
+    if (part := PART.search(paths[0])) and len(paths) < int(part[1]):
         raise _incomplete(f"{paths[0]!r:.200} is one of {int(part[1])} parts, of which it has {len(paths)}")
+
+
+def _shortened(template: str) -> str:
+    """Keep the start, which describes the tools, and the end, which opens the reply."""
+    half = TEMPLATE_CHARS_MAX // 2
+    # JSON can hold half of a surrogate pair, and our messages cannot.
+    text = template.encode(errors="replace").decode()
+    return text if len(text) <= TEMPLATE_CHARS_MAX else text[:half] + text[-half:]
 
 
 class _Files:
@@ -63,46 +73,39 @@ class _Files:
         self._sizes, self._read, self._is_filtered = sizes, read, is_filtered
         self._indexes: dict[str, set[str]] = {}
 
-    def gguf(self, paths: list[str], wanted: str) -> ModelFacts:
-        parts: dict[str, list[str]] = {}
-        for path in sorted(paths):
-            parts.setdefault(_PART.sub("", path), []).append(path)
-        named = {(_QUANTIZATION.findall(each) or [each])[-1].upper(): each for each in reversed(parts)}
-        usual = (each for each in (*_USUAL_QUANTIZATIONS, *(named if len(named) == 1 else ())) if each in named)
-        chosen = wanted.upper() or next(usual, "")
-        if (stem := named.get(chosen) or (wanted if wanted in parts else None)) is None:
-            hint = (
-                f"name one after a colon: {', '.join(sorted(named)):.400}"
-                if named
-                else "remove the colon and what follows"
-            )
-            raise InvalidRequest(f"it has no GGUF file for {wanted or 'a usual quantization':.80}", hint=hint)
-        _require_all_parts(parts[stem])
-        self._refuse_pointers(parts[stem])
-        main = parts[stem][0]
-        try:
-            metadata = read_metadata(partial(self._read, main), self._sizes[main])
-        except ValueError as error:
-            raise _malformed(main, f"its header is unusable: {error}") from None
-        architecture = str(metadata.get("general.architecture", ""))[:100]
-        pooling = metadata.get(f"{architecture}.pooling_type")
-        is_ranker = pooling == _GGUF_POOLING_OF_RERANKERS or f"{architecture}.classifier.output_labels" in metadata
-        is_encoder = bool(pooling) or metadata.get(f"{architecture}.attention.causal") is False
+    def gguf(self, wanted: str) -> ModelFacts:
+        parts, quantization = choose_model(self._sizes, wanted)
+        _require_all_parts(parts)
+        self._refuse_pointers(parts)
+        metadata = self._metadata(parts[0])
+        task, traits = model_traits.gguf_task(metadata, parts[0])
+        projector = choose_projector(self._sizes, parts[0]) if task == "chat" else ""
+        selected = [*parts, projector] if projector else parts
         return ModelFacts(
             format="gguf",
-            task="rerank"
-            if is_ranker or (is_encoder and "rerank" in main.lower())
-            else "embedding"
-            if is_encoder
-            else "chat",
-            architecture=architecture,
+            task=task,
+            architecture=str(metadata.get("general.architecture", ""))[:100],
+            traits=traits,
             shape=shape_of_gguf(metadata),
-            quantization=chosen if len(chosen) < 20 else "",
-            weight_bytes=sum(self._sizes[each] for each in parts[stem]),
-            patterns=self._patterns(parts[stem]),
-            main_file=main,
+            quantization=quantization[:40],
+            weight_bytes=sum(self._sizes[each] for each in selected),
+            patterns=self._patterns(selected),
+            main_file=parts[0],
+            projector_file=projector,
+            has_vision=bool(projector) and self._encodes_images(projector),
             adapter_of="" if metadata.get("general.type") == "adapter" else None,
         )
+
+    def _metadata(self, path: str) -> dict[str, Any]:
+        try:
+            return read_metadata(partial(self._read, path), self._sizes[path])
+        except ValueError as error:
+            raise _malformed(path, f"its header is unusable: {error}") from None
+
+    def _encodes_images(self, projector: str) -> bool:
+        self._refuse_pointers([projector])
+        metadata = self._metadata(projector)
+        return bool(metadata.get("clip.has_vision_encoder", not metadata.get("clip.has_audio_encoder")))
 
     def adapter(self) -> ModelFacts:
         config, (format, weights) = self._document("adapter_config.json"), self.weights("adapter_model")
@@ -124,33 +127,91 @@ class _Files:
         if not config or not weights:
             hint = "name a model with config.json and weights, or a GGUF file; for other files, use submit --weights"
             raise InvalidRequest(f"it has no {'weights' if config else 'config.json'}", hint=hint)
+        self._check_weights(format, weights)
+        tokenizer = self._document("tokenizer_config.json")
+        documents = model_traits.Documents(
+            paths=self._sizes.keys(),
+            config=config,
+            tokenizer=tokenizer,
+            modules=self._document("modules.json", list),
+            encoder=self._document("config_sentence_transformers.json"),
+            template=self._template() or model_traits.template_of(tokenizer),
+        )
+        if len(repositories := model_traits.code_repositories(documents)) > CODE_REPOSITORIES_MAX:
+            problem = f"it loads code from {len(repositories)} other repositories; the limit is {CODE_REPOSITORIES_MAX}"
+            raise InvalidRequest(problem, hint="copy the code into the model's directory, and change its auto_map")
+        quantization, number_format = model_traits.quantization_of(config, self._document("hf_quant_config.json"))
+        return ModelFacts(
+            format=format,
+            task=model_traits.task_of(documents),
+            architecture=documents.architecture,
+            model_type=documents.model_type,
+            traits=model_traits.traits_of(documents),
+            template=_shortened(documents.template),
+            shape=shape_of_config(config),
+            quantization=quantization,
+            number_format=number_format,
+            weight_bytes=sum(self._sizes[each] for each in weights),
+            patterns=self._patterns([*self._small_files(), *self._nested_files(documents.modules, format), *weights]),
+            has_vision=model_traits.has_vision(config),
+            has_code=any(model_traits.own_classes(documents)),
+            code_repositories=repositories,
+        )
+
+    def needs_mistral_format(self) -> bool:
+        """Mistral publishes its own format beside that of transformers, which often has no tokenizer."""
+        paths = self._sizes.keys()
+        has_own_weights = bool(self.weights("consolidated")[1])
+        if not ("params.json" in paths and has_own_weights and any(map(_MISTRAL_TOKENIZER.fullmatch, paths))):
+            return False
+        has_usual_weights = bool(self.weights("model")[1])
+        return not (has_usual_weights and {"config.json", "tokenizer.json"} <= paths)
+
+    def mistral_checkpoint(self) -> ModelFacts:
+        """vLLM takes Mistral's tokenizer, configuration and weights if it finds consolidated*.safetensors."""
+        format, weights = self.weights("consolidated")
+        self._check_weights(format, weights)
+        config = model_traits.mistral_config(self._document("params.json"))
+        return ModelFacts(
+            format=format,
+            # The tokenizer writes the prompt itself.
+            task="chat",
+            architecture=config["architectures"][0],
+            traits=("mistral-format",),
+            template=_shortened(self._template()),
+            shape=shape_of_config(self._document("config.json")) or shape_of_config(config),
+            quantization=model_traits.quantization_of(config, {})[0],
+            weight_bytes=sum(self._sizes[each] for each in weights),
+            patterns=self._patterns(
+                [*self._small_files(), *filter(_MISTRAL_TOKENIZER.fullmatch, self._sizes), *weights]
+            ),
+            has_vision=model_traits.has_vision(config),
+        )
+
+    def _small_files(self) -> list[str]:
+        return [path for path in self._sizes if "/" not in path and path.endswith(_SMALL)]
+
+    def _nested_files(self, modules: Sequence[Any], format: Format) -> list[str]:
+        # sentence-transformers keeps its pooling and projection in directories.
+        named = [each["path"] for each in modules if isinstance(each, dict) and each.get("path")]
+        directories = tuple(f"{each}/" for each in (*named, "additional_chat_templates"))
+        suffixes = (*_SMALL, _WEIGHTS[format][1])
+        return [path for path in self._sizes if path.startswith(directories) and path.endswith(suffixes)]
+
+    def _template(self) -> str:
+        """Return the chat templates that have files of their own. They override the tokenizer's configuration."""
+        paths = ("additional_chat_templates/tool_use.jinja", "chat_template.jinja")
+        ends = {path: min(self._sizes[path], HEADER_BYTES_MAX) for path in paths if self._sizes.get(path)}
+        text = "".join(decode_text(self._read(path, 0, end), path) for path, end in ends.items())
+        return text or model_traits.template_of(self._document("chat_template.json"))
+
+    def _check_weights(self, format: Format, weights: Sequence[str]) -> None:
         self._require_complete(format, weights)
         self._refuse_pointers(weights)
         # Each header costs two requests to a hub. A part that was cut off is likely the smallest before the last.
         smallest = min(weights[:-1] or weights, key=self._sizes.__getitem__)
         for path in sorted({weights[0], smallest, weights[-1]}) if format == "safetensors" else ():
             self._check_safetensors(path)
-        # sentence-transformers keeps its pooling and projection in directories.
-        modules = self._document("modules.json", list)
-        directories = tuple(f"{each.get('path')}/" for each in modules if isinstance(each, dict) and each.get("path"))
-        small = [path for path in self._sizes if "/" not in path and path.endswith(_SMALL)]
-        nested = [
-            path
-            for path in self._sizes
-            if path.startswith(directories) and path.endswith((*_SMALL, _WEIGHTS[format][1]))
-        ]
-        names, quantization = config.get("architectures"), config.get("quantization_config")
-        architecture = str(names[0] if isinstance(names, list) and names else config.get("model_type", ""))[:100]
-        return ModelFacts(
-            format=format,
-            task=self._task(architecture, has_modules=bool(modules)),
-            architecture=architecture,
-            shape=shape_of_config(config),
-            quantization=str(quantization.get("quant_method", ""))[:40] if isinstance(quantization, dict) else "",
-            weight_bytes=sum(self._sizes[each] for each in weights),
-            patterns=self._patterns([*small, *nested, *weights]),
-            has_code="auto_map" in config,
-        )
 
     def weights(self, stem: str = "") -> tuple[Format, list[str]]:
         """Return one copy of the weights, in the safest format."""
@@ -188,18 +249,6 @@ class _Files:
             hint = "run git lfs pull in its directory, or use the model's name on the hub"
             raise InvalidRequest(f"{path!r:.200} is a Git LFS pointer, not the weights", hint=hint)
 
-    def _task(self, architecture: str, *, has_modules: bool) -> Task:
-        if architecture.endswith("ForSequenceClassification"):
-            return "rerank"
-        if self._document("config_sentence_transformers.json").get("model_type") == "CrossEncoder":
-            return "rerank"
-        if has_modules or (
-            architecture.endswith(("Model", "ForMaskedLM")) and not re.search("LMHead|Chat|GLM", architecture)
-        ):
-            return "embedding"
-        is_chat = self._sizes.keys() & {"chat_template.jinja", "chat_template.json"}
-        return "chat" if is_chat or self._document("tokenizer_config.json").get("chat_template") else "completion"
-
     def _document(self, path: str, kind: type = dict) -> Any:
         size = self._sizes.get(path)
         return kind() if size is None else self._json(path, 0, size, kind)
@@ -232,13 +281,13 @@ class _Files:
         """Return few patterns that select these files, and no other."""
         others = self._sizes.keys() - set(paths)
         taken = {path.rpartition(".")[2] for path in others}
-        parted = {_PART.sub("-*", path) for path in others}
+        parted = {PART.sub("-*", path) for path in others}
 
         def pattern(path: str) -> str:
             suffix, escaped = path.rpartition(".")[2], re.sub(",|^!", "?", glob.escape(path))
             if not self._is_filtered and suffix not in taken and suffix.isalnum() and "." in path:
                 return f"*.{suffix}"
-            if self._is_filtered or _PART.sub("-*", path) in parted:
+            if self._is_filtered or PART.sub("-*", path) in parted:
                 return re.sub(r"-\d{5}-of-", "-?????-of-", escaped)
             return re.sub(r"\d{3,6}-of-\d{3,6}", "*-of-*", escaped)
 

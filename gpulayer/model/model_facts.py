@@ -10,6 +10,20 @@ from gpulayer.model.model_shape import Shape
 
 Format: TypeAlias = Literal["safetensors", "pytorch", "gguf"]
 Task: TypeAlias = Literal["chat", "completion", "embedding", "rerank", "transcription"]
+Trait: TypeAlias = Literal[
+    "classifier",
+    "cross-encoder",
+    "encoder-decoder",
+    "media-encoder",
+    "mistral-format",
+    "no-tokenizer",
+    "token-vectors",
+    "tokenizer-code",
+]
+"""What the files show besides the architecture. docs/models.md explains each."""
+
+TEMPLATE_CHARS_MAX = 2**16
+CODE_REPOSITORIES_MAX = 4
 
 _Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**31)]
 _Bytes: TypeAlias = Annotated[int, Meta(ge=0, le=2**50)]
@@ -20,9 +34,19 @@ class ModelFacts(Struct, frozen=True, kw_only=True):
     format: Format
     task: Task = "completion"
     architecture: _Text = ""
+    model_type: _Text = ""
+    """The key by which transformers finds the class of the configuration."""
+    traits: Annotated[tuple[_Text, ...], Meta(max_length=64)] = ()
+    """Values of `Trait`. Those of a newer client are ignored."""
+    template: Annotated[str, Meta(max_length=TEMPLATE_CHARS_MAX)] = ""
+    """The chat template. It is not read from GGUF, where llama.cpp interprets it."""
+    name: _Text = ""
+    """It only breaks ties between families."""
     shape: Shape | None = None
     """None for an architecture that is not understood."""
     quantization: _Text = ""
+    number_format: _Text = ""
+    """For a quantization that has several, the format of the weights, such as `nvfp4`."""
     weight_bytes: _Bytes
     patterns: Annotated[tuple[_Text, ...], Meta(max_length=1000)]
     """They select the files that an engine reads."""
@@ -32,7 +56,7 @@ class ModelFacts(Struct, frozen=True, kw_only=True):
     """The GGUF file that encodes images for the model (mmproj). `weight_bytes` includes it."""
     has_vision: bool = False
     has_code: bool = False
-    code_repositories: Annotated[tuple[_Text, ...], Meta(max_length=4)] = ()
+    code_repositories: Annotated[tuple[_Text, ...], Meta(max_length=CODE_REPOSITORIES_MAX)] = ()
     """The other repositories, as ORG/NAME, from which the model loads code."""
     adapter_of: _Text | None = None
     """For a LoRA adapter, its base model."""

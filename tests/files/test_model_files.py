@@ -34,13 +34,102 @@ def selected(files, quantization=""):
 def test_one_quantization_is_selected():
     """Case M4."""
     parts = [f"Q8_0/m-Q8_0-0000{n}-of-00002.gguf" for n in (1, 2)]
-    files = dict.fromkeys([*parts, "m-Q4_K_M.gguf", "m-Q4_K_S.gguf", "m.[f16].gguf", "mmproj-F16.gguf"], gguf())
+    files = dict.fromkeys([*parts, "m-Q4_K_M.gguf", "m-Q4_K_S.gguf", "m.[f16].gguf"], gguf())
     assert (selected(files), selected(files, "q8_0")) == (["m-Q4_K_M.gguf"], parts)
     assert selected(files, "m.[f16].gguf") == ["m.[f16].gguf"]
     assert described(files, "Q8_0").main_file == parts[0]
     with pytest.raises(InvalidRequest, match="no GGUF file for Q2_K") as raised:
         described(files, "Q2_K")
     assert "Q4_K_M, Q4_K_S, Q8_0" in raised.value.hint
+
+
+@pytest.mark.parametrize("draft", ["MTP/m-Q8_0.gguf", "MTP/m-Q8_0-MTP.gguf", "mtp-m-Q8_0.gguf", "a-draft-Q8_0.gguf"])
+def test_a_draft_model_is_served_only_by_its_name(draft):
+    """The first file with the quantization was taken, and MTP/ sorts before the model."""
+    files = {"m-Q8_0.gguf": gguf() + bytes(1000), draft: gguf(), draft.replace("Q8_0", "Q4_K_M"): gguf()}
+    assert selected(files, "Q8_0") == selected(files) == ["m-Q8_0.gguf"]
+    assert selected(files, draft) == [draft]
+
+
+def test_a_whole_model_may_have_mtp_in_its_name():
+    assert selected({"m-MTP-Q4_K_M.gguf": gguf() + bytes(10**4), "mtp-m-Q4_K_M.gguf": gguf()}) == ["m-MTP-Q4_K_M.gguf"]
+
+
+def test_a_model_that_is_there_whole_and_in_parts_is_fetched_once():
+    files = dict.fromkeys(["m-q4_k_m.gguf", *(f"m-q4_k_m-0000{n}-of-00002.gguf" for n in (1, 2))], gguf())
+    assert selected(files) == ["m-q4_k_m.gguf"]
+
+
+def test_the_user_chooses_between_two_models_of_one_quantization():
+    with pytest.raises(InvalidRequest, match="2 models in Q8_0") as raised:
+        described(dict.fromkeys(["m-1b-Q8_0.gguf", "m-7b-Q8_0.gguf"], gguf()))
+    assert "m-1b-Q8_0.gguf, m-7b-Q8_0.gguf" in raised.value.hint
+
+
+@pytest.mark.parametrize(
+    ("projectors", "expected"),
+    [
+        (["mmproj-BF16.gguf", "mmproj-F16.gguf", "mmproj-F32.gguf"], "mmproj-F16.gguf"),
+        (["mmproj-m-1b-f16.gguf", "mmproj-m-7b-Q8_0.gguf"], "mmproj-m-7b-Q8_0.gguf"),
+        (["m-7b.mmproj-Q8_0.gguf", "m-7b.mmproj-f16.gguf"], "m-7b.mmproj-f16.gguf"),
+    ],
+)
+def test_a_vision_model_gets_its_own_projector(projectors, expected):
+    files = {"m-7b-Q4_K_M.gguf": gguf()} | dict.fromkeys(projectors, gguf("clip"))
+    facts = described(files)
+    assert (facts.projector_file, facts.has_vision) == (expected, True)
+    assert selected(files) == sorted(["m-7b-Q4_K_M.gguf", expected])
+    assert facts.weight_bytes == len(gguf()) + len(gguf("clip"))
+
+
+@pytest.mark.parametrize("usual", [{}, in_parts(1, 2, 3) | INDEX])
+@pytest.mark.parametrize("tokenizer", ["tekken.json", "tokenizer.model.v7"])
+def test_a_model_with_only_mistrals_tokenizer_gets_mistrals_weights(usual, tokenizer):
+    """It was a completion model, without the file by which vLLM selects that tokenizer."""
+    params = {"dim": 512, "n_layers": 4, "n_heads": 8, "n_kv_heads": 2, "vocab_size": 32000, "vision_encoder": {"a": 1}}
+    own = {"params.json": json.dumps(params).encode(), tokenizer: b"{}", "consolidated.safetensors": safetensors()}
+    facts = described(own | usual)
+    assert (facts.task, facts.has_vision, facts.shape.kv_heads) == ("chat", True, 2)
+    assert {*own} <= {*selected(own | usual)} <= {*own, "config.json", *INDEX}
+    assert facts.weight_bytes == len(safetensors())
+
+
+def test_the_repositories_of_a_models_code_are_found():
+    files = chat_model(auto_map={"AutoConfig": "org/code--configuration.Config", "AutoModel": "modeling.Model"})
+    tokenizer = {"auto_map": {"AutoTokenizer": ["org/tokens--tokenization.Tokenizer", None]}}
+    facts = described(files | {"tokenizer_config.json": json.dumps(tokenizer).encode()})
+    assert (facts.has_code, facts.code_repositories) == (True, ("org/code", "org/tokens"))
+    assert described(chat_model(auto_map={"AutoModel": "../../etc--a.B"})).code_repositories == ()
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"chat_template.jinja": b"\xef\xbb\xbfT"},
+        {"chat_template.json": b'{"chat_template": "T"}'},
+        {
+            "tokenizer_config.json": b'{"chat_template": [{"name": "rag", "template": "R"}, '
+            b'{"name": "tool_use", "template": "T"}]}'
+        },
+        {"tokenizer_config.json": b"{}", "additional_chat_templates/tool_use.jinja": b"T"},
+    ],
+)
+def test_the_chat_template_is_found_wherever_transformers_finds_it(files):
+    assert described(chat_model() | files).template == "T"
+    assert {*files} <= {*selected(chat_model() | files)}
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        (chat_model(text_config={"quantization_config": {"quant_method": "AWQ"}}), ("awq", "")),
+        (chat_model() | {"hf_quant_config.json": b'{"quantization": {"quant_algo": "NVFP4"}}'}, ("modelopt", "nvfp4")),
+        (chat_model(quantization={"group_size": 64, "bits": 4}), ("mlx", "")),
+        (chat_model(quantization_config={"load_in_4bit": True}), ("bitsandbytes", "")),
+    ],
+)
+def test_the_quantization_is_found_wherever_its_tool_writes_it(files, expected):
+    assert (described(files).quantization, described(files).number_format) == expected
 
 
 def test_one_copy_of_the_weights_is_selected():
@@ -117,6 +206,7 @@ def test_links_to_directories_are_followed_unless_they_lead_back(tmp_path):
 
 VALUES = st.recursive(st.none() | st.integers(-2, 2**70) | st.floats() | st.text(max_size=3), st.lists, max_leaves=3)
 KEYS = [*LLAMA, "text_config", "layer_types", "kv_lora_rank", "quantization_config", "full_attention_interval"]
+KEYS += ["auto_map", "id2label", "model_type", "quantization", "vision_config"]
 
 
 @given(st.dictionaries(st.sampled_from(KEYS), VALUES), st.integers(0, 300), st.binary(min_size=1, max_size=8))
