@@ -1,0 +1,183 @@
+"""Answer requests with vLLM's own code. The Python of a vLLM environment runs this file, so it cannot import gpulayer.
+
+Each line of the input is a JSON array of a function's name and its arguments, and gets one line in response. No weights
+are loaded, and vLLM takes the platform for a CPU, so kernels and attention backends are not covered.
+"""
+
+import json
+import os
+import sys
+import traceback
+from functools import cache
+
+TOOL = {
+    "type": "function",
+    "function": {"name": "weather", "parameters": {"type": "object", "properties": {"city": {"type": "string"}}}},
+}
+QUESTION = [{"role": "user", "content": "Is it warm?"}]
+
+
+@cache
+def command_line():
+    from vllm.entrypoints.cli.serve import ServeSubcommand
+    from vllm.model_executor.models import registry
+    from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+    # vLLM imports each model class in a new process, to keep CUDA out of its own. That takes 10 s a class.
+    registry._run_in_subprocess = lambda function: function()
+    parser, command = FlexibleArgumentParser(), ServeSubcommand()
+    command.subparser_init(parser.add_subparsers(dest="subparser"))
+    parser.error = lambda message: sys.exit(message)
+    return parser, command
+
+
+def parsed(words):
+    parser, command = command_line()
+    options = parser.parse_args(words)
+    options.model = options.model_tag
+    command.validate(options)
+    return options
+
+
+def parser_class(options, tokenizer=None, is_harmony=False):
+    from vllm.parser.parser_manager import ParserManager
+
+    return ParserManager.get_parser(
+        tool_parser_name=options.tool_call_parser,
+        reasoning_parser_name=options.reasoning_parser,
+        enable_auto_tools=options.enable_auto_tool_choice,
+        is_harmony=is_harmony,
+        tokenizer=tokenizer,
+    )
+
+
+def start(words):
+    """Take `vllm WORDS` through the argument parser, the model configuration and the registries."""
+    from vllm.config import ParallelConfig
+    from vllm.engine.arg_utils import AsyncEngineArgs
+    from vllm.model_executor.layers.quantization import get_quantization_config
+
+    options = parsed(words)
+    model = AsyncEngineArgs.from_cli_args(options).create_model_config()
+    split = {name: getattr(options, name) for name in ("tensor_parallel_size", "pipeline_parallel_size")}
+    model.verify_with_parallel_config(ParallelConfig(**split, distributed_executor_backend="mp"))
+    parser_class(options)
+    # config/vllm.py compares this with the card.
+    capability = get_quantization_config(model.quantization).get_min_capability() if model.quantization else 0
+    return {
+        "capability": capability / 10,
+        "architecture": model.architecture,
+        "runner": model.runner_type,
+        "convert": model.convert_type,
+        "tokenizer_mode": model.tokenizer_mode,
+        "transcribes": model._model_info.supports_transcription,
+        "score_tokens": getattr(model.hf_config, "classifier_from_token", None),
+        "chat_template": options.chat_template,
+    }
+
+
+def tokenizer_with(tokens):
+    """Return a tokenizer of single bytes and these tokens."""
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    inner = Tokenizer(models.BPE({each: number for number, each in enumerate(alphabet)}, []))
+    inner.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    inner.decoder = decoders.ByteLevel()
+    inner.add_tokens(tokens)
+    return PreTrainedTokenizerFast(tokenizer_object=inner, bos_token="<s>", eos_token="</s>")
+
+
+def render(template, messages, more):
+    return tokenizer_with([]).apply_chat_template(messages, chat_template=template, tokenize=False, **more)
+
+
+def parse(words, tokens, prompt, reply):
+    """Return what a client gets for a model's reply, at once and as a stream: reasoning, content and calls."""
+    from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest
+
+    options, tokenizer = parsed(words), tokenizer_with(tokens)
+    request = ChatCompletionRequest(model="m", messages=QUESTION, tools=[TOOL], tool_choice="auto")
+    ids, prompt_ids = (tokenizer.encode(each, add_special_tokens=False) for each in (reply, prompt))
+
+    def new_parser():
+        keywords = options.default_chat_template_kwargs or {}
+        return parser_class(options, tokenizer)(tokenizer, request.tools, chat_template_kwargs=keywords)
+
+    reasoning, content, calls = new_parser().parse(reply, request, enable_auto_tools=True, model_output_token_ids=ids)
+    whole = [reasoning or "", content or "", [[each.name, each.arguments] for each in calls or ()]]
+
+    parser, reasoning, content, calls = new_parser(), "", "", {}
+    for position, token in enumerate(ids, 1):
+        delta = parser.parse_delta(
+            tokenizer.decode([token]), [token], request, prompt_ids, finished=position == len(ids)
+        )
+        if delta is None:
+            continue
+        reasoning, content = reasoning + (delta.reasoning or ""), content + (delta.content or "")
+        for each in delta.tool_calls:
+            call = calls.setdefault(each.index, ["", ""])
+            call[0] += each.function.name or ""
+            call[1] += each.function.arguments or ""
+    return [whole, [reasoning, content, list(calls.values())]]
+
+
+def runs_through_transformers(model_type):
+    """Follow `_try_resolve_transformers` in model_executor/models/registry.py."""
+    import transformers
+    from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
+
+    name = MODEL_MAPPING_NAMES.get(model_type)
+    try:
+        found = getattr(transformers, name[0] if isinstance(name, tuple) else name)
+        return found.is_backend_compatible() or found._can_set_attn_implementation()
+    except (TypeError, AttributeError, ImportError):
+        # It has no base class, or one that needs a package which is not here, so nothing is known against it.
+        return True
+
+
+def registries():
+    """Return a table of gpulayer/core/serving/vllm_releases.toml."""
+    command_line()
+    from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES
+    from vllm import ModelRegistry
+    from vllm.model_executor.layers.quantization import QUANTIZATION_METHODS
+    from vllm.reasoning import ReasoningParserManager
+    from vllm.tool_parsers import ToolParserManager
+    from vllm.transformers_utils.config import _CONFIG_REGISTRY
+
+    fallbacks = set(filter(runs_through_transformers, CONFIG_MAPPING_NAMES))
+    return {
+        "architectures": sorted(ModelRegistry.get_supported_archs()),
+        "fallback_types": sorted(fallbacks),
+        "other_types": sorted({*CONFIG_MAPPING_NAMES, *_CONFIG_REGISTRY} - fallbacks),
+        "quantizations": sorted(QUANTIZATION_METHODS),
+        "tool_parsers": sorted(ToolParserManager.list_registered()),
+        "reasoning_parsers": sorted(ReasoningParserManager.list_registered()),
+    }
+
+
+def transcribes(architecture):
+    command_line()
+    from vllm import ModelRegistry
+
+    return ModelRegistry.models[architecture].inspect_model_cls().supports_transcription
+
+
+def main():
+    # Libraries print to the standard output.
+    responses = os.fdopen(os.dup(1), "w")
+    os.dup2(2, 1)
+    for line in sys.stdin:
+        name, *arguments = json.loads(line)
+        try:
+            response = {"result": globals()[name](*arguments)}
+        except (Exception, SystemExit) as error:  # noqa: BLE001
+            traceback.print_exc()
+            response = {"error": f"{type(error).__name__}: {error}"}
+        print(json.dumps(response), file=responses, flush=True)
+
+
+if __name__ == "__main__":
+    main()
