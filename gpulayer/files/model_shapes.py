@@ -7,93 +7,72 @@ from typing import Any
 
 import msgspec
 
-from gpulayer.files.gguf_header import TOKENS
+from gpulayer.files.gguf_config import config_of_gguf
+from gpulayer.files.model_layers import Keys, caches_of, kinds_of, state_elements_of
 from gpulayer.model.model_shape import Shape
 
 # Published configurations of these types leave out what equals the defaults of transformers.
 _DEFAULTS: Mapping[str, Mapping[str, int]] = {
+    "gemma2": {"sliding_window_pattern": 2},
     "gemma3_text": {
         "num_attention_heads": 8,
         "num_key_value_heads": 4,
         "head_dim": 256,
         "vocab_size": 262208,
         "max_position_embeddings": 131072,
+        "sliding_window": 4096,
         "sliding_window_pattern": 6,
     },
+    "llama4_text": {"attention_chunk_size": 8192, "sliding_window_pattern": 4},
 }
 
 
 def shape_of_config(config: Mapping[str, Any]) -> Shape | None:
     """Return None if a dimension is missing or unusable."""
     text = next((config[key] for key in ("text_config", "llm_config") if isinstance(config.get(key), dict)), config)
-    keys = {**config, **_DEFAULTS.get(str(text.get("model_type")), {}), **text}
-
-    def first(*names: str) -> Any:
-        # Some models have a value for each layer.
-        found = next((keys[name] for name in names if keys.get(name)), 0)
-        found = max(found) if isinstance(found, list) else found
-        found = int(found) if isinstance(found, float) and found.is_integer() else found
-        if not isinstance(found, int):
-            raise TypeError(names[0])
-        return found
-
+    keys = Keys({**config, **_DEFAULTS.get(str(text.get("model_type")), {}), **text})
     try:
-        layers, heads = (
-            first("num_hidden_layers", "n_layer", "n_layers"),
-            first("num_attention_heads", "n_head", "n_heads"),
-        )
-        kinds = list(keys.get("layer_types") or ())
-        sliding = sum(each in ("sliding_attention", "chunked_attention") for each in kinds)
-        stateful = sum(each in ("linear_attention", "mamba", "conv") for each in kinds)
-        if not kinds and (period := first("sliding_window_pattern")):
-            sliding = layers - layers // period
-        if not kinds and (period := first("full_attention_interval")):
-            stateful = layers - layers // period
-        key_heads, key_dim = first("linear_num_key_heads"), first("linear_key_head_dim")
-        values = first("linear_num_value_heads") * first("linear_value_head_dim")
-        convolution = max(0, first("linear_conv_kernel_dim") - 1) * (2 * key_heads * key_dim + values)
-        found = {
-            "layers": layers,
-            "heads": heads,
-            "kv_heads": first("num_key_value_heads") or (1 if keys.get("multi_query") else heads),
-            "head_dim": first("head_dim") or first("hidden_size", "n_embd", "dim") // heads,
-            "vocabulary": first("vocab_size"),
-            "context": first("max_position_embeddings", "n_positions", "seq_length"),
-            "sliding_layers": sliding,
-            "stateful_layers": stateful,
-            "state_elements": stateful * (values * key_dim + convolution),
-            "latent": first("kv_lora_rank") and first("kv_lora_rank") + first("qk_rope_head_dim"),
-            "has_experts": bool(first("num_experts", "num_local_experts", "n_routed_experts")),
-        }
-        if keys.get("is_encoder_decoder") or sliding + stateful > layers or stateful == layers:
-            return None
-        return msgspec.convert(found, Shape)
-    except (TypeError, ZeroDivisionError, msgspec.ValidationError):
+        return msgspec.convert(_dimensions(keys), Shape)
+    except (TypeError, ValueError, ZeroDivisionError):  # msgspec's ValidationError is a ValueError
         return None
 
 
 def shape_of_gguf(metadata: Mapping[str, Any]) -> Shape | None:
-    prefix = f"{metadata.get('general.architecture')}."
-    own = {key.removeprefix(prefix): value for key, value in metadata.items() if key.startswith(prefix)}
-    names = {
-        "num_hidden_layers": "block_count",
-        "num_attention_heads": "attention.head_count",
-        "num_key_value_heads": "attention.head_count_kv",
-        "head_dim": "attention.key_length",
-        "hidden_size": "embedding_length",
-        "max_position_embeddings": "context_length",
-        "kv_lora_rank": "attention.kv_lora_rank",
-        "qk_rope_head_dim": "rope.dimension_count",
-        "num_experts": "expert_count",
-        "full_attention_interval": "full_attention_interval",
-        "linear_num_key_heads": "ssm.group_count",
-        "linear_key_head_dim": "ssm.state_size",
-        "linear_value_head_dim": "ssm.inner_size",
-        "linear_conv_kernel_dim": "ssm.conv_kernel",
+    try:
+        return shape_of_config(config_of_gguf(metadata))
+    except (TypeError, ValueError):
+        return None
+
+
+def _dimensions(keys: Keys) -> dict[str, Any]:
+    encoder_tokens = keys.number("max_source_positions") if keys.get("is_encoder_decoder") else 0
+    if keys.get("is_encoder_decoder") and not encoder_tokens:
+        raise ValueError("the encoder's output has no fixed length")
+    kinds = kinds_of(keys)
+    if not {"full", "sliding"} & set(kinds):
+        raise ValueError("no layer has attention")
+    latent_rank = keys.number("kv_lora_rank")
+    return {
+        "layers": len(kinds),
+        "heads": keys.heads,
+        "kv_heads": keys.kv_heads,
+        "head_dim": keys.head_dim,
+        "vocabulary": keys.number("vocab_size"),
+        "context": keys.number("max_target_positions", "max_position_embeddings", "n_positions", "seq_length"),
+        "sliding_layers": kinds.count("sliding"),
+        "stateful_layers": kinds.count("state"),
+        # Falcon-H1 has no layers of that kind, but a state beside the attention of each layer.
+        "state_elements": (kinds.count("state") or len(kinds)) * state_elements_of(keys),
+        "latent": latent_rank and latent_rank + keys.number("qk_rope_head_dim"),
+        "has_experts": bool(keys.number("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")),
+        "caches": msgspec.to_builtins(caches_of(keys, kinds)),
+        "has_fp8_cache": _has_fp8_cache(keys.table("quantization_config")),
+        "encoder_tokens": encoder_tokens,
+        "pools_last_token": bool(keys.get("pools_last_token")),
     }
-    config = {name: own.get(key) for name, key in names.items()}
-    if isinstance(kv_heads := config["num_key_value_heads"], list):
-        config["layer_types"] = ["full_attention" if each else "linear_attention" for each in kv_heads]
-    return shape_of_config(
-        config | {"linear_num_value_heads": 1, "vocab_size": own.get("vocab_size") or metadata.get(TOKENS)}
-    )
+
+
+def _has_fp8_cache(quantization: Keys) -> bool:
+    scheme = quantization.table("kv_cache_scheme")
+    is_read = str(quantization.get("quant_method")).startswith(("modelopt", "compressed-tensors"))
+    return is_read and (scheme.get("type"), scheme.get("num_bits")) == ("float", 8)

@@ -8,16 +8,14 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from gpulayer.core.serving.engines import Engine
-from gpulayer.core.serving.memory import GIB, tensor_split
-from gpulayer.core.serving.sizing import MIB, SHORTEST_CONTEXT, Size
-from gpulayer.core.serving.wishes import CONTEXT_OPTIONS, value_of
+from gpulayer.core.serving.memory import CHECKPOINTS, POOLING_TASKS, tensor_split
+from gpulayer.core.serving.sizing import MIB, SHORTEST_CONTEXT, Size, fits_own_context
+from gpulayer.core.serving.wishes import divides_prompts_with, sets_context
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.model_facts import ModelFacts
 from gpulayer.model.units import MILLI
 
 _LORA_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
-# An encoder's buffers grow with the square of this.
-_BATCH_TOKENS_MAX = 2048
 
 
 class Part(NamedTuple):
@@ -29,18 +27,58 @@ class Part(NamedTuple):
 
 
 def concurrency_of(engine: Engine, size: Size) -> int:
+    """Return how many requests a replica should get at a time."""
+    most = size.sequences if engine.has_slots else min(engine.concurrency, size.sequences)
     if engine.memory != "pool" or not size.tokens or size.context is None:
-        return engine.concurrency
-    return max(1, min(engine.concurrency, size.tokens // min(size.context, SHORTEST_CONTEXT)))
+        return most
+    return max(1, min(most, size.cache_bytes // size.need.cache.of(min(size.context, SHORTEST_CONTEXT))))
 
 
 def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size: Size, arguments: Sequence[str]) -> str:
-    """Return the shell script that starts the engine. The job passes `arguments` to it."""
+    """Return the shell script that starts the engine. The job passes `arguments` to it, and they come last and win."""
+    facts, in_group = parts[0].facts, size.nodes > 1
+    # An engine refuses a step that is shorter than the context, unless it may divide a prompt among steps.
+    divides_prompts = facts.task in ("chat", "completion") and divides_prompts_with(arguments)
+    pieces = (
+        (in_group and engine.address_variable, f'export {engine.address_variable}="$GPULAYER_HOST";'),
+        (in_group and engine.worker_arguments, f'[ "$NODE_RANK" = 0 ] || set -- {engine.worker_arguments} "$@";'),
+        (True, engine.command),
+        (True, engine.tasks.get(facts.task, "")),
+        (True, engine.gpu_arguments if size.gpus_milli else engine.cpu_arguments),
+        (size.is_share, engine.share_arguments),
+        (size.need.cache.windows and divides_prompts, engine.window_arguments),
+        (size.is_tight, engine.tight_arguments),
+        (size.host_memory_mib, engine.spill_arguments),
+        (in_group, engine.group_arguments),
+        (not sets_context(arguments, engine), _context_arguments(facts, engine, size)),
+        (facts.projector_file, engine.projector_arguments),
+        (len(parts) > 1, engine.lora_arguments),
+        (True, '"$@"'),
+    )
+    template = " ".join(text for applies, text in pieces if applies and text)
+    return filled(template, _placeholders(parts, names, engine, size))
+
+
+def _context_arguments(facts: ModelFacts, engine: Engine, size: Size) -> str:
+    if not engine.context_option:
+        return ""
+    if fits_own_context(facts, engine, size):
+        return f"{engine.context_option} {engine.fitted_context}"
+    # An encoder's limit may be below its number of positions, and a pool's engine knows it.
+    has_encoder = facts.task in (*POOLING_TASKS, "transcription")
+    is_uncut = facts.shape is not None and size.context == facts.shape.context
+    if size.context is None or (engine.memory == "pool" and has_encoder and is_uncut):
+        return ""
+    return f"{engine.context_option} {size.context * size.sequences if engine.has_slots else size.context}"
+
+
+def _placeholders(parts: Sequence[Part], names: Sequence[str], engine: Engine, size: Size) -> dict[str, object]:
     facts = parts[0].facts
     directories = [f'"$GPULAYER_WEIGHTS_{index}"' for index in range(len(parts) + 1)]
     rank = max(each.facts.adapter_rank for each in parts)
-    values = {
-        "weights": '"$GPULAYER_WEIGHTS"' + (facts.main_file and shlex.quote(f"/{facts.main_file}")),
+    return {
+        "weights": _in_weights(facts.main_file),
+        "projector": _in_weights(facts.projector_file),
         "environment": directories[-1],
         "model": shlex.quote(names[0]),
         "models": shlex.join(names),
@@ -49,37 +87,17 @@ def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size:
         "fraction": f"{size.fraction:.4g}",
         # The part for the weights and the KV cache.
         "static_fraction": f"{size.fraction - size.need.working / (size.hardware.memory_mib * MIB):.3f}",
-        # An unknown architecture has no estimate.
-        "cache_bytes": int(size.tokens * size.need.per_token) or GIB,
-        "batch": min(size.context or _BATCH_TOKENS_MAX, _BATCH_TOKENS_MAX),
+        "cache_bytes": size.cache_bytes,
+        "sequences": size.sequences,
+        "batch": size.batch_tokens,
+        "checkpoints": CHECKPOINTS,
         "rank": next((each for each in _LORA_RANKS if each >= rank), rank),
         "adapters": " ".join(f"{shlex.quote(each.name)}={directories[at]}" for at, each in enumerate(parts) if at),
     }
-    has_context = value_of((*CONTEXT_OPTIONS, engine.context_option), arguments) is not None
-    # An encoder's limit may be below its number of positions, and a pool's engine knows it.
-    is_own = (
-        engine.memory == "pool"
-        and facts.task in ("embedding", "rerank")
-        and facts.shape
-        and size.context == facts.shape.context
-    )
-    sets_context = engine.context_option and size.context and not has_context and not is_own
-    in_group = size.nodes > 1
-    pieces = (
-        f'export {engine.address_variable}="$GPULAYER_HOST";' if in_group and engine.address_variable else "",
-        f'[ "$NODE_RANK" = 0 ] || set -- {engine.worker_arguments} "$@";'
-        if in_group and engine.worker_arguments
-        else "",
-        engine.command,
-        engine.tasks.get(facts.task, ""),
-        engine.gpu_arguments if size.gpus_milli else engine.cpu_arguments,
-        engine.tight_arguments if size.is_tight else "",
-        engine.group_arguments if in_group else "",
-        f"{engine.context_option} {size.context}" if sets_context else "",
-        engine.lora_arguments if parts[1:] else "",
-        '"$@"',
-    )
-    return filled(" ".join(filter(None, pieces)), values)
+
+
+def _in_weights(file: str) -> str:
+    return '"$GPULAYER_WEIGHTS"' + (file and shlex.quote(f"/{file}"))
 
 
 def filled(template: str, values: Mapping[str, object]) -> str:

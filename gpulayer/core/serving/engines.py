@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -11,6 +11,8 @@ from gpulayer.model.model_facts import Format, Task
 
 INSTALLED = "installed"
 """The value of the node label that has an engine's name."""
+
+CacheRules: TypeAlias = Literal["plain", "vllm", "sglang", "llama.cpp"]
 
 
 class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -37,11 +39,23 @@ class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     check_timeout_seconds: float = 10.0
     memory: Literal["pool", "context"] = "context"
     """`pool` fills a fraction of each GPU, and splits tensors. `context` allocates one context, and splits layers."""
+    cache_rules: CacheRules = "plain"
+    """Whose way of allocating the KV cache it has. `plain` holds the whole context in every layer with attention."""
     uses_shares: bool = True
     concurrency: Annotated[int, Meta(ge=1, le=1024)] = 4
     context_option: str = ""
+    fitted_context: str = ""
+    """The value of that option with which it takes the longest context that fits on its GPUs."""
     gpu_arguments: str = ""
     cpu_arguments: str = ""
+    share_arguments: str = ""
+    """For part of a GPU, whose free memory depends on the neighbours."""
+    window_arguments: str = ""
+    """For a model with sliding windows, whose cache grows with the tokens of a step."""
+    projector_arguments: str = ""
+    """For a GGUF model that takes images."""
+    spill_arguments: str = ""
+    """With them, it keeps in host memory what its GPUs cannot hold."""
     tight_arguments: str = ""
     """They save memory at the cost of speed."""
     lora_arguments: str = ""
@@ -56,26 +70,44 @@ class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     address_variable: Annotated[str, Meta(pattern="^([A-Za-z_][A-Za-z0-9_]*)?$")] = ""
     """The variable from which a rank takes its own address."""
 
+    @property
+    def has_slots(self) -> bool:
+        """Whether it divides the context that it is given equally among the requests that run at a time."""
+        return self.memory == "context" and self.cache_rules == "llama.cpp"
+
 
 _ADDRESS = '--host "$GPULAYER_HOST" --port "$GPULAYER_PORT"'
 # One environment serves both engines that run anywhere.
 _TRANSFORMERS = "transformers[serving]==5.27.1,sentence-transformers==6.3.0,torch==2.13.0"
+# By default llama.cpp keeps 8 GiB of old prompts in host memory, which a job with a reservation does not have.
+_LLAMA_HOST_LIMITS = "--cache-ram 0 --ctx-checkpoints {checkpoints}"
 
 _IN_ORDER_OF_PREFERENCE = (
     Engine(
         name="vllm",
-        command=f"exec vllm serve {{weights}} {_ADDRESS} --served-model-name {{models}} --enable-force-include-usage",
-        tasks={"chat": "", "completion": "", "embedding": "--runner pooling", "rerank": "--runner pooling"},
+        command=f"exec vllm serve {{weights}} {_ADDRESS} --served-model-name {{models}} --enable-prompt-tokens-details",
+        tasks={
+            "chat": "",
+            "completion": "",
+            "embedding": "--runner pooling",
+            "rerank": "--runner pooling",
+            "transcription": "",
+        },
         accelerators=("cuda", "rocm"),
         program="vllm",
         images={"cuda": "vllm/vllm-openai:v0.36.0", "rocm": "vllm/vllm-openai-rocm:v0.36.0"},
         packages="vllm==0.36.0",
         memory="pool",
+        cache_rules="vllm",
         concurrency=32,
         context_option="--max-model-len",
-        gpu_arguments="--tensor-parallel-size {gpus} --gpu-memory-utilization {fraction}",
+        fitted_context="auto",
+        gpu_arguments="--tensor-parallel-size {gpus} --gpu-memory-utilization {fraction} --max-num-seqs {sequences}",
+        # Otherwise it measures the whole GPU's free memory, and takes each change of a neighbour for its own use.
+        share_arguments="--kv-cache-memory-bytes {cache_bytes}",
+        window_arguments="--max-num-batched-tokens {batch}",
         # Otherwise it fills the host's memory.
-        cpu_arguments="--kv-cache-memory-bytes {cache_bytes}",
+        cpu_arguments="--kv-cache-memory-bytes {cache_bytes} --max-num-seqs {sequences}",
         tight_arguments="--enforce-eager",
         lora_arguments="--enable-lora --max-lora-rank {rank} --lora-modules {adapters}",
         group_arguments='--pipeline-parallel-size {nodes} --nnodes {nodes} --node-rank "$NODE_RANK" '
@@ -86,7 +118,7 @@ _IN_ORDER_OF_PREFERENCE = (
     Engine(
         name="sglang",
         command=f"exec sglang serve --model-path {{weights}} {_ADDRESS} --served-model-name {{model}} "
-        "--stream-response-default-include-usage",
+        "--enable-cache-report",
         tasks={"chat": "", "completion": "", "embedding": "--is-embedding", "rerank": "--is-embedding"},
         accelerators=("cuda", "rocm"),
         program="sglang",
@@ -95,10 +127,11 @@ _IN_ORDER_OF_PREFERENCE = (
         check="/health_generate",
         check_timeout_seconds=30.0,
         memory="pool",
+        cache_rules="sglang",
         uses_shares=False,  # its fraction is one of the free memory, which depends on the neighbours
         concurrency=32,
         context_option="--context-length",
-        gpu_arguments="--tp-size {gpus} --mem-fraction-static {static_fraction}",
+        gpu_arguments="--tp-size {gpus} --mem-fraction-static {static_fraction} --max-running-requests {sequences}",
         lora_arguments="--lora-paths {adapters}",
         lora_model="{model}:{adapter}",
         # It refuses an IPv6 address without brackets.
@@ -111,7 +144,8 @@ _IN_ORDER_OF_PREFERENCE = (
         name="llama.cpp",
         # Its image has the program in /app.
         command=f'PATH="$PATH:/app" exec llama-server --model {{weights}} {_ADDRESS} --alias {{model}} '
-        "--parallel 4 --kv-unified",
+        # In a unified cache, requests that fit one by one fail when they run together.
+        "--parallel {sequences} --no-kv-unified",
         formats=("gguf",),
         tasks={
             "chat": "",
@@ -120,7 +154,13 @@ _IN_ORDER_OF_PREFERENCE = (
             "rerank": "--reranking --batch-size {batch} --ubatch-size {batch}",
         },
         program="llama-server",
+        cache_rules="llama.cpp",
         context_option="--ctx-size",
+        cpu_arguments=_LLAMA_HOST_LIMITS,
+        # Otherwise it leaves layers on the CPU when the neighbours have filled their shares.
+        share_arguments="--gpu-layers all",
+        projector_arguments="--mmproj {projector}",
+        spill_arguments=f"--fit on {_LLAMA_HOST_LIMITS}",
     ),
     Engine(
         name="transformers",
@@ -129,7 +169,7 @@ _IN_ORDER_OF_PREFERENCE = (
         # It accepts only requests that name the model as its command line does.
         'mkdir -p "$(dirname ./{model})" && ln -sfn {weights} ./{model} && '
         f"exec transformers serve {{model}} {_ADDRESS}",
-        tasks={"chat": "", "completion": ""},
+        tasks={"chat": "", "completion": "", "transcription": ""},
         accelerators=("cpu",),
         packages=_TRANSFORMERS,
         concurrency=1,

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from gpulayer.core.serving.engines import Engine
-from gpulayer.core.serving.sizing import MIB, Size, Wishes
+from gpulayer.core.serving.size import Rank, Size
+from gpulayer.core.serving.sizing import fits_own_context
+from gpulayer.core.serving.wishes import Wishes
 from gpulayer.model.model_facts import ModelFacts
 from gpulayer.model.units import MILLI, counted, format_bytes, format_size
 
@@ -14,35 +16,67 @@ def arithmetic_of(facts: ModelFacts, engine: Engine, size: Size) -> list[str]:
     need, hardware = size.need, size.hardware
     kind = " ".join(filter(None, (facts.architecture, facts.format, facts.quantization)))
     is_split = size.gpus_milli * size.nodes > MILLI
-    per_token = f"{format_bytes(int(need.per_token))} per token"
-    return [
+    lines = [
         f"files: {kind}, {format_bytes(facts.weight_bytes)}",
         f"usable{' on each GPU' * is_split}: {size.fraction:.1%} of {format_size(hardware.memory_mib)}"
-        f" = {format_bytes(int(size.fraction * hardware.memory_mib * MIB))}",
+        f" = {format_bytes(size.usable_bytes)}",
         f"  weights         {format_bytes(need.weights)}",
         f"  working memory  {format_bytes(need.working)}",
-        f"  KV cache        {format_bytes(int(size.tokens * need.per_token))} = {size.tokens} tokens x {per_token}"
-        if facts.shape
-        else "  KV cache        unknown",
+        f"  KV cache        {_cache_sum(size) if facts.shape else 'unknown'}",
     ]
+    if size.host_memory_mib:
+        lines += [f"host memory: {format_size(size.host_memory_mib)}"]
+    return lines
+
+
+def _cache_sum(size: Size) -> str:
+    growing = int(size.tokens * size.need.per_token)
+    terms = [f"{size.tokens} tokens x {format_bytes(int(size.need.per_token))} per token"] if growing else []
+    if size.need.cache.bounded(size.tokens):
+        terms += [f"{format_bytes(size.cache_bytes - growing)} for windows and states"]
+    return f"{format_bytes(size.cache_bytes)} = {' + '.join(terms)}"
 
 
 def notes_on_size(facts: ModelFacts, engine: Engine, size: Size, wishes: Wishes) -> list[str]:
     notes = []
-    if (
-        facts.shape
-        and size.context
-        and size.context < facts.shape.context
-        and not wishes.context
-        and engine.context_option
-    ):
-        how = f"-- {engine.context_option} N"
-        notes += [f"the context is cut from {facts.shape.context} to {size.context} tokens; set another with {how}"]
-    if size.is_tight:
+    if size.rank == Rank.FORCED:
+        notes += [_warning(engine, size)]
+    elif size.rank == Rank.SPILLED:
+        notes += [
+            f"it is too large for its GPUs, so about {format_bytes(size.excess_bytes)} stay in host memory, "
+            "which is much slower; a smaller quantization may fit"
+        ]
+    elif wishes.savings:
+        notes += [
+            f"with {' and '.join(wishes.savings)}, the estimate is rough: {format_bytes(size.need.weights)} of weights "
+            f"on each GPU. If {engine.name} runs out of memory, give it more --gpus or a shorter context"
+        ]
+    is_cut = facts.shape and size.context and size.context < facts.shape.context and not wishes.context
+    if facts.shape and is_cut and engine.context_option:
+        cut = f"the context is cut from {facts.shape.context} to {size.context} tokens"
+        if fits_own_context(facts, engine, size):
+            cut += f" by the estimate, and {engine.name} takes what fits when it starts"
+        notes += [f"{cut}; set another with -- {engine.context_option} N"]
+    if engine.has_slots and size.sequences < engine.concurrency and wishes.sequences in (None, 1):
+        notes += [
+            f"a replica serves {counted(size.sequences, 'request')} at a time, and others wait; "
+            f"for more with a shorter context, add -- --parallel {engine.concurrency}"
+        ]
+    if size.rank == Rank.TIGHT:
         notes += [f"it barely fits, so it runs with {engine.tight_arguments}, which is slower"]
     if size.nodes > 1:
         notes += [_network_cost(facts, engine, size.nodes)]
     return notes
+
+
+def _warning(engine: Engine, size: Size) -> str:
+    needed = format_bytes(size.usable_bytes + size.excess_bytes)
+    where = "on each GPU" if size.gpus_milli else "of host memory"
+    slower = f", with {engine.tight_arguments}" if size.is_tight else ""
+    return (
+        f"warning: by the estimate it needs {needed} {where}, and {format_bytes(size.usable_bytes)} are usable. "
+        f"It runs as you asked{slower}, and {engine.name} may run out of memory"
+    )
 
 
 def _network_cost(facts: ModelFacts, engine: Engine, nodes: int) -> str:

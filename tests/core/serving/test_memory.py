@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from gpulayer.core.serving.engines import BUILT_IN
-from gpulayer.core.serving.memory import GIB, KV_ELEMENT_BYTES, kv_bytes_per_token, need_of
+from gpulayer.core.serving.kv_cache import cache_of
+from gpulayer.core.serving.memory import GIB, need_of
 from gpulayer.core.serving.sizing import Hardware, Wishes, sizes_on
+from gpulayer.core.serving.wishes import KV_ELEMENT_BYTES
 from gpulayer.files.model_shapes import shape_of_config
 from gpulayer.model.model_facts import ModelFacts
 
@@ -82,19 +84,27 @@ def test_kv_bytes_per_token_match_the_logs(points):
         shape, reported = shape_of(point), point["reported"]
         if "kv_mib" in reported:
             logged = reported["kv_mib"] * 2**20 / point["cells"]
-            ours = kv_bytes_per_token(
-                shape, element_bytes=KV_ELEMENT_BYTES.get(point["cache_type"], 2), is_padded=False
-            )
+            ours = cache_of(shape, "llama.cpp", element_bytes=KV_ELEMENT_BYTES.get(point["cache_type"], 2)).per_token
         elif "kv_tokens" in reported and point["pp"] == 1:
             logged = reported["kv_gib_per_gpu"] * GIB / reported["kv_tokens"]
-            ours = kv_bytes_per_token(
-                shape, tensor_parallel=point["tp"], element_bytes=element_bytes(point), is_padded=True
-            )
+            cache = cache_of(shape, "vllm", tensor_parallel=point["tp"], element_bytes=element_bytes(point))
+            if shape.stateful_layers:  # the log divides one whole request by its length
+                ours = cache.of(point["max_model_len"]) / point["max_model_len"]
+            else:  # these releases count every layer for every token
+                ours = cache.per_token + sum(each.per_token for each in cache.windows)
         else:
             continue
-        errors[index, point["model"]] = abs(ours / logged - 1), 0.12 if shape.stateful_layers else 0.01
+        errors[index, point["model"]] = abs(ours / logged - 1), 0.09 if shape.stateful_layers else 0.01
     assert len(errors) > 50
     assert {key: error for key, (error, allowed) in errors.items() if error > allowed} == {}
+
+
+def test_the_states_of_hybrid_models_match_the_logs_of_llama_cpp(points):
+    runs = [each for each in points if "recurrent_mib" in each["reported"]]
+    assert len(runs) >= 3
+    for point in runs:
+        ours = cache_of(shape_of(point), "llama.cpp").fixed * point["sequences"]
+        assert ours / 2**20 == pytest.approx(point["reported"]["recurrent_mib"], rel=0.001)
 
 
 def test_no_run_that_started_is_refused(points):

@@ -1,0 +1,87 @@
+"""What a replica of a model gets: its devices, its context and its KV cache. Pure."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+from gpulayer.core.serving.memory import Need
+from gpulayer.model.units import MILLI
+
+MIB = 2**20
+
+
+class Hardware(NamedTuple):
+    """Equal devices of one node, or its host memory."""
+
+    kind: str
+    model: str
+    memory_mib: int
+    count: int  # type: ignore[assignment]
+    host_memory_mib: int = 0
+    """Of the node that has the devices. 0 if it is unknown."""
+    compute_capability: str = ""
+
+
+class Rank(IntEnum):
+    """How well a model runs. Lower is better."""
+
+    SHARE = 0
+    GOOD = 1
+    """It has a good context, or an unknown one."""
+    USABLE = 2
+    TIGHT = 3
+    SPILLED = 4
+    """The engine keeps in host memory what does not fit."""
+    FORCED = 5
+    """It does not fit by the estimate, but the user has chosen it."""
+
+
+class Size(NamedTuple):
+    rank: Rank
+    gpus_milli: int
+    hardware: Hardware
+    fraction: float
+    """Of the whole device."""
+    need: Need
+    context: int | None
+    """Of one request. None for an unknown architecture."""
+    tokens: int
+    """What the promised KV cache holds."""
+    nodes: int
+    """How many nodes make one replica. Each has `gpus_milli`."""
+    cache_bytes: int
+    """The KV cache that is promised on each GPU."""
+    sequences: int
+    """The most requests that the engine runs at a time."""
+    batch_tokens: int
+    is_tight: bool = False
+    host_memory_mib: int = 0
+    """The host memory to reserve beside the GPUs, for weights that they do not hold."""
+
+    @property
+    def is_share(self) -> bool:
+        return 0 < self.gpus_milli < MILLI
+
+    @property
+    def usable_bytes(self) -> int:
+        return int(self.hardware.memory_mib * MIB * self.fraction)
+
+    @property
+    def total_bytes(self) -> int:
+        return self.need.weights + self.need.working + self.cache_bytes
+
+    @property
+    def excess_bytes(self) -> int:
+        """By how much the estimate exceeds each device."""
+        return max(0, self.total_bytes - self.usable_bytes)
+
+    @property
+    def memory_mib(self) -> int:
+        """The smallest device, or share of one, that keeps the promise. It is at most the one that was planned."""
+        planned = self.hardware.memory_mib * part_of_device(self.gpus_milli)
+        return min(int(planned), int(planned * self.total_bytes / max(1, self.usable_bytes)) + 1)
+
+
+def part_of_device(gpus_milli: int) -> float:
+    return (min(gpus_milli, MILLI) or MILLI) / MILLI

@@ -1,0 +1,60 @@
+"""Size a model for one engine on one kind of hardware, and find the shared configurations of real models."""
+
+import json
+import os
+import shlex
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from gpulayer.core.serving.command import Part, concurrency_of, script_of
+from gpulayer.core.serving.engines import BUILT_IN
+from gpulayer.core.serving.explanation import arithmetic_of, notes_on_size
+from gpulayer.core.serving.memory import GIB
+from gpulayer.core.serving.sizing import Hardware, Size, cost_of, forced_size, sizes_on
+from gpulayer.core.serving.wishes import wishes_of
+from gpulayer.model.model_facts import ModelFacts
+
+CONFIGS = Path(os.environ.get("GPULAYER_MODELS", Path(__file__).parents[4] / "shared/data/models")) / "configs"
+CPU = Hardware("cpu", "host memory", 16 * 1024, 1)
+
+
+class Sized(NamedTuple):
+    size: Size
+    script: str
+    concurrency: int
+    notes: list[str]
+    arithmetic: list[str]
+
+    def value(self, option):
+        """Return what the plan passes for an option, or None."""
+        words = shlex.split(self.script)
+        return words[words.index(option) + 1] if option in words else None
+
+
+def shared_configs():
+    if not CONFIGS.exists():
+        pytest.skip(f"{CONFIGS} is missing")
+    return {path.stem: json.loads(path.read_text()) for path in sorted(CONFIGS.glob("*.json"))}
+
+
+def gpus(count, gib, host_gib=128):
+    return Hardware("cuda", f"G{gib}", gib * 1024, count, host_gib * 1024)
+
+
+def model(shape, gib, **more):
+    defaults = {"format": "safetensors", "task": "chat"}
+    return ModelFacts(**defaults | more, shape=shape, weight_bytes=int(gib * GIB), patterns=())
+
+
+def sized(facts, hardware, *arguments, gpus_milli=None, engine=None):
+    """Return None if the model is refused."""
+    engine = engine or BUILT_IN["llama.cpp" if facts.format == "gguf" else "vllm"]
+    wishes = wishes_of(arguments, gpus_milli, engine)
+    size = min(sizes_on(hardware, facts, engine, wishes), key=cost_of, default=None)
+    if (size := size or forced_size(hardware, facts, engine, wishes)) is None:
+        return None
+    script = script_of([Part("m", "hf://org/m", facts)], ["m"], engine, size, arguments)
+    notes = notes_on_size(facts, engine, size, wishes)
+    return Sized(size, script, concurrency_of(engine, size), notes, arithmetic_of(facts, engine, size))
