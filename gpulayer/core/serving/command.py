@@ -45,7 +45,8 @@ def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size:
         (True, engine.command),
         (True, engine.tasks.get(facts.task, "")),
         (True, engine.gpu_arguments if size.gpus_milli else engine.cpu_arguments),
-        (size.is_share, engine.share_arguments),
+        # An engine that measures stops at its fraction. One that is told its sizes would take the neighbours' memory.
+        (size.is_share and not size.overruns_share, engine.share_arguments),
         (size.need.cache.windows and divides_prompts, engine.window_arguments),
         (size.is_tight, engine.tight_arguments),
         (size.host_memory_mib, engine.spill_arguments),

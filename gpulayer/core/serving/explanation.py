@@ -73,9 +73,10 @@ def _warning(engine: Engine, size: Size) -> str:
     needed = format_bytes(size.usable_bytes + size.excess_bytes)
     where = "on each GPU" if size.gpus_milli else "of host memory"
     slower = f", with {engine.tight_arguments}" if size.is_tight else ""
+    neighbours = ", or take that of other jobs on its GPU" if size.is_share else ""
     return (
         f"warning: by the estimate it needs {needed} {where}, and {format_bytes(size.usable_bytes)} are usable. "
-        f"It runs as you asked{slower}, and {engine.name} may run out of memory"
+        f"It runs as you asked{slower}, and {engine.name} may run out of memory{neighbours}"
     )
 
 

@@ -77,6 +77,11 @@ class Size(NamedTuple):
         return max(0, self.total_bytes - self.usable_bytes)
 
     @property
+    def overruns_share(self) -> bool:
+        """Whether it exceeds its share of a GPU even without the working memory, which is the uncertain part."""
+        return self.is_share and self.excess_bytes > self.need.working
+
+    @property
     def memory_mib(self) -> int:
         """The smallest device, or share of one, that keeps the promise. It is at most the one that was planned."""
         planned = self.hardware.memory_mib * part_of_device(self.gpus_milli)

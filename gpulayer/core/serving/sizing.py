@@ -58,10 +58,7 @@ def forced_size(hardware: Hardware, facts: ModelFacts, engine: Engine, wishes: W
     if wishes.gpus_milli is None and not wishes.savings and not (chose_cache and holds_weights):
         return None
     # Every byte may count, unless an option saves an amount that is unknown here.
-    size = replace(trial, is_tight=trial.can_be_tight and not wishes.savings).forced()
-    # Only the working memory is uncertain. Beyond that, a share would take the memory of other jobs.
-    overruns_share = size.is_share and size.need.weights + size.cache_bytes >= size.usable_bytes
-    return None if overruns_share else size
+    return replace(trial, is_tight=trial.can_be_tight and not wishes.savings).forced()
 
 
 def fits_own_context(facts: ModelFacts, engine: Engine, size: Size) -> bool:

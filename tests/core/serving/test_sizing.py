@@ -75,8 +75,8 @@ def test_vllm_measures_only_gpus_that_it_has_to_itself(shape, gib, gpu_gib, task
     """On a share, it took its neighbour's start or stop for its own use of memory."""
     if plan := sized(model(shape, gib, task=task), gpus(1, gpu_gib), gpus_milli=milli):
         cache = plan.value("--kv-cache-memory-bytes")
-        assert (cache is not None) == plan.size.is_share
-        assert cache is None or plan.size.need.weights + int(cache) < plan.size.memory_mib * MIB
+        assert (cache is not None) == (plan.size.is_share and not plan.size.overruns_share)
+        assert cache is None or plan.size.need.weights + int(cache) <= plan.size.memory_mib * MIB
 
 
 def test_a_hybrid_model_gets_no_more_sequences_than_it_has_states():
@@ -167,12 +167,15 @@ def test_gpus_or_a_context_that_do_not_fit_get_a_warning():
         assert (plan.size.rank, plan.notes[0].partition(":")[0]) == (Rank.FORCED, "warning")
 
 
-def test_what_cannot_work_or_would_hurt_a_neighbour_is_still_refused():
+def test_a_share_that_is_far_too_small_leaves_vllm_to_stop_at_its_fraction():
+    plan = sized(model(DENSE, 1), gpus(1, 24), "--max-model-len", "1M", gpus_milli=250)
+    assert (plan.value("--kv-cache-memory-bytes"), "other jobs" in plan.notes[0]) == (None, True)
+
+
+def test_what_no_choice_of_the_user_explains_is_still_refused():
     assert sized(model(DENSE, 30), gpus(1, 24)) is None
     assert sized(model(DENSE, 30), gpus(1, 24), "--max-model-len", "2048") is None
     assert sized(model(DENSE, 1), gpus(3, 24), gpus_milli=3000) is None
-    assert sized(model(DENSE, 15.3), gpus(1, 80), gpus_milli=100) is None
-    assert sized(model(DENSE, 1), gpus(1, 24), "--max-model-len", "1M", gpus_milli=250) is None
 
 
 def test_a_fraction_for_vllm_is_never_more_than_the_share():
