@@ -6,6 +6,7 @@ are loaded, and vLLM takes the platform for a CPU, so kernels and attention back
 
 import json
 import os
+import re
 import sys
 import traceback
 from functools import cache
@@ -140,17 +141,23 @@ def runs_through_transformers(model_type):
 def registries():
     """Return a table of gpulayer/core/serving/vllm_releases.toml."""
     command_line()
+    import transformers
     from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES
     from vllm import ModelRegistry
     from vllm.model_executor.layers.quantization import QUANTIZATION_METHODS
+    from vllm.model_executor.models import registry
     from vllm.reasoning import ReasoningParserManager
     from vllm.tool_parsers import ToolParserManager
     from vllm.transformers_utils.config import _CONFIG_REGISTRY
 
     fallbacks = set(filter(runs_through_transformers, CONFIG_MAPPING_NAMES))
+    heads = "(ForCausalLM|ForConditionalGeneration|LMHeadModel|(?<!PreTrained)Model)"
+    classes = {found[1] for each in dir(transformers) if (found := re.fullmatch(f"(\\w+?){heads}", each))}
+    finds_class_by_type = hasattr(registry, "MODEL_MAPPING_NAMES")
     return {
         "architectures": sorted(ModelRegistry.get_supported_archs()),
         "fallback_types": sorted(fallbacks),
+        "fallback_classes": [] if finds_class_by_type else sorted(classes),
         "other_types": sorted({*CONFIG_MAPPING_NAMES, *_CONFIG_REGISTRY} - fallbacks),
         "quantizations": sorted(QUANTIZATION_METHODS),
         "tool_parsers": sorted(ToolParserManager.list_registered()),
@@ -162,7 +169,13 @@ def transcribes(architecture):
     command_line()
     from vllm import ModelRegistry
 
-    return ModelRegistry.models[architecture].inspect_model_cls().supports_transcription
+    try:
+        return ModelRegistry.models[architecture].inspect_model_cls().supports_transcription
+    except ModuleNotFoundError as error:
+        # Its wheel does not load with the CPU build of PyTorch.
+        if error.name != "torchaudio":
+            raise
+        return None
 
 
 def main():

@@ -18,7 +18,9 @@ _HEAD = re.compile("(ForCausalLM|ForConditionalGeneration|ForSequenceClassificat
 class Release(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     architectures: frozenset[str]
     fallback_types: frozenset[str]
-    """The model types that it runs with the classes of transformers, whatever their architecture."""
+    """The model types that it can run with the classes of transformers."""
+    fallback_classes: frozenset[str]
+    """Those classes without their heads, if it looks them up by the architecture. Empty if it does by the type."""
     other_types: frozenset[str]
     """The other model types whose configuration it reads."""
     quantizations: frozenset[str]
@@ -30,8 +32,11 @@ class Release(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def runs(self, architecture: str, model_type: str) -> bool:
         """Follow `inspect_model_cls` in model_executor/models/registry.py."""
-        bodies = {_HEAD.sub("", each) for each in self.architectures}
-        return _HEAD.sub("", architecture) in bodies or model_type in self.fallback_types
+        body = _HEAD.sub("", architecture)
+        if any(_HEAD.sub("", each) == body for each in self.architectures):
+            return True
+        finds_class = not self.fallback_classes or body in self.fallback_classes
+        return finds_class and model_type in self.fallback_types
 
 
 @cache
