@@ -1,0 +1,258 @@
+"""`serve` plans only a build that runs on the host, and the job carries what the build needs."""
+
+import itertools
+import re
+from typing import NamedTuple
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from gpulayer.core.diagnosis.engines import check_engines
+from gpulayer.core.placement.fit import Choice, fit, left_of, without_weights
+from gpulayer.core.placement.refusal import explain
+from gpulayer.core.serving.builds import parse_engine
+from gpulayer.core.serving.command import Part
+from gpulayer.core.serving.plan import ModelOrder, plan_for
+from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.image import Containers
+from gpulayer.model.model_facts import ModelFacts
+from gpulayer.model.model_shape import Shape
+from gpulayer.model.node import Accelerator, Capabilities, Node
+from gpulayer.model.software import software_of_node
+from gpulayer.wire.api.job_spec import spec_from_json
+
+# The names and sizes that NVML reports.
+CARDS = {
+    "T4": ("Tesla T4", 15360, "7.5"),
+    "V100": ("Tesla V100-SXM2-32GB", 32768, "7.0"),
+    "3090": ("NVIDIA GeForce RTX 3090", 24576, "8.6"),
+    "4090": ("NVIDIA GeForce RTX 4090", 24564, "8.9"),
+    "A100": ("NVIDIA A100-SXM4-80GB", 81920, "8.0"),
+    "H100": ("NVIDIA H100 80GB HBM3", 81559, "9.0"),
+    "B200": ("NVIDIA B200", 183359, "10.0"),
+}
+CUDA = {535: "12.2", 550: "12.4", 570: "12.8", 580: "13.0", 595: "13.2"}
+SHAPE = Shape(layers=36, heads=32, kv_heads=8, head_dim=128, vocabulary=151936, context=40960)
+
+
+class Host(NamedTuple):
+    driver: int = 580
+    card: str = "H100"
+    containers: str = ""
+    """Empty, `docker`, or `toolkit` for Docker with NVIDIA's toolkit."""
+    has_gcc: bool = True
+    glibc: str = "2.35"
+
+    def node(self, name="n", **software):
+        model, memory_mib, capability = CARDS[self.card]
+        gpus = tuple(
+            Accelerator(
+                uuid=f"g{n}",
+                kind="cuda",
+                vendor="nvidia",
+                model=model,
+                memory_mib=memory_mib,
+                compute_capability=capability,
+            )
+            for n in range(2)
+        )
+        found = {"glibc": self.glibc, "uv": "", "python-headers": "3.12"} | ({"compiler": ""} if self.has_gcc else {})
+        has = Capabilities(
+            accelerators=gpus,
+            cpus_milli=8000,
+            memory_mib=131072,
+            drivers=(("cuda", CUDA[self.driver]), ("nvidia", f"{self.driver}.1")),
+            containers=Containers(engine="docker") if self.containers else None,
+            software=software_of_node(found | software, gpus, containers_pass_gpus=self.containers == "toolkit"),
+        )
+        return Node(id=name, name=name, capabilities=has, advertise="", admitted_at_utc=0)
+
+
+MATRIX = [Host(*each) for each in itertools.product(CUDA, CARDS, ("", "docker", "toolkit"), (False, True))]
+
+
+def runs(job, host):
+    """Decide by driver numbers and card names, as docs/engines.md states it, whether the job's build runs on a host."""
+    origin, is_geforce = job.get("image") or job["weights"][-1], "GeForce" in CARDS[host.card][0]
+    if host.card == "B200" and host.driver < 570:
+        return False
+    if "llama.cpp" in origin:
+        return host.containers == "toolkit" and (host.driver >= 570 or not is_geforce)
+    if host.card == "V100" or ("sglang" in origin and host.card == "T4"):
+        return False
+    if "image" not in job:
+        glibc = "2.34" if "sglang" in origin else "2.31"
+        return host.has_gcc and host.glibc >= glibc and (host.driver >= 580 or "0.32.0" in origin)
+    least = {"v0.36.0": (580, 595), "v0.32.0-cu129": (535, 575), "v1.0.1": (580, 580)}[origin.rpartition(":")[2]]
+    return host.containers == "toolkit" and host.driver >= least[is_geforce]
+
+
+def plan(nodes, *arguments, engine=None, gib=15.3, format="safetensors", code=(), **options):
+    facts = ModelFacts(
+        format=format,
+        task="chat",
+        architecture="Qwen3ForCausalLM" if format == "safetensors" else "qwen3",
+        shape=SHAPE,
+        weight_bytes=int(gib * 2**30),
+        patterns=(),
+    )
+    chosen, source = parse_engine(engine) if engine else (None, None)
+    spec = spec_from_json({"kind": "service", "command": ["sh"], "gpus": 1} | options)
+    model = Part("org/m", "hf://org/m@" + "a" * 40, facts)
+    return plan_for(ModelOrder(model, (), chosen, arguments, spec, "gpus" in options, code=code, source=source), nodes)
+
+
+def verdict(job, node):
+    return fit(without_weights(spec_from_json(job)).requirements, node, left_of(node))
+
+
+def repaired(host, hint):
+    """Yield the host after each of the alternatives that a hint names."""
+    for steps in hint.removeprefix("on n, ").split("; or "):
+        changed = host
+        if driver := re.search(r"driver to (\d+)", steps):
+            changed = changed._replace(driver=min(each for each in CUDA if each >= int(driver[1])))
+        if "install Docker" in steps:
+            changed = changed._replace(containers="docker")
+        if "Container Toolkit" in steps and changed.containers:
+            changed = changed._replace(containers="toolkit")
+        if "install gcc" in steps:
+            changed = changed._replace(has_gcc=True)
+        if changed != host:
+            yield changed
+
+
+@pytest.mark.parametrize("format", ["safetensors", "gguf"])
+def test_every_host_gets_a_build_that_runs_there_or_a_remedy_that_works(format):
+    for host in MATRIX:
+        try:
+            job = plan([host.node()], format=format).job
+        except Refused as refusal:
+            error = refusal
+        else:
+            assert (runs(job, host), type(verdict(job, host.node()))) == (True, Choice), host
+            continue
+        assert error.code == "no_engine", host
+        if (host.card, format) == ("V100", "safetensors"):
+            assert ("compute capability 7.5" in error.message, "GGUF" in error.hint) == (True, True), host
+            continue
+        alternatives = list(repaired(host, error.hint))
+        assert alternatives, (host, error.hint)
+        for each in alternatives:
+            assert runs(plan([each.node()], format=format).job, each), (host, error.hint)
+
+
+def test_a_driver_below_580_gets_the_cuda_12_build_and_a_newer_one_the_newest():
+    for host in (each for each in MATRIX if each.has_gcc and each.card not in ("V100", "B200")):
+        found = plan([host.node()])
+        assert (found.engine, found.version) == ("vllm", "0.32.0" if host.driver < 580 else "0.36.0"), host
+
+
+def test_doctor_agrees_with_the_plan_on_every_host():
+    for host in MATRIX:
+        finding = next(each for each in check_engines(host.node().capabilities) if each.text.startswith("vllm"))
+        try:
+            found = f"vllm {plan([host.node()], engine='vllm').version} "
+        except Refused:
+            found = "vllm cannot run"
+        assert finding.text.startswith(found), host
+
+
+hosts = st.builds(
+    lambda host, glibc: host._replace(glibc=glibc), st.sampled_from(MATRIX), st.sampled_from(["2.28", "2.35"])
+)
+
+
+@given(st.lists(hosts, min_size=1, max_size=4), hosts, st.sampled_from(["safetensors", "gguf"]))
+def test_a_replica_is_placed_only_where_its_build_runs_also_on_a_node_that_joins_later(cluster, later, format):
+    nodes = [each.node(f"n{number}") for number, each in enumerate(cluster)]
+    try:
+        job = plan(nodes, format=format).job
+    except Refused:
+        return
+    fitting = [each for each in (*cluster, later) if isinstance(verdict(job, each.node()), Choice)]
+    assert set(fitting) & set(cluster)
+    # A driver that does not know Blackwell lists no such card.
+    assert all(runs(job, each) for each in fitting if each.card != "B200" or each.driver >= 570)
+
+
+def test_an_older_card_is_passed_over_and_the_job_says_why():
+    old, new = Host(card="V100").node("old"), Host(card="A100").node("new")
+    job = plan([old, new]).job
+    assert explain(verdict(job, old)) == "compute capability on old is 7.0, >=7.5 needed"
+    assert explain(verdict(job, Host(glibc="2.28").node())) == "glibc>=2.31 missing on n, which has 2.28"
+
+
+def test_the_user_can_choose_the_source():
+    node = Host(containers="toolkit").node()
+    assert ("image" in plan([node]).job, "image" in plan([node], engine="vllm:wheels").job) == (True, False)
+    with pytest.raises(Refused, match="needs GPUs in containers"):
+        plan([Host(containers="docker").node()], engine="vllm:image")
+    with pytest.raises(Refused, match="no node can run vllm:installed"):
+        plan([node], engine="vllm:installed")
+    with pytest.raises(InvalidRequest, match="has no source 'wheels'"):
+        parse_engine("llama.cpp:wheels")
+
+
+def test_an_installed_engine_that_the_driver_cannot_run_is_used_only_on_request():
+    node = Host(driver=550).node(**{"vllm": "0.36.0", "vllm-cuda": "13.0"})
+    node = replace(node, capabilities=replace(node.capabilities, labels=(("vllm", "installed"),)))
+    assert plan([node]).version == "0.32.0"
+    job = plan([node], engine="vllm:installed").job
+    assert (job["labels"], type(verdict(job, node))) == ({"vllm": "installed"}, Choice)
+
+
+def test_a_gpu_without_an_engine_is_never_passed_over_in_silence():
+    amd = Accelerator(
+        uuid="g", kind="rocm", vendor="amd", model="MI300X", memory_mib=196608, compute_capability="gfx942"
+    )
+    node = Host().node()
+    node = replace(node, capabilities=replace(node.capabilities, accelerators=(amd,)))
+    with pytest.raises(Refused, match="on the MI300X of n") as raised:
+        plan([node])
+    assert raised.value.hint == "on n, install Docker or podman; or run it slowly with --gpus 0"
+    small = plan([node], gib=0.3)
+    assert (small.engine, "install Docker or podman" in small.notes[0]) == ("transformers", True)
+    assert "Docker" not in " ".join(plan([node], gpus=0).notes)
+    broken = replace(node.capabilities, accelerators=(), gpu_detect="error", undetected=("version mismatch",))
+    assert "version mismatch" in plan([replace(node, capabilities=broken)]).notes[0]
+
+
+def test_a_node_of_an_earlier_release_is_asked_for_nothing_that_it_cannot_report():
+    def unreported(host):
+        return replace(node := host.node(), capabilities=replace(node.capabilities, software=None))
+
+    job = plan([node := unreported(Host())]).job
+    assert ("software" in job, type(verdict(job, node))) == (False, Choice)
+    with pytest.raises(Refused) as raised:
+        plan([unreported(Host(driver=550))])
+    assert "upgrade" in raised.value.hint
+
+
+def test_no_engine_sends_usage_statistics():
+    assert plan([Host().node()]).job["env"].items() >= {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}.items()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "names"),
+    [
+        (("--served-model-name", "a", "b", "--seed", "1"), ["a", "b"]),
+        (("--served_model_name=a", "--seed", "1"), ["a"]),
+        (("--seed", "1", "--alias", "a,b"), ["a", "b"]),
+    ],
+)
+def test_the_name_that_the_engine_is_given_becomes_the_gateways(arguments, names):
+    job = plan([Host().node()], *arguments).job
+    assert (job["model"], job["command"][-2:], "a" in job["command"]) == (names, ["--seed", "1"], False)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "hint"),
+    [(("--api-key", "hunter2"), "token create"), (("--port=8000",), "--expose-port"), (("--ssl-keyfile", "k"), "TLS")],
+)
+def test_an_argument_that_would_make_the_engine_unreachable_is_refused_without_its_value(arguments, hint):
+    with pytest.raises(InvalidRequest) as raised:
+        plan([Host().node()], *arguments)
+    assert (hint in raised.value.hint, "hunter2" in raised.value.message + raised.value.hint) == (True, False)
