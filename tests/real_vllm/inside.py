@@ -77,6 +77,17 @@ def start(words):
     }
 
 
+def chat_prompt(words):
+    """Return the prompt that the model's tokenizer writes for a request with a tool."""
+    from vllm.engine.arg_utils import AsyncEngineArgs
+    from vllm.tokenizers import cached_tokenizer_from_config
+
+    options = parsed(words)
+    tokenizer = cached_tokenizer_from_config(AsyncEngineArgs.from_cli_args(options).create_model_config())
+    parser_class(options, tokenizer)
+    return tokenizer.decode(tokenizer.apply_chat_template(QUESTION, tools=[TOOL]), skip_special_tokens=False)
+
+
 def tokenizer_with(tokens):
     """Return a tokenizer of single bytes and these tokens."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
@@ -122,6 +133,19 @@ def parse(words, tokens, prompt, reply):
             call[0] += each.function.name or ""
             call[1] += each.function.arguments or ""
     return [whole, [reasoning, content, list(calls.values())]]
+
+
+def parse_harmony(words, reply):
+    """gpt-oss has its own parser, which reads the ids of its own tokenizer."""
+    from openai_harmony import HarmonyEncodingName, load_harmony_encoding
+    from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest
+
+    request = ChatCompletionRequest(model="m", messages=QUESTION, tools=[TOOL], tool_choice="auto")
+    options = parsed([*words, "--reasoning-parser", "openai_gptoss"])
+    ids = load_harmony_encoding(HarmonyEncodingName.HARMONY_GPT_OSS).encode(reply, allowed_special="all")
+    parser = parser_class(options, is_harmony=True)(tokenizer_with([]), request.tools)
+    reasoning, content, calls = parser.parse(reply, request, enable_auto_tools=True, model_output_token_ids=ids)
+    return [reasoning, content, [[each.name, each.arguments] for each in calls or ()]]
 
 
 def runs_through_transformers(model_type):

@@ -158,3 +158,11 @@ def test_any_model_whose_prompt_opens_its_thoughts_has_them_parsed(vllm, tokens)
     """A parser that needs the tags as tokens would keep some models from starting."""
     replies = received(vllm, "LlamaForCausalLM", corpus.template("deepseekv3"), f"{CLOSED}Yes.", tokens)
     assert replies == [("Hmm.", "Yes.", [])] * 2
+
+
+def test_a_call_of_gpt_oss_is_parted_from_its_thoughts(vllm):
+    facts = facts_of(corpus.repository_of("openai/gpt-oss-20b"))
+    words = ["serve", "m", *support_of(facts, "vllm", vllm.version, ()).arguments]
+    reply = "<|channel|>analysis<|message|>Hmm.<|end|><|start|>assistant<|channel|>commentary to=functions.weather "
+    reply += f"<|constrain|>json<|message|>{JSON}<|call|>"
+    assert vllm.call("parse_harmony", words, reply) == ["Hmm.", None, [["weather", JSON]]]

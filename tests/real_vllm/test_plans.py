@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 
 import msgspec
@@ -21,7 +22,7 @@ from gpulayer.wire.api.job_spec import spec_from_json
 from tests.core.serving import corpus
 from tests.core.serving.corpus import facts_of, needs_data, repository
 from tests.fakes.hub import LLAMA
-from tests.real_vllm.process import Rejected
+from tests.real_vllm.process import Rejected, python_of
 
 pytestmark = pytest.mark.full
 
@@ -170,12 +171,17 @@ def test_qwen3s_reranker_scores_its_own_prompt_by_yes_and_no(vllm, tmp_path):
     assert prompt.endswith("query\n<Query>: Q\n<Document>: D<|im_end|>\n<|im_start|>assistant\n<think>\n\n</think>\n\n")
 
 
-def test_mistrals_own_format_is_read_from_the_selected_files(vllm, tmp_path):
+def test_a_model_in_mistrals_own_format_chats(vllm, tmp_path):
+    tekken = max(python_of(vllm.version).parents[1].glob("lib/*/site-packages/mistral_common/data/tekken_24*.json"))
     params = {"dim": 512, "n_layers": 4, "n_heads": 8, "n_kv_heads": 2, "head_dim": 64, "vocab_size": 32000}
-    files = {"params.json": json.dumps(params).encode(), "tekken.json": b"{}"}
+    files = {"params.json": json.dumps(params).encode(), "tekken.json": tekken.read_bytes()}
     files["consolidated.safetensors"] = repository({})["model.safetensors"]
     found = started(vllm, "a/m", files, tmp_path)
     assert (found["task"], found["architecture"]) == ("chat", facts_of(files).architecture)
+    words = ["serve", str(tmp_path / "model"), *support_of(facts_of(files), "vllm", vllm.version, ()).arguments]
+    assert re.fullmatch(
+        r"<s>\[AVAILABLE_TOOLS\].*weather.*\[INST\]Is it warm\?\[/INST\]", vllm.call("chat_prompt", words)
+    )
 
 
 def test_whisper_is_started_for_transcription(vllm, tmp_path):

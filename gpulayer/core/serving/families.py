@@ -89,9 +89,12 @@ def support_of(
     if engine == "vllm":
         gaps += _gaps_of_vllm(facts, release_of(version), options, given)
     capability, reason = _capability(matching, given) if engine == "vllm" else ("", "")
+    notes = list(_notes_on_tools(facts, engine, options)) if facts.task == "chat" else []
+    if families and not any(each.includes(facts) for each in families):
+        notes.append(f"none of your families includes this model, whose architecture is {facts.architecture}")
     return Support(
         arguments=tuple(word for words in _without(options, given).values() for word in words),
-        notes=tuple(_notes_on_tools(facts, engine, options)) if facts.task == "chat" else (),
+        notes=tuple(notes),
         lacks=gaps[0].lacks if gaps else "",
         remedy=gaps[0].remedy if gaps else "",
         capability=capability,
@@ -204,7 +207,7 @@ def _remedy_for_unknown(facts: ModelFacts) -> str:
     knowing = [version for version, release in releases().items() if not _unknown_to(release, facts)]
     if knowing:
         return f"use a node that runs vLLM {' or '.join(knowing)}"
-    return "use a GGUF version of the model, or an image of a vLLM that has it, with --image"
+    return "use another engine, a GGUF version of the model, or an image of a vLLM that has it, with --image"
 
 
 def _capability(matching: Sequence[Family], given: _Options) -> tuple[str, str]:

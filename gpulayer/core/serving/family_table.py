@@ -8,7 +8,7 @@ from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from functools import cache
 from importlib.resources import files
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, TypeAlias, get_args
 
 import msgspec
 from msgspec import Meta, Struct
@@ -27,7 +27,7 @@ _Parser: TypeAlias = Annotated[str, Meta(pattern=r"^([A-Za-z0-9][\w.-]{0,63})?\Z
 class Family(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Conditions on a model, all of which must hold, and settings. docs/models.md explains each key."""
 
-    name: _Text
+    name: Annotated[str, Meta(min_length=1, max_length=256)]
 
     # Patterns, of which one must match.
     architectures: _Texts = ()
@@ -123,7 +123,9 @@ def _family_of(number: int, table: Mapping[str, Any]) -> Family:
     try:
         family = msgspec.convert(keys, Family)
     except msgspec.ValidationError as error:
-        raise _invalid(f"family {number}: {error}", _HINT) from None
+        is_task_known = keys.get("task", "chat") in get_args(Task)
+        hint = _HINT if is_task_known else f"a task is one of {', '.join(get_args(Task))}"
+        raise _invalid(f"family {number}: {error}", hint) from None
     for engine, words in family.arguments.items():
         if words and (not words[0].startswith("-") or " " in words[0]):
             hint = f'write each word by itself, as in arguments.{engine:.40} = ["--block-size", "128"]'

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gpulayer.core.serving.builds import builds_of
 from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.serving.families import families_of, support_of, with_family
 from gpulayer.core.serving.family_table import built_in
@@ -11,6 +12,7 @@ from gpulayer.core.serving.vllm_releases import releases
 from gpulayer.core.serving.wishes import value_of
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.model_facts import ModelFacts
+from gpulayer.model.node import Capabilities
 from tests.core.serving import corpus
 from tests.core.serving.corpus import described, facts_of, needs_data, repository
 from tests.fakes.hub import LLAMA, gguf
@@ -124,6 +126,7 @@ JUDGE = "Judge whether the Document meets the requirements based on the Query"
         (model("Qwen3ForCausalLM", HERMES), "reranker-lab/Qwen3-0.6B", "chat"),
         (model("Qwen3ForCausalLM", HERMES, modules=[{"path": ""}]), "", "embedding"),
         (model("T5EncoderModel", config={"is_encoder_decoder": True}, modules=[{"path": ""}]), "", "embedding"),
+        (model("Wav2Vec2ForCTC"), "", "transcription"),
         (model("RoFormerModel"), "", "embedding"),
         (model("DeepseekV32ForCausalLM"), "", "chat"),
         (model("UltravoxModel", "x", preprocessor_config={}), "", "chat"),
@@ -143,7 +146,7 @@ def test_a_model_gets_the_task_that_it_was_trained_for(files, name, task):
         (model("BertForSequenceClassification", config=labels("toxic")), "", "a classifier"),
         (model("LlamaForSequenceClassification", config=labels("LABEL_0")), "a/Skywork-Reward-V2", "a reward model"),
         (model("BertForTokenClassification"), "", "head"),
-        (model("Wav2Vec2ForCTC"), "", "head"),
+        (model("Wav2Vec2ForAudioClassification"), "", "head"),
         (model("Dinov2Model", preprocessor_config={}), "", "images or audio"),
         (repository({"architecture": "resnet18"}, tokenizer_config=None), "", "no tokenizer"),
         (model("VitsModel"), "", "generates audio"),
@@ -247,12 +250,17 @@ def test_a_users_family_precedes_the_built_in_ones_setting_by_setting():
     assert "'xlan'" in support_of(facts, "vllm", NEWEST, (), families_of([own | {"tool-parser": "xlan"}])).lacks
 
 
+def test_a_user_is_told_if_none_of_their_families_applies():
+    facts, own = facts_of(model(template=HERMES)), families_of([{"name": "mine", "architectures": ["llama"]}])
+    assert "LlamaForCausalLM" in support_of(facts, "vllm", NEWEST, (), own).notes[0]
+
+
 @pytest.mark.parametrize(
     ("table", "problem"),
     [
         ({"tool_call_parser": "hermes"}, "did you mean 'tool_parser'"),
         ({"architectures": "LlamaForCausalLM"}, "Expected `array`"),
-        ({"task": "classify"}, "classify"),
+        ({"task": "classify"}, "one of chat, completion"),
         ({"tool_parser": "--x"}, "tool_parser"),
         ({"like": "hermes"}, "did you mean 'Hermes'"),
         ({"arguments": {"vllm": ["--block-size 128"]}}, "each word by itself"),
@@ -262,6 +270,11 @@ def test_a_mistake_in_a_users_family_is_named(table, problem):
     with pytest.raises(InvalidRequest) as raised:
         families_of([{"name": "mine"} | table])
     assert problem in f"{raised.value.message} {raised.value.hint}"
+
+
+def test_the_registries_of_every_pinned_release_are_recorded():
+    builds = builds_of(BUILT_IN["vllm"], "cuda", Capabilities(cpus_milli=1000, memory_mib=1024))
+    assert {each.version for each in builds} == releases().keys()
 
 
 def test_the_built_in_table_names_only_what_exists():
