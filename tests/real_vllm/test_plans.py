@@ -110,6 +110,9 @@ def started(vllm, name, files, directory, size=2**30):
         plan = planned(vllm.version, name, facts)
     except (InvalidRequest, Refused) as error:
         refusal = f"{error.message} {error.hint}"
+        if "needs CUDA" in refusal:
+            # Only a newer release has the model, and this driver cannot run that one.
+            refusal = support_of(facts, "vllm", vllm.version, ()).lacks
         causes = [theirs for ours, theirs in CAUSES.items() if ours in refusal]
         assert causes, refusal
         with pytest.raises(Rejected, match="|".join(causes)):

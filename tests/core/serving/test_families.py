@@ -148,7 +148,7 @@ def test_a_model_gets_the_task_that_it_was_trained_for(files, name, task):
         (model("BertForTokenClassification"), "", "head"),
         (model("Wav2Vec2ForAudioClassification"), "", "head"),
         (model("Dinov2Model", preprocessor_config={}), "", "images or audio"),
-        (repository({"architecture": "resnet18"}, tokenizer_config=None), "", "no tokenizer"),
+        (repository({"architecture": "resnet18"}, tokenizer_config=None), "", "without a tokenizer"),
         (model("VitsModel"), "", "generates audio"),
         (model("Qwen3TTSForConditionalGeneration", "x"), "", "generates audio"),
         (model(template="x"), "canopylabs/orpheus-3b-0.1-ft", "generates audio"),
@@ -158,7 +158,11 @@ def test_a_model_gets_the_task_that_it_was_trained_for(files, name, task):
         (model(config={"quantization": {"group_size": 64}}), "", "MLX"),
         (model("GemmaForCausalLM", "x"), "BAAI/bge-reranker-v2-gemma", "scoring head"),
         ({"a.gguf": gguf("qwen3")}, "a/Qwen3-Reranker-GGUF", "scoring head"),
-        ({"a.gguf": gguf("flux").replace(b"tokenizer.ggml.tokens", b"other_thing.gg.values")}, "", "no tokenizer"),
+        (
+            {"a.gguf": gguf("flux").replace(b"tokenizer.ggml.tokens", b"other_thing.gg.values")},
+            "",
+            "without a tokenizer",
+        ),
     ],
 )
 def test_a_model_that_would_answer_wrongly_is_refused_unless_the_user_knows_better(files, name, reason):
