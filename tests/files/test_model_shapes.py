@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from gpulayer.core.serving.kv_cache import cache_of
 from gpulayer.files.model_shapes import shape_of_config, shape_of_gguf
-from tests.core.serving.sizes import shared_configs
+from tests.core.serving.corpus import MODELS, config_of, needs_data
 
 KIB = 1024
 PLAIN = {"num_hidden_layers": 4, "num_attention_heads": 4, "hidden_size": 64, "vocab_size": 99, "n_positions": 512}
@@ -33,33 +33,34 @@ CONFIG_KEYS = (
 GGUF_KEYS = (*GGUF, "attention.head_count_kv", "attention.sliding_window", "attention.sliding_window_pattern")
 
 
+@needs_data
 def test_every_shared_configuration_has_a_shape():
-    configs = shared_configs()
-    assert len(configs) > 50
-    assert [name for name, config in configs.items() if shape_of_config(config) is None] == []
+    assert len(MODELS) > 50
+    assert [name for name in MODELS if shape_of_config(config_of(name)) is None] == []
 
 
 # Model-labelled, from each model's code in vLLM 0.36.0. tests/serving/test_vllm_caches.py runs that code where it can.
+@needs_data
 @pytest.mark.parametrize(
     ("name", "bytes_per_token", "sliding", "stateful"),
     [
-        ("nvidia--NVIDIA-Nemotron-3-Nano-30B-A3B-BF16", 6 * KIB, 0, 23),
-        ("nvidia--NVIDIA-Nemotron-3-Ultra-550B-A55B-BF16", 12 * KIB, 0, 48),
-        ("nvidia--Llama-3_3-Nemotron-Super-49B-v1", 49 * 4 * KIB, 0, 0),
-        ("nvidia--Gemma-4-31B-IT-NVFP4", 10 * 8 * KIB, 50, 0),
-        ("meta-llama--Llama-4-Scout-17B-16E-Instruct", 12 * 4 * KIB, 36, 0),
-        ("XiaomiMiMo--MiMo-V2-Flash", 9 * 4 * (192 + 128) * 2, 39, 0),
-        ("XiaomiMiMo--MiMo-7B-Base", 36 * 4 * KIB, 0, 0),
-        ("stepfun-ai--Step-3.7-Flash", 12 * 4 * KIB, 33, 0),
-        ("moonshotai--Kimi-K3", 24 * 576 * 2, 0, 69),
-        ("deepseek-ai--DeepSeek-V3.2", 61 * (576 * 2 + 132), 0, 0),
-        ("zai-org--GLM-5.2", 78 * 576 * 2 + 21 * 132, 0, 0),
-        ("MiniMaxAI--MiniMax-M3", 60 * 2 * KIB + 57 * 256, 0, 0),
-        ("deepseek-ai--DeepSeek-V4-Flash", 21 * (584 + 132) / 4 + 20 * 584 / 128, 0, 0),
+        ("nvidia/NVIDIA-Nemotron-3-Nano-30B-A3B-BF16", 6 * KIB, 0, 23),
+        ("nvidia/NVIDIA-Nemotron-3-Ultra-550B-A55B-BF16", 12 * KIB, 0, 48),
+        ("nvidia/Llama-3_3-Nemotron-Super-49B-v1", 49 * 4 * KIB, 0, 0),
+        ("nvidia/Gemma-4-31B-IT-NVFP4", 10 * 8 * KIB, 50, 0),
+        ("meta-llama/Llama-4-Scout-17B-16E-Instruct", 12 * 4 * KIB, 36, 0),
+        ("XiaomiMiMo/MiMo-V2-Flash", 9 * 4 * (192 + 128) * 2, 39, 0),
+        ("XiaomiMiMo/MiMo-7B-Base", 36 * 4 * KIB, 0, 0),
+        ("stepfun-ai/Step-3.7-Flash", 12 * 4 * KIB, 33, 0),
+        ("moonshotai/Kimi-K3", 24 * 576 * 2, 0, 69),
+        ("deepseek-ai/DeepSeek-V3.2", 61 * (576 * 2 + 132), 0, 0),
+        ("zai-org/GLM-5.2", 78 * 576 * 2 + 21 * 132, 0, 0),
+        ("MiniMaxAI/MiniMax-M3", 60 * 2 * KIB + 57 * 256, 0, 0),
+        ("deepseek-ai/DeepSeek-V4-Flash", 21 * (584 + 132) / 4 + 20 * 584 / 128, 0, 0),
     ],
 )
 def test_only_layers_that_keep_the_whole_context_grow_with_it(name, bytes_per_token, sliding, stateful):
-    shape = shape_of_config(shared_configs()[name])
+    shape = shape_of_config(config_of(name))
     found = cache_of(shape, "llama.cpp").per_token, shape.sliding_layers, shape.stateful_layers
     assert found == (bytes_per_token, sliding, stateful)
     assert bool(shape.state_elements) == bool(stateful)

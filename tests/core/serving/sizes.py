@@ -1,12 +1,7 @@
-"""Size a model for one engine on one kind of hardware, and find the shared configurations of real models."""
+"""Size a model for one engine on one kind of hardware."""
 
-import json
-import os
 import shlex
-from pathlib import Path
 from typing import NamedTuple
-
-import pytest
 
 from gpulayer.core.serving.command import Part, concurrency_of, script_of
 from gpulayer.core.serving.engines import BUILT_IN
@@ -16,7 +11,6 @@ from gpulayer.core.serving.sizing import Hardware, Size, cost_of, forced_size, s
 from gpulayer.core.serving.wishes import wishes_of
 from gpulayer.model.model_facts import ModelFacts
 
-CONFIGS = Path(os.environ.get("GPULAYER_MODELS", Path(__file__).parents[4] / "shared/data/models")) / "configs"
 CPU = Hardware("cpu", "host memory", 16 * 1024, 1)
 
 
@@ -32,11 +26,11 @@ class Sized(NamedTuple):
         words = shlex.split(self.script)
         return words[words.index(option) + 1] if option in words else None
 
-
-def shared_configs():
-    if not CONFIGS.exists():
-        pytest.skip(f"{CONFIGS} is missing")
-    return {path.stem: json.loads(path.read_text()) for path in sorted(CONFIGS.glob("*.json"))}
+    def words(self, directory):
+        """Return the arguments of the engine's program, for weights in this directory."""
+        values = {"$GPULAYER_WEIGHTS": str(directory), "$GPULAYER_HOST": "127.0.0.1", "$GPULAYER_PORT": "8000"}
+        _exec, _program, *words, _users_arguments = shlex.split(self.script)
+        return [values.get(each, each) for each in words]
 
 
 def gpus(count, gib, host_gib=128):
