@@ -40,7 +40,8 @@ def llama_server():
     program = shutil.which("llama-server")
     if program is None:
         pytest.skip("llama-server is not on PATH; `.ci/run full` installs it with micromamba")
-    return Server([program, "-t", "1", "-c", "2048"], smollm2.model_path())
+    # At temperature 0 nothing is sampled, so a reply is never empty by chance.
+    return Server([program, "-t", "1", "-c", "2048", "--temp", "0"], smollm2.model_path())
 
 
 def fifo(path):

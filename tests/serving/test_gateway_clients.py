@@ -13,6 +13,8 @@ from tests.serving.models import Server, llama_server
 
 pytestmark = pytest.mark.full
 HOW_TO_INSTALL = "install the dev-servers extra"
+# The grammar does not end before the limit of tokens, so a reply has that many pieces of text whatever is sampled.
+ONLY_LETTERS = {"grammar": "root ::= [a-z]{500}"}
 
 
 def idle_node(hosts, job):
@@ -33,7 +35,9 @@ def test_the_openai_client_streams_from_two_llama_servers(cluster):
 
         def ask(system, question):
             messages = [{"role": "system", "content": system}, {"role": "user", "content": question}]
-            stream = client.chat.completions.create(model="smol", messages=messages, max_tokens=6, stream=True)
+            stream = client.chat.completions.create(
+                model="smol", messages=messages, max_tokens=6, stream=True, extra_body=ONLY_LETTERS
+            )
             assert sum(bool(chunk.choices and chunk.choices[0].delta.content) for chunk in stream) > 1
             return stream.response.headers["X-Gpulayer-Replica"]
 
