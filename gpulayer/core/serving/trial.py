@@ -130,12 +130,10 @@ class Trial:
     def _usual_batch_tokens(self) -> int:
         if self.engine.memory == "context":
             return self._longest_context if self._reads_whole_inputs else 512
-        # vLLM's own defaults, but for the largest GPUs. An A100 is slower with long steps.
+        # Each token of a step lengthens every window. vLLM's 8,192 on an H100 would cost Gemma 4 31B 13 GiB.
         is_large = self.gpus_milli >= MILLI and self.hardware.memory_mib >= 70 * 1024
-        if is_large and "A100" not in self.hardware.model.upper():
-            return 8192
         # Some models take all the tokens of an image or a video in one step.
-        return 4096 if self.facts.has_vision else 2048
+        return 4096 if is_large or self.facts.has_vision else 2048
 
     @property
     def _reads_whole_inputs(self) -> bool:

@@ -94,8 +94,8 @@ def test_vllm_cuts_the_context_itself_unless_the_user_has_set_one():
 def test_sliding_layers_hold_only_their_window():
     """Charged as full attention, Gemma 3 27B in 4 bits had a context of 9,216 on 24 GiB."""
     assert sized(model(SLIDING, 15.4, format="gguf"), gpus(1, 24)).size.context > 50_000
-    plan = sized(model(SLIDING, 51), gpus(1, 96))
-    assert (plan.size.context, plan.value("--max-num-batched-tokens")) == (SLIDING.context, "8192")
+    plan = sized(model(SLIDING, 51), gpus(1, 80))
+    assert (plan.size.context, plan.value("--max-num-batched-tokens")) == (SLIDING.context, "4096")
     assert sized(model(SLIDING, 15.4, format="gguf"), gpus(1, 24), "--swa-full").size.context < 12_000
 
 
