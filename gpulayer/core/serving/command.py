@@ -31,7 +31,8 @@ def concurrency_of(engine: Engine, size: Size) -> int:
     most = size.sequences if engine.has_slots else min(engine.concurrency, size.sequences)
     if engine.memory != "pool" or not size.tokens or size.context is None:
         return most
-    return max(1, min(most, size.cache_bytes // size.need.cache.of(min(size.context, SHORTEST_CONTEXT))))
+    short_request = max(1, size.need.cache.of(min(size.context, SHORTEST_CONTEXT)))
+    return max(1, min(most, size.cache_bytes // short_request))
 
 
 def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size: Size, arguments: Sequence[str]) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from gpulayer.core.serving.engines import Engine
-from gpulayer.core.serving.kv_cache import Cache, cache_of, layers_of
+from gpulayer.core.serving.kv_cache import TOKENS_MAX, Cache, cache_of, layers_of
 from gpulayer.model.model_facts import ModelFacts
 from gpulayer.model.model_shape import Shape
 
@@ -89,9 +89,12 @@ def need_of(
 
 
 def _cache_on_each(shape: Shape, engine: Engine, gpus: int, element_bytes: float, load: Load) -> Cache:
-    rules, parts = "plain" if load.keeps_whole_windows else engine.cache_rules, max(1, gpus)
+    rules, parts = engine.cache_rules, max(1, gpus)
+    # A pool's scheduler prepares one more step while each stage computes one.
+    steps = load.stages + 1 if engine.memory == "pool" else 1
+    pending = TOKENS_MAX if load.keeps_whole_windows else steps * load.batch_tokens
     if engine.memory == "context":
-        cache = cache_of(shape, rules, element_bytes=element_bytes, pending_tokens=load.batch_tokens)
+        cache = cache_of(shape, rules, element_bytes=element_bytes, pending_tokens=pending)
         if not engine.has_slots:
             return cache.times(1 / parts)
         cache = cache.times(1 / parts, bounded=1 if gpus else 1 + CHECKPOINTS)
@@ -99,8 +102,6 @@ def _cache_on_each(shape: Shape, engine: Engine, gpus: int, element_bytes: float
         return cache._replace(per_token=cache.per_token + 6 * load.batch_tokens)
     if shape.has_fp8_cache and gpus and element_bytes == 2:
         element_bytes = 1
-    # Each stage computes a batch, while the scheduler prepares one more.
-    pending = load.batch_tokens * (load.stages + 1)
     return cache_of(shape, rules, tensor_parallel=parts, element_bytes=element_bytes, pending_tokens=pending)
 
 

@@ -223,7 +223,8 @@ class Trial:
             return 0
         weights = bytes_on_host(self.facts, self.wishes, self.gpus)
         # What does not fit goes to the host, if the engine spills or an option moves an unknown amount there.
-        if size.rank == Rank.SPILLED or self.wishes.offload is not None:
+        moves_unknown_amount = self.wishes.offload is not None and not weights
+        if size.rank == Rank.SPILLED or moves_unknown_amount:
             weights += size.excess_bytes * self.gpus
         if not weights:
             return 0
