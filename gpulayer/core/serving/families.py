@@ -164,7 +164,8 @@ def _notes_on_tools(facts: ModelFacts, engine: str, options: _Options) -> Iterat
 def _gaps_in_table(engine: str, matching: Sequence[Family], given: _Options) -> Iterator[_Gap]:
     # A family that has arguments for the engine knows how to run the model there.
     deciding = next((each for each in matching if engine in each.lacks or engine in each.arguments), None)
-    if deciding and (lacks := deciding.lacks.get(engine)) and _OVERRIDES.isdisjoint(given):
+    is_overridden = not {"--quantization", *_OVERRIDES}.isdisjoint(given)
+    if deciding and (lacks := deciding.lacks.get(engine)) and not is_overridden:
         yield _Gap(lacks, "use another engine, or give this one its arguments in --families FILE.toml")
 
 

@@ -229,6 +229,17 @@ def test_only_what_a_release_is_known_to_lack_is_refused(files, lacks, way_out):
     assert not any(support_of(facts, "vllm", version, ()).lacks for version in ("", "0.99.0"))
 
 
+def test_what_vllm_lacks_is_not_left_to_an_engine_that_lacks_it_too():
+    encoder = facts_of(model("MPNetModel"))
+    assert [bool(support_of(encoder, each, "", ()).lacks) for each in ("sglang", "sentence-transformers")] == [
+        True,
+        False,
+    ]
+    quantized = facts_of(model(config={"quantization_config": {"quant_method": "bitsandbytes"}}))
+    assert all(support_of(quantized, each, "", ()).lacks for each in ("sglang", "transformers"))
+    assert not support_of(quantized, "sglang", "", ["--quantization", "bitsandbytes"]).lacks
+
+
 def test_a_models_code_is_needed_only_if_vllm_has_none_and_is_never_trusted_unasked():
     known = support_of(facts_of(model(config={"model_type": "llama"} | CODE)), "vllm", NEWEST, ())
     assert (known.lacks, known.arguments) == ("", ())
