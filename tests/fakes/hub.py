@@ -6,6 +6,7 @@ import os
 import re
 import struct
 import threading
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -21,6 +22,19 @@ LLAMA = {
     "vocab_size": 32000,
     "max_position_embeddings": 4096,
 }
+# Values for `FakeHub.refusal`. huggingface_hub's utils/_http.py reads these headers.
+OUTAGE = 503, {}
+NO_RIGHT_TO_GATED = (
+    403,
+    {
+        "X-Error-Message": "Please enable access to public gated repositories in your fine-grained token settings to "
+        "view this repository."
+    },
+)
+
+
+def rate_limit(seconds):
+    return 429, {"RateLimit": f'"api";r=0;t={seconds}', "RateLimit-Policy": '"fixed window";"api";q=500;w=300'}
 
 
 def safetensors(size=1024):
@@ -65,6 +79,9 @@ class FakeHub(ThreadingHTTPServer):
         self.repositories, self.sent, self.requests = {}, {}, 0
         self.pause_at, self.paused, self.resumed = None, threading.Event(), threading.Event()
         """A response stops at this offset of its file, until `resumed` is set."""
+        self.refusal = None
+        """The status and the headers of every response, or only of those with a file if `refuses_only_files`."""
+        self.refuses_only_files, self.refused = False, []
         self.lock = threading.Lock()
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
@@ -98,6 +115,9 @@ class _Handler(BaseHTTPRequestHandler):
         hub.requests += 1
         found = re.fullmatch(r"(?:/api/models)?/([^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)(?:/(.*))?)?", path)
         name, kind, revision, file = found.groups()
+        if (refusal := hub.refusal) and (kind == "resolve" or not hub.refuses_only_files):
+            hub.refused.append(time.monotonic())
+            return self._json({}, refusal[0], headers=refusal[1])
         if name not in hub.repositories:
             return self._json({}, 401, "RepoNotFound")
         if (repository := hub.repositories.get(name if revision in (None, "main") else (name, revision))) is None:
@@ -126,11 +146,12 @@ class _Handler(BaseHTTPRequestHandler):
 
     do_HEAD = do_GET
 
-    def _json(self, document, status=200, code=""):
+    def _json(self, document, status=200, code="", headers=None):
         content = json.dumps(document).encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(content)))
-        self.send_header("X-Error-Code", code)
+        for key, value in {"X-Error-Code": code, **(headers or {})}.items():
+            self.send_header(key, value)
         self.end_headers()
         self.wfile.write(content if self.command == "GET" else b"")
 

@@ -21,6 +21,8 @@ PER_NODE_MAX = 2
 SOURCES_MAX = 3
 # By the number of failures in a row.
 RETRY_SECONDS = (2.0, 10.0, 60.0, 300.0)
+# The node itself waits for as long as the hub has asked, so a retry costs the hub nothing.
+RATE_LIMITED_RETRY_SECONDS = 5.0
 # The node cannot store the set, so another node should take its place.
 NODE_FAILURES = ("disk_full", "storage_failed")
 # The weight of the latest second in the rate.
@@ -53,7 +55,8 @@ class Progress:
 
     @property
     def seconds_left(self) -> float | None:
-        return (self.total_bytes - self.done_bytes) / self.bytes_per_second if self.bytes_per_second > 1 else None
+        is_known = self.total_bytes > 0 and self.bytes_per_second > 1  # an installation has no total
+        return (self.total_bytes - self.done_bytes) / self.bytes_per_second if is_known else None
 
     def __str__(self) -> str:
         if not self.total_bytes:
@@ -148,6 +151,8 @@ class Transfers:
         # A full disk stays full, and meanwhile the job should get its weights elsewhere.
         step = max(failures, 3 if failure.code in NODE_FAILURES else 1)
         retry_at = now + RETRY_SECONDS[min(step, len(RETRY_SECONDS)) - 1]
+        if failure.code == "hub_rate_limited":
+            failures, retry_at = progress.failures, now + RATE_LIMITED_RETRY_SECONDS
         self.progress[reference, node] = Progress(
             total_bytes=progress.total_bytes,
             failure=failure,
@@ -167,5 +172,6 @@ class Transfers:
             text = f"cannot fetch {what} to {where}: {failure.text}"
             return Reason(code="weights_unavailable", text=text, hint=f"{failure.hint}; it is retried automatically")
         if reference.startswith("env://"):
-            return Reason(code="fetching", text=f"installing {what} on {where}")
+            so_far = f": {format_bytes(progress.done_bytes)} so far" if progress.done_bytes else ""
+            return Reason(code="fetching", text=f"installing {what} on {where}{so_far}")
         return Reason(code="fetching", text=f"fetching {what} to {where}: {progress}")

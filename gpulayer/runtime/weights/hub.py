@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from msgspec import Struct
 
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Refused, StorageFailed
 from gpulayer.model.model_facts import ModelFacts
+from gpulayer.model.units import format_duration
 from gpulayer.model.weights import TOKEN_SECRET, File, Manifest, Reference, validate_files
 from gpulayer.shim.tree import printable
 
@@ -27,6 +29,8 @@ Token: TypeAlias = str | None
 RESOLVE_SECONDS_MAX = 25.0
 RESOLVES_AT_ONCE = 4
 RESPONSE_BYTES_MAX = 32 * 2**20
+# The codes of the errors which say nothing about the model or the caller's access to it.
+OUTAGES = ("hub_unreachable", "hub_rate_limited")
 _GIVE_TOKEN = f"store a token that has access with: gpulayer secret set {TOKEN_SECRET}"
 
 
@@ -51,6 +55,8 @@ class Hub:
         """`env` has the node's settings: HF_ENDPOINT, proxies and the cache's location."""
         quiet = {"HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
         self._env, self._resolves = {**env, **quiet}, trio.CapacityLimiter(RESOLVES_AT_ONCE)
+        self._limits: dict[tuple[Token, bool], tuple[float, str]] = {}
+        """Until when the hub refuses requests, and why. It counts each token's downloads and listings separately."""
         # Without a user name and a password.
         self._endpoint = re.sub("//[^/]*@", "//", env.get("HF_ENDPOINT") or "https://huggingface.co")
         cache = env.get("XDG_CACHE_HOME") or f"{env.get('HOME', '/nonexistent')}/.cache"
@@ -83,8 +89,20 @@ class Hub:
                 if not left:
                     return
 
+    def _check_limit(self, bucket: tuple[Token, bool]) -> None:
+        """Raise Refused while the hub wants no further request, so that callers may retry as often as they like."""
+        now = trio.current_time()
+        self._limits = {key: limit for key, limit in self._limits.items() if limit[0] > now}
+        if bucket in self._limits:
+            until, reason = self._limits[bucket]
+            text = f"the hub refuses requests for {format_duration(math.ceil(until - now))}: {printable(reason[:200])}"
+            hint = f"wait; an account has a higher limit, so store its token with: gpulayer secret set {TOKEN_SECRET}"
+            raise Refused(text, hint=hint, code="hub_rate_limited")
+
     async def _ask(self, reference: Reference, token: Token, **request: object) -> AsyncGenerator[dict[str, Any], None]:
         """Yield the child's responses. Its exit is an error, because the caller stops before that."""
+        bucket = token, "download" in request
+        self._check_limit(bucket)
         command = [sys.executable, "-P", "-m", "gpulayer.runtime.weights.hub_child"]
         pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
         request |= {"reference": str(reference), "token": False if token == "" else token}
@@ -105,6 +123,9 @@ class Hub:
                 for response in map(json.loads, lines):
                     if "error" in response:
                         response["text"] = response["text"].replace(token or "\0", "…")
+                        if response["error"] == "rate_limited":
+                            self._limits[bucket] = trio.current_time() + response["seconds"], response["text"]
+                            self._check_limit(bucket)
                         raise _failure(response, reference, self._endpoint)
                     yield response
             raise GpulayerError("the process that asks the hub has failed", hint="check the node's free memory")
@@ -123,17 +144,25 @@ def _failure(response: Mapping[str, str], reference: Reference, endpoint: str) -
             return InvalidRequest(f"{name}: {response['text']}", hint=response["hint"])
         case "gated":
             hint = f"accept its terms at {endpoint}/{name}, and {_GIVE_TOKEN}"
-            return PermissionDenied(f"{name} is gated, and you have no access to it", hint=hint, code="gated_model")
+            text = f"{name} is gated, and you have no access to it ({text})"
+            return PermissionDenied(text, hint=hint, code="gated_model")
+        case "denied":
+            hint = f"check the token and its permissions at {endpoint}/settings/tokens, and {_GIVE_TOKEN}"
+            return PermissionDenied(f"the hub denies access to {name}: {text}", hint=hint, code="hub_denied")
         case "no_revision":
             hint = "use a branch, a tag or a commit"
             return NotFound(f"{name} has no revision {reference.revision}", hint=hint, code="unknown_model")
         case "no_model":
             hint = f"check the name; if it is private, {_GIVE_TOKEN}"
+            if "/" not in name:
+                hint = f"use the whole name, ORG/NAME; see {endpoint}/models?search={name}"
             return NotFound(f"{endpoint} has no model {name} that you can see", hint=hint, code="unknown_model")
         case "storage_failed":
             return StorageFailed(text, hint="check the node's disk")
         case "malformed":
             return Refused(f"the hub's description of {name} is malformed: {text}", hint="check HF_ENDPOINT")
+        case "hub_failed":
+            return Refused(f"the hub at {endpoint} has failed: {text}", hint="retry later", code="hub_unreachable")
         case _:
             hint = "check the node's network, or set HF_ENDPOINT or HTTPS_PROXY under [env] in its configuration"
             return Refused(f"cannot reach the hub at {endpoint}: {text}", hint=hint, code="hub_unreachable")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import sys
 import threading
@@ -31,7 +32,32 @@ LISTED_MAX = 100_000
 # Tries without any progress. The leader retries later.
 TRIES = 3
 SILENCE_SECONDS_MAX = 30.0
+# The wait after a 429 that names none, and the longest that is believed. The hub's windows last five minutes.
+LIMIT_SECONDS, LIMIT_SECONDS_MAX = 30, 3600
 _Token = str | bool | None
+
+
+class RateLimited(Exception):
+    def __init__(self, text: str, seconds: int) -> None:
+        super().__init__(text)
+        self.seconds = seconds
+
+
+def _raise_if_limited(response: Any) -> None:
+    """Inspect every response. The library would sleep through some 429s, for longer than the daemon waits."""
+    if response.status_code != 429:
+        return
+    headers, seconds = response.headers, LIMIT_SECONDS
+    text = headers.get("X-Error-Message", "too many requests")
+    # Every response has a header such as `RateLimit: "api";r=0;t=55`. It is the cause only if no request remains.
+    if spent := re.search(r'"(\w+)"\s*;\s*r\s*=\s*0\s*;\s*t\s*=\s*(\d{1,9})', headers.get("RateLimit", "")):
+        policy = re.search(r"q\s*=\s*(\d+).*?w\s*=\s*(\d+)", headers.get("RateLimit-Policy", ""))
+        allowed = f" of {policy[1]} requests in {policy[2]}s" if policy else ""
+        text, seconds = f"its {spent[1]!r} limit{allowed} is reached", int(spent[2])
+    elif re.fullmatch("[0-9]{1,9}", after := headers.get("Retry-After", "")):
+        seconds = int(after)
+    # The hub rounds down.
+    raise RateLimited(text, min(seconds + 1, LIMIT_SECONDS_MAX))
 
 
 def resolve(reference: Reference, token: _Token) -> dict[str, Any]:
@@ -83,13 +109,14 @@ def download(reference: Reference, token: _Token, path: str, size: int, target: 
                     raise ConnectionError(f"{path} ended after {file.tell()} of {size} bytes")
             except Exception as error:
                 failures = failures + 1 if file.tell() == start else 0
-                if failures >= TRIES or _code_of(error) != "hub_unreachable":
+                if failures >= TRIES or _code_of(error) not in ("hub_unreachable", "hub_failed"):
                     raise
 
 
 def _code_of(error: Exception) -> str:
     status = getattr(getattr(error, "response", None), "status_code", 0)
     for kind, code in (
+        (RateLimited, "rate_limited"),
         (errors.GatedRepoError, "gated"),
         (errors.RevisionNotFoundError, "no_revision"),
         (errors.RepositoryNotFoundError | errors.HFValidationError, "no_model"),
@@ -97,10 +124,22 @@ def _code_of(error: Exception) -> str:
     ):
         if isinstance(error, kind):
             return code
-    if status in (401, 403, 404):
+    if status in (401, 402, 403):
+        return "denied"
+    if status == 404:
         return "no_model"
+    if status >= 500:
+        return "hub_failed"
     is_local = isinstance(error, OSError) and error.errno is not None and not isinstance(error, ConnectionError)
     return "storage_failed" if is_local else "hub_unreachable"
+
+
+def _text_of(error: Exception) -> str:
+    """Return the hub's own reason, or else the first line of the library's."""
+    if (response := getattr(error, "response", None)) is not None:
+        reason = response.headers.get("X-Error-Message") or getattr(error, "server_message", None)
+        return str(reason or f"status {response.status_code}").splitlines()[0]
+    return (getattr(error, "strerror", None) or str(error).strip() or type(error).__name__).splitlines()[0]
 
 
 def _respond(response: object) -> None:
@@ -109,6 +148,7 @@ def _respond(response: object) -> None:
 
 def _serve(request: dict[str, Any]) -> None:
     reference, token = parse_reference(request["reference"]), request["token"]
+    hub.get_session().event_hooks["response"].append(_raise_if_limited)
     if "download" in request:
         pool = ThreadPoolExecutor(FILES_AT_ONCE)
         futures = {pool.submit(download, reference, token, *each): each[0] for each in request["download"]}
@@ -140,8 +180,8 @@ def main() -> None:
     except GpulayerError as error:
         _respond({"error": "invalid", "text": error.message, "hint": error.hint})
     except Exception as error:  # noqa: BLE001  # the daemon reports it
-        text = (getattr(error, "strerror", None) or str(error).strip() or type(error).__name__).splitlines()[0]
-        _respond({"error": _code_of(error), "text": text})
+        wait = {"seconds": error.seconds} if isinstance(error, RateLimited) else {}
+        _respond({"error": _code_of(error), "text": _text_of(error), **wait})
     os._exit(0)  # without waiting for the other downloads
 
 
