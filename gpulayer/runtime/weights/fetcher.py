@@ -22,6 +22,7 @@ from gpulayer.model.weights import File, Manifest, key_of, parse_reference
 from gpulayer.runtime.net.blob_links import BlobLink, BlobLinks, LinkBroken
 from gpulayer.runtime.weights import environments
 from gpulayer.runtime.weights.hub import Hub
+from gpulayer.runtime.weights.neighbours import clone_environment
 from gpulayer.runtime.weights.store import WeightStore, hash_file
 from gpulayer.wire.peer.weights import FetchOrder, FetchReport
 
@@ -39,6 +40,8 @@ WRONG_CHECKSUMS_MAX = 3
 SHARED_PART = 0.1
 # Unwritten data delays the next fsync of the Raft log on the same disk.
 SYNC_BYTES = 32 * 2**20
+# Measuring an installation reads tens of thousands of inodes.
+MEASURE_SECONDS = 3.0
 _FREE_SPACE = "free space on the node, raise storage.weights_max, or see gpulayer model list"
 _check = trio.from_thread.check_cancelled
 
@@ -55,6 +58,7 @@ class _Fetch:
     owned: frozenset[str] = frozenset()
     """The digests whose partial files it writes, from which peers copy."""
     wrong_checksums: int = 0
+    installed_bytes: int = 0
     failure: Reason | None = None
 
 
@@ -115,6 +119,16 @@ class WeightFetcher:
             spare.scope.cancel()
             await spare.ended.wait()
 
+    async def read(self, file: File, start: int, end: int, holders: Sequence[NodeId]) -> bytes:
+        """Return a range of a stored file, from this node or else from one of `holders`."""
+        with suppress(StorageFailed):
+            return await self.in_thread(self.store.read, file, start, end)
+        for holder in holders:
+            with suppress(Unreachable, LinkBroken):
+                async with self._links.to(holder) as link:
+                    return await link.run(partial(_read_from, link, file, start, end))
+        raise Unreachable(f"no node has sent {file.path}", hint="see gpulayer node list")
+
     async def follow(self, orders: Sequence[FetchOrder]) -> list[FetchReport]:
         """Make these the only transfers, and report on each. A failure is reported once; the next order retries."""
         for reference in self._fetches.keys() - {order.reference for order in orders}:
@@ -138,6 +152,8 @@ class WeightFetcher:
             return FetchReport(needs_manifest=key_of(reference) not in self.store.sets)
         if fetch.failure is not None:
             return FetchReport(failure=self._fetches.pop(reference).failure)
+        if not fetch.manifest.files:
+            return FetchReport(done_bytes=fetch.installed_bytes)
         return FetchReport(done_bytes=await self.in_thread(self.store.bytes_of, fetch.manifest))
 
     async def _run(self, fetch: _Fetch) -> None:
@@ -159,11 +175,25 @@ class WeightFetcher:
             fetch.ended.set()
 
     async def _install(self, fetch: _Fetch) -> None:
+        # A clone shares its files, and so needs no room for them.
+        await self.make_room(fetch.manifest, is_required=fetch.order.is_required)
+        if await self.in_thread(clone_environment, self.store.root, fetch.manifest.key, _check):
+            return
         extra_bytes = environments.EXPECTED_BYTES
         await self.make_room(fetch.manifest, is_required=fetch.order.is_required, extra_bytes=extra_bytes)
+        self.start_soon(self._measure, fetch)
         with _storage_errors():
             packages = parse_reference(fetch.manifest.reference).name
             await environments.install(packages, self.store.directory(fetch.manifest.key), self._env)
+
+    async def _measure(self, fetch: _Fetch) -> None:
+        """Keep the size of an installation current, for its progress."""
+        while not fetch.ended.is_set():
+            with suppress(StorageFailed):
+                size = await self.in_thread(self.store.installed_bytes, fetch.manifest.key)
+                fetch.installed_bytes = max(fetch.installed_bytes, size)
+            with trio.move_on_after(MEASURE_SECONDS):
+                await fetch.ended.wait()
 
     async def _fetch(self, fetch: _Fetch) -> None:
         await self.make_room(fetch.manifest, is_required=fetch.order.is_required)
@@ -270,6 +300,26 @@ class WeightFetcher:
                 if length < 0 or empty >= EMPTY_RESPONSES_MAX:
                     return None
         return self.store.accept(file, path, _check, hasher.hexdigest() if hasher else None)
+
+
+class _Enough(Exception):
+    """Ends a response early. A peer sends many MiB for each request."""
+
+
+def _read_from(link: BlobLink, file: File, start: int, end: int) -> bytes:
+    """Read a range of a peer's file. Blocks, and leaves the link unusable."""
+    content = bytearray()
+
+    def take(piece: memoryview) -> None:
+        content.extend(piece)
+        if len(content) >= end - start:
+            raise _Enough
+
+    with suppress(_Enough):
+        while (at := start + len(content)) < min(end, file.size):
+            if link.read(file.digest, at, file.size - at, take) <= 0:
+                raise LinkBroken("the peer lacks the file")
+    return bytes(content[: end - start])
 
 
 def _waits_for(fetch: _Fetch, earlier: _Fetch) -> bool:

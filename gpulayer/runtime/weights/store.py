@@ -29,6 +29,7 @@ from gpulayer.files.atomic import atomic_write, sync_directory
 from gpulayer.model.units import format_bytes
 from gpulayer.model.weights import SETS_PER_NODE_MAX, File, Manifest, parse_reference
 from gpulayer.runtime.storage.removal import remove_tree
+from gpulayer.runtime.weights.neighbours import neighbours_of
 
 log = structlog.get_logger()
 
@@ -101,6 +102,22 @@ class WeightStore:
         """Return how much of a set is here."""
         return sum(_size(self.blob(digest)) or _size(self.partial(digest)) for digest in manifest.blobs)
 
+    def installed_bytes(self, key: str) -> int:
+        """Return how much an installation has written so far, into its directory and the cache beside it."""
+        sizes: dict[int, int] = {}  # by inode, because the two share files
+        for top in self.root.glob(f"sets/{key}*"):
+            for parent, _, names in os.walk(top):
+                for name in names:
+                    with suppress(OSError):
+                        found = os.lstat(f"{parent}/{name}")
+                        sizes[found.st_ino] = found.st_size
+        return sum(sizes.values())
+
+    def read(self, file: File, start: int, end: int) -> bytes:
+        with open(self.blob(file.digest), "rb") as content:
+            content.seek(start)
+            return content.read(end - start)
+
     def used_at_utc(self, key: str) -> float:
         with suppress(OSError):
             return os.stat(f"{self.directory(key)}.json").st_mtime
@@ -119,22 +136,30 @@ class WeightStore:
             self._admitted.discard(token)
 
     def adopt(self, file: File, manifest: Manifest, hub_cache: Path | None, check: Callable[[], None]) -> bool:
-        """Return whether a verified blob is here, after trying another set's and the Hugging Face cache."""
+        """Return whether a verified blob is here, after trying another set's, a neighbour's and the hub's cache."""
         blob, reference = self.blob(file.digest), parse_reference(manifest.reference)
         if blob.exists():
             if self._is_known_good(file.digest) or self._has_digest(blob, file, check):
                 return True
             self.discard(file.digest)
-        if hub_cache is None or reference.scheme != "hf":
-            return False
-        cached = hub_cache / f"models--{reference.name.replace('/', '--')}" / "blobs" / file.digest
+        places = [store / "blobs" for store in neighbours_of(self.root)]
+        if hub_cache is not None and reference.scheme == "hf":
+            places.append(hub_cache / f"models--{reference.name.replace('/', '--')}" / "blobs")
+        for place in places:
+            with suppress(FileNotFoundError):  # its owner has just deleted it
+                if self._take(place / file.digest, file, manifest, check):
+                    return True
+        return False
+
+    def _take(self, cached: Path, file: File, manifest: Manifest, check: Callable[[], None]) -> bool:
+        """Make a blob of a file outside the store, if it has the right content."""
         if _size(cached) != file.size or not os.access(cached, os.R_OK) or not self._has_digest(cached, file, check):
             return False
         found = cached.stat()
         # A link shares the owner and the mode, and must be safe for jobs of any account.
         if found.st_uid == os.geteuid() and found.st_mode & 0o026 == 0o004:
             with suppress(OSError):
-                os.link(cached.resolve(), blob)
+                os.link(cached.resolve(), self.blob(file.digest))
                 return True
         shutil.copyfile(cached, path := self.partial(f"{manifest.key}.{file.digest}"))
         return self.accept(file, path, check)
