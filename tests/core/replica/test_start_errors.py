@@ -1,0 +1,38 @@
+"""The error in the output of an engine that has failed to start."""
+
+import pytest
+
+from gpulayer.core.replica.start_errors import start_error
+from tests.serving.chatty_engine import NO_ROOM
+
+# Of the real llama-server.
+BAD_VALUE = ['error while handling argument "--ctx-size": stoi', "", "usage:", "to show complete usage, run with -h"]
+BAD_FILE = [
+    "0.00.008.263 I srv    load_model: loading model 'a.gguf'",
+    "0.00.008.932 E gguf_init_from_file_ptr: invalid magic characters: 'x', expected 'GGUF'",
+    "0.00.009.189 E gguf_init_from_file_ptr: invalid magic characters: 'x', expected 'GGUF'",
+    "0.00.009.204 I srv    operator(): operator(): cleaning up before exit...",
+    "0.00.009.616 E srv          main: exiting due to model loading error",
+]
+
+
+@pytest.mark.parametrize(
+    ("output", "beginning", "step"),
+    [
+        (NO_ROOM, "ValueError: To serve at least one request", "--gpus"),
+        (BAD_VALUE, "error while handling argument", "arguments after --"),
+        (
+            ["usage: vllm [-h]", "\x1b[31mvllm serve: error: argument --dtype: invalid choice"],
+            "vllm serve: error",
+            "--",
+        ),
+        (BAD_FILE, "E gguf_init_from_file_ptr: invalid magic", None),
+        (["vllm: 1: exec: vllm: not found"], "vllm: 1: exec", None),
+        (["10%\r50%\r", ""], "50%", None),
+    ],
+)
+def test_the_cause_is_shown_without_the_lines_around_it(output, beginning, step):
+    found = start_error(output)
+    [line] = found.lines
+    assert line.startswith(beginning)
+    assert found.cause is None if step is None else step in found.cause.step
