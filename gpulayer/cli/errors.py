@@ -174,6 +174,10 @@ def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidReques
             option = (error.token.keyword or error.token.value).partition("=")[0]
             known = [each[2:] for argument in error.argument_collection for each in argument.names if each[:2] == "--"]
             meant = closest(option.lstrip("-"), known)
+            if name == "serve":
+                from gpulayer.cli.serving.engine_options import unknown_option
+
+                return unknown_option(option, with_globals_last(arguments), known)
             hint = _OPTIONS_ELSEWHERE.get(option, "") if name == "submit" else ""
             hint = hint or (f"did you mean --{meant}?" if meant else see_help)
             return InvalidRequest(f"unknown option {option}", hint=hint, field=option.lstrip("-"))

@@ -7,7 +7,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.arrays import ArrayProgress
@@ -16,7 +15,7 @@ from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
 from gpulayer.cli.render import exit_text, note, print_json, print_line, reason_code, reason_sentence
 from gpulayer.client.logs import LogLine
-from gpulayer.client.sync import Job
+from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
 from gpulayer.model.errors import GpulayerError, JobEnded, Unreachable, WaitTimeout
 from gpulayer.model.units import format_duration
@@ -24,7 +23,8 @@ from gpulayer.model.units import format_duration
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, RolledBack
 
-OnReady = Callable[["JobStatusJson"], None]
+FollowStart = Callable[[Client, Job], None]
+"""Takes the place of `until_ready` and of the log, for a command that reports a service's start in its own way."""
 
 # The last lines may still be in transit when the job has ended. After this time the rest is fetched.
 _LOG_END_SECONDS_MAX = 2.0
@@ -42,7 +42,6 @@ def until_ready(
     in_foreground: bool = False,
     before: JobStatusJson | None = None,
     revision: int = 0,
-    on_ready: OnReady | None = None,
 ) -> None:
     """Report a service's progress on stderr, and finally print its id and one host:port per replica on stdout.
 
@@ -74,7 +73,7 @@ def until_ready(
                 text = f"job {job.name} was stopped before it was ready: {reason_sentence(status['reason'])}"
                 raise JobEnded(text, hint=f"a request starts it again; see gpulayer job logs {job.name}", state="idle")
             if is_updated and is_all_ready(status) and not any(replica["surplus"] for replica in status["replicas"]):
-                (on_ready or partial(_print_ready, json=json))(status)
+                _print_ready(status, json=json)
                 return
             gone = [replica for replica in status["replicas"] if replica["state"] == "ended"]
             others_are_ready = all(replica["state"] in ("ready", "ended") for replica in status["replicas"])

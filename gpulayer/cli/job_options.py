@@ -101,8 +101,18 @@ FLAGS: Mapping[str, Flag] = {
 }
 
 
-def add_job_options(command: Callable[..., Any], *, is_update: bool = False, only: Container[str] = FLAGS) -> None:
-    """Replace the `**options` of a command by the job options, in the signature that cyclopts reads."""
+def add_job_options(
+    command: Callable[..., Any],
+    *,
+    is_update: bool = False,
+    only: Container[str] = FLAGS,
+    unlisted: Container[str] = (),
+    default_texts: Mapping[str, str] | None = None,
+) -> None:
+    """Replace the `**options` of a command by the job options, in the signature that cyclopts reads.
+
+    Its help omits the `unlisted` options, and has `default_texts` in place of the usual defaults.
+    """
     import inspect
 
     from cyclopts import Group, Parameter
@@ -114,8 +124,11 @@ def add_job_options(command: Callable[..., Any], *, is_update: bool = False, onl
         if flag.key not in only or (is_update and not flag.option.updatable):
             continue
         # An option that an update does not name keeps its value, so it has no default there.
-        help = flag.help + (f" Default: {flag.default_text}." if flag.default_text and not is_update else "")
+        default = "" if is_update else (default_texts or {}).get(flag.key, flag.default_text)
+        help = flag.help + (f" Default: {default}." if default else "")
         described = Parameter(help=help, group=groups[flag.option.group], metavar=flag.metavar or None)
+        if flag.key in unlisted:
+            described = Parameter.combine(described, Parameter(show=False))
         if flag.option.kind == "choice":
             described = Parameter.combine(described, Parameter(converter=partial(_choice, flag.option)))
         unset: Any = False if flag.type is bool else () if flag.type == REPEATED else None

@@ -16,12 +16,12 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Literal
 
 from gpulayer.cli.daemon_choice import DaemonChoice
-from gpulayer.cli.follow import OnReady, until_ended, until_ready
+from gpulayer.cli.follow import FollowStart, until_ended, until_ready
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.private_node import Signals, private_node
 from gpulayer.cli.progress import ProgressLine, waiting_line
-from gpulayer.cli.render import note, print_line
+from gpulayer.cli.render import note, print_line, reason_sentence
 from gpulayer.cli.terminal_job import TerminalJob
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.requests import JobRequest
@@ -54,7 +54,7 @@ def run_locally(
     wait_seconds: float | None,
     *,
     json: bool,
-    on_ready: OnReady | None = None,
+    follow_start: FollowStart | None = None,
 ) -> int:
     """Run the job to its end. Returns a batch's own exit code, or 128+n after signal n.
 
@@ -84,7 +84,7 @@ def run_locally(
                 _refuse_what_never_fits(
                     client, job, response.get("warning"), wants_gpus=spec.requirements.gpus_milli > 0
                 )
-                return _follow(client, job, request, wait_seconds, signals, on_ready, json=json)
+                return _follow(client, job, request, wait_seconds, signals, follow_start, json=json)
         except KeyboardInterrupt:
             assert signals.first is not None
             if signals.is_urgent:
@@ -127,7 +127,7 @@ def _follow(
     request: JobRequest,
     wait_seconds: float | None,
     signals: Signals,
-    on_ready: OnReady | None,
+    follow_start: FollowStart | None,
     *,
     json: bool,
 ) -> int:
@@ -139,8 +139,11 @@ def _follow(
                 code = TerminalJob(client, job, is_local=True).follow()
             elif request.spec.kind == "batch":
                 code = until_ended(job, None, replicas=spec.replicas, tasks=spec.completions, in_foreground=True)
+            elif follow_start is not None:
+                follow_start(client, job)
+                code = _exit_code(_watched_to_its_end(job, stopper, shows_log=False))
             else:
-                code = _follow_service(job, request, stopper, on_ready, json=json)
+                code = _follow_service(job, request, stopper, json=json)
         finally:
             signals.on_first(signals.hurry)
             stopper.close()
@@ -158,9 +161,7 @@ def _follow(
     return code if signals.first is None else 128 + signals.first
 
 
-def _follow_service(
-    job: _LocalJob, request: JobRequest, stopper: _Stopper, on_ready: OnReady | None, *, json: bool
-) -> int:
+def _follow_service(job: _LocalJob, request: JobRequest, stopper: _Stopper, *, json: bool) -> int:
     """Copy a service's log to stderr, and print its endpoints on stdout once it is ready."""
     spec = request.spec
     log = _Log(job, stopper, is_prefixed=spec.replicas > 1)
@@ -168,7 +169,7 @@ def _follow_service(
     try:
         try:
             restarts_forever = spec.max_restarts is None and spec.restart == "always"
-            until_ready(job, None, restarts_forever=restarts_forever, json=json, in_foreground=True, on_ready=on_ready)
+            until_ready(job, None, restarts_forever=restarts_forever, json=json, in_foreground=True)
         except JobEnded as error:
             if error.state:
                 raise
@@ -177,19 +178,23 @@ def _follow_service(
             print_line(job.id)
             for endpoint in job.endpoints():
                 print_line(endpoint)
-        sys.stdout.flush()
-        stopper.is_ready()
-        status = _watched_to_its_end(job)
+        status = _watched_to_its_end(job, stopper, shows_log=True)
     finally:
         log.finish()
+    return _exit_code(status)
+
+
+def _exit_code(status: JobStatusJson) -> int:
     if status["state"] != "succeeded":
         raise ended(status)
     note(f"gpulayer: {ended(status).message}")
     return 0
 
 
-def _watched_to_its_end(job: _LocalJob) -> JobStatusJson:
-    """Report new endpoints and waits until the job ends. The log shows the starts and exits."""
+def _watched_to_its_end(job: _LocalJob, stopper: _Stopper, *, shows_log: bool) -> JobStatusJson:
+    """Report a ready service's new endpoints and waits until it ends, and its exits unless the log shows them."""
+    sys.stdout.flush()
+    stopper.is_ready()
     assert job.seen is not None
     reported = {replica["index"]: _state_line(replica).identity for replica in job.seen["replicas"]}
     for status in job.watch():
@@ -197,9 +202,14 @@ def _watched_to_its_end(job: _LocalJob) -> JobStatusJson:
             return status
         for replica in status["replicas"]:
             line = _state_line(replica)
+            has_unseen_exit = replica["state"] == "backing_off" and not shows_log
+            if has_unseen_exit:
+                line = ProgressLine(f"{reason_sentence(replica['reason'])}; restarting", topic=f"run {replica['run']}")
             if line.text and reported.get(replica["index"]) != line.identity:
                 reported[replica["index"]] = line.identity
                 note(f"replica {replica['index']}: {line.text}")
+                for text in replica["last_lines"] if has_unseen_exit else ():
+                    note(f"  {text}")
     raise AssertionError("a watch ends with an ended state")
 
 

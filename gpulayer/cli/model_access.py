@@ -7,13 +7,16 @@ import socket
 import ssl
 import time
 from contextlib import suppress
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 from urllib.parse import urlsplit
 
 from gpulayer.client.logins import fingerprint, logins_directory
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, StorageFailed
 from gpulayer.model.redaction import WithSecrets
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.endpoints import UrlJson
 
 _HANDSHAKE_SECONDS_MAX = 5.0
 _KEY_SECONDS_MAX = 3.0
@@ -50,7 +53,7 @@ def access_to(client: Client, job: str, *others: str, label: str, key: str | Non
     A key cannot name several services. With `others`, it opens all that the caller's keys can, and therefore expires.
     """
     found = client.job(job).url_document()
-    url, key_id, problem = found["base_url"] or found["url"].rstrip("/") + "/v1", "", ""
+    url, key_id, problem = _base_url(found), "", ""
     if key is None and not (found["public"] and all(client.job(each).url_document()["public"] for each in others)):
         scope, seconds = (None, _WIDE_KEY_SECONDS) if others else (found["name"], None)
         try:
@@ -62,8 +65,23 @@ def access_to(client: Client, job: str, *others: str, label: str, key: str | Non
             problem = f"requests need a key from its owner{'' if is_private else ' or an admin'}: {command}"
     access = ModelAccess(url, key, key_id, problem, _authority_of(client, url))
     if key_id and found["base_url"]:
-        _wait_for_key(access)
+        try:
+            _wait_for_key(access)
+        except KeyboardInterrupt:
+            # Nobody has seen the key, and a repeated `serve` would take it for one that was printed.
+            with suppress(GpulayerError):
+                client.revoke_token(key_id)
+            raise
     return access
+
+
+def access_without_key(client: Client, job: str, problem: str) -> ModelAccess:
+    url = _base_url(client.job(job).url_document())
+    return ModelAccess(url, problem=problem, authority=_authority_of(client, url))
+
+
+def _base_url(found: UrlJson) -> str:
+    return found["base_url"] or found["url"].rstrip("/") + "/v1"
 
 
 def _wait_for_key(access: ModelAccess) -> None:

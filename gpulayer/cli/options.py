@@ -10,6 +10,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from gpulayer.client.calls import is_model_name
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.units import parse_duration
 
@@ -42,7 +43,7 @@ def parse_time(what: str, text: str) -> float:
 def whole_job(text: str, command: str, otherwise: str = "") -> str:
     """Return `text`, unless it names a replica (`web.2`), which `command` does not accept."""
     job, separator, index = text.rpartition(".")
-    if separator and job and index.isdecimal():
+    if separator and job and index.isdecimal() and not is_model_name(text):
         raise InvalidRequest(
             f"{command} takes a job, but {text} is a replica",
             hint=f"use gpulayer job {command} {job}{otherwise and f'; {otherwise} {text}'}",
@@ -53,7 +54,7 @@ def whole_job(text: str, command: str, otherwise: str = "") -> str:
 def job_and_replica(text: str) -> tuple[str, int | None]:
     """Split `web.2` into the job and the index, which is None for `web`. Names and ids contain no dot."""
     job, separator, index = text.rpartition(".")
-    if not separator:
+    if not separator or is_model_name(text):
         return text, None
     if not job or not index.isdecimal():
         raise InvalidRequest(f"{text!r} is not a valid replica name", hint="use JOB, or JOB.N with N starting at 0")

@@ -17,10 +17,11 @@ class ProgressBar:
         self.is_terminal = sys.stderr is not None and sys.stderr.isatty()
         self._is_shown = False
 
-    def show(self, fraction: float, text: str) -> bool:
-        """Return whether it was drawn."""
+    def show(self, fraction: float | None, text: str) -> bool:
+        """Return whether it was drawn. Without a `fraction`, the line has only the text."""
         if self.is_terminal:
-            line = f"[{'#' * round(min(1.0, fraction) * _BAR_CHARS):{_BAR_CHARS}}] {escaped(text)}"
+            bar = "" if fraction is None else f"[{'#' * round(min(1.0, fraction) * _BAR_CHARS):{_BAR_CHARS}}] "
+            line = bar + escaped(text)
             print(f"\x1b[K{line[: screen_width() - 1]}\r", end="", file=sys.stderr, flush=True)
             self._is_shown = True
         return self.is_terminal

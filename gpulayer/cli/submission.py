@@ -31,7 +31,7 @@ from gpulayer.model.units import counted, format_bytes, parse_duration
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from gpulayer.cli.follow import OnReady
+    from gpulayer.cli.follow import FollowStart
     from gpulayer.wire.api.jobs import ReasonJson
     from gpulayer.wire.api.responses.explain import DryRunJson
     from gpulayer.wire.api.responses.job_actions import SubmittedJson
@@ -136,12 +136,12 @@ def submit_request(
     detach: bool,
     json: bool,
     dry_run: bool = False,
-    on_ready: "OnReady | None" = None,
+    follow_start: "FollowStart | None" = None,
     begin: "datetime | None" = None,
 ) -> int:
-    """Without a `client`, the job runs locally. `on_ready` replaces the usual description of a ready service."""
+    """Without a `client`, the job runs locally."""
     if client is None:
-        return _submit_locally(request, connection, wait_seconds, dry_run=dry_run, json=json, on_ready=on_ready)
+        return _submit_locally(request, connection, wait_seconds, dry_run=dry_run, json=json, follow_start=follow_start)
     client.on_upload = UploadPrinter()
     _check_workdir(request, is_local=client.is_local)
     warn_before_submit(request, client)
@@ -155,10 +155,13 @@ def submit_request(
     # The reason of a waiting rank does not tell that its gang or group lacks nodes, and so would wait forever.
     if not detach and request.spec.nodes and (warning := response.get("warning")) and warning["code"] == "no_capacity":
         _print_warning(warning)
-    code = _detach(job, response, json=json) if detach else _follow(job, request, wait_seconds, on_ready, json=json)
+    if follow_start is not None and not detach:
+        follow_start(client, job)
+        return 0
+    code = _detach(job, response, json=json) if detach else _follow(job, request, wait_seconds, json=json)
     if request.spec.interactive:
         note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")
-    if request.spec.is_exposed and begin is None and (detach or on_ready is None):
+    if request.spec.is_exposed and begin is None:
         for line in url_lines(job, wait=True):
             note(line)
     return code
@@ -198,7 +201,7 @@ def _submit_locally(
     *,
     dry_run: bool,
     json: bool,
-    on_ready: "OnReady | None",
+    follow_start: "FollowStart | None",
 ) -> int:
     from gpulayer.cli.local_run import local_client, run_locally
 
@@ -210,7 +213,7 @@ def _submit_locally(
         )
     _check_workdir(request, is_local=True)
     if request.spec.is_exposed:
-        if on_ready is None:
+        if follow_start is None:
             note("note: a local run has no gateway, so the service is neither exposed nor autoscaled")
         request = replace(request, spec=_without_gateway(request.spec))
     if request.spec.reuse is not None:
@@ -222,7 +225,7 @@ def _submit_locally(
         _check_bundle(request)
         with local_client(connection, needs_engine=request.spec.image is not None) as client:
             return _print_dry_run(client.dry_run(request), json=json)
-    return run_locally(connection, request, wait_seconds, json=json, on_ready=on_ready)
+    return run_locally(connection, request, wait_seconds, json=json, follow_start=follow_start)
 
 
 def _without_gateway(spec: JobSpec) -> JobSpec:
@@ -251,16 +254,14 @@ def _detach(job: Job, response: "SubmittedJson", *, json: bool) -> int:
     return 0
 
 
-def _follow(
-    job: Job, request: JobRequest, wait_seconds: float | None, on_ready: "OnReady | None", *, json: bool
-) -> int:
+def _follow(job: Job, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:
     try:
         from gpulayer.cli.follow import until_ended, until_ready
 
         if request.spec.kind == "batch":
             tasks = ranges.count(request.spec.task_indices) or None
             return until_ended(job, wait_seconds, replicas=request.spec.replicas, tasks=tasks)
-        until_ready(job, wait_seconds, restarts_forever=_restarts_forever(request), json=json, on_ready=on_ready)
+        until_ready(job, wait_seconds, restarts_forever=_restarts_forever(request), json=json)
         return 0
     except KeyboardInterrupt:
         # The job was accepted, but following it had not begun.

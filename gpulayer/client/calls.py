@@ -96,6 +96,11 @@ def ready() -> Call[None]:
     return Call(path="/readyz", read=lambda response: None)
 
 
+def is_model_name(name: object) -> bool:
+    """Return whether a text that should name a job is a model's name, such as Qwen/Qwen3-8B. No job's name has a /."""
+    return isinstance(name, str) and "/" in name
+
+
 def find_job(name: str, task: int | None = None) -> Call[JobStatusJson]:
     return Call(path=path_of(job_path(name), task=task), read=_job_document)
 

@@ -12,12 +12,18 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, to_builtins
 
 from gpulayer.client.calls import Call, document, local_among, post
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import InvalidRequest, NotFound
 
 if TYPE_CHECKING:
     from gpulayer.client.requests import JobRequest
     from gpulayer.model.options import Surface
-    from gpulayer.wire.api.responses.models import ModelPlanJson, PulledJson, RemovedWeightsJson, WeightsJson
+    from gpulayer.wire.api.responses.models import (
+        ModelPlanJson,
+        PulledJson,
+        RemovedWeightsJson,
+        ServedModelJson,
+        WeightsJson,
+    )
 
 _Path = str | os.PathLike[str]
 
@@ -43,6 +49,15 @@ class ModelRequest(Struct, frozen=True, kw_only=True):
         return JobRequest(spec=spec_from_json(plan["spec"]), is_named=True, bundle=bundle)
 
 
+def update_for(service: ServedModelJson, request: JobRequest) -> dict[str, Any] | None:
+    """Return the arguments of `Job.update` that bring a served model in line with its plan, or None if it is."""
+    has_local_files = request.bundle is not None or bool(local_among(request.spec.requirements.weights))
+    if not service["changes"] and not has_local_files:
+        return None
+    replicas = {} if request.spec.is_autoscaled else {"replicas": request.spec.replicas}
+    return {"request": request, "revision": service["revision"], **replicas}
+
+
 def model(
     source: _Path,
     /,
@@ -50,13 +65,19 @@ def model(
     engine: _Path | None = None,
     lora: Mapping[str, _Path] | Iterable[_Path] = (),
     arguments: Sequence[str] = (),
+    families: _Path | None = None,
+    update: bool = False,
     **options: Any,
 ) -> ModelRequest:
     """Describe a model to serve. `client.submit` chooses its engine, GPUs and context, as `gpulayer serve` does.
 
-    - `source` is "ORG/NAME[@REVISION][:QUANTIZATION]" on the hub, or the path of a directory or a GGUF file.
-    - `engine` is the name of an engine, or a .toml file that declares one. `arguments` are passed to it.
+    - `source` is "ORG/NAME[@REVISION][:QUANTIZATION]" on the hub, its address there, or the path of a directory or a
+      GGUF file.
+    - `engine` is an engine's "NAME[:SOURCE]", or a .toml file that declares one. `arguments` are passed to it.
+    - `families` is a .toml file that describes further families of models.
     - `lora` lists adapters, or maps the names under which they are served to them.
+    - With `update`, a submit returns the job with which you already serve the model, and updates it if the request has
+      changed. Otherwise that job's name is in use.
     - Any argument of `service(…)` overrides the plan.
     """
     from gpulayer.model.job import OPTIONS
@@ -66,7 +87,7 @@ def model(
         raise TypeError(f"model() got an unexpected keyword argument {key!r}")
     several = [lora] if isinstance(lora, str | os.PathLike) else lora
     adapters = list(lora.items()) if isinstance(lora, Mapping) else [(None, each) for each in several]
-    return model_request(source, engine, adapters, arguments, options)
+    return model_request(source, engine, adapters, arguments, options, families=families, update=update)
 
 
 def model_request(
@@ -76,6 +97,9 @@ def model_request(
     arguments: Sequence[str],
     options: Mapping[str, Any],
     surface: Surface = "python",
+    *,
+    families: _Path | None = None,
+    update: bool = False,
 ) -> ModelRequest:
     from gpulayer.client.requests import bundle_source, changes_of
     from gpulayer.client.validation import path, texts
@@ -87,6 +111,11 @@ def model_request(
         "arguments": list(texts("arguments", arguments, "an argument", '["--dtype", "half"]')),
         "options": changes_of(options, surface),
     }
+    # An older daemon does not know these keys.
+    if families is not None and (tables := _families(path("families", families))):
+        body["families"] = tables
+    if update:
+        body["update"] = True
     return ModelRequest(body=body, bundle=bundle_source(options["bundle"]).directory if options.get("bundle") else None)
 
 
@@ -97,14 +126,11 @@ def _is_path(source: _Path) -> bool:
 def _source(key: str, source: _Path) -> dict[str, Any]:
     """Describe a local model here, because the cluster cannot read it."""
     from gpulayer.client.validation import path, text
+    from gpulayer.model.model_names import parse_model_name
     from gpulayer.model.weights import parse_reference
 
-    if isinstance(source, str) and source.startswith(("https://", "http://")):
-        name = "/".join(source.partition("?")[0].split("/")[3:5]) or "ORG/NAME"
-        hint = f"use the model's name on the hub, such as {name:.120}"
-        raise InvalidRequest(f"{key}: a web address is not the name of a model", hint=hint, field=key)
     if not _is_path(source):
-        return {"model": text(key, source)}
+        return {"model": str(parse_model_name(text(key, source), key))}
     from gpulayer.files.model_files import describe
     from gpulayer.files.weight_scan import opened, reference_of, sizes_in
 
@@ -136,9 +162,37 @@ def _engine(name: str) -> dict[str, Any]:
     return {"declaration": {"name": "custom", **to_builtins(dict(read_toml(name, "engine").table), enc_hook=float)}}
 
 
+def _families(name: str) -> list[Any]:
+    from gpulayer.files.toml import read_toml
+
+    table = read_toml(name, "families").table
+    found = table.get("family", [])
+    is_array_of_tables = isinstance(found, list) and all(isinstance(each, dict) for each in found)
+    if table.keys() - {"family"} or not is_array_of_tables:
+        hint = "begin each family with the line [[family]]; see docs/models.md"
+        raise InvalidRequest(f"{name}: it may have only [[family]] tables", hint=hint, field="families")
+    return list(to_builtins(found, enc_hook=float))
+
+
 def plan_model(self: object, request: ModelRequest) -> Call[ModelPlanJson]:
     """Return the `spec` of the job that would serve a model, with an `explanation` and `notes`. Nothing is changed."""
     return post("/v1/model-plans", request.body)
+
+
+def job_of_model(text: str) -> Call[str]:
+    """Return the id of the job that serves a model, or else of the one that served it last. Raises NotFound."""
+    from gpulayer.model.model_names import served_name
+
+    name = served_name(text)
+
+    def read(overview: Any) -> str:
+        jobs = [job for job in overview["jobs"].values() if name in (job.get("gateway") or {}).get("models", ())]
+        if not jobs:
+            hint = "use the name or id of a job; gpulayer job list shows them"
+            raise NotFound(f"no job is named {text!r:.120} or serves such a model", hint=hint)
+        return str(max(jobs, key=lambda job: (job["ended_at_utc"] is None, job["submitted_at_utc"]))["id"])
+
+    return Call(path="/v1/overview", read=read)
 
 
 def weights(self: object) -> Call[list[WeightsJson]]:

@@ -193,7 +193,13 @@ class Client:
         With `begin`, such as "22:00" or "+2h", the job stays out of the queue until then.
         """
         if isinstance(request, ModelRequest):
-            request = request.job(self.plan_model(request))
+            plan = self.plan_model(request)
+            request = request.job(plan)
+            if service := plan.get("service"):
+                job = Job(self, service["id"], service["name"])
+                if (arguments := model_calls.update_for(service, request)) is not None:
+                    job.update(**arguments)
+                return job
         response = self.submit_document(request, idempotency_key, begin=begin)
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
@@ -235,7 +241,12 @@ class Client:
         return found
 
     def job(self, name: str) -> Job:
-        """Return a job by name, id or unique prefix. Raises NotFound, or InvalidRequest for an ambiguous prefix."""
+        """Return a job by name, id or unique prefix, or the live service of a model such as "Qwen/Qwen3-8B".
+
+        Raises NotFound, or InvalidRequest for an ambiguous prefix.
+        """
+        if calls.is_model_name(name):
+            name = self._call(model_calls.job_of_model(name))
         found = self._call(calls.find_job(name))
         return Job(self, found["id"], found["name"])
 

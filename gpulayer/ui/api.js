@@ -9,9 +9,9 @@ const POLL_PAUSE_SECONDS = 0.3;
 
 /** An error of the API. `status` is 0 if no response arrived. */
 export class ApiError extends Error {
-  constructor(status, { code, message, hint } = {}) {
+  constructor(status, { code, message, hint, field } = {}) {
     super(message ?? `the response has status ${status}`);
-    Object.assign(this, { status, code, hint });
+    Object.assign(this, { status, code, hint, field });
   }
 }
 

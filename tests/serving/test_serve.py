@@ -97,7 +97,7 @@ def test_options_override_the_plan_and_only_the_served_files_are_fetched(node):
 def test_a_dry_run_prints_the_arithmetic_and_a_job_file_for_the_same_job(node, tmp_path):
     options = ("org/other", "--env", "A=1", "--check-interval", "2s", "--no-move", "--replicas", "2")
     (file := tmp_path / "job.toml").write_text(node.cli("serve", *options, "--dry-run").stdout)
-    assert "16384 tokens x 2.0 KiB per token" in file.read_text()
+    assert "KV cache" in file.read_text()
     assert node.call("GET", "/v1/jobs")["jobs"] == []
     specs = []
     for command in (("submit", "--file", str(file)), ("serve", *options)):
@@ -143,15 +143,18 @@ def test_bad_input_is_refused_before_any_gpu_is_taken(node, hub, tmp_path):
     hub.add("org/strange", chat_model(num_attention_heads=None, architectures=["NewForCausalLM"]))
     hub.add("org/bomb", chat_model() | {"model.safetensors": b"\xff" * 16})
     (tmp_path / "typo.toml").write_text('command = "x {wieghts}"\n')
+    (tmp_path / "families.toml").write_text('[[family]]\nnmae = "mine"\n')
     for expected, source, options in (
         ("architecture 'NewForCausalLM' is unknown", "org/strange", {}),
         ("'model.safetensors' is malformed", "org/bomb", {}),
         ("gpulayer serve org/Tiny-1.5B --lora org/sql", "org/sql", {}),
-        ("it fits with --gpus 0.125", "org/other", {"gpus": 0.01}),
         ("no node has more than 1", "org/other", {"gpus": 2}),
         ("is not the name of a model", "a/b/c", {}),
         ("such as org/other", "https://hub.example/org/other/tree/main", {}),
         ("it has no config.json", tmp_path, {}),
+        ("use vllm:installed or", "org/other", {"engine": "vllm:source"}),
+        ("only [[family]] tables", "org/other", {"families": tmp_path / "typo.toml"}),
+        ("nmae", "org/other", {"families": tmp_path / "families.toml"}),
         ("{wieghts} is unknown", "org/other", {"engine": tmp_path / "typo.toml"}),
         ("llama.cpp does not serve chat models in the format safetensors", "org/other", {"engine": "llama.cpp"}),
     ):

@@ -21,7 +21,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.job import JobSpec, Requirements
 from gpulayer.model.weights import TOKEN_SECRET, Manifest, Reference, key_of, parse_reference
 from gpulayer.runtime.drive import now
-from gpulayer.runtime.weights.hub import Listing, Token
+from gpulayer.runtime.weights.hub import OUTAGES, Listing, Token
 from gpulayer.wire.peer.messages import RequestHead
 from gpulayer.wire.peer.weights import NEEDED_PATH, SETS_PATH
 
@@ -130,9 +130,23 @@ async def pinned_reference(node: NodeFacade, text: str, owner: str, *, is_user: 
         case "hf":
             known = await stored_manifest(node, text) if reference.is_pinned else None
             if known is None or known.is_private:
-                listing = await listing_of(node, reference, token_of(node, owner, is_user=is_user))
+                try:
+                    listing = await listing_of(node, reference, token_of(node, owner, is_user=is_user))
+                except Refused as error:
+                    if error.code in OUTAGES and known and may_use_unchecked(node, known, owner, is_user=is_user):
+                        return text
+                    raise
                 return node.weight_directory.remember(listing.manifest(reference)).reference
     return text
+
+
+def may_use_unchecked(node: NodeFacade, stored: Manifest, owner: str, *, is_user: bool) -> bool:
+    """Return whether stored files may be used while the hub cannot confirm the owner's access to them."""
+    if not stored.is_private or not is_user:
+        return True
+    # The hub has confirmed it for each of the owner's jobs.
+    own = (job for job in node.cluster.state.jobs.values() if job.owner == owner)
+    return any(stored.reference in job.spec.requirements.weights for job in own)
 
 
 async def with_pinned_weights(node: NodeFacade, spec: JobSpec, owner: str, kept: Collection[str] = ()) -> JobSpec:

@@ -1,34 +1,52 @@
 """Plan the job that serves a model on this cluster."""
 
+from collections.abc import Sequence
 from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
 from starlette.requests import Request
 
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
-from gpulayer.api.remote.model_parts import ModelSource, code_of, part_of
+from gpulayer.api.remote.model_parts import Found, ModelSource, code_of, local_part, part_of
 from gpulayer.api.routes.explain import require_pinned_node
+from gpulayer.api.routes.model_services import compared, own_models, service_for
 from gpulayer.api.routes.user_jobs import for_user
-from gpulayer.core.serving.engines import BUILT_IN, Engine
+from gpulayer.core.serving.builds import Source, parse_engine
+from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.families import families_of
-from gpulayer.core.serving.model_job import TRUST_OPTION
+from gpulayer.core.serving.model_job import TRUST_OPTION, name_for
 from gpulayer.core.serving.plan import ModelOrder, plan_for
+from gpulayer.model.cluster import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import JobSpec, Requirements
+from gpulayer.model.model_names import parse_model_name
+from gpulayer.model.plan_record import VARIABLE, PlanRecord, record_in
 from gpulayer.wire.api.fields import merged
 from gpulayer.wire.api.job_spec import spec_from_json
+from gpulayer.wire.api.model_updates import (
+    SCALING_KEYS,
+    commit_to_keep,
+    kept_plan,
+    request_digest,
+    source_of,
+    unplanned,
+    with_record_of,
+)
 from gpulayer.wire.api.responses.models import ModelPlanJson
 from gpulayer.wire.api.schema import doc
 
 ADAPTERS_MAX = 16
-_AUTOSCALING = ("min_replicas", "max_replicas", "keep_warm", "target_concurrency")
 
 
 class ModelPlanRequestBody(ModelSource, frozen=True):
-    engine: Annotated[str | None, doc("The name of a built-in engine.")] = None
+    engine: Annotated[str | None, doc("A built-in engine: NAME, or NAME:SOURCE with installed, image or wheels.")] = (
+        None
+    )
     declaration: Annotated[dict[str, Any] | None, doc("Another engine, with the keys of its TOML file.")] = None
     lora: Annotated[tuple[ModelSource, ...], Meta(min_length=0, max_length=ADAPTERS_MAX), doc("LoRA adapters.")] = ()
     arguments: Annotated[
@@ -39,48 +57,120 @@ class ModelPlanRequestBody(ModelSource, frozen=True):
         Meta(min_length=0, max_length=100),
         doc("Further model families, with the keys of their TOML file. They precede the built-in ones."),
     ] = ()
-    options: Annotated[dict[str, Any], doc("Keys of a job's specification, which override the plan.")] = {}
+    options: Annotated[dict[str, Any], doc("Keys of a job's specification, which override the plan.")] = msgspec.field(
+        default_factory=dict
+    )
+    update: Annotated[bool, doc("If the caller already serves the model, plan the update of that job.")] = False
+
+    @property
+    def with_code(self) -> bool:
+        return TRUST_OPTION in self.arguments
 
 
 @operation("POST", "/v1/model-plans", role="submit", users="all", errors=(404, 409))
 async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJson:
     """Choose an engine and GPUs for a model, and return the job to submit. Nothing is changed."""
-    node, caller, options = node_of(request), caller_of_request(request), body.options
-    state, engine = node.cluster.state, _engine_of(body.engine if body.declaration is None else body.declaration)
-    require_level(node, Requirements(weights=("hf://a/b",)), state.feature_level)
-    given = for_user(_given({key: each for key, each in options.items() if key != "same"}), caller.user)
-    require_pinned_node(state, given)
-    model = await part_of(node, caller, body, with_code=TRUST_OPTION in body.arguments)
-    adapters = [await part_of(node, caller, each) for each in body.lora]
-    sources = model.facts.code_repositories if TRUST_OPTION in body.arguments else ()
-    code = [await code_of(node, caller, each) for each in sources]
+    node, caller = node_of(request), caller_of_request(request)
+    require_level(node, Requirements(weights=("hf://a/b",)), node.cluster.state.feature_level)
+    given = for_user(_given({key: each for key, each in body.options.items() if key != "same"}), caller.user)
+    digest = request_digest(msgspec.to_builtins(body))
+    own = own_models(node.cluster.state, caller) if body.update else []
+    kept = next((plan for job in own if (plan := _kept_plan(job, body, digest))), None)
+    plan = kept or await _new_plan(node, caller, body, given, digest, _earlier_spec(own, body, given))
+    spec = for_user(spec_from_json(plan["spec"]), caller.user)
+    if not body.update:
+        return plan
+    state = node.cluster.state  # the hub may have taken long
+    job = service_for(state, caller, spec, is_named=kept is not None or body.options.get("name") is not None)
+    if job is not None:
+        service = compared(state, job, spec, ships_bundle=bool(body.options.get("bundle")), keeps_plan=kept is not None)
+        plan["service"] = service
+        if not service["restarts"]:
+            plan["spec"] = with_record_of(job.spec, plan["spec"])
+    return plan
+
+
+def _kept_plan(job: Job, body: ModelPlanRequestBody, digest: str) -> ModelPlanJson | None:
+    """Return the job's own plan if it was made for this request. Neither the hub nor the nodes are asked."""
+    record = record_in(dict(job.spec.env))
+    if record is None or record.request != digest or body.options.get("name") not in (None, job.name):
+        return None
+    local = [local_part(body, with_code=body.with_code).reference] if body.is_local else []
+    local += [local_part(each).reference for each in body.lora if each.is_local]
+    local += [each for each in body.options.get("weights") or () if each.startswith("file://")]
+    return {
+        "model": record.model,
+        "engine": record.engine,
+        "task": record.task,
+        "explanation": [f"{record.model}: {record.task} with {record.engine}, as planned for the job {job.name}"],
+        "notes": [],
+        "spec": _overridden(kept_plan(job.spec, record, local), unplanned(body.options)),
+        "service": None,
+    }
+
+
+def _earlier_spec(own: Sequence[Job], body: ModelPlanRequestBody, given: JobSpec) -> JobSpec | None:
+    """Return the job that the request will probably update. Only the plan settles the name."""
+    if body.options.get("name") is not None:
+        name = given.name
+    elif given.models or body.name:
+        name = name_for(given.models[0] if given.models else str(body.name))
+    elif body.is_local:
+        name = name_for(local_part(body).name)
+    else:
+        model = parse_model_name(body.model)
+        name = name_for(model.repository + (model.quantization and f":{model.quantization}"))
+    return next((job.spec for job in own if job.name == name), None)
+
+
+async def _new_plan(
+    node: NodeFacade, caller: Caller, body: ModelPlanRequestBody, given: JobSpec, digest: str, earlier: JobSpec | None
+) -> ModelPlanJson:
+    """The repositories that `earlier` has stay at their commits, so that a change of options swaps no weights."""
+    options, families = body.options, families_of(body.families)
+    engine, origin = _engine_of(body)
+    require_pinned_node(node.cluster.state, given)
+
+    async def find(source: ModelSource, *, with_code: bool = False) -> Found:
+        commit = "" if earlier is None or source.is_local else commit_to_keep(earlier, parse_model_name(source.model))
+        return await part_of(node, caller, source, with_code=with_code, commit=commit)
+
+    found = [await find(body, with_code=body.with_code), *[await find(each) for each in body.lora]]
+    model, *adapters = (each.part for each in found)
+    repositories = model.facts.code_repositories if body.with_code else ()
+    code = [await code_of(node, caller, each, earlier) for each in repositories]
     is_sized = options.get("gpus") is not None or options.get("accelerator") == "cpu"
-    order = ModelOrder(model, adapters, engine, body.arguments, given, is_sized, families_of(body.families), code)
-    plan = plan_for(order, list(state.nodes.values()))
-    spec = _overridden(plan.job, options)
+    order = ModelOrder(model, adapters, engine, body.arguments, given, is_sized, families, code, origin)
+    plan = plan_for(order, list(node.cluster.state.nodes.values()))
+    record = PlanRecord(
+        request=digest,
+        model=plan.model,
+        engine=plan.engine,
+        task=plan.task,
+        sources=tuple(source_of(parse_model_name(each.model)) for each in (body, *body.lora) if not each.is_local),
+        scaling={key: plan.job[key] for key in SCALING_KEYS if key in plan.job},
+    )
+    spec = merged(_overridden(plan.job, options), {"env": {VARIABLE: record.encoded()}})
     if spec.get("nodes") is None:
         spec.pop("same", None)
-    spec_from_json(spec)
     return {
         "model": plan.model,
         "engine": plan.engine,
         "task": plan.task,
         "explanation": plan.explanation,
-        "notes": plan.notes,
+        "notes": [*(each.note for each in found if each.note), *plan.notes],
         "spec": spec,
+        "service": None,
     }
 
 
-def _engine_of(given: str | dict[str, Any] | None) -> Engine | None:
-    if isinstance(given, dict):
+def _engine_of(body: ModelPlanRequestBody) -> tuple[Engine | None, Source | None]:
+    if body.declaration is not None:
         try:
-            return msgspec.convert(given, Engine)
+            return msgspec.convert(body.declaration, Engine), None
         except msgspec.ValidationError as error:
-            raise InvalidRequest(f"engine: {error}", hint="see docs/serve.md for the keys", field="engine") from None
-    if given is not None and given not in BUILT_IN:
-        hint = f"use one of {', '.join(BUILT_IN)}, or a .toml file that declares it"
-        raise InvalidRequest(f"engine: {given!r:.80} is unknown", hint=hint, field="engine")
-    return None if given is None else BUILT_IN[given]
+            raise InvalidRequest(f"engine: {error}", hint="see docs/engines.md for the keys", field="engine") from None
+    return (None, None) if body.engine is None else parse_engine(body.engine)
 
 
 def _given(options: dict[str, Any]) -> JobSpec:
@@ -98,8 +188,8 @@ def _overridden(planned: dict[str, Any], options: dict[str, Any]) -> dict[str, A
         planned.pop("spread", None)
     if "model" in planned:
         options.pop("model", None)  # the plan has these names, and those of the adapters
-    if "replicas" in options and not options.keys() & {*_AUTOSCALING, "scale_down_after_seconds", "max_wait_seconds"}:
-        planned = {key: value for key, value in planned.items() if key not in _AUTOSCALING}
+    if "replicas" in options and not options.keys() & {*SCALING_KEYS, "scale_down_after_seconds", "max_wait_seconds"}:
+        planned = {key: value for key, value in planned.items() if key not in SCALING_KEYS}
     elif "max_replicas" in planned:
         counts = (each for key in ("replicas", "min_replicas") if isinstance(each := options.get(key), int))
         planned["max_replicas"] = max([planned["max_replicas"], *counts])

@@ -1,4 +1,4 @@
-"""gpulayer chat: a conversation with a served model, through the gateway."""
+"""gpulayer chat: a conversation with a served model, through the gateway or with one that runs without a daemon."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from contextlib import suppress
 import httpx
 
 from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.model_access import access_to
+from gpulayer.cli.model_access import ModelAccess, access_to
 from gpulayer.cli.render import note
+from gpulayer.cli.serving.start import ModelStart
+from gpulayer.cli.serving.without_daemon import access_of, local_models
 from gpulayer.client.sync import Client
 from gpulayer.core.serving.model_job import name_for
 from gpulayer.model.errors import GpulayerError, NotFound, PermissionDenied, Unreachable, escaped
+from gpulayer.model.model_names import served_name
 
 KEY_VARIABLE = "GPULAYER_KEY"
 # A request is held while its model starts.
@@ -38,27 +41,53 @@ def chat(model: str, /, *message: str, system: str | None = None, connection: Co
     system
         The system prompt.
     """
+    wanted = served_name(model)
+    lines = iter([" ".join(message)]) if message else _lines()
+    if not connection.names_a_daemon() and not connection.wait_for_start():
+        _talk(*_find_in_foreground(connection, wanted, None), system, lines)
+        return
     client = connection.client()
-    jobs, name = _find(client, model)
+    try:
+        jobs, name = _find(client, wanted)
+    except NotFound as error:
+        _talk(*_find_in_foreground(connection, wanted, error), system, lines)
+        return
     access = access_to(client, *jobs, label="gpulayer chat", key=os.environ.get(KEY_VARIABLE) or None)
     if access.problem:
         raise PermissionDenied(access.problem, hint=f"put it in ${KEY_VARIABLE}")
-    history = [{"role": "system", "content": system}] if system else []
     try:
-        with httpx.Client(
-            base_url=access.base_url,
-            headers={"Authorization": f"Bearer {access.key}"} if access.key else {},
-            verify=ssl.create_default_context(cadata=access.authority or None),
-            timeout=httpx.Timeout(_SILENCE_SECONDS_MAX, connect=10.0),
-            trust_env=False,
-        ) as gateway:
-            for line in [" ".join(message)] if message else _lines():
-                history.append({"role": "user", "content": line})
-                history.append({"role": "assistant", "content": _answer(gateway, name, history)})
+        _talk(access, name, system, lines)
     finally:
         if access.key_id:
             with suppress(GpulayerError):
                 client.revoke_token(access.key_id)
+
+
+def _talk(access: ModelAccess, model: str, system: str | None, lines: Iterator[str]) -> None:
+    history = [{"role": "system", "content": system}] if system else []
+    with httpx.Client(
+        base_url=access.base_url,
+        headers={"Authorization": f"Bearer {access.key}"} if access.key else {},
+        verify=ssl.create_default_context(cadata=access.authority or None),
+        timeout=httpx.Timeout(_SILENCE_SECONDS_MAX, connect=10.0),
+        trust_env=False,
+    ) as gateway:
+        for line in lines:
+            history.append({"role": "user", "content": line})
+            history.append({"role": "assistant", "content": _answer(gateway, model, history)})
+
+
+def _find_in_foreground(connection: Connection, wanted: str, otherwise: NotFound | None) -> tuple[ModelAccess, str]:
+    """Return the access to a model that `serve` runs without a daemon, once that is ready, and its name."""
+    running = list(local_models(connection))
+    for each in running:
+        if wanted in (each.record.model, each.job.name):
+            return access_of(ModelStart(each.client, each.job).until_ready(None)), each.record.model
+    if otherwise is not None:
+        raise otherwise
+    others = f"use {' or '.join(each.record.model for each in running):.400}; or " if running else ""
+    hint = f"{others}run it in another terminal with: gpulayer serve {wanted:.120}"
+    raise Unreachable(f"no daemon is running, and no serve command has the model {wanted!r:.120}", hint=hint)
 
 
 def _find(client: Client, wanted: str) -> tuple[list[str], str]:

@@ -35,6 +35,7 @@ from gpulayer.cli.render import (
     utc,
 )
 from gpulayer.cli.urls import url_lines
+from gpulayer.client.calls import is_model_name
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.errors import GpulayerError, NotFound
@@ -501,4 +502,4 @@ def check_replica(status: JobStatusJson, index: int) -> None:
 
 def job_handle(client: Client, name: str) -> Job:
     """Return a handle without a lookup. The request that follows reports an unknown job."""
-    return Job(client, name, name)
+    return client.job(name) if is_model_name(name) else Job(client, name, name)

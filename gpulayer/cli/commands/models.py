@@ -75,7 +75,8 @@ def model_pull(
     """
     client = connection.client()
     client.on_upload = UploadPrinter()
-    if "://" not in source and not source.startswith(("/", ".", "~")) and not os.path.exists(source):
+    is_reference = "://" in source and not source.startswith(("https://", "http://"))
+    if not is_reference and not source.startswith(("/", ".", "~")) and not os.path.exists(source):
         source = client.plan_model(model(source))["spec"]["weights"][0]
     pulled = client.pull_weights(source, node)
     try:
@@ -128,6 +129,8 @@ def _progress(weights: WeightsJson) -> tuple[float, str]:
     if last["failure"]:
         return fraction(last), last["failure"]["text"]
     where = last["node"] if len(weights["transfers"]) == 1 else counted(len(weights["transfers"]), "node")
+    if weights["reference"].startswith("env://"):  # an installation has no total
+        return 0.0, f"{format_bytes(last['done_bytes'])} installed on {where}"
     left = "" if last["seconds_left"] is None else f", {format_duration(max(1, round(last['seconds_left'])))} left"
     return fraction(last), f"{fraction(last):.0%} to {where}, {format_bytes(int(last['bytes_per_second']))}/s{left}"
 

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import json as jsonlib
-import shlex
-from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -12,24 +9,30 @@ from cyclopts import Group, Parameter
 
 from gpulayer.cli.check_options import check_keys
 from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.job_options import add_job_options, given_keys, python_arguments
-from gpulayer.cli.model_access import ModelAccess, access_to
+from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments
 from gpulayer.cli.render import note, print_json, print_line
+from gpulayer.cli.serving import on_cluster, without_daemon
+from gpulayer.cli.serving.planning import planned, without_update
 from gpulayer.cli.submission import is_local, submit_request, wait_seconds_of
-from gpulayer.client.model_calls import model_request
+from gpulayer.client.model_calls import ModelRequest, model_request
 from gpulayer.client.sync import Client
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import InvalidRequest, Refused
 
 if TYPE_CHECKING:
-    from gpulayer.wire.api.jobs import JobStatusJson
     from gpulayer.wire.api.responses.models import ModelPlanJson
 
 _OWN = Parameter(group=Group("Model", sort_key=-1))
-_EXAMPLES: Mapping[str, tuple[str, Mapping[str, object]]] = {
-    "chat": ("chat/completions", {"messages": [{"role": "user", "content": "Hello!"}], "max_tokens": 50}),
-    "completion": ("completions", {"prompt": "Once upon a time", "max_tokens": 50}),
-    "embedding": ("embeddings", {"input": "Hello!"}),
-    "rerank": ("rerank", {"query": "a pet", "documents": ["a cat", "a car"]}),
+_FILE = Parameter(metavar="FILE")
+_OF_BATCHES = frozenset(key for key, flag in FLAGS.items() if flag.option.batch_only)
+# The plan has its own values for these options, so the defaults of submit do not apply.
+_PLANNED = {
+    "name": "derived from the model's name",
+    **dict.fromkeys(("accelerator", "gpus", "max_replicas", "target_concurrency", "check_timeout"), "as planned"),
+    "replicas": "autoscaled",
+    "min_replicas": "0",
+    "spread": "any",
+    "balance": "prefix",
+    "drain_timeout": "5m",
 }
 
 
@@ -38,6 +41,7 @@ def serve(
     /,
     *arguments: Annotated[str, _OWN],
     engine: Annotated[str | None, _OWN] = None,
+    families: Annotated[str | None, _OWN, _FILE] = None,
     lora: Annotated[tuple[str, ...], _OWN] = (),
     file: Annotated[str | None, _OWN] = None,
     target: Annotated[Literal["remote", "local"] | None, _OWN] = None,
@@ -51,16 +55,23 @@ def serve(
     """Serve a model: gpulayer serve MODEL [options] [-- ENGINE ARGUMENTS]
 
     It chooses the engine, the GPUs and the context length, and submits a service that scales from zero. When the model
-    is ready, it prints a request for it. Every option of submit overrides the choice.
+    is ready, it prints a request for it. The options below override the choice.
+
+    The command can be repeated. If it is the same, it waits for the service and prints its URL. If it has changed, it
+    shows the difference and updates the service.
 
     Parameters
     ----------
     source
-        ORG/NAME[@REVISION] on the hub, ORG/NAME:Q4_K_M for one GGUF quantization, or a local directory or GGUF file.
+        ORG/NAME[@REVISION] on the hub, ORG/NAME:Q4_K_M for one GGUF quantization, an address on the hub, or a local
+        directory or GGUF file.
     arguments
         Further arguments of the engine, after --.
     engine
         vllm, sglang, llama.cpp, transformers, sentence-transformers, or a .toml file that declares an engine.
+        NAME:installed, NAME:image or NAME:wheels also chooses where the engine comes from.
+    families
+        A .toml file that describes further families of models, such as their tool parsers.
     lora
         A LoRA adapter to serve under its own name, or as NAME=ADAPTER. Repeatable.
     file
@@ -83,55 +94,76 @@ def serve(
         keys = with_file(file, keys)
     given = python_arguments(keys) | ({"check": check} if (check := check_keys(keys)) else {})
     adapters = [(name or None, adapter) for name, _, adapter in (each.rpartition("=") for each in lora)]
-    request = model_request(source, engine, adapters, arguments, given, "cli")
-    client = None if is_local(target, connection, detach=detach) else connection.client()
-    if client is None and (nodes := request.body["options"].get("nodes") or 1) > 1:
+    request = model_request(source, engine, adapters, arguments, given, "cli", families=families, update=True)
+    if is_local(target, connection, detach=detach):
+        return _serve_locally(without_update(request), connection, wait_seconds, dry_run=dry_run, json=json)
+    client = connection.client()
+    if dry_run:
+        return _print_plan(_plan_of_dry_run(client, request, wait_seconds), json=json)
+    plan = planned(client, request, wait_seconds)
+    _note_plan(plan)
+    if plan.get("service"):
+        on_cluster.serve_again(client, request.job(plan), plan, wait_seconds, detach=detach, json=json)
+        return 0
+    follow = partial(on_cluster.follow, plan=plan, wait_seconds=wait_seconds, json=json)
+    return submit_request(
+        request.job(plan), connection, client, wait_seconds, detach=detach, json=json, follow_start=follow
+    )
+
+
+add_job_options(serve, unlisted=_OF_BATCHES, default_texts=_PLANNED)
+
+
+def _serve_locally(
+    request: ModelRequest, connection: Connection, wait_seconds: float | None, *, dry_run: bool, json: bool
+) -> int:
+    from gpulayer.cli.local_run import local_client
+
+    if (nodes := request.body["options"].get("nodes") or 1) > 1:
         hint = "start a daemon with `gpulayer up`, or remove the option"
         raise InvalidRequest(f"--nodes {nodes} needs a cluster, but this model would run locally", hint=hint)
-    if client is None:
-        from gpulayer.cli.local_run import local_client
-
-        with local_client(connection, needs_engine=True) as private:
-            plan = private.plan_model(request)
-    else:
-        plan = client.plan_model(request)
-    for line in plan["explanation"][: 0 if dry_run else 1] + [f"note: {each}" for each in plan["notes"]]:
-        note(line)
+    with local_client(connection, needs_engine=True) as private:
+        plan = planned(private, request, wait_seconds)
     if dry_run:
         return _print_plan(plan, json=json)
-    on_ready: Callable[[JobStatusJson], None] = partial(_print_access, client, plan, json=json)
+    if without_daemon.show_if_running(connection, plan, wait_seconds, json=json):
+        return 0
+    _note_plan(plan)
+    follow = partial(without_daemon.follow, connection=connection, plan=plan, json=json)
     return submit_request(
-        request.job(plan), connection, client, wait_seconds, detach=detach, json=json, on_ready=on_ready
+        request.job(plan), connection, None, wait_seconds, detach=False, json=json, follow_start=follow
     )
 
 
-add_job_options(serve)
+def _note_plan(plan: ModelPlanJson) -> None:
+    note(plan["explanation"][0])
+    for text in plan["notes"]:
+        note(f"note: {text}")
 
 
-def _print_access(client: Client | None, plan: ModelPlanJson, status: JobStatusJson, *, json: bool) -> None:
-    if client is None:
-        access = ModelAccess(f"http://{status['replicas'][0]['endpoint']}/v1")
-    else:
-        access = access_to(client, status["name"], label="gpulayer serve")
-    if json:
-        found = {"id": status["id"], "name": status["name"], "base_url": access.base_url, "key": access.key}
-        print_json(found | {key: plan[key] for key in ("model", "engine", "task")})
-        return
-    route, body = _EXAMPLES[plan["task"]]
-    curl = ["curl", f"$OPENAI_BASE_URL/{route}", "-H 'Content-Type: application/json'"]
-    curl += ['-H "Authorization: Bearer $OPENAI_API_KEY"'] if access.key or access.problem else []
-    curl += [f"--cacert {shlex.quote(access.save_authority())}"] if access.authority else []
-    note(
-        f"{plan['model']} is ready at {access.base_url}" + ("" if client is None else f", as the job {status['name']}")
-    )
-    if access.problem:
-        note(f"note: {access.problem}; put it in OPENAI_API_KEY")
-    key = "" if access.problem else f" OPENAI_API_KEY={access.key or 'unused'}"
-    print_line(f"export OPENAI_BASE_URL={shlex.quote(access.base_url)}{key}")
-    print_line(" ".join([*curl, "-d", shlex.quote(jsonlib.dumps({"model": plan["model"], **body}))]))
+def _plan_of_dry_run(client: Client, request: ModelRequest, wait_seconds: float | None) -> ModelPlanJson:
+    """Return a plan with its arithmetic, and note what the command would do to a job that exists."""
+    try:
+        plan = planned(client, request, 0.0)
+    except Refused as error:
+        # If the model itself is refused, this raises the error again.
+        plan = planned(client, without_update(request), wait_seconds)
+        if error.code in ("name_in_use", "job_stopping"):
+            note(f"warning: {error.message}")
+        return plan
+    if (service := plan.get("service")) is None:
+        return plan
+    if service["changes"]:
+        on_cluster.note_changes(service, "it would update")
+    if not service["keeps_plan"]:
+        return plan
+    note(f"note: {service['name']} would keep its plan; this is the one that a new job would get")
+    return planned(client, without_update(request), wait_seconds) | {"service": service}
 
 
 def _print_plan(plan: ModelPlanJson, *, json: bool) -> int:
+    for text in plan["notes"]:
+        note(f"note: {text}")
     if json:
         print_json(plan)
         return 0

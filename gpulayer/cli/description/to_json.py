@@ -31,7 +31,7 @@ NO_BUNDLE = ""
 """As `bundle`: ship nothing, not even a script that lies beside the file."""
 DURATIONS = {"half-life": "half_life_seconds", "idle-timeout": "idle_timeout_seconds"}
 OF_DESTINATIONS = ("webhook", "webhook-secret", "format", "signing-secret", "events", "owner")
-OF_MODELS = ("source", "engine", "lora", "arguments")
+OF_MODELS = ("source", "engine", "lora", "arguments", "families")
 OF_SCHEDULES = ("cron", "timezone", "begin")
 WHOSE = ("owner", "user")
 
@@ -120,6 +120,7 @@ class Converter:
         for key, value in (
             ("source", own.get("source")),
             ("engine", engine or ""),
+            ("families", own.get("families", "")),
             *(("lora", each) for _, each in adapters),
         ):
             if not isinstance(value, str):
@@ -127,10 +128,14 @@ class Converter:
         given = python_arguments(keys) | ({"check": check} if (check := check_keys(keys)) else {})
         adapters = [(name, _beside(entry, each)) for name, each in adapters]
         engine = os.path.join(_directory_of(entry), engine) if engine and engine.endswith(".toml") else engine
-        model = model_request(_beside(entry, own["source"]), engine, adapters, _listed(arguments), given, "cli")
+        families = os.path.join(_directory_of(entry), own["families"]) if own.get("families") else None
+        source = _beside(entry, own["source"])
+        model = model_request(source, engine, adapters, _listed(arguments), given, "cli", families=families)
         request = model.job(self._client.plan_model(model))
         is_local = any(each.startswith("file://") for each in request.spec.requirements.weights)
         declared = [own, model.body.get("declaration"), model.body.get("facts"), model.body["options"]]
+        if "families" in model.body:
+            declared.append(model.body["families"])
         document["declaration"] = hashlib.sha256(json.dumps(declared, sort_keys=True).encode()).hexdigest()[:32]
         chosen = {"name", "bundle", *model.body["options"], *(("weights",) if is_local else ())} - {
             "env",

@@ -38,6 +38,7 @@ const COLUMNS = [
 
 function transfer({ node, done_bytes: done, total_bytes: total, bytes_per_second: rate, seconds_left: left, failure }) {
   if (failure) return reason(failure);
+  if (!total && done) return h("div", `${node}: ${size(done / MIB)} installed`);
   const fraction = done / Math.max(1, total);
   const time = left === null ? "" : `, ${duration(left)} left`;
   return h("div", meter(fraction, `${node}: ${percent(100 * fraction)}, ${size(rate / MIB)}/s${time}`));
@@ -80,6 +81,54 @@ function servedTab(signal) {
   ];
 }
 
+/** Plan a model, or the update of the job with which the caller already serves it. */
+async function plan(body) {
+  try {
+    return await request("POST", "/v1/model-plans", { body: { ...body, update: true } });
+  } catch (error) {
+    if (error.field !== "update") throw error;
+    return request("POST", "/v1/model-plans", { body }); // the leader runs release 0.3.0
+  }
+}
+
+/** Submit or update the planned job, and return its id. */
+async function carryOut({ spec, service }, key) {
+  if (!service) {
+    const job = await request("POST", "/v1/jobs", { body: spec, headers: { "Idempotency-Key": key } });
+    announce(`Submitted ${job.name}`, job.warning);
+    return job.id;
+  }
+  const path = `/v1/jobs/${service.id}`;
+  if (service.changes.length) {
+    const job = await request("POST", `${path}/update`, { body: { spec, revision: service.revision } });
+    announce(`Updating ${job.name}`, job.warning);
+  }
+  // `gpulayer serve` parks a model that has failed to start.
+  if ((await request("GET", path)).state === "parked") await request("POST", `${path}/scale`, { body: { replicas: 1 } });
+  return service.id;
+}
+
+const EXAMPLES = {
+  chat: ["chat/completions", { messages: [{ role: "user", content: "Hello!" }], max_tokens: 50 }],
+  completion: ["completions", { prompt: "Once upon a time", max_tokens: 50 }],
+  embedding: ["embeddings", { input: "Hello!" }],
+  rerank: ["rerank", { query: "a pet", documents: ["a cat", "a car"] }],
+};
+
+function exampleRequest({ model, task }) {
+  const [path, body] = task === "transcription" ? ["audio/transcriptions"] : (EXAMPLES[task] ?? EXAMPLES.chat);
+  const content = body
+    ? ["--json", JSON.stringify({ model, ...body })]
+    : ["--form-string", `model=${model}`, "-F", "file=@speech.wav"];
+  return `curl $OPENAI_BASE_URL/${path} -H "Authorization: Bearer $OPENAI_API_KEY" ${commandLine(content)}`;
+}
+
+function actionOf(plan) {
+  if (!plan) return "Plan";
+  if (!plan.service) return "Serve";
+  return plan.service.changes.length ? `Update ${plan.service.name}` : `Open ${plan.service.name}`;
+}
+
 function serveForm() {
   const values = { model: "", gpus: "" };
   let draft = {};
@@ -92,15 +141,12 @@ function serveForm() {
     Object.assign(sent, { isSent: true, error: null });
     try {
       if (sent.plan) {
-        const headers = { "Idempotency-Key": sent.key };
-        const job = await request("POST", "/v1/jobs", { body: sent.plan.spec, headers });
-        announce(`Submitted ${job.name}`, job.warning);
-        go(pageUrl("jobs", job.id));
+        go(pageUrl("jobs", await carryOut(sent.plan, sent.key)));
       } else {
         const body = { model: values.model.trim(), options: values.gpus ? { gpus: +values.gpus } : {} };
         sent.command = commandLine(["gpulayer", "serve", body.model, ...(values.gpus ? ["--gpus", values.gpus] : [])]);
         sent.key = crypto.getRandomValues(new Uint32Array(4)).join("-");
-        sent.plan = await request("POST", "/v1/model-plans", { body });
+        sent.plan = await plan(body);
       }
     } catch (error) {
       sent.error = error;
@@ -132,11 +178,14 @@ function serveForm() {
         draft.plan && [
           h("pre", { "aria-live": "polite" }, draft.plan.explanation.join("\n")),
           draft.plan.notes.map((text) => h("div.notice.warn", sentence(text))),
+          draft.plan.service?.changes.length > 0 &&
+            h("div.field", `Changes to ${draft.plan.service.name}`, h("pre", draft.plan.service.changes.join("\n"))),
           h("div.field", "Equivalent command", copyable(draft.command)),
+          h("div.field", "Example request", copyable(exampleRequest(draft.plan))),
         ],
         h(
           "div.buttons",
-          h("button.primary", { type: "submit", "aria-busy": draft.isSent && "true" }, draft.plan ? "Serve" : "Plan"),
+          h("button.primary", { type: "submit", "aria-busy": draft.isSent && "true" }, actionOf(draft.plan)),
         ),
       ),
     );

@@ -1,8 +1,9 @@
 """The responses about weights and served models."""
 
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 
 from gpulayer.wire.api.jobs import ReasonJson
+from gpulayer.wire.api.schema import doc
 
 
 class WeightTransfer(TypedDict):
@@ -45,6 +46,15 @@ class WeightUploadJson(TypedDict):
     offsets: dict[str, int]
 
 
+class ServedModelJson(TypedDict):
+    id: str
+    name: str
+    revision: int
+    keeps_plan: Annotated[bool, doc("The request is that of the job's plan, so no new plan was made.")]
+    changes: Annotated[list[str], doc("How `spec` differs from the job, apart from the contents of local files.")]
+    restarts: Annotated[bool, doc("Whether one of the changes replaces the job's processes.")]
+
+
 class ModelPlanJson(TypedDict):
     model: str
     engine: str
@@ -52,3 +62,6 @@ class ModelPlanJson(TypedDict):
     explanation: list[str]
     notes: list[str]
     spec: dict[str, Any]
+    service: Annotated[
+        ServedModelJson | None, doc("With `update`: the caller's job to update to `spec`, instead of submitting that.")
+    ]

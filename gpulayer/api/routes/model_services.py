@@ -1,0 +1,89 @@
+"""Find the service that a repeated `serve` means, and refuse the jobs that it must leave alone."""
+
+from __future__ import annotations
+
+from gpulayer.api.http.caller import Caller
+from gpulayer.core.cluster.applied import Rejected, error_of, namesake_of
+from gpulayer.core.cluster.submission import admitted
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.errors import Refused
+from gpulayer.model.job import JobSpec
+from gpulayer.wire.api.model_updates import changes_between, is_served_model
+from gpulayer.wire.api.responses.models import ServedModelJson
+
+
+def own_models(state: ClusterState, caller: Caller) -> list[Job]:
+    """Return the served models that the caller's `serve` may update. An admin's does not reach other people's."""
+    return [job for job in state.live_jobs() if _is_own(job, caller) and not job.stopping and is_served_model(job.spec)]
+
+
+def _is_own(job: Job, caller: Caller) -> bool:
+    # A job that its owner has submitted with another role runs under another account.
+    return job.owner == caller.name and job.spec.requirements.user == caller.user
+
+
+def service_for(state: ClusterState, caller: Caller, spec: JobSpec, *, is_named: bool) -> Job | None:
+    """Return the service that `spec` updates, or None if it is new. Raises Refused if another job is in the way."""
+    own = own_models(state, caller)
+    service = next((job for job in own if job.name == spec.name), None)
+    # Two organizations may each have a model of one name, and so the same job's name.
+    if service is not None and not is_named and spec.models[0] not in service.spec.models:
+        message = f"the job {service.name} already serves another model, {service.spec.models[0]}"
+        hint = f"to serve both, choose another --name; to replace that model, add --name {service.name}"
+        raise Refused(message, hint=hint, code="name_in_use")
+    for other in state.live_jobs():
+        if other is not service:
+            _check_not_in_the_way(state, caller, spec, other, is_own_model=other in own)
+    return service
+
+
+def _check_not_in_the_way(
+    state: ClusterState, caller: Caller, spec: JobSpec, other: Job, *, is_own_model: bool
+) -> None:
+    shared = next((name for name in other.spec.models if name in spec.models), None)
+    # A URL has the job's name, so an exposed job keeps it from every owner.
+    has_name = other.name == spec.name and (
+        other.spec.is_exposed or other is namesake_of(state, spec.name, caller.name)
+    )
+    if shared is None and not has_name:
+        return
+    if other.stopping is not None:
+        hint = f"wait until it has stopped: gpulayer job wait {other.id}"
+        raise Refused(f"the earlier job {other.name} is still stopping", hint=hint, code="job_stopping")
+    whose = "your job" if _is_own(other, caller) else f"{other.owner or 'another owner'}'s job"
+    if shared is None:
+        kind = "which serve has not made" if _is_own(other, caller) else "which serve does not change"
+        raise Refused(
+            f"the name {spec.name} is used by {whose} {other.id}, {kind}",
+            hint="choose another --name",
+            code="name_in_use",
+        )
+    # The job's name follows the model's, unless it is given.
+    hint = "to run a second copy, give it another name with --model NAME"
+    if is_own_model:
+        hint = f"to see or change that job, use --name {other.name}; {hint}"
+    raise Refused(f"{shared} is already served by {whose} {other.name}", hint=hint, code="name_in_use")
+
+
+def compared(state: ClusterState, job: Job, spec: JobSpec, *, ships_bundle: bool, keeps_plan: bool) -> ServedModelJson:
+    """Describe the update of `job` to `spec`. Raises a GpulayerError if no update can do that."""
+    for option, old, new in (
+        ("nodes", job.spec.ranks, spec.ranks),
+        ("on-worker-loss", job.spec.on_worker_loss, spec.on_worker_loss),
+    ):
+        if old != new:
+            hint = f"run gpulayer job cancel {job.name}, and then repeat this command"
+            raise Refused(f"{option}: an update cannot change {job.name} from {old} to {new}", hint=hint)
+    # The owner's limits lower some defaults, as they have done in the job.
+    allowed = admitted(state, job.owner, spec, job.spec)
+    if isinstance(allowed, Rejected):
+        raise error_of(allowed)
+    changes, restarts = changes_between(job.spec, allowed, ships_bundle=ships_bundle)
+    return {
+        "id": job.id,
+        "name": job.name,
+        "revision": job.revision,
+        "keeps_plan": keeps_plan,
+        "changes": changes,
+        "restarts": restarts,
+    }

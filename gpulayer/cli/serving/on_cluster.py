@@ -1,0 +1,175 @@
+"""Serve a model on a cluster: submit its job, or keep or update the one that an earlier `serve` has made."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+from gpulayer.cli.errors import Interrupted
+from gpulayer.cli.model_access import ModelAccess, access_to, access_without_key
+from gpulayer.cli.preflight import secret_notes
+from gpulayer.cli.render import note, print_json, print_line
+from gpulayer.cli.serving.report import print_access
+from gpulayer.cli.serving.start import ModelStart, StartFailed
+from gpulayer.cli.upload_progress import UploadPrinter
+from gpulayer.cli.urls import url_lines
+from gpulayer.client.model_calls import update_for
+from gpulayer.client.requests import JobRequest
+from gpulayer.client.sync import Client, Job
+from gpulayer.model.errors import GpulayerError
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.responses.models import ModelPlanJson, ServedModelJson
+
+_KEY_LABEL = "gpulayer serve"
+
+
+class Change(NamedTuple):
+    """What this command has done to a service that it found."""
+
+    before: JobStatusJson
+    revision: int = 0
+    """The new revision, if it has made one."""
+    is_started: bool = False
+    """It has started a service that had no replicas, so the cluster has nothing to roll back."""
+
+
+def serve_again(
+    client: Client, request: JobRequest, plan: ModelPlanJson, wait_seconds: float | None, *, detach: bool, json: bool
+) -> None:
+    service = plan["service"]
+    assert service is not None
+    job = Job(client, service["id"], service["name"])
+    change = _brought_in_line(client, job, service, request)
+    if not detach:
+        follow(client, job, plan, wait_seconds, change, json=json)
+        return
+    if json:
+        revision = change.revision or service["revision"]
+        print_json({"id": job.id, "name": job.name, "revision": revision, "replayed": False, "warning": None})
+    else:
+        print_line(job.id)
+    for line in url_lines(job, wait=True):
+        note(line)
+
+
+def note_changes(service: ServedModelJson, verb: str) -> None:
+    note(f"{verb} {service['name']}{'' if service['restarts'] else ', without a restart'}:")
+    for line in service["changes"]:
+        note(f"  {line}")
+
+
+def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request: JobRequest) -> Change:
+    before, arguments, revision = job.status(), update_for(service, request), 0
+    is_stopped = before["state"] in ("idle", "parked")
+    if service["changes"]:
+        note_changes(service, "updating")
+        for text in secret_notes(dict(request.spec.env)):
+            note(f"note: {text}")
+    if service["restarts"] and not before["ready"] and not is_stopped:
+        # A rolling update would wait for replicas that serve nothing, and might roll back to them.
+        job.scale(0)
+        is_stopped = True
+    try:
+        if arguments is not None:
+            client.on_upload = UploadPrinter()
+            # A model is proven once it passes its check, which it does only when it is loaded.
+            response = job.update(**arguments, min_healthy=0.0)
+            revision = response["revision"] if response["revision"] != response["was"] else 0
+    except GpulayerError:
+        if is_stopped and before["state"] not in ("idle", "parked"):
+            with suppress(GpulayerError):
+                job.scale(_least_replicas(before))
+        raise
+    if revision and not service["changes"]:
+        note(f"updating {job.name}, because its local files have changed")
+    has_new_processes = bool(revision) and (service["restarts"] or not service["changes"])
+    # An idle model that has worked stays unloaded, because loading it could displace another.
+    may_rest = before["state"] == "idle" and _has_been_ready(before) and not has_new_processes
+    if not is_stopped or may_rest:
+        return Change(before, revision)
+    job.scale(max(1, request.spec.min_replicas or 0) if request.spec.is_autoscaled else request.spec.replicas)
+    return Change(before, revision, is_started=True)
+
+
+def _least_replicas(status: JobStatusJson) -> int:
+    scaling = status["autoscaling"]
+    return max(1, scaling["min_replicas"] if scaling else sum(not each["rank"] for each in status["replicas"]))
+
+
+def _has_been_ready(status: JobStatusJson) -> bool:
+    scaling = status["autoscaling"]
+    return bool(status["ready"] or (scaling and scaling["start_seconds"] is not None))
+
+
+def follow(
+    client: Client,
+    job: Job,
+    plan: ModelPlanJson,
+    wait_seconds: float | None,
+    change: Change | None = None,
+    *,
+    json: bool,
+) -> None:
+    """Wait for the model, and print how to call it. Without a `change`, this command has submitted the job."""
+    try:
+        status = job.status()
+        is_resting = change is not None and not change.is_started and status["state"] == "idle"
+        if not is_resting:
+            start = ModelStart(client, job, revision=change.revision if change else 0, before=change and change.before)
+            status = start.until_ready(wait_seconds)
+    except StartFailed as failure:
+        for line in failure.error_lines:
+            note(f"  {line}")
+        log = f"see its whole output with: gpulayer job logs {job.name}" if failure.output else ""
+        failure.hint = "; ".join(filter(None, (failure.hint, _after_failure(client, job, failure, change), log)))
+        raise
+    except KeyboardInterrupt:
+        hint = f"repeat the command to wait again, or stop it with: gpulayer job cancel {job.name}"
+        raise Interrupted(f"job {job.name} ({job.id}) keeps running", hint=hint) from None
+    access = _access(client, job, status)
+    state = "is idle, and loads for the next request" if is_resting else "is ready"
+    print_access(
+        access, plan, status, f"{plan['model']} {state} at {access.base_url}, as the job {job.name}", json=json
+    )
+
+
+def _after_failure(client: Client, job: Job, failure: StartFailed, change: Change | None) -> str:
+    """Keep a start that cannot succeed from holding GPUs, and return what has become of the job."""
+    with suppress(GpulayerError):
+        status = job.status()
+        if status["ended_at_utc"] is not None:
+            return ""
+        if failure.is_undone:
+            return "the previous revision is restored"
+        has_worked = change is not None and _has_been_ready(change.before)
+        if change is not None and change.revision and has_worked and change.before["state"] != "parked":
+            job.rollback(change.before["revision"], min_healthy=0.0)
+            return "the previous revision is restored"
+        # The cluster moves a replica that keeps failing on one node.
+        may_recover = not failure.is_of_request and len(client.nodes()) > 1
+        is_in_use = status["ready"] or (has_worked and change is not None and not change.is_started)
+        if not may_recover and not is_in_use:
+            job.scale(0)
+            return f"{job.name} is parked until you run serve again"
+    return f"{job.name} keeps trying until gpulayer job cancel {job.name}"
+
+
+def _access(client: Client, job: Job, status: JobStatusJson) -> ModelAccess:
+    """Create a key only if `serve` has printed none for this job. The cluster does not keep a key's secret."""
+    earlier = [
+        each["id"]
+        for each in client.tokens()
+        if (each["label"], each["job"]) == (_KEY_LABEL, job.name)
+        and each["user"] in (None, status["owner"])
+        and each["created_at_utc"] >= status["submitted_at_utc"]
+    ]
+    gateway = status["gateway"]
+    if not earlier or (gateway and gateway["public"]):
+        return access_to(client, job.id, label=_KEY_LABEL)
+    problem = (
+        f"use the key that serve printed before ({earlier[-1]}), or one from: "
+        f"gpulayer token create --role invoke --job {job.name}"
+    )
+    return access_without_key(client, job.id, problem)

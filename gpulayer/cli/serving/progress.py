@@ -1,0 +1,97 @@
+"""Tell from a model's job which step of its start is under way: a download, an installation, a pull or the loading."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from gpulayer.cli.render import reason_code, reason_sentence
+from gpulayer.cli.serving.steps import Step
+from gpulayer.client.sync import Client, Job
+from gpulayer.core.replica.start_errors import plain_line
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.units import format_bytes, format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
+    from gpulayer.wire.api.responses.models import WeightsJson, WeightTransfer
+
+_TAIL_LINES = 8
+# An engine logs each request of the health check.
+_REQUEST_LINE = re.compile(r"\b(?:GET|HEAD) /")
+
+
+def pending_instance(status: JobStatusJson) -> tuple[int, ReplicaJson | SuccessorInstance] | None:
+    """Return the first instance that is not ready, with its replica's index."""
+    for replica in status["replicas"]:
+        if replica["successor"]:
+            return replica["index"], replica["successor"]
+        if replica["state"] != "ready" and not replica["surplus"]:
+            return replica["index"], replica
+    return None
+
+
+def transfers_of(client: Client, references: Collection[str]) -> list[WeightsJson]:
+    """Return those of a job's weights that are on their way to a node."""
+    return [each for each in client.weights() if each["reference"] in references and each["transfers"]]
+
+
+def step_of(client: Client, job: Job, references: Collection[str], status: JobStatusJson) -> Step | None:
+    """Never raises: without the details, the status still names the step."""
+    if (pending := pending_instance(status)) is None:
+        return None
+    index, instance = pending
+    reason, node = instance["reason"], instance["node"]
+    if instance["state"] == "ready":  # a new instance, which is about to take over
+        return None
+    if reason_code(reason) == "pulling":
+        return Step("pulling the engine's image", reason_sentence(reason).removeprefix("pulling "))
+    if node and reason_code(reason) == "setting_up":
+        return Step(f"running the setup on {node}", _latest_line(job, index))
+    if node and instance["state"] in ("assigned", "starting"):
+        return Step(f"loading the model on {node}", _latest_line(job, index))
+    with suppress(GpulayerError):
+        if not node and (step := _transfer_step(transfers_of(client, references))):
+            return step
+    return Step("waiting", reason_sentence(reason))
+
+
+def _transfer_step(arriving: list[WeightsJson]) -> Step | None:
+    """Describe a download and an installation together, because they run side by side."""
+    steps: list[Step] = []
+    for weights in sorted(arriving, key=lambda each: each["reference"].startswith("env://")):
+        furthest = max(weights["transfers"], key=lambda each: (not each["failure"], each["done_bytes"]))
+        if weights["reference"].startswith("env://"):
+            done = format_bytes(furthest["done_bytes"]) if furthest["done_bytes"] else "starting"
+            package = re.split(r"[\[=]", weights["name"])[0]
+            steps.append(Step(f"installing {package}", done))
+        else:
+            steps.append(_download_step(weights["name"], furthest))
+        if failure := furthest["failure"]:
+            steps[-1] = steps[-1]._replace(detail=failure["text"], fraction=None)
+    if not steps:
+        return None
+    first, *others = steps
+    return first._replace(detail="; ".join([first.detail, *(f"{each.title}: {each.detail}" for each in others)]))
+
+
+def _download_step(name: str, transfer: WeightTransfer) -> Step:
+    total, left = transfer["total_bytes"], transfer["seconds_left"]
+    fraction = transfer["done_bytes"] / max(1, total)
+    detail = f"{fraction:.0%} of {format_bytes(total)}" if total else "starting"
+    if left is not None:
+        detail += f", {format_bytes(int(transfer['bytes_per_second']))}/s, {format_duration(max(1, round(left)))} left"
+    return Step(f"fetching {name.rpartition('/')[2]}", detail, fraction)
+
+
+def _latest_line(job: Job, replica: int) -> str:
+    with suppress(GpulayerError):
+        for line in reversed(list(job.logs(replica=replica, tail=_TAIL_LINES))):
+            if line.kind == "run_started":
+                break
+            text = plain_line(line.text).strip()
+            if line.kind == "output" and text and not _REQUEST_LINE.search(text):
+                return text
+    return ""

@@ -1,0 +1,50 @@
+"""Print how to call a model that is ready: its URL, its key, and a request to paste."""
+
+from __future__ import annotations
+
+import json as jsonlib
+import shlex
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from gpulayer.cli.model_access import ModelAccess
+from gpulayer.cli.render import note, print_json, print_line
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.responses.models import ModelPlanJson
+
+_EXAMPLES: Mapping[str, tuple[str, Mapping[str, object]]] = {
+    "chat": ("chat/completions", {"messages": [{"role": "user", "content": "Hello!"}], "max_tokens": 50}),
+    "completion": ("completions", {"prompt": "Once upon a time", "max_tokens": 50}),
+    "embedding": ("embeddings", {"input": "Hello!"}),
+    "rerank": ("rerank", {"query": "a pet", "documents": ["a cat", "a car"]}),
+}
+
+
+def print_access(access: ModelAccess, plan: ModelPlanJson, status: JobStatusJson, headline: str, *, json: bool) -> None:
+    if json:
+        found = {"id": status["id"], "name": status["name"], "base_url": access.base_url, "key": access.key}
+        print_json(found | {key: plan[key] for key in ("model", "engine", "task")})
+        return
+    route, *content = example_request(plan["task"], plan["model"])
+    curl = ["curl", f"$OPENAI_BASE_URL/{route}"]
+    curl += ['-H "Authorization: Bearer $OPENAI_API_KEY"'] if access.key or access.problem else []
+    curl += [f"--cacert {shlex.quote(access.save_authority())}"] if access.authority else []
+    note(headline)
+    if access.problem:
+        note(f"note: {access.problem}; put it in OPENAI_API_KEY")
+    key = "" if access.problem else f" OPENAI_API_KEY={access.key or 'unused'}"
+    print_line(f"export OPENAI_BASE_URL={shlex.quote(access.base_url)}{key}")
+    print_line(" ".join([*curl, shlex.join(content)]).rstrip())
+
+
+def example_request(task: str, model: str) -> list[str]:
+    """Return the path of an example request, and curl's arguments for its body."""
+    if task == "transcription":
+        # With -F, curl would read a file for a name that begins with @ or <.
+        return ["audio/transcriptions", "--form-string", f"model={model}", "-F", "file=@speech.wav"]
+    if task not in _EXAMPLES:  # a newer daemon's
+        return ["models"]
+    route, body = _EXAMPLES[task]
+    return [route, "-H", "Content-Type: application/json", "-d", jsonlib.dumps({"model": model, **body})]

@@ -1,0 +1,192 @@
+"""Follow a served model until it is ready, or until its start has failed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from gpulayer.cli.render import reason_code, reason_sentence
+from gpulayer.cli.serving.progress import pending_instance, step_of, transfers_of
+from gpulayer.cli.serving.steps import Step, Steps
+from gpulayer.client.logs import LogLine
+from gpulayer.client.sync import Client, Job
+from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
+from gpulayer.core.replica.start_errors import start_error
+from gpulayer.model.errors import GpulayerError, JobEnded, WaitTimeout
+from gpulayer.model.image import IMAGE_FAILURES
+from gpulayer.model.units import format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson, ReplicaJson, RolledBack
+
+# vLLM prints the tracebacks of all its processes after the cause.
+_OUTPUT_LINES_MAX = 1000
+# The next run does not depend on these ends of a run.
+_PASSING = ("restart_requested", "interrupted", "port_taken")
+# A transfer that has failed for one of these reasons needs no person.
+_PASSING_TRANSFER_FAILURES = ("hub_unreachable", "hub_rate_limited", "unreachable", "no_leader")
+# The steps show these reasons, and their hints only say to wait.
+_ROUTINE = ("queued", "starting", "fetching", "pulling", "not_listening", "check_pending", "setting_up", "moved")
+
+
+class StartFailed(GpulayerError):
+    """The model cannot start as it is. The hint has only the remedy; the caller adds what becomes of the job."""
+
+    default_code = "start_failed"
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        hint: str,
+        output: Sequence[str] = (),
+        is_of_request: bool = False,
+        is_undone: bool = False,
+    ) -> None:
+        error = start_error(output)
+        super().__init__(message, hint=error.cause.step if error.cause else hint)
+        self.output = output
+        self.error_lines = error.lines
+        self.is_of_request = is_of_request or bool(error.cause and error.cause.is_of_request)
+        """Another node would fail too."""
+        self.is_undone = is_undone
+        """The cluster has already rolled the service back."""
+
+
+class ModelStart:
+    def __init__(self, client: Client, job: Job, *, revision: int = 0, before: JobStatusJson | None = None) -> None:
+        """`revision` is the one that an update must reach, and `before` the status before this command changed it."""
+        self._client, self._job, self._revision = client, job, revision
+        self._references = job.spec().get("weights") or []
+        self._earlier_exits = {_exit_of(each) for each in before["replicas"]} if before else set()
+        self._status: JobStatusJson | None = None
+        self._advised: set[str] = set()
+
+    def until_ready(self, wait_seconds: float | None) -> JobStatusJson:
+        """Raises StartFailed, JobEnded or WaitTimeout."""
+        try:
+            with Steps(self._step) as steps:
+                for status in self._job.watch(wait_seconds):
+                    self._status = status
+                    self._check(status)
+                    if is_serving(status):
+                        return status
+                    if advice := self._advice(status):
+                        steps.note(*advice)
+        except WaitTimeout:
+            name = self._job.name
+            message = f"{name} is not ready after {format_duration(wait_seconds or 0)}: {waiting_for(self._status)}"
+            hint = f"it keeps starting; repeat the command to wait again, or stop it with: gpulayer job cancel {name}"
+            raise WaitTimeout(message, hint=hint) from None
+        raise AssertionError("a watch ends with an ended state")
+
+    def _step(self) -> Step | None:
+        status = self._status
+        return None if status is None else step_of(self._client, self._job, self._references, status)
+
+    def _advice(self, status: JobStatusJson) -> list[str]:
+        """Return the lines for each obstacle that is new."""
+        pending = pending_instance(status)
+        reasons = [each["warning"] for each in status["replicas"]]
+        # A run that has failed ends the wait, with its own message.
+        if pending and pending[1]["state"] in ("waiting", "assigned", "starting"):
+            reasons.append(pending[1]["reason"])
+        # While all GPUs are in use, an update waits for the room of its own old replica.
+        skipped = (*_ROUTINE, "no_capacity") if status["rollout"] else _ROUTINE
+        lines = []
+        for reason in reasons:
+            if reason and reason["hint"] and reason["code"] not in (*skipped, *self._advised):
+                self._advised.add(reason["code"])
+                lines += [f"{'warning' if reason['code'] == 'never_fits' else 'note'}: {reason['text']}"]
+                lines += [f"hint: {reason['hint']}"]
+        return lines
+
+    def _check(self, status: JobStatusJson) -> None:
+        """Raise the error that ends the wait, if there is one."""
+        if status["state"] in ENDED_STATES:
+            error = ended(status)
+            if status["state"] != "failed":
+                raise error
+            raise StartFailed(error.message, hint=error.hint, output=_output(self._lines()), is_undone=True)
+        if status["state"] in ("idle", "parked"):
+            text = f"job {self._job.name} was stopped before it was ready: {reason_sentence(status['reason'])}"
+            raise JobEnded(text, hint="repeat the command to start it again", state=status["state"])
+        back, rollout = status["rolled_back"], status["rollout"]
+        if self._revision and back is not None and back["revision"] >= self._revision:
+            raise self._rolled_back(back)
+        pending = pending_instance(status)
+        if pending and reason_code(pending[1]["reason"]) == "weights_unavailable":
+            self._check_transfers()
+        # During an update, a failure of the new revision is a rollback, and one of the old revision does not matter.
+        if rollout is None or rollout["back_to"] is None:
+            for replica in status["replicas"]:
+                self._check_replica(replica, status)
+
+    def _check_transfers(self) -> None:
+        for weights in transfers_of(self._client, self._references):
+            failures = [each["failure"] for each in weights["transfers"]]
+            lasting = [each for each in failures if each and each["code"] not in _PASSING_TRANSFER_FAILURES]
+            if len(lasting) == len(failures):
+                action = "install" if weights["reference"].startswith("env://") else "fetch"
+                message = (
+                    f"cannot {action} {weights['name']} on {weights['transfers'][0]['node']}: {lasting[0]['text']}"
+                )
+                # A full disk is a matter of one node.
+                is_of_request = lasting[0]["code"] not in ("disk_full", "storage_failed")
+                raise StartFailed(message, hint=lasting[0]["hint"], is_of_request=is_of_request)
+
+    def _check_replica(self, replica: ReplicaJson, status: JobStatusJson) -> None:
+        reason, last_exit = replica["reason"], replica["last_exit"]
+        if replica["state"] == "ready" or replica["surplus"] or reason_code(reason) in _PASSING:
+            return
+        if replica["state"] == "waiting" and reason and reason["code"] in IMAGE_FAILURES:
+            raise StartFailed(reason["text"], hint=reason["hint"])
+        # A group, or a replica that is moved, is placed again instead of being restarted.
+        if replica["state"] == "waiting" and (reason_code(reason) == "retrying" or status["crash_looping"]):
+            raise self._failed_run(replica, reason, self._lines(previous=True))
+        if replica["state"] in ("backing_off", "ended") and reason_code(reason) != "cancelled":
+            raise self._failed_run(replica, reason, self._lines_of(replica, replica["run"]))
+        # The next run may have begun before any status showed the pause.
+        if last_exit and last_exit["ended_by"] == "itself" and _exit_of(replica) not in self._earlier_exits:
+            why: ReasonJson = {"code": "exit_nonzero", "text": last_exit["text"], "hint": ""}
+            raise self._failed_run(replica, why, self._lines_of(replica, last_exit["run"]))
+
+    def _failed_run(self, replica: ReplicaJson, reason: ReasonJson | None, lines: list[LogLine]) -> StartFailed:
+        where = f" on {replica['node']}" if replica["node"] else ""
+        # The hint for a plain exit only names the log.
+        is_plain = reason_code(reason) in ("exit_nonzero", "exit_zero", "signal", "retrying", "crash_loop")
+        hint = reason["hint"] if reason and not is_plain else ""
+        message = f"{self._job.name} failed to start{where}: {reason_sentence(reason)}"
+        return StartFailed(message, hint=hint, output=_output(lines))
+
+    def _rolled_back(self, back: RolledBack) -> StartFailed:
+        lines = [line for line in self._lines(previous=True) if line.revision == back["revision"]]
+        message = f"revision {back['revision']} of {self._job.name} failed: {reason_sentence(back['reason'])}"
+        hint = back["reason"]["hint"] if back["reason"] and not lines else ""
+        return StartFailed(message, hint=hint, output=_output(lines), is_undone=True)
+
+    def _lines_of(self, replica: ReplicaJson, run: int) -> list[LogLine]:
+        # Another attempt may have a run with the same number.
+        return [line for line in self._lines(replica["index"], run) if line.attempt == replica["attempt"]]
+
+    def _lines(self, replica: int | None = None, run: int | None = None, *, previous: bool = False) -> list[LogLine]:
+        with suppress(GpulayerError):
+            return list(self._job.logs(replica=replica, run=run, previous=previous, tail=_OUTPUT_LINES_MAX))
+        return []
+
+
+def is_serving(status: JobStatusJson) -> bool:
+    """Return whether the replicas that the service must have are ready. Autoscaling may be starting further ones."""
+    if status["rollout"] is not None or not status["ready"]:
+        return False
+    scaling = status.get("autoscaling")
+    return status["ready"] >= scaling["min_replicas"] if scaling else is_all_ready(status)
+
+
+def _exit_of(replica: ReplicaJson) -> tuple[int, int, int]:
+    return replica["index"], replica["attempt"], replica["last_exit"]["run"] if replica["last_exit"] else 0
+
+
+def _output(lines: Sequence[LogLine]) -> list[str]:
+    return [line.text for line in lines if line.kind == "output"]

@@ -1,0 +1,128 @@
+"""Compare a request to serve a model with the service that an earlier request has made. Pure.
+
+A request has two parts. The model, the engine, its arguments and most options decide which processes run: while they
+stay the same, so does the plan, whatever has happened on the hub or to the nodes. The other options, such as those of
+the gateway and of autoscaling, change a service in place, and always follow the request.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from gpulayer.model.job import OPTIONS, JobSpec
+from gpulayer.model.model_names import ModelName
+from gpulayer.model.plan_record import VARIABLE, PlanRecord, record_in
+from gpulayer.model.weights import parse_reference
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.job_spec import request_json, spec_to_json
+
+SCALING_KEYS = ("min_replicas", "max_replicas", "keep_warm", "target_concurrency")
+_IN_PLACE_KEYS = frozenset(each.json for each in OPTIONS.values() if each.in_place)
+# The plan builds on `model` and `check`, although a job can change them in place.
+_UNPLANNED_KEYS = _IN_PLACE_KEYS - {"model", "check"}
+# An update keeps these, and the job has ids where a request has names.
+_FIRST_START_KEYS = ("after", "after_any")
+_MAY_HOLD_SECRETS = ("env", "check")
+
+
+def request_digest(request: Mapping[str, Any]) -> str:
+    """Return the digest of the part of a request's body that decides which processes run."""
+    options = {key: value for key, value in request["options"].items() if key not in (*_UNPLANNED_KEYS, "name")}
+    # Without the empty values, the digest survives the addition of a key to the body.
+    given = {key: value for key, value in {**request, "options": options}.items() if value and key != "update"}
+    return hashlib.sha256(json.dumps(given, sort_keys=True).encode()).hexdigest()[:32]
+
+
+def unplanned(options: Mapping[str, Any]) -> Json:
+    """Return the options on which no plan depends."""
+    return {key: value for key, value in options.items() if key in _UNPLANNED_KEYS}
+
+
+def is_served_model(spec: JobSpec) -> bool:
+    """Return whether `serve` has planned the job. Release 0.3.0 left no record, so its jobs are known by their form."""
+    env = dict(spec.env)
+    if spec.kind != "service" or not spec.models or not spec.requirements.weights:
+        return False
+    has_planned_command = spec.argv[:2] == ("sh", "-c") and len(spec.argv) >= 4 and spec.argv[2].endswith(' "$@"')
+    return record_in(env) is not None or (has_planned_command and "HF_HUB_OFFLINE" in env)
+
+
+def source_of(name: ModelName) -> str:
+    return f"{name.repository}@{name.revision}"
+
+
+def commit_to_keep(spec: JobSpec, name: ModelName) -> str:
+    """Return the commit of a repository that the job has, unless the request now names another revision."""
+    record = record_in(dict(spec.env))
+    is_same_revision = not name.revision if record is None else source_of(name) in record.sources
+    references = map(parse_reference, spec.requirements.weights if is_same_revision else ())
+    return next((each.revision for each in references if each[:2] == ("hf", name.repository)), "")
+
+
+def kept_plan(spec: JobSpec, record: PlanRecord, local_references: Sequence[str]) -> Json:
+    """Return the job as it was planned. Its uploads become the client's directories again, whose files may differ."""
+    kept = {key: value for key, value in request_json(spec).items() if key not in _UNPLANNED_KEYS}
+    kept.pop("bundle", None)
+    uploads = [each for each in spec.requirements.weights if each.startswith("upload://")]
+    if len(uploads) == len(local_references):
+        local = dict(zip(uploads, local_references, strict=True))
+        kept["weights"] = [local.get(each, each) for each in spec.requirements.weights]
+    return kept | record.scaling
+
+
+def changes_between(before: JobSpec, after: JobSpec, *, ships_bundle: bool) -> tuple[list[str], bool]:
+    """Return a line for each difference, and whether one of them replaces the processes.
+
+    Only an upload shows whether local files have changed, so they count as unchanged.
+    """
+    old, new = _comparable(before), _comparable(after)
+    uploads = iter([each for each in old["weights"] if each.startswith("upload://")])
+    new["weights"] = [next(uploads, each) if each.startswith("file://") else each for each in new["weights"]]
+    if ships_bundle:
+        new["bundle"] = old["bundle"] or "a directory"
+    if after.is_autoscaled:
+        new["replicas"] = old["replicas"]
+    keys = [key for key in new if new[key] != old[key] and key not in _FIRST_START_KEYS]
+    lines = [line for key in keys for line in _described(key, old[key], new[key])]
+    return lines, not _IN_PLACE_KEYS.issuperset(keys)
+
+
+def with_record_of(before: JobSpec, document: Json) -> Json:
+    """Return a specification with the job's present record, because any change of a variable restarts the replicas."""
+    env = {name: value for name, value in document["env"].items() if name != VARIABLE}
+    return document | {"env": env | {name: value for name, value in before.env if name == VARIABLE}}
+
+
+def _comparable(spec: JobSpec) -> Json:
+    return spec_to_json(replace(spec, env=tuple(each for each in spec.env if each[0] != VARIABLE)))
+
+
+def _described(key: str, old: Any, new: Any) -> Iterator[str]:
+    if key in _MAY_HOLD_SECRETS:
+        old, new = old or {}, new or {}
+        for name in sorted(name for name in {*old, *new} if old.get(name) != new.get(name)):
+            yield f"{key}.{name}: {'added' if name not in old else 'removed' if name not in new else 'changed'}"
+        return
+    if key == "command":
+        old, new = _pieces_of(old), _pieces_of(new)
+    if not isinstance(new, list):
+        yield f"{key}: {json.dumps(old)} -> {json.dumps(new)}"
+        return
+    lines = [f"{key}: - {each}" for each in old if each not in new]
+    lines += [f"{key}: + {each}" for each in new if each not in old]
+    yield from lines or [f"{key}: reordered"]
+
+
+def _pieces_of(command: Sequence[str]) -> list[str]:
+    """Split a planned command, `sh -c SCRIPT ENGINE ARGUMENT…`, into its options, each with its values."""
+    if list(command[:2]) != ["sh", "-c"] or len(command) < 4:
+        return [shlex.join(command)]
+    lines = (command[2].removesuffix(' "$@"'), shlex.join(command[4:]))
+    return [piece for line in lines for piece in re.split(r" (?=--?[A-Za-z])", line) if piece]
