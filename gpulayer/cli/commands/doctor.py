@@ -178,7 +178,7 @@ def _inference_engines(
     config: Config, devices: Sequence[Accelerator], drivers: Sequence[tuple[str, str]], engine: EngineCheck
 ) -> Iterator[Finding]:
     """Judge this host as `serve` would judge its node."""
-    from gpulayer.core.diagnosis.engines import check_engines
+    from gpulayer.core.serving.host_findings import check_engines
     from gpulayer.model.node import Capabilities
     from gpulayer.model.software import software_of_node
     from gpulayer.runtime.accelerators.declared import declared_drivers

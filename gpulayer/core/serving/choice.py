@@ -13,7 +13,7 @@ from typing import NamedTuple
 from gpulayer.core.serving.builds import Build, is_built_in
 from gpulayer.core.serving.engines import BUILT_IN, Engine
 from gpulayer.core.serving.families import Support
-from gpulayer.core.serving.needs import Needs
+from gpulayer.core.serving.needs import Needs, Obstacle
 from gpulayer.core.serving.offers import Asked, Offer, hardware_of, offers_for
 from gpulayer.core.serving.remedies import Blocked, nearest, problem_of, remedy_of
 from gpulayer.core.serving.sizing import Size, cost_of
@@ -87,18 +87,17 @@ def _best_of(asked: Asked, offers: Sequence[Offer]) -> Chosen:
         found = []
         for group in groups.values():
             first, sizes = group[0], find(asked, group[0].engine, [each.hardware for each in group])
-            # Beyond the estimate, more memory is safer.
-            if size := min(sizes, key=_most_memory if find is forced_sizes else cost_of, default=None):
+            if size := min(sizes, key=cost_of, default=None):
                 found.append(Chosen(first.engine, first.build, size, first.support, first.needs))
         if found:
-            chosen = min(found, key=lambda each: max(each.size.rank, _GOOD_RANK))  # min() takes the first of equals
+            chosen = min(found, key=_shortfall)  # min() takes the first of equals
             _require_context_option(asked, chosen.engine)
             return chosen
     raise _too_large(asked, offers, list(groups.values()))
 
 
-def _most_memory(size: Size) -> tuple[int, ...]:
-    return size.rank, -size.gpus_milli * size.hardware.memory_mib
+def _shortfall(chosen: Chosen) -> tuple[int, int]:
+    return max(chosen.size.rank, _GOOD_RANK), chosen.size.excess_bytes
 
 
 def _memory_of(offer: Offer) -> int:
@@ -123,6 +122,9 @@ def _no_build(asked: Asked, offers: Sequence[Offer]) -> Refused:
     there = [each for each in offers if (each.node, each.hardware) == (target.node, target.hardware)]
     builds = nearest([Blocked(each.engine, each.build, each.obstacles) for each in there])
     if remedy := remedy_of(builds):
+        # A build that runs on the node, but not this model, explains why the node must change at all.
+        unable = [each for each in there if each.obstacles == [Obstacle(each.support.lacks)]]
+        builds += [Blocked(each.engine, each.build, each.obstacles) for each in unable[:1]]
         hint = f"on {target.node}, {remedy}"
         if target.engine.name == "llama.cpp":
             hint += "; or put llama-server on the PATH of its daemon"

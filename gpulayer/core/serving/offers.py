@@ -62,10 +62,13 @@ def offers_for(asked: Asked, engines: Sequence[Engine], nodes: Sequence[Node]) -
         has = node.capabilities
         for hardware, device in hardware_of(node, asked):
             # An engine that the user names also runs where it would not be chosen.
-            for engine in (each for each in engines if asked.engine or hardware.kind in each.accelerators):
+            suitable = [each for each in engines if asked.engine or hardware.kind in each.accelerators]
+            for engine in suitable:
                 builds = builds_of(engine, hardware.kind, has, is_given=asked.brings_engine)
                 published = [each for each in builds if each.source != "installed"]
-                for build in (each for each in builds if asked.source in (None, each.source)):
+                # The first engine's reasons against a model are known best. Another is never fetched to evade them.
+                allowed = builds if engine is suitable[0] else [each for each in builds if each not in published]
+                for build in (each for each in allowed if asked.source in (None, each.source)):
                     support = support_in(engine.name, build.version)
                     place = published.index(build) if build in published else -1
                     if asked.source == "installed":  # its owner knows more about it than the node could detect

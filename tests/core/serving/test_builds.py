@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from gpulayer.core.diagnosis.engines import check_engines
 from gpulayer.core.placement.fit import Choice, fit, left_of, without_weights
 from gpulayer.core.placement.refusal import explain
 from gpulayer.core.serving.builds import parse_engine
 from gpulayer.core.serving.command import Part
+from gpulayer.core.serving.host_findings import check_engines
 from gpulayer.core.serving.plan import ModelOrder, plan_for
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.image import Containers
@@ -89,7 +89,7 @@ def runs(job, host):
     return host.containers == "toolkit" and host.driver >= least[is_geforce]
 
 
-def plan(nodes, *arguments, engine=None, gib=15.3, format="safetensors", code=(), **options):
+def plan(nodes, *arguments, engine=None, gib=15.3, format="safetensors", traits=(), **options):
     facts = ModelFacts(
         format=format,
         task="chat",
@@ -97,11 +97,12 @@ def plan(nodes, *arguments, engine=None, gib=15.3, format="safetensors", code=()
         shape=SHAPE,
         weight_bytes=int(gib * 2**30),
         patterns=(),
+        traits=traits,
     )
     chosen, source = parse_engine(engine) if engine else (None, None)
     spec = spec_from_json({"kind": "service", "command": ["sh"], "gpus": 1} | options)
     model = Part("org/m", "hf://org/m@" + "a" * 40, facts)
-    return plan_for(ModelOrder(model, (), chosen, arguments, spec, "gpus" in options, code=code, source=source), nodes)
+    return plan_for(ModelOrder(model, (), chosen, arguments, spec, "gpus" in options, source=source), nodes)
 
 
 def verdict(job, node):
@@ -183,6 +184,12 @@ def test_an_older_card_is_passed_over_and_the_job_says_why():
     job = plan([old, new]).job
     assert explain(verdict(job, old)) == "compute capability on old is 7.0, >=7.5 needed"
     assert explain(verdict(job, Host(glibc="2.28").node())) == "glibc>=2.31 missing on n, which has 2.28"
+
+
+def test_a_model_that_vllm_refuses_is_not_passed_to_another_engine():
+    with pytest.raises(Refused) as raised:
+        plan([Host(containers="toolkit").node()], traits=("tokenizer-code",))
+    assert "--trust-remote-code" in raised.value.hint
 
 
 def test_the_user_can_choose_the_source():
