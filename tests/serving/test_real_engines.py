@@ -1,14 +1,19 @@
 """`gpulayer serve` with real models from the hub and real engines, on the CPU."""
 
 import json
+import math
 import shutil
 import subprocess
+from contextlib import closing
+from functools import partial
+from pathlib import Path
 
 import pytest
 
+from tests.fakes.hub import FakeHub
 from tests.integration.conftest import cancel_live_jobs
 from tests.integration.daemon import Daemon
-from tests.serving import smollm2
+from tests.serving import smollm2, tool_calls
 from tests.serving.models import ask, llama_server
 
 pytestmark = pytest.mark.full
@@ -16,6 +21,7 @@ openai = pytest.importorskip("openai")
 
 # The first test installs PyTorch.
 SERVE_SECONDS_MAX = 540
+EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
 QUESTION = [{"role": "user", "content": "What is the capital of France?"}]
 
 
@@ -53,12 +59,73 @@ def test_a_chat_model_needs_no_installed_engine(serve):
     assert (found["engine"], "Paris" in answer(client, smollm2.REPOSITORY)) == ("transformers", True)
 
 
+def follows_openais_api(embeddings, model):
+    """The model has 512 positions, and sentence-transformers would cut an input at 256."""
+
+    def vector(given, **more):
+        return embeddings.create(model=model, input=given, **more).data[0].embedding
+
+    assert vector([101, 7592, 102]) == vector("hello", dimensions=384)
+    assert vector("cat " * 300 + "dog " * 100) != vector("cat " * 300 + "car " * 100)
+    for problem, given, more in (
+        ("maximum context length is 512", "cat " * 511, {}),
+        ("check_embedding_ctx_length", [[15339, 1917]], {}),  # OpenAI's tokens, which LangChain sends
+        ("has 384 dimensions", "hello", {"dimensions": 64}),
+    ):
+        with pytest.raises(openai.BadRequestError, match=problem):
+            vector(given, **more)
+
+
+def test_a_matryoshka_model_gives_shorter_unit_vectors(serve):
+    found, client = serve(EMBEDDER, "--", "--matryoshka")
+    whole, short = (
+        client.embeddings.create(model=found["model"], input="hello", **more).data[0].embedding
+        for more in ({}, {"dimensions": 64})
+    )
+    assert short == pytest.approx([each / math.hypot(*whole[:64]) for each in whole[:64]], abs=1e-5)
+
+
+def test_whisper_transcribes_speech_beyond_its_window_of_thirty_seconds(serve, tmp_path):
+    if shutil.which("espeak-ng") is None:
+        pytest.skip("needs espeak-ng")
+    text = "We are going to the park, and then we are going home. " * 9 + "I would like a cup of coffee."
+    subprocess.run(["espeak-ng", "-s", "120", "-w", tmp_path / "speech.wav", text], check=True)
+    found, client = serve("openai/whisper-tiny")
+    transcribe = partial(client.audio.transcriptions.create, model=found["model"], language="en")
+    heard = transcribe(file=tmp_path / "speech.wav", response_format="verbose_json")
+    assert (found["task"], heard.duration > 35, "coffee" in heard.segments[-1].text) == ("transcription", True, True)
+    with pytest.raises(openai.BadRequestError, match="not audio"):
+        transcribe(file=("speech.wav", b"text"))
+
+
+def test_a_model_loads_its_code_from_another_repository_while_the_engine_is_offline(shared_node, serve, tmp_path):
+    hub_client = pytest.importorskip("huggingface_hub")
+    source = Path(hub_client.snapshot_download(EMBEDDER, allow_patterns=["*.json", "*.txt", "model.safetensors"]))
+    files = {str(each.relative_to(source)): each.read_bytes() for each in source.rglob("*") if each.is_file()}
+    config = json.loads(files["config.json"]) | {"auto_map": {"AutoModel": "org/code--ours.Ours"}}
+    code = b"from transformers import BertModel\nprint('our code runs', flush=True)\nclass Ours(BertModel): pass\n"
+    with closing(FakeHub()) as hub:
+        hub.add("org/embedder", files | {"config.json": json.dumps(config).encode()})
+        hub.add("org/code", {"ours.py": code, "model.safetensors": b"x" * 2000})
+        shared_node.stop()
+        try:
+            shared_node.start(env=hub.env(tmp_path))
+            found, client = serve("org/embedder", "--", "--trust-remote-code")
+            assert len(client.embeddings.create(model="org/embedder", input="hello").data[0].embedding) == 384
+            assert "our code runs" in shared_node.output(found["id"])
+            assert hub.bytes_of("org/code") == len(code)
+        finally:
+            shared_node.stop()
+            shared_node.start()
+
+
 def test_an_embedding_model_and_a_reranker(serve):
-    found, client = serve("sentence-transformers/all-MiniLM-L6-v2")
+    found, client = serve(EMBEDDER)
     texts = ["How do I get my money back?", "Refunds take five days.", "We are closed on Sundays."]
     question, *others = (each.embedding for each in client.embeddings.create(model=found["model"], input=texts).data)
     near, far = (sum(a * b for a, b in zip(question, each, strict=True)) for each in others)
     assert near > 0.3 > far
+    follows_openais_api(client.embeddings, found["model"])
     found, client = serve("cross-encoder/ms-marco-MiniLM-L6-v2", "--public")
     body = json.dumps({"model": found["model"], "query": texts[0], "documents": texts[:0:-1]})
     assert ask(client.base_url.netloc.decode(), "/v1/rerank", body)[1]["results"][0]["index"] == 1
@@ -68,3 +135,12 @@ def test_a_gguf_file_is_served_by_llama_cpp(serve, shared_node):
     found, client = serve(str(llama_server().model), "--", "--threads", "1")
     assert (found["engine"], "Paris" in answer(client, "smollm2")) == ("llama.cpp", True)
     assert shared_node.cli("chat", "smollm2", "Say hello.").stdout.strip()
+
+
+def test_a_forced_tool_call_and_its_result_pass_through_the_gateway(serve, tmp_path):
+    anthropic = pytest.importorskip("anthropic")
+    (template := tmp_path / "tools.jinja").write_text(tool_calls.TEMPLATE)
+    found, client = serve(str(llama_server().model), "--", "--threads", "1", "--chat-template-file", str(template))
+    tool_calls.through_openai(client, "smollm2")
+    url = found["base_url"].removesuffix("/v1")
+    tool_calls.through_anthropic(anthropic.Anthropic(base_url=url, api_key=found["key"], max_retries=0), "smollm2")

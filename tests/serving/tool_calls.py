@@ -34,9 +34,9 @@ SCHEMA = {
 RESULT = "sunny, " * 50
 
 
-def through_openai(client, model, **options):
+def through_openai(client, model):
     tools = [{"type": "function", "function": {"name": "weather", "parameters": SCHEMA}}]
-    asked = {"model": model, "tools": tools, "temperature": 0, "parallel_tool_calls": False, **options}
+    asked = {"model": model, "tools": tools, "temperature": 0, "parallel_tool_calls": False}
     first = client.chat.completions.create(messages=[QUESTION], tool_choice="required", max_tokens=60, **asked)
     call = first.choices[0].message.tool_calls[0]
     assert (call.function.name, json.loads(call.function.arguments)) == ("weather", {"city": "Paris"})
@@ -47,12 +47,12 @@ def through_openai(client, model, **options):
     assert second.usage.prompt_tokens > first.usage.prompt_tokens + 50
 
 
-def through_anthropic(client, model, **options):
+def through_anthropic(client, model):
     def input_tokens(response):
         return response.usage.input_tokens + (response.usage.cache_read_input_tokens or 0)
 
     tools = [{"name": "weather", "input_schema": SCHEMA}]
-    asked = {"model": model, "tools": tools, "extra_body": {"temperature": 0} | options.get("extra_body", {})}
+    asked = {"model": model, "tools": tools, "extra_body": {"temperature": 0}}
     first = client.messages.create(messages=[QUESTION], tool_choice={"type": "any"}, max_tokens=60, **asked)
     call = next(each for each in first.content if each.type == "tool_use")
     assert (call.name, call.input) == ("weather", {"city": "Paris"})

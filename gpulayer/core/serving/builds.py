@@ -53,8 +53,18 @@ _TRITON = (Software(COMPILER), Software(PYTHON_HEADERS))
 _VLLM_WHEELS = (Software(UV), Software(GLIBC, "2.31"), *_TRITON)
 _SGLANG_WHEELS = (Software(UV), Software(GLIBC, "2.34"), *_TRITON)
 _LLAMA_CPP = "ghcr.io/ggml-org/llama.cpp:server"
-_ON_CPU = Build("wheels", "cpu", "", environments.TRANSFORMERS, software=(Software(UV), Software(GLIBC, "2.28")))
-_ON_NVIDIA = _ON_CPU._replace(kind="cuda", cuda="13.0", capability="7.5")
+
+
+def _with_transformers(version: str) -> tuple[Build, ...]:
+    on_cpu = Build("wheels", "cpu", version, software=(Software(UV), Software(GLIBC, "2.28")))
+    on_nvidia = on_cpu._replace(kind="cuda", cuda="13.0", capability="7.5")
+    # A node copies its own servers into an environment. Those of an earlier release must not get the current name.
+    return tuple(
+        each._replace(origin=origin, needs_report=origin == environments.TRANSFORMERS)
+        for origin in (environments.TRANSFORMERS, environments.EARLIER_TRANSFORMERS)
+        for each in (on_cpu, on_nvidia)
+    )
+
 
 # The newest version first, and then the source that starts soonest.
 _PUBLISHED: Mapping[str, tuple[Build, ...]] = {
@@ -77,8 +87,8 @@ _PUBLISHED: Mapping[str, tuple[Build, ...]] = {
         Build("image", "rocm", "b12316", f"{_LLAMA_CPP}-rocm-b12316"),
         Build("image", "cpu", "b12407", f"{_LLAMA_CPP}-b12407"),
     ),
-    "transformers": (_ON_CPU._replace(version="5.27.1"), _ON_NVIDIA._replace(version="5.27.1")),
-    "sentence-transformers": (_ON_CPU._replace(version="6.3.0"), _ON_NVIDIA._replace(version="6.3.0")),
+    "transformers": _with_transformers("5.27.1"),
+    "sentence-transformers": _with_transformers("6.3.0"),
 }
 
 

@@ -16,6 +16,7 @@ from gpulayer.core.serving.families import Support
 from gpulayer.core.serving.needs import Needs, Obstacle
 from gpulayer.core.serving.offers import Asked, Offer, hardware_of, offers_for
 from gpulayer.core.serving.remedies import Blocked, nearest, problem_of, remedy_of
+from gpulayer.core.serving.size import Rank
 from gpulayer.core.serving.sizing import Size, cost_of
 from gpulayer.core.serving.spanning import forced_sizes, sizes_on_one_node, sizes_on_several_nodes
 from gpulayer.core.serving.too_large import too_large
@@ -24,8 +25,6 @@ from gpulayer.model.node import Node
 
 # A larger model is too slow on a CPU to put it there unasked while the cluster has GPUs.
 CPU_FALLBACK_BYTES_MAX = 2 * 2**30
-# The ranks of Size up to this one serve equally well.
-_GOOD_RANK = 1
 
 
 class Chosen(NamedTuple):
@@ -97,7 +96,8 @@ def _best_of(asked: Asked, offers: Sequence[Offer]) -> Chosen:
 
 
 def _shortfall(chosen: Chosen) -> tuple[int, int]:
-    return max(chosen.size.rank, _GOOD_RANK), chosen.size.excess_bytes
+    # A share serves no better than a whole GPU, so it is no reason to take a less preferred build.
+    return max(chosen.size.rank, Rank.GOOD), chosen.size.excess_bytes
 
 
 def _memory_of(offer: Offer) -> int:

@@ -1,4 +1,4 @@
-"""The declaration of an inference engine, and the built-in ones. Users declare others in TOML (docs/serve.md)."""
+"""The declaration of an inference engine, and the built-in ones. Users declare others in TOML (docs/engines.md)."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     program: str = ""
     """A node that has it on its PATH gets the engine's label."""
     images: dict[Literal["cuda", "rocm", "cpu"], str] = {}
+    """This and `packages` are for a declared engine. builds.py has those of the built-in ones."""
     packages: str = ""
     """An environment with these wheels is installed for NVIDIA GPUs and CPUs."""
     cuda: str = ""
@@ -77,8 +78,12 @@ class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 _ADDRESS = '--host "$GPULAYER_HOST" --port "$GPULAYER_PORT"'
-# One environment serves both engines that run anywhere.
-_TRANSFORMERS = "transformers[serving]==5.27.1,sentence-transformers==6.3.0,torch==2.13.0"
+# It accepts only requests that name the model as its command line does.
+_TRANSFORMERS_SERVE = (
+    'mkdir -p "$(dirname ./{model})" && ln -sfn {weights} ./{model} && '
+    f"exec transformers serve {{model}} {_ADDRESS}"
+)
+_SPEECH_SERVER = f"exec python {{environment}}/speech_server.py {{weights}} {_ADDRESS} --name {{model}}"
 # By default llama.cpp keeps 8 GiB of old prompts in host memory, which a job with a reservation does not have.
 _LLAMA_HOST_LIMITS = "--cache-ram 0 --ctx-checkpoints {checkpoints}"
 
@@ -95,8 +100,6 @@ _IN_ORDER_OF_PREFERENCE = (
         },
         accelerators=("cuda", "rocm"),
         program="vllm",
-        images={"cuda": "vllm/vllm-openai:v0.36.0", "rocm": "vllm/vllm-openai-rocm:v0.36.0"},
-        packages="vllm==0.36.0",
         memory="pool",
         cache_rules="vllm",
         concurrency=32,
@@ -122,8 +125,6 @@ _IN_ORDER_OF_PREFERENCE = (
         tasks={"chat": "", "completion": "", "embedding": "--is-embedding", "rerank": "--is-embedding"},
         accelerators=("cuda", "rocm"),
         program="sglang",
-        images={"cuda": "lmsysorg/sglang:v1.0.1"},
-        packages="sglang==1.0.1",
         check="/health_generate",
         check_timeout_seconds=30.0,
         memory="pool",
@@ -165,13 +166,9 @@ _IN_ORDER_OF_PREFERENCE = (
     Engine(
         name="transformers",
         # OpenMP's threads spin by default, which makes an answer ten times slower if another process uses a core.
-        command='export OMP_WAIT_POLICY="${OMP_WAIT_POLICY:-PASSIVE}"; '
-        # It accepts only requests that name the model as its command line does.
-        'mkdir -p "$(dirname ./{model})" && ln -sfn {weights} ./{model} && '
-        f"exec transformers serve {{model}} {_ADDRESS}",
-        tasks={"chat": "", "completion": "", "transcription": ""},
+        command='export OMP_WAIT_POLICY="${OMP_WAIT_POLICY:-PASSIVE}";',
+        tasks={"chat": _TRANSFORMERS_SERVE, "completion": _TRANSFORMERS_SERVE, "transcription": _SPEECH_SERVER},
         accelerators=("cpu",),
-        packages=_TRANSFORMERS,
         concurrency=1,
         cpu_arguments="--device cpu",
     ),
@@ -180,7 +177,6 @@ _IN_ORDER_OF_PREFERENCE = (
         command=f"exec python {{environment}}/embedding_server.py {{weights}} {_ADDRESS} --name {{model}}",
         tasks={"embedding": "", "rerank": "--rerank"},
         accelerators=("cpu",),
-        packages=_TRANSFORMERS,
     ),
 )
 BUILT_IN: Mapping[str, Engine] = {each.name: each for each in _IN_ORDER_OF_PREFERENCE}

@@ -33,6 +33,9 @@ TRANSFORMERS = (
     "transformers[serving]==5.27.1,sentence-transformers==6.3.0,torch==2.13.0,"
     "pillow==13.0.0,av==18.1.1,python-multipart==0.0.37"
 )
+# As release 0.3.0 planned them.
+EARLIER_VLLM = "vllm==0.36.0"
+EARLIER_TRANSFORMERS = "transformers[serving]==5.27.1,sentence-transformers==6.3.0,torch==2.13.0"
 
 ENVIRONMENTS: Mapping[str, Environment] = {
     VLLM: Environment(lock="vllm.txt"),
@@ -43,9 +46,8 @@ ENVIRONMENTS: Mapping[str, Environment] = {
     ),
     SGLANG: Environment(),
     TRANSFORMERS: Environment(lock="transformers.txt"),
-    # Release 0.3.0 planned these.
-    "vllm==0.36.0": Environment(lock="vllm.txt"),
-    "transformers[serving]==5.27.1,sentence-transformers==6.3.0,torch==2.13.0": Environment(lock="transformers.txt"),
+    EARLIER_VLLM: Environment(lock="vllm.txt"),
+    EARLIER_TRANSFORMERS: Environment(lock="transformers.txt"),
 }
 
 

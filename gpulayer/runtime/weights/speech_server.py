@@ -94,10 +94,11 @@ def main() -> None:
     parser.add_argument("directory")
     for option in ("--host", "--port", "--name"):
         parser.add_argument(option, required=True)
+    parser.add_argument("--device")
     parser.add_argument("--trust-remote-code", action="store_true")
     given, lock = parser.parse_args(), threading.Lock()
     pipeline = import_module("transformers").pipeline(
-        "automatic-speech-recognition", given.directory, trust_remote_code=given.trust_remote_code
+        "automatic-speech-recognition", given.directory, device=given.device, trust_remote_code=given.trust_remote_code
     )
 
     def transcribe(file: IO[bytes], fields: Mapping[str, str]) -> dict[str, Any]:
