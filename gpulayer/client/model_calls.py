@@ -176,7 +176,11 @@ def _families(name: str) -> list[Any]:
 
 def plan_model(self: object, request: ModelRequest) -> Call[ModelPlanJson]:
     """Return the `spec` of the job that would serve a model, with an `explanation` and `notes`. Nothing is changed."""
-    return post("/v1/model-plans", request.body)
+
+    def read(response: Any) -> Any:
+        return document(response) | {"spec": response["spec"] | response.get("spec_additions", {})}
+
+    return Call(method="POST", path="/v1/model-plans", body=request.body, read=read)
 
 
 def job_of_model(text: str) -> Call[str]:

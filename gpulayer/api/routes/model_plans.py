@@ -23,6 +23,7 @@ from gpulayer.core.serving.model_job import TRUST_OPTION, name_for
 from gpulayer.core.serving.plan import ModelOrder, plan_for
 from gpulayer.model.cluster import Job
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.features import level_of
 from gpulayer.model.job import JobSpec, Requirements
 from gpulayer.model.model_names import parse_model_name
 from gpulayer.model.plan_record import VARIABLE, PlanRecord, record_in
@@ -41,6 +42,8 @@ from gpulayer.wire.api.responses.models import ModelPlanJson
 from gpulayer.wire.api.schema import doc
 
 ADAPTERS_MAX = 16
+# The keys of a plan's specification that are newer than release 0.3.0.
+_ADDED_KEYS = frozenset({"software"})
 
 
 class ModelPlanRequestBody(ModelSource, frozen=True):
@@ -79,6 +82,8 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
     plan = kept or await _new_plan(node, caller, body, given, digest, _earlier_spec(own, body, given))
     spec = for_user(spec_from_json(plan["spec"]), caller.user)
     if not body.update:
+        # Every client that sends `update` knows these keys.
+        plan["spec_additions"] = {key: plan["spec"].pop(key) for key in _ADDED_KEYS & plan["spec"].keys()}
         return plan
     state = node.cluster.state  # the hub may have taken long
     job = service_for(state, caller, spec, is_named=kept is not None or body.options.get("name") is not None)
@@ -105,6 +110,7 @@ def _kept_plan(job: Job, body: ModelPlanRequestBody, digest: str) -> ModelPlanJs
         "explanation": [f"{record.model}: {record.task} with {record.engine}, as planned for the job {job.name}"],
         "notes": [],
         "spec": _overridden(kept_plan(job.spec, record, local), unplanned(body.options)),
+        "spec_additions": {},
         "service": None,
     }
 
@@ -151,6 +157,9 @@ async def _new_plan(
         scaling={key: plan.job[key] for key in SCALING_KEYS if key in plan.job},
     )
     spec = merged(_overridden(plan.job, options), {"env": {VARIABLE: record.encoded()}})
+    # Upgraded nodes may report their software before the cluster can store a job that requires it.
+    if node.cluster.state.feature_level < level_of("Requirements.software") and "software" not in options:
+        spec.pop("software", None)
     if spec.get("nodes") is None:
         spec.pop("same", None)
     return {
@@ -160,6 +169,7 @@ async def _new_plan(
         "explanation": plan.explanation,
         "notes": [*(each.note for each in found if each.note), *plan.notes],
         "spec": spec,
+        "spec_additions": {},
         "service": None,
     }
 
