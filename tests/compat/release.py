@@ -15,7 +15,13 @@ import gpulayer
 from tests.integration.daemon import GPULAYER, SECONDS_MAX, Daemon, read
 
 ROOT = Path(__file__).parents[2]
-COMMITS = {"0.1.0": "3b7764008737023c7c7d6842bc393e75ae6f28d6", "0.2.0": "2e4f6fda25133cea1e6f1628be522702129033f3"}
+COMMITS = {
+    "0.1.0": "3b7764008737023c7c7d6842bc393e75ae6f28d6",
+    "0.2.0": "2e4f6fda25133cea1e6f1628be522702129033f3",
+    "0.3.0": "cfd84ce0dc8ba6945d03f25a9453aa22e9dd9d3e",
+}
+LATEST = "0.3.0"
+"""The gate tests this release, and the full suite the earlier ones."""
 
 
 class Release:

@@ -11,7 +11,7 @@ import pytest
 
 import gpulayer
 from gpulayer.model.features import SUPPORTED_LEVEL
-from tests.compat.release import COMMITS, Release, upgrade
+from tests.compat.release import COMMITS, LATEST, Release, upgrade
 from tests.integration.conftest import TWO_GPUS, DaemonMaker
 from tests.integration.daemon import GPULAYER, Daemon, get, wait_for
 from tests.integration.programs import serve, sh
@@ -74,10 +74,14 @@ def files_of(directory: Path) -> dict[str, bytes]:
 @pytest.mark.parametrize(
     ("version", "config"),
     [
-        pytest.param("0.1.0", SNAPSHOTS, id="0.1.0-snapshot"),
-        pytest.param("0.1.0", "", id="0.1.0-log", marks=pytest.mark.full),
-        pytest.param("0.2.0", SNAPSHOTS, id="0.2.0-snapshot", marks=pytest.mark.full),
-        pytest.param("0.2.0", "", id="0.2.0-log", marks=pytest.mark.full),
+        pytest.param(
+            version,
+            config,
+            id=f"{version}-{name}",
+            marks=() if (version, name) == (LATEST, "snapshot") else pytest.mark.full,
+        )
+        for version in COMMITS
+        for name, config in (("snapshot", SNAPSHOTS), ("log", ""))
     ],
 )
 def test_an_old_data_directory_and_its_running_shims_work(
@@ -175,7 +179,7 @@ trio.run(main)
 """
 
 
-@pytest.mark.parametrize("version", gate_runs_only(COMMITS, "0.2.0"))
+@pytest.mark.parametrize("version", gate_runs_only(COMMITS, LATEST))
 def test_the_old_python_client_and_cli_work_against_the_current_daemon(
     release: Release, make_daemon: DaemonMaker
 ) -> None:
@@ -202,7 +206,7 @@ def test_the_old_python_client_and_cli_work_against_the_current_daemon(
     assert daemon.wait_ended("web")["state"] == "cancelled"
 
 
-@pytest.mark.parametrize("version", gate_runs_only(COMMITS, "0.1.0"))
+@pytest.mark.parametrize("version", gate_runs_only(COMMITS, LATEST))
 def test_the_current_cli_works_against_an_old_daemon(release: Release, make_daemon: DaemonMaker) -> None:
     """Between installing the new version and restarting the daemon, this is what an operator runs."""
     daemon = release.start(make_daemon())

@@ -18,7 +18,7 @@ from tests.integration.programs import sh
 from tests.integration.traffic import SERVER, Traffic, gateway_port
 from tests.serving.models import PROMPT, llama_server
 
-pytestmark = pytest.mark.parametrize("version", ["0.2.0"])
+pytestmark = [pytest.mark.full, pytest.mark.parametrize("version", ["0.2.0"])]
 
 SECRET = "hf_written_by_the_release"
 # Each task waits for the file $GO, and then proves that it has the bundle and the secret.
@@ -112,7 +112,6 @@ def test_a_busy_cluster_is_upgraded_under_load(release, old_cluster, tmp_path):
     assert last.wait_ended("stubborn")["state"] == "cancelled"
 
 
-@pytest.mark.full
 def test_a_backup_keeps_keys_secrets_quotas_and_an_array_in_progress(release, make_daemon, tmp_path):
     old = release.start(make_daemon(config=TWO_GPUS, name="lost"))
     headers = populate(release, old, tmp_path)
@@ -131,7 +130,6 @@ def test_a_backup_keeps_keys_secrets_quotas_and_an_array_in_progress(release, ma
     assert new.wait_ended(job)["state"] == "succeeded"
 
 
-@pytest.mark.full
 def test_a_real_model_answers_through_every_gateway_during_and_after_the_upgrade(release, old_cluster):
     command = llama_server().command()
     hosts = old_cluster

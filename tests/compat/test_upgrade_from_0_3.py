@@ -1,0 +1,188 @@
+"""A cluster of release 0.3.0 that serves a model is upgraded one node at a time, and its backup is restored."""
+
+import json
+import os
+import signal
+from contextlib import closing
+
+import pytest
+
+from gpulayer.model.features import SUPPORTED_LEVEL
+from tests.compat.release import upgrade
+from tests.compat.test_single_node import assert_contains
+from tests.compat.test_upgrade_from_0_1 import level_of, wait_until_seen
+from tests.fakes.hub import FakeHub, chat_model
+from tests.gateway.harness import request
+from tests.integration.conftest import ONE_GPU
+from tests.integration.daemon import GPULAYER, Answered, is_alive, wait_for
+from tests.integration.local_cluster import Hosts, once_led
+from tests.integration.programs import sh
+from tests.integration.traffic import SERVER, Traffic, gateway_port
+from tests.own_ports import free_port
+from tests.serving.serve_command import engine_in_wheel, offline_index
+
+pytestmark = pytest.mark.parametrize("version", ["0.3.0"])
+
+CHAT = {"model": "chat", "messages": [{"role": "user", "content": "hi"}]}
+# The first attempt saves and waits. A later one succeeds only with that checkpoint.
+TRAIN = sh('[ "$(cat saved/step)" = 7 ] && exit; echo 7 >saved/step; echo saved; exec sleep 1000')
+DESCRIPTION = """
+set = "team"
+[policy]
+max-priority = 80
+[notifications.ops]
+format = "slack"
+webhook-secret = "HOOK"
+events = ["job.crash_looping"]
+[routes.chat]
+targets = "org/tiny"
+[schedules.nightly]
+command = ["true"]
+cron = "0 0 29 2 *"
+"""
+
+
+@pytest.fixture
+def hub():
+    with closing(FakeHub()) as hub:
+        hub.add("org/tiny", chat_model(2**20))
+        hub.add("org/second", chat_model())
+        yield hub
+
+
+@pytest.fixture
+def hosts(release, hub, tmp_path):
+    """Three running voters of the release, with a hub, a package index, and gateway ports that survive a restart."""
+    hosts = Hosts(tmp_path, 3, config=ONE_GPU)
+    for node in hosts.all:
+        node.config_path.write_text(node.config_path.read_text().replace("GPU-a", f"GPU-{node.name}"))
+        node.env |= hub.env(node.home / "hf") | offline_index(tmp_path) | {"GPULAYER_GATEWAY_PORT": str(free_port())}
+        node.command = list(release.command)
+    try:
+        yield hosts.start()
+    finally:
+        hosts.end()
+
+
+def output_of(done):
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def populate(release, node, engine, directory):
+    """Use each stored feature that the release has added, and return the headers with the served model's key."""
+    key = json.loads(output_of(release.cli(node, "serve", "org/tiny", *engine, "--json")))["key"]
+    node.call("POST", "/v1/secrets/HOOK", {"value": f"http://127.0.0.1:{free_port()}/hook"})
+    (directory / "team.toml").write_text(DESCRIPTION)
+    output_of(release.cli(node, "apply", str(directory / "team.toml")))
+    node.call("POST", "/v1/tokens", {"role": "invoke", "user": "alice", "requests_per_minute": 5})
+    node.call("POST", "/v1/jobs?begin_utc=4000000000", {"kind": "batch", "name": "later", "command": ["true"]})
+    return {"Authorization": f"Bearer {key}"}
+
+
+def stored(node):
+    def get(path):
+        return once_led(lambda: node.call("GET", path))
+
+    keys = [{key: each[key] for key in ("id", "job", "user", "limits")} for each in get("/v1/tokens")["tokens"]]
+    schedules = [{key: each[key] for key in ("name", "cron", "paused")} for each in get("/v1/schedules")["schedules"]]
+    found = {"keys": keys, "schedules": schedules, "later": get("/v1/jobs/later")["reason"]["code"]}
+    return found | {path: get(path) for path in ("/v1/jobs/tiny/spec", "/v1/export")}
+
+
+def assert_chats(node, headers):
+    wait_for(lambda: request(gateway_port(node), "POST", "/v1/chat/completions", CHAT, headers).status == 200)
+
+
+def test_a_cluster_that_serves_a_model_is_upgraded_under_load(release, hosts, hub, make_daemon, tmp_path):
+    leader, engine = hosts.leader(), engine_in_wheel(tmp_path)
+    first, last = (node for node in hosts.all if node is not leader)
+    headers = populate(release, leader, engine, tmp_path)
+    leader.submit(SERVER, name="web", expose=True, public=True, replicas=2, spread="any")
+    leader.batch(TRAIN, name="train", checkpoint="saved", checkpoint_every_seconds=1, preemptible=True)
+    leader.wait_ready("web")
+    leader.wait_replica("train", lambda replica: (replica["checkpoint"] or {}).get("copy_node"))
+    wait_for(lambda: all(len(each["nodes"]) == 3 for each in leader.call("GET", "/v1/weights")["weights"]))
+    ports = [gateway_port(node) for node in hosts.all]
+    wait_for(lambda: all(request(port, "GET", "/s/web/").status == 200 for port in ports))
+    before, fetched = stored(leader), hub.bytes_of("org/tiny")
+    running = {job: leader.replica(job)["pid"] for job in ("tiny", "web", "train")}
+    old_workers = {pid for node in hosts.all for pid in node.gateway_workers()}
+    output_of(release.cli(leader, "cluster", "backup", str(tmp_path / "backup.json")))
+    # From here on, an engine can come only from an environment that the release has installed.
+    (tmp_path / "chatty-1.0-py3-none-any.whl").unlink()
+
+    with Traffic(ports, "/s/web/", clients=1) as traffic:
+        # The leader goes second, so that a new follower meets an old leader, and an old follower meets a new one.
+        for node in (first, leader):
+            upgrade(node)
+            wait_until_seen(hosts)
+            with pytest.raises(Answered) as refused:
+                once_led(lambda: first.batch(["true"], software="compiler"))
+            assert refused.value.code == "feature_level_too_low"
+            assert f"{last.name} (0.3.0)" in refused.value.message
+            # Whichever version leads, the current command serves a model below level 3.
+            once_led(lambda: first.call("GET", "/v1/jobs"))
+            output_of(first.cli("serve", "org/second", *engine, "--model", f"after-{node.name}", "--gpus", "0"))
+        upgrade(last)
+        wait_for(lambda: level_of(last) == SUPPORTED_LEVEL, what=hosts.status)
+        wait_for(lambda: not any(map(is_alive, old_workers)))
+        traffic.wait_for_more(10)
+    assert traffic.failures == []
+
+    wait_for(lambda: {job: last.replica(job)["pid"] for job in running} == running)
+    assert_chats(first, headers)
+    assert hub.bytes_of("org/tiny") == fetched
+    for node in (first, leader):
+        last.cancel(f"after-{node.name}")
+    after = stored(last)
+    after["keys"] = [each for each in after["keys"] if not (each["job"] or "").startswith("after-")]
+    assert_contains(after, before)
+    assert output_of(last.cli("apply", str(tmp_path / "team.toml"), "--dry-run")) == ""  # it lists the changes
+
+    # The release's shim restarts a run, and its checkpoint follows a job to another node.
+    os.kill(running["web"], signal.SIGKILL)
+    last.wait_replica("web", lambda replica: (replica["state"], replica["restarts"]) == ("ready", 1))
+    home = last.replica("train")["node"]
+    last.client().drain(home)
+    assert (last.wait_ended("train")["state"], last.replica("train")["node"] != home) == ("succeeded", True)
+
+    # The current command updates the release's service, and keeps its commit and its key.
+    hub.add("org/tiny", chat_model())
+    again = json.loads(output_of(last.cli("serve", "org/tiny", *engine, "--json", "--", "--seed", "1")))
+    spec = last.call("GET", "/v1/jobs/tiny/spec")
+    assert (again["key"], spec["command"][-1], spec["weights"]) == (None, "1", before["/v1/jobs/tiny/spec"]["weights"])
+    assert_chats(last, headers)
+
+    hosts.end()
+    restored = make_daemon(config=ONE_GPU, name="restored")
+    restored.name = leader.name
+    output_of(restored.cli("cluster", "restore", str(tmp_path / "backup.json"), "--name", restored.name))
+    assert_contains(stored(restored.start()), before)
+    assert restored.stop() == 0  # to leave, it would wait for the replicas of the lost nodes
+
+
+def test_the_releases_serve_command_works_against_the_current_daemon(release, hub, make_daemon, tmp_path):
+    """The plan of an engine that comes as wheels requires software, for which the release has no key."""
+    node, engine = make_daemon(config=ONE_GPU), engine_in_wheel(tmp_path)
+    node.env |= hub.env(tmp_path / "hf") | offline_index(tmp_path)
+    assert json.loads(output_of(node.start().cli("serve", "org/tiny", *engine, "--dry-run", "--json")))["spec"][
+        "software"
+    ]
+    assert "OPENAI_API_KEY=gpl_" in output_of(release.cli(node, "serve", "org/tiny", *engine))
+    assert output_of(release.cli(node, "chat", "org/tiny", "hi")).startswith("hi from ")
+    assert json.loads(output_of(node.cli("serve", "org/tiny", *engine, "--json")))["key"] is None
+    assert node.job("tiny")["revision"] == 1
+
+
+@pytest.mark.full
+def test_the_current_commands_serve_and_chat_through_a_daemon_of_the_release(release, hub, make_daemon, tmp_path):
+    node, engine = make_daemon(config=ONE_GPU), engine_in_wheel(tmp_path)
+    node.env |= hub.env(tmp_path / "hf") | offline_index(tmp_path)
+    release.start(node).command = list(GPULAYER)
+    assert node.cli("serve", "org/second", *engine, "--", "--typo").returncode == 1
+    assert "OPENAI_API_KEY=gpl_" in output_of(node.cli("serve", "hf.co/org/tiny", *engine))
+    assert output_of(node.cli("chat", "org/tiny", "hi")).startswith("hi from ")
+    # The release cannot plan an update, and refuses the name as it always has.
+    assert node.cli("serve", "org/tiny", *engine).returncode == 5
+    output_of(node.cli("job", "cancel", "org/tiny"))
