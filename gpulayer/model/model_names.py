@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from typing import NamedTuple
-from urllib.parse import parse_qs, quote, unquote
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.weights import Reference, parse_reference
@@ -90,12 +89,13 @@ def served_name(text: str) -> str:
 def _name_in_address(address: str, field: str) -> str:
     """Return ORG/NAME[@REVISION][:QUANTIZATION] for the part of an address that follows the hub's host."""
     path, _, query = address.partition("#")[0].partition("?")
-    parts = [unquote(each) for each in path.strip("/").split("/")]
+    parts = [_unquoted(each) for each in path.strip("/").split("/")]
     if parts[0] in _OTHER_PAGES or parts == ["models"]:
         hint = "open the model's own page, and use its address or ORG/NAME"
         raise InvalidRequest(f"{field}: {path!r:.120} is not a model's page on the hub", hint=hint, field=field)
     name = "/".join(parts[:2])
-    file = parse_qs(query).get("show_file_info", [""])[0]
+    shown = re.search(r"(?:^|&)show_file_info=([^&]*)", query)
+    file = _unquoted(shown[1]) if shown else ""
     if len(parts) >= 4 and parts[2] in ("tree", "blob", "resolve", "commit"):
         name += "" if parts[3] == "main" else f"@{parts[3]}"
         file = "/".join(parts[4:]) or file
@@ -105,9 +105,17 @@ def _name_in_address(address: str, field: str) -> str:
     return name
 
 
+def _unquoted(text: str) -> str:
+    """Decode the percent escapes of an address."""
+    return re.sub(
+        r"(?:%[0-9A-Fa-f]{2})+", lambda run: bytes.fromhex(run[0].replace("%", "")).decode(errors="replace"), text
+    )
+
+
 def _from_ollama(text: str, field: str) -> InvalidRequest:
     family, _, tag = text.lower().partition(":")
-    hint = f"use ORG/NAME on the Hugging Face hub; see https://huggingface.co/models?search={quote(family[:80])}"
+    search = re.sub(r"[^a-z0-9.-]+", "+", family[:80])
+    hint = f"use ORG/NAME on the Hugging Face hub; see https://huggingface.co/models?search={search}"
     if family in _OLLAMA_LIBRARY:
         template, sizes = _OLLAMA_LIBRARY[family]
         wanted = tag.partition("-")[0]

@@ -25,6 +25,7 @@ vendor = "nvidia"
 compute-capability = ">=8,<10"
 driver = 550
 cuda = 12.40
+software = "glibc>=2.34,compiler"
 cpus = 0.123
 memory = "1.5GB"
 disk = "1001KiB"

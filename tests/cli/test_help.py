@@ -8,10 +8,14 @@ import pytest
 
 from gpulayer.cli.app import make_app
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
+from gpulayer.model.job import OPTIONS
 
 NAMES = [*COMMANDS, *(f"{group} {name}" for group, (_, commands) in GROUPS.items() for name in commands)]
-# Accepted out of habit, and without any effect.
-HIDDEN = {"job cp": {"-r"}}
+HIDDEN = {
+    "job cp": {"-r"},  # accepted out of habit, and without any effect
+    # Accepted only to be refused with the reason: they are for batches.
+    "serve": {f"--{each.cli}" for each in OPTIONS.values() if each.batch_only},
+}
 
 
 @pytest.mark.parametrize("command", NAMES)

@@ -44,11 +44,11 @@ def main():
     parser.add_argument("--too-long", action="store_true")
     given = parser.parse_args()
     print("(APIServer pid=6) INFO 01-31 12:00:00 [utils.py:233] non-default args", flush=True)
-    if given.too_long:
-        sys.exit("\n".join(NO_ROOM))
     print("Loading safetensors checkpoint shards:  50% Completed | 1/2", flush=True)
     while given.load_after and not os.path.exists(given.load_after):
         time.sleep(0.05)
+    if given.too_long:
+        sys.exit("\n".join(NO_ROOM))
     ThreadingHTTPServer((given.host, int(given.port)), Handler).serve_forever()
 
 

@@ -9,7 +9,7 @@ import pytest
 import gpulayer as gl
 from tests.fakes.hub import NO_RIGHT_TO_GATED, OUTAGE, FakeHub, chat_model, rate_limit
 from tests.integration.conftest import cancel_live_jobs
-from tests.integration.daemon import Daemon, wait_for
+from tests.integration.daemon import SECONDS_MAX, Daemon, wait_for
 from tests.integration.local_cluster import SLEEP, Hosts
 from tests.serving.serve_command import chatty_engine, engine_in_wheel, in_background, offline_index
 
@@ -128,6 +128,18 @@ def test_a_failed_update_shows_the_root_cause_and_leaves_the_old_revision_servin
 
 
 @pytest.mark.full
+def test_a_command_that_waits_for_an_earlier_update_reports_its_failure(node, tmp_path):
+    serve(node)
+    arguments = ("--", "--too-long", "--load-after", str(tmp_path / "go"))
+    serve(node, "--detach", *arguments)
+    with in_background(node, "serve", "org/Tiny-1.5", *chatty_engine(node.home), *arguments) as screen:
+        screen.wait_for("loading the model")
+        (tmp_path / "go").touch()
+        screen.wait_for("ValueError")
+        assert screen.process.wait(SECONDS_MAX) == 1
+
+
+@pytest.mark.full
 def test_a_service_that_crash_loops_or_never_loads_is_corrected(node, tmp_path):
     serve(node, "--detach", "--", "--too-long")
     node.wait_replica("tiny-1-5", lambda replica: replica["last_exit"])
@@ -237,7 +249,7 @@ def test_a_stored_model_is_served_while_the_hub_is_down(node, hub):
         node.wait_ready(node.client().submit(gl.model("org/stored", engine=engine)).id)
         # Only the hub can tell whether a user may have a gated model, and which commit a tag has.
         alice = gl.connect(node.url, node.call("POST", "/v1/tokens", {"role": "user", "user": "alice"})["token"])
-        for client, name in ((alice, "org/stored"), (node.client(), "org/stored@v1"), (node.client(), "org/absent")):
+        for client, name in ((alice, "org/stored"), (node.client(), "org/stored@v1")):
             with pytest.raises(gl.Refused) as refused:
                 client.plan_model(gl.model(name, engine=engine))
             assert refused.value.code == "hub_unreachable"

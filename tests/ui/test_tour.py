@@ -216,6 +216,14 @@ def serve_model(page, hub):
     expect(page.get_by_role("heading", name="tiny")).to_be_visible()
     follow(page, "Models")
     expect(region(page, "Weights")).to_contain_text("50%")
+    page.get_by_label("Model", exact=True).fill("https://huggingface.co/org/tiny/tree/main")
+    page.get_by_role("button", name="Plan").click()
+    expect(page.get_by_role("button", name="Open tiny")).to_be_visible()
+    page.get_by_label("GPUs per replica").fill("0.5")
+    page.get_by_role("button", name="Plan").click()
+    page.get_by_role("button", name="Update tiny").click()
+    expect(page.get_by_role("heading", name="tiny")).to_be_visible()
+    follow(page, "Models")
 
 
 def test_every_view_and_action(page, hosts, hub):

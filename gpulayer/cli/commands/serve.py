@@ -148,7 +148,7 @@ def _plan_of_dry_run(client: Client, request: ModelRequest, wait_seconds: float 
     except Refused as error:
         # If the model itself is refused, this raises the error again.
         plan = planned(client, without_update(request), wait_seconds)
-        if error.code in ("name_in_use", "job_stopping"):
+        if error.code != "hub_rate_limited":
             note(f"warning: {error.message}")
         return plan
     if (service := plan.get("service")) is None:

@@ -58,6 +58,9 @@ class ModelStart:
     def __init__(self, client: Client, job: Job, *, revision: int = 0, before: JobStatusJson | None = None) -> None:
         """`revision` is the one that an update must reach, and `before` the status before this command changed it."""
         self._client, self._job, self._revision = client, job, revision
+        # The update may be that of an earlier command, which has not waited for it.
+        if not revision and before and before["rollout"] and before["rollout"]["back_to"] is not None:
+            self._revision = before["revision"]
         self._references = job.spec().get("weights") or []
         self._earlier_exits = {_exit_of(each) for each in before["replicas"]} if before else set()
         self._status: JobStatusJson | None = None
@@ -115,6 +118,8 @@ class ModelStart:
         back, rollout = status["rolled_back"], status["rollout"]
         if self._revision and back is not None and back["revision"] >= self._revision:
             raise self._rolled_back(back)
+        if is_serving(status):  # whatever happens to a replica that autoscaling adds
+            return
         pending = pending_instance(status)
         if pending and reason_code(pending[1]["reason"]) == "weights_unavailable":
             self._check_transfers()

@@ -104,7 +104,8 @@ async function carryOut({ spec, service }, key) {
     announce(`Updating ${job.name}`, job.warning);
   }
   // `gpulayer serve` parks a model that has failed to start.
-  if ((await request("GET", path)).state === "parked") await request("POST", `${path}/scale`, { body: { replicas: 1 } });
+  if ((await request("GET", path)).state === "parked")
+    await request("POST", `${path}/scale`, { body: { replicas: 1 } });
   return service.id;
 }
 
