@@ -181,3 +181,11 @@ def test_without_a_daemon_a_local_model_runs_in_the_foreground(shared_node, tmp_
         errors = interrupted(process)[1]
     assert "Hello!|" in answer, errors
     assert "my-model is ready at http://" in errors
+
+
+@pytest.mark.full
+def test_an_applied_model_takes_families_from_a_file_beside_its_own(node, tmp_path):
+    (tmp_path / "families.toml").write_text('[[family]]\nnmae = "mine"\n')
+    (file := tmp_path / "cluster.toml").write_text('[models.m]\nsource = "org/other"\nfamilies = "families.toml"\n')
+    done = node.cli("apply", str(file), "--dry-run")
+    assert (done.returncode, "nmae" in done.stderr) == (2, True), done.stderr

@@ -16,6 +16,7 @@ from gpulayer.api.remote.model_parts import Found, ModelSource, code_of, local_p
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.model_services import compared, own_models, service_for
 from gpulayer.api.routes.user_jobs import for_user
+from gpulayer.core.serving.addressing import names_and_rest
 from gpulayer.core.serving.builds import Source, parse_engine
 from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.families import families_of
@@ -117,10 +118,12 @@ def _kept_plan(job: Job, body: ModelPlanRequestBody, digest: str) -> ModelPlanJs
 
 def _earlier_spec(own: Sequence[Job], body: ModelPlanRequestBody, given: JobSpec) -> JobSpec | None:
     """Return the job that the request will probably update. Only the plan settles the name."""
+    renamed = names_and_rest(body.arguments)[0] if body.declaration is None else []
+    aliases = [*given.models, *renamed, *filter(None, [body.name])]
     if body.options.get("name") is not None:
         name = given.name
-    elif given.models or body.name:
-        name = name_for(given.models[0] if given.models else str(body.name))
+    elif aliases:
+        name = name_for(aliases[0])
     elif body.is_local:
         name = name_for(local_part(body).name)
     else:
