@@ -111,13 +111,15 @@ def test_an_image_is_not_chosen_where_containers_get_no_gpu(site, hub, kind):  #
 
 
 @pytest.mark.full
-def test_a_gguf_model_starts_in_the_image_of_llama_cpp_without_any_installation(site, hub):  # noqa: F811
-    hub.add("org/g", {"g-Q4_K_M.gguf": gguf()})
+def test_a_gguf_vision_model_starts_in_the_image_of_llama_cpp_without_any_installation(site, hub):  # noqa: F811
+    hub.add("org/g", {"g-Q4_K_M.gguf": gguf(), "mmproj-F16.gguf": gguf("clip")})
     path = os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("llama-server", path=each))
     node = site.node(env=hub.env(site.home / "hf") | {"PATH": path})
     wait_for(lambda: node.call("GET", "/v1/nodes")[0]["containers"])
     # No registry is in reach, so a local image has its name. Its makers put the program in /app.
-    server = b'#!/bin/sh\ntest -r "$2" && exec httpd -f -p "$GPULAYER_HOST:$GPULAYER_PORT" -h /www\n'
+    server = b"""#!/bin/sh
+        test -r "$2" && test -r "$(echo "$@" | sed 's/.*--mmproj //; s/ .*//')" &&
+        exec httpd -f -p "$GPULAYER_HOST:$GPULAYER_PORT" -h /www"""
     image = node.client().plan_model(gl.model("org/g"))["spec"]["image"]
     node.engine.build(image, files={"app/llama-server": server, "www/health": b"ok"})
     node.wait_ready(node.client().submit(gl.model("org/g", min_replicas=1)).id)
