@@ -126,6 +126,7 @@ def test_an_embedding_model_and_a_reranker(serve):
     near, far = (sum(a * b for a, b in zip(question, each, strict=True)) for each in others)
     assert near > 0.3 > far
     follows_openais_api(client.embeddings, found["model"])
+    assert client.models.retrieve(found["model"]).max_model_len == 512
     found, client = serve("cross-encoder/ms-marco-MiniLM-L6-v2", "--public")
     body = json.dumps({"model": found["model"], "query": texts[0], "documents": texts[:0:-1]})
     assert ask(client.base_url.netloc.decode(), "/v1/rerank", body)[1]["results"][0]["index"] == 1

@@ -108,8 +108,10 @@ def main() -> None:
     load = library.CrossEncoder if given.rerank else library.SentenceTransformer
     model = load(given.directory, trust_remote_code=given.trust_remote_code)
     route, compute = "/v1/rerank", partial(_rerank, model)
+    listed = {"id": given.name, "object": "model"}
     if not given.rerank:
         _use_all_positions(model)
+        listed["max_model_len"] = model.max_seq_length  # the gateway announces it
         config = getattr(model.transformers_model, "config", None)
         is_declared = any(getattr(config, key, None) for key in ("is_matryoshka", "matryoshka_dimensions"))
         route, compute = "/v1/embeddings", partial(_embed, model, is_matryoshka=given.matryoshka or is_declared)
@@ -119,7 +121,7 @@ def main() -> None:
 
         def do_GET(self) -> None:
             is_known = self.path in ("/health", "/v1/models")
-            self._respond(200 if is_known else 404, {"object": "list", "data": [{"id": given.name, "object": "model"}]})
+            self._respond(200 if is_known else 404, {"object": "list", "data": [listed]})
 
         def do_POST(self) -> None:
             try:
