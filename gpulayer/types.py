@@ -132,6 +132,7 @@ from gpulayer.wire.api.responses.models import (
     ModelPlanJson,
     PulledJson,
     RemovedWeightsJson,
+    ServedModelJson,
     WeightsJson,
     WeightTransfer,
 )
@@ -253,6 +254,7 @@ __all__ = [
     "ScheduleJson",
     "SecretJson",
     "SecretUse",
+    "ServedModelJson",
     "Specification",
     "StatusJson",
     "StoppedJson",

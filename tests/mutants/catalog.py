@@ -400,6 +400,14 @@ SERVICES = (
         test="serving/test_weights.py::test_a_gated_model_is_only_for_owners_with_access",
         fails_at='"is gated"',
     ),
+    Mutant(
+        name="a-job-forgets-what-its-engine-needs",
+        file="core/serving/model_job.py",
+        old='"software": needs.software,',
+        new="",
+        test="core/serving/test_builds.py::test_an_older_card_is_passed_over_and_the_job_says_why",
+        fails_at="glibc>=2.31",
+    ),
 )
 
 MUTANTS = {mutant.name: mutant for mutant in (*GUARDS, *JOBS, *SERVICES)}

@@ -22,7 +22,7 @@ from gpulayer.model.job import Requirements
 from gpulayer.model.node import Node
 from gpulayer.model.software import format_software
 from gpulayer.model.units import MILLI, format_gpus
-from gpulayer.model.weights import parse_reference
+from gpulayer.model.weights import key_of, parse_reference
 
 REPLICAS_MAX = 4
 TRUST_OPTION = "--trust-remote-code"
@@ -145,11 +145,12 @@ def explanation_of(asked: Asked, chosen: Chosen) -> list[str]:
     return [summary, *arithmetic_of(asked.facts, engine, size)]
 
 
-def notes_on(asked: Asked, chosen: Chosen, arguments: Sequence[str]) -> list[str]:
+def notes_on(asked: Asked, chosen: Chosen, arguments: Sequence[str], nodes: Sequence[Node] = ()) -> list[str]:
     notes = [chosen.unused_gpus] if chosen.unused_gpus else []
     notes += notes_on_size(asked.facts, chosen.engine, chosen.size, asked.wishes)
     notes += chosen.support.notes
-    if chosen.build.source == "wheels":
+    is_installed = any(key_of(f"env://{chosen.build.origin}") in each.capabilities.weights for each in nodes)
+    if chosen.build.source == "wheels" and not is_installed:
         notes += [f"a node installs {chosen.engine.name} at its first use, which takes minutes and several GiB of disk"]
     if asked.facts.has_code and TRUST_OPTION not in arguments:
         notes += [f"the model's own code is not run; if the engine needs it, and you trust it, add -- {TRUST_OPTION}"]

@@ -80,7 +80,7 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         task=facts.task,
         job=job_for(parts, names, chosen, [*chosen.support.arguments, *arguments], candidates, order.code),
         explanation=explanation_of(asked, chosen),
-        notes=notes_on(asked, chosen, arguments),
+        notes=notes_on(asked, chosen, arguments, candidates),
     )
 
 

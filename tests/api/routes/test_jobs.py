@@ -110,6 +110,7 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         "setup": None,
         "bundle": None,
         "weights": [],
+        "software": None,
         **dict.fromkeys(("indices", "checkpoint", "checkpoint_every_seconds", "stop_target")),
         "after_any": [],
         "interactive": False,
