@@ -39,7 +39,8 @@ def sizes_in(reference: Reference) -> dict[str, int]:
     root, sizes = directory_of(reference), dict[str, int]()
     if "\0" in root or not os.path.isdir(root):
         hint = "check the path, or name a model of a hub as hf://ORG/NAME"
-        raise InvalidRequest(f"weights: {root!r:.200} is not a directory", hint=hint, field="weights")
+        problem = "is not a directory" if "\0" in root or os.path.lexists(root) else "does not exist"
+        raise InvalidRequest(f"weights: {root!r:.200} {problem}", hint=hint, field="weights")
 
     def fail(error: OSError) -> None:
         raise error

@@ -41,7 +41,7 @@ def test_an_older_driver_gets_the_cuda_12_build_once_the_missing_compiler_is_ins
             node.client().submit(gl.model("org/m", gpus=1))
         assert "install gcc" in raised.value.hint
         assert (node.call("GET", "/v1/jobs")["jobs"], node.client().weights()) == ([], [])
-        findings = json.loads(node.cli("doctor", "--json", "--config", str(node.config_path)).stdout)["findings"]
+        findings = json.loads(node.cli("doctor", "--json", env={"PATH": os.environ["PATH"]}).stdout)["findings"]
         of_vllm = next(each for each in findings if each["text"].startswith("vllm"))
         assert (of_vllm["status"], "install gcc" in of_vllm["hint"]) == ("warning", True)
         waiting = node.batch(["sh", "-c", ":"], software="glibc>=2.17,compiler")

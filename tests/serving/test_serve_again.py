@@ -68,6 +68,8 @@ def test_the_same_command_keeps_the_service_and_a_changed_one_updates_it(node, h
     keys = [json.loads(serve(node, "--json").stdout)["key"] for _ in range(2)]
     assert (keys[0][:4], keys[1], spec_of(node), hub.requests) == ("gpl_", None, first, asked)
 
+    assert "a second copy beside your job tiny-1-5" in serve(node, "--model", "other", "--dry-run").stderr
+
     pid = pid_of(node)
     assert "public: false -> true" in serve(node, "--public").stderr
     assert (spec_of(node)["public"], pid_of(node)) == (True, pid)

@@ -216,7 +216,7 @@ def test_bad_input_gets_its_cause(hosts, hub):
         "hf://org/gated": "gpulayer secret set HF_TOKEN",
         "hf://org/escape": "leaves its directory",
         "hf://org/a b": "is not a reference",
-        "/nonexistent": "is not a directory",
+        "/nonexistent": "does not exist",
     }.items():
         with pytest.raises(gl.GpulayerError) as raised:
             node.client().submit(gl.batch(["true"], weights=reference))

@@ -14,7 +14,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.model_parts import Found, ModelSource, code_of, local_part, part_of
 from gpulayer.api.routes.explain import require_pinned_node
-from gpulayer.api.routes.model_services import compared, own_models, service_for
+from gpulayer.api.routes.model_services import compared, notes_on_copies, own_models, service_for
 from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.core.serving.addressing import names_and_rest
 from gpulayer.core.serving.builds import Source, parse_engine
@@ -93,6 +93,8 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
         plan["service"] = service
         if not service["restarts"]:
             plan["spec"] = with_record_of(job.spec, plan["spec"])
+    else:
+        plan["notes"] += notes_on_copies(state, caller, spec)
     return plan
 
 

@@ -8,6 +8,7 @@ from gpulayer.core.cluster.submission import admitted
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.errors import Refused
 from gpulayer.model.job import JobSpec
+from gpulayer.model.weights import Reference, parse_reference
 from gpulayer.wire.api.model_updates import changes_between, is_served_model
 from gpulayer.wire.api.responses.models import ServedModelJson
 
@@ -35,6 +36,21 @@ def service_for(state: ClusterState, caller: Caller, spec: JobSpec, *, is_named:
         if other is not service:
             _check_not_in_the_way(state, caller, spec, other, is_own_model=other in own)
     return service
+
+
+def notes_on_copies(state: ClusterState, caller: Caller, spec: JobSpec) -> list[str]:
+    """Name the caller's jobs with the same weights. Another --model also renames the job, and so makes a new one."""
+    model = parse_reference(spec.requirements.weights[0])
+    return [
+        f"this is a second copy beside your job {job.name}; to change that job instead, add --name {job.name}"
+        for job in own_models(state, caller)
+        if job.name != spec.name and _is_same_model(parse_reference(job.spec.requirements.weights[0]), model)
+    ]
+
+
+def _is_same_model(stored: Reference, planned: Reference) -> bool:
+    # An upload's digest is not known yet, and its name is only that of its directory.
+    return planned.scheme == "hf" and (stored.name, stored.patterns) == (planned.name, planned.patterns)
 
 
 def _check_not_in_the_way(

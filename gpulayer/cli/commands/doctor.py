@@ -18,9 +18,7 @@ from gpulayer.model.units import counted, parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.model.finding import Finding
-    from gpulayer.model.node import Accelerator
     from gpulayer.node.config import Config
-    from gpulayer.runtime.containers.diagnosis import EngineCheck
 
 IMAGE = "python:3.13-slim"
 _INDENT = " " * 18
@@ -111,6 +109,7 @@ def _show(findings: Sequence[Finding], document: dict[str, Any] | None) -> int:
 def _findings(config: Config) -> Iterator[Finding]:
     from msgspec.structs import replace
 
+    from gpulayer.cli.doctor.engines import inference_engines
     from gpulayer.cli.systemd_unit import own_command
     from gpulayer.client.sync import connect
     from gpulayer.model.finding import Finding
@@ -120,13 +119,14 @@ def _findings(config: Config) -> Iterator[Finding]:
     from gpulayer.runtime.host import diagnosis, environments
     from gpulayer.runtime.host.detect import detect_host
 
-    query, pid, report = DriverQuery(), None, None
+    query, pid, report, own_node = DriverQuery(), None, None, None
     if os.path.isdir(config.data_dir) and not os.access(config.data_dir, os.X_OK):
         yield Finding("daemon", "error", f"no permission to enter {config.data_dir}", "run this command with sudo")
     elif os.path.exists(config.data_dir / SOCKET_NAME):
         try:
             client = connect(data_dir=str(config.data_dir))
             report, pid = client.check_connectivity(), client.daemon_pid()
+            own_node = next((each for each in client.nodes() if each["is_self"]), None)
             yield Finding("daemon", "ok", f"{report['node']} is running with pid {pid}")
         except GpulayerError as error:
             if error.code == "not_found":
@@ -152,7 +152,7 @@ def _findings(config: Config) -> Iterator[Finding]:
     nvidia = [each.device.uuid for each in usable if each.device.source == "nvml"]
     engine = check_engine(config.containers, nvidia, [path for each in usable for path in each.device_files])
     yield from engine.findings
-    yield from _inference_engines(config, [each.device for each in usable], found.drivers, engine)
+    yield from inference_engines(own_node, config, [each.device for each in usable], found.drivers, engine)
     yield from diagnosis.check_accounts(config.accounts)
     # The pid is 0 if the daemon is in another pid namespace.
     own = [*diagnosis.check_cgroups(pid or os.getpid(), config.cgroups), *diagnosis.check_limits(pid or os.getpid())]
@@ -172,29 +172,6 @@ def _findings(config: Config) -> Iterator[Finding]:
         yield from diagnosis.check_network(report)
     else:
         yield Finding("network", "skipped", "the test needs a running daemon and another node")
-
-
-def _inference_engines(
-    config: Config, devices: Sequence[Accelerator], drivers: Sequence[tuple[str, str]], engine: EngineCheck
-) -> Iterator[Finding]:
-    """Judge this host as `serve` would judge its node."""
-    from gpulayer.core.serving.host_findings import check_engines
-    from gpulayer.model.node import Capabilities
-    from gpulayer.model.software import software_of_node
-    from gpulayer.runtime.accelerators.declared import declared_drivers
-    from gpulayer.runtime.host.software import detect_software
-
-    on_host = detect_software({**os.environ, **dict(config.env)})
-    has = Capabilities(
-        accelerators=tuple(devices),
-        cpus_milli=0,
-        memory_mib=0,
-        labels=config.all_labels,
-        drivers=tuple({**declared_drivers(config.accelerators), **dict(drivers)}.items()),
-        containers=engine.containers,
-        software=software_of_node(on_host, devices, containers_pass_gpus=engine.passes_gpus),
-    )
-    return check_engines(has)
 
 
 def _unavailable(config: Config) -> list[str]:

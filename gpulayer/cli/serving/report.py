@@ -34,6 +34,8 @@ def print_access(access: ModelAccess, plan: ModelPlanJson, status: JobStatusJson
     note(headline)
     if access.problem:
         note(f"note: {access.problem}; put it in OPENAI_API_KEY")
+    if plan["task"] == "transcription":
+        note("note: in the request below, replace speech.wav with a recording of yours")
     key = "" if access.problem else f" OPENAI_API_KEY={access.key or 'unused'}"
     print_line(f"export OPENAI_BASE_URL={shlex.quote(access.base_url)}{key}")
     print_line(" ".join([*curl, shlex.join(content)]).rstrip())

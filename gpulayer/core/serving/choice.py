@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from gpulayer.core.placement.fit import gpus_of
 from gpulayer.core.serving.builds import Build, is_built_in
 from gpulayer.core.serving.engines import BUILT_IN, Engine
 from gpulayer.core.serving.families import Support
@@ -56,7 +57,7 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
         raise blocked
     if asked.facts.weight_bytes > CPU_FALLBACK_BYTES_MAX:
         raise Refused(blocked.message, hint=f"{blocked.hint}; or run it slowly with --gpus 0", code=blocked.code)
-    return _best_of(asked, on_cpus)._replace(unused_gpus=f"{blocked.message}. To use the GPU: {blocked.hint}")
+    return _best_of(asked, on_cpus)._replace(unused_gpus=f"{blocked.message}. To change that: {blocked.hint}")
 
 
 def _broken_gpus(asked: Asked, nodes: Sequence[Node]) -> str:
@@ -130,8 +131,14 @@ def _no_build(asked: Asked, offers: Sequence[Offer]) -> Refused:
             hint += "; or put llama-server on the PATH of its daemon"
     elif remedy := next((each.support.remedy for each in there if each.support.lacks), ""):
         hint = remedy
+    elif "llama.cpp" in (each.engine.name for each in there) or asked.facts.task not in BUILT_IN["llama.cpp"].tasks:
+        hint = "add a node with a newer GPU"
     else:
-        hint = "use a newer GPU, or a GGUF quantization of the model, which llama.cpp runs on older ones"
+        hint = (
+            "add a node with a newer GPU; or use a GGUF quantization of the model, which llama.cpp runs on older ones"
+        )
+    if asked.source is not None:
+        hint += f"; or allow any source with --engine {target.engine.name}"
     device = "the CPU" if target.hardware.kind == "cpu" else f"the {target.hardware.model}"
     text = f"no engine can run {asked.name} on {device} of {target.node}: {problem_of(builds)}"
     return Refused(text, hint=hint, code="no_engine")
@@ -139,6 +146,8 @@ def _no_build(asked: Asked, offers: Sequence[Offer]) -> Refused:
 
 def _no_offer(asked: Asked, engine: Engine, nodes: Sequence[Node]) -> Refused:
     kinds = {hardware.kind for node in nodes for hardware, _ in hardware_of(node, asked)}
+    if not kinds and not any(map(gpus_of, nodes)) and asked.wishes.gpus_milli:
+        return Refused(f"{asked.name} was given GPUs, but no node has one", hint="remove --gpus", code="never_fits")
     if not kinds:
         hint = "see gpulayer resources, and check the options that select nodes and GPUs"
         text = f"no node has the GPUs or the other requirements that {asked.name} was given"

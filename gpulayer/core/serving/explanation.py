@@ -10,6 +10,7 @@ from gpulayer.model.model_facts import ModelFacts
 from gpulayer.model.units import MILLI, counted, format_bytes, format_size
 
 _LINK_BITS_PER_SECOND = 10e9
+_NEGLIGIBLE_BYTES = 2**26
 
 
 def arithmetic_of(facts: ModelFacts, engine: Engine, size: Size) -> list[str]:
@@ -24,6 +25,9 @@ def arithmetic_of(facts: ModelFacts, engine: Engine, size: Size) -> list[str]:
         f"  working memory  {format_bytes(need.working)}",
         f"  KV cache        {_cache_sum(size) if facts.shape else 'unknown'}",
     ]
+    spare = size.usable_bytes - size.total_bytes
+    if engine.memory == "pool" and size.gpus_milli >= MILLI and spare > _NEGLIGIBLE_BYTES:
+        lines += [f"  spare           {format_bytes(spare)}, which the engine adds to its KV cache"]
     if size.host_memory_mib:
         lines += [f"host memory: {format_size(size.host_memory_mib)}"]
     return lines
@@ -66,6 +70,11 @@ def notes_on_size(facts: ModelFacts, engine: Engine, size: Size, wishes: Wishes)
         notes += [f"it barely fits, so it runs with {engine.tight_arguments}, which is slower"]
     if size.nodes > 1:
         notes += [_network_cost(facts, engine, size.nodes)]
+    if facts.shape and wishes.context and wishes.context > facts.shape.context:
+        notes += [
+            f"a context of {wishes.context} exceeds the model's own {facts.shape.context} tokens; the engine refuses "
+            "or cuts it, unless your arguments also extend the model's positions"
+        ]
     return notes
 
 

@@ -16,7 +16,7 @@ from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.families import Family, with_family
 from gpulayer.core.serving.model_job import explanation_of, job_for, notes_on
 from gpulayer.core.serving.offers import Asked
-from gpulayer.core.serving.wishes import wishes_of
+from gpulayer.core.serving.wishes import wishes_of, with_context_option_of
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import JobSpec
 from gpulayer.model.model_facts import Task
@@ -73,6 +73,11 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
     pinned = [each for each in nodes if given.node in (None, each.name)]
     candidates = [each for each in pinned if not (each.closed or each.lost_at_utc)] or pinned
     chosen = choose(asked, candidates)
+    if not is_declared and (respelled := with_context_option_of(chosen.engine, arguments)) != arguments:
+        # The option may mean something else to this engine, so it is planned again.
+        arguments = respelled
+        asked = _asked(order, names[0], parts, arguments)
+        chosen = choose(asked, candidates)
     return ModelPlan(
         model=names[0],
         engine=chosen.engine.name,

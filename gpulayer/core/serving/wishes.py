@@ -110,6 +110,19 @@ def sets_context(arguments: Sequence[str], engine: Engine) -> bool:
     return value_of((*CONTEXT_OPTIONS, engine.context_option), arguments) is not None
 
 
+def with_context_option_of(engine: Engine, arguments: Sequence[str]) -> list[str]:
+    """Respell another built-in engine's option for the context. A user cannot know which engine will be chosen."""
+    own = _TOTAL_CONTEXT if engine.has_slots else (engine.context_option,)
+
+    def respelled(word: str) -> str:
+        option, equals, value = word.partition("=")
+        if option.replace("_", "-") in own or option.replace("_", "-") not in CONTEXT_OPTIONS:
+            return word
+        return engine.context_option + equals + value
+
+    return [respelled(each) for each in arguments]
+
+
 def divides_prompts_with(arguments: Sequence[str]) -> bool:
     return not _given(_UNDIVIDED_PROMPTS, arguments)
 

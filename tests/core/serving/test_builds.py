@@ -263,3 +263,16 @@ def test_an_argument_that_would_make_the_engine_unreachable_is_refused_without_i
     with pytest.raises(InvalidRequest) as raised:
         plan([Host().node()], *arguments)
     assert (hint in raised.value.hint, "hunter2" in raised.value.message + raised.value.hint) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("format", "typed", "passed"),
+    [("gguf", "--max-model-len", "--ctx-size"), ("safetensors", "-c", "--max-model-len"), ("gguf", "-c", "-c")],
+)
+def test_any_engines_option_for_the_context_reaches_the_chosen_engine_in_its_own_spelling(format, typed, passed):
+    found = plan([Host(containers="toolkit").node()], typed, "2048", format=format)
+    assert (found.job["command"][-2:], "context of 2048" in found.explanation[0]) == ([passed, "2048"], True)
+
+
+def test_a_context_beyond_the_models_own_gets_a_warning():
+    assert "exceeds the model's own 40960" in plan([Host().node()], "--max-model-len", "65536").notes[0]
