@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import SetQuota, StopJob, StopReplica, UpdateJob
+from gpulayer.core.cluster.commands import ScaleJob, SetQuota, StopJob, StopReplica, UpdateJob
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.views.job_status import job_view
 from gpulayer.model.quota import held_by_owner
@@ -44,6 +44,15 @@ def update(world, name, **changes):
 
 
 # --- yields -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_model_that_a_user_starts_again_displaces_an_unused_one_as_a_new_model_does():
+    world = registered(World(1), model("a"), model("b"))
+    world.do(ScaleJob(job=world.job("a").id, replicas=1))
+    world.run(20)
+    assert world.running() == ["a"]
+    world.run(600)
+    assert len(world.texts("replica.yielded")) == 2
 
 
 def test_an_idle_model_yields_at_once():

@@ -8,7 +8,7 @@ that it needs is replicated or is in the next report, so a new leader decides as
 
 Invariants:
 
-- Nothing is stopped for a service whose clients have left, except for its first start.
+- Nothing is stopped for a service whose clients have left, except for its first start, or one that a user asks for.
 - A replica that is starting for waiting requests is not stopped, so every swap serves somebody.
 - Wants are served by priority and then by age, so none starves.
 - A service whose victim is still finishing requests takes a replica that has become idle meanwhile.
@@ -79,6 +79,8 @@ class Yields:
         """The services that may have a want."""
         self._wanting: set[JobId] = set()
         """Those that had one in the last round."""
+        self._started_at: dict[JobId, float] = {}
+        """When a user has scaled a service up from zero, until it is placed. After an election, a request wakes it."""
         self._proposed: dict[JobId, Job] = {}
         self._proposed_at = self._round_at = -math.inf
         # Until the gateways have reported, every replica would look idle.
@@ -91,8 +93,13 @@ class Yields:
             if new is None:
                 assert old is not None
                 self._traffic.pop(old.id, None)
+                self._started_at.pop(old.id, None)
             elif new.spec.is_exposed and _lacks_room(new):
+                if old is not None and not old.size and not new.is_waking:
+                    self._started_at[new.id] = now
                 self._ask(new.id, now)
+            else:
+                self._started_at.pop(new.id, None)
         self._proposed = {id: job for id, job in self._proposed.items() if state.jobs.get(id) is job}
         self.reconsider(state, now)
 
@@ -165,6 +172,8 @@ class Yields:
             return Want(id, "max_wait" if now - since >= pool.max_wait_seconds(job) else "requests", now - since)
         if job.spec.min_replicas == 0 and not job.attempts and not job.is_waking:
             return Want(id, "first_start", now + self._utc_offset - job.submitted_at_utc)
+        if job.spec.min_replicas == 0 and id in self._started_at:
+            return Want(id, "first_start", now - self._started_at[id])
         return None
 
     def _rooms(self, state: ClusterState, wants: list[Want], now: Instant) -> list[Found]:
