@@ -155,7 +155,7 @@ def _source(key: str, source: _Path) -> dict[str, Any]:
 
 
 def _engine(name: str) -> dict[str, Any]:
-    if not name.endswith(".toml"):
+    if not name.lower().endswith(".toml"):
         return {"engine": name}
     from gpulayer.files.toml import read_toml
 

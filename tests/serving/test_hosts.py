@@ -54,6 +54,8 @@ def test_an_older_driver_gets_the_cuda_12_build_once_the_missing_compiler_is_ins
         spec = node.client().plan_model(gl.model("org/m"))["spec"]
         assert (spec["cuda"], spec["compute_capability"]) == (">=12.0", ">=7.5")
         assert ("compiler" in spec["software"], "0.32.0" in spec["weights"][-1]) == (True, True)
+        spec = node.client().plan_model(gl.model("org/m", compute_capability="7.0", software="glibc"))["spec"]
+        assert (spec["compute_capability"], "compiler" in spec["software"]) == (">=7.5,>=7.0", True)
     finally:
         node.end()
 
@@ -102,8 +104,12 @@ def test_an_account_can_run_an_environment_although_the_daemons_python_is_privat
 @pytest.mark.parametrize("kind", ["podman", "docker"])
 def test_an_image_is_not_chosen_where_containers_get_no_gpu(site, hub, kind):  # noqa: F811
     nvml = FakeNvml(site.home, gpus=1)
+    # A large host's driver lists its GPUs only after the engine has been checked.
+    for function in ("nvmlInit_v2", "nvmlInitWithFlags"):
+        nvml.on(function, "delay", 5000)
     node = site.node(site.engine(kind), env=nvml.env() | hub.env(site.home / "hf"))
     wait_for(lambda: node.call("GET", "/v1/nodes")[0]["containers"])
+    wait_for(lambda: node.client().plan_model(gl.model("org/m"))["spec"].get("gpus"))
     assert "image" not in node.client().plan_model(gl.model("org/m"))["spec"]
     with pytest.raises(gl.GpulayerError) as raised:
         node.client().plan_model(gl.model("org/m", engine="vllm:image", gpus=1))

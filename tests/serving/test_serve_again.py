@@ -88,7 +88,19 @@ def test_a_start_that_fails_ends_the_command_with_the_error_and_can_be_corrected
     assert "vllm: error: unrecognized arguments: --sed 7" in failed
     job = node.job("tiny-1-5")
     assert job["state"] == "parked"
-    assert json.loads(serve(node, "--json", "--", "--seed", "7").stdout)["id"] == job["id"]
+    # A plan that has never worked is made again, because the user may have repaired a node.
+    assert not json.loads(serve(node, "--dry-run", "--json", "--", "--sed", "7").stdout)["service"]["keeps_plan"]
+    corrected = serve(node, "--json", "--", "--seed", "7")
+    assert json.loads(corrected.stdout)["id"] == job["id"]
+
+
+@pytest.mark.full
+def test_the_difference_hides_tokens_and_a_renamed_model_is_not_reported_as_ready(node):
+    serve(node)
+    shown = serve(node, "--dry-run", "--", "--hf-token", "hunter2", "--admin-api-key=hunter2").stderr
+    assert ("+ --hf-token" in shown, "hunter2" in shown) == (True, False)
+    assert node.cli("job", "update", "tiny-1-5", "--model", "other").returncode == 0
+    assert "already serves another model, other" in serve(node, code=5).stderr
 
 
 def test_a_job_that_is_not_the_callers_served_model_is_left_alone(node, hub):

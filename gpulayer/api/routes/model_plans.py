@@ -28,6 +28,7 @@ from gpulayer.model.features import level_of
 from gpulayer.model.job import JobSpec, Requirements
 from gpulayer.model.model_names import parse_model_name
 from gpulayer.model.plan_record import VARIABLE, PlanRecord, record_in
+from gpulayer.model.pool import measured_start
 from gpulayer.wire.api.fields import merged
 from gpulayer.wire.api.job_spec import spec_from_json
 from gpulayer.wire.api.model_updates import (
@@ -102,6 +103,10 @@ def _kept_plan(job: Job, body: ModelPlanRequestBody, digest: str) -> ModelPlanJs
     """Return the job's own plan if it was made for this request. Neither the hub nor the nodes are asked."""
     record = record_in(dict(job.spec.env))
     if record is None or record.request != digest or body.options.get("name") not in (None, job.name):
+        return None
+    # A plan whose start has failed is made again, because the user may have repaired a node since.
+    has_never_worked = job.is_parked and measured_start(job) is None
+    if has_never_worked or record.model not in job.spec.models:
         return None
     local = [local_part(body, with_code=body.with_code).reference] if body.is_local else []
     local += [local_part(each).reference for each in body.lora if each.is_local]
@@ -199,6 +204,10 @@ def _overridden(planned: dict[str, Any], options: dict[str, Any]) -> dict[str, A
     planned, options = dict(planned), dict(options)
     if isinstance(options.get("weights"), list):
         options["weights"] = [*planned.get("weights", ()), *options["weights"]]
+    # A user's requirement adds to what the engine's build needs.
+    for key in ("cuda", "compute_capability", "software"):
+        if planned.get(key) and options.get(key):
+            options[key] = f"{planned[key]},{options[key]}"
     if options.get("nodes") is not None:
         planned.pop("spread", None)
     if "model" in planned:

@@ -127,7 +127,7 @@ class Converter:
                 raise InvalidRequest(f"{key}: needs a string", hint='as in source = "Qwen/Qwen3-8B"', field=key)
         given = python_arguments(keys) | ({"check": check} if (check := check_keys(keys)) else {})
         adapters = [(name, _beside(entry, each)) for name, each in adapters]
-        engine = os.path.join(_directory_of(entry), engine) if engine and engine.endswith(".toml") else engine
+        engine = os.path.join(_directory_of(entry), engine) if engine and engine.lower().endswith(".toml") else engine
         families = os.path.join(_directory_of(entry), own["families"]) if own.get("families") else None
         source = _beside(entry, own["source"])
         model = model_request(source, engine, adapters, _listed(arguments), given, "cli", families=families)

@@ -116,7 +116,9 @@ def _declared(engine: Engine) -> list[Build]:
 def _with_declared_needs(build: Build, engine: Engine) -> Build:
     in_container = (Software(CONTAINER_GPUS),) if build.source == "image" else ()
     return build._replace(
-        cuda=engine.cuda, capability=engine.compute_capability, software=(*build.software, *in_container)
+        cuda=engine.cuda.removeprefix(">="),
+        capability=engine.compute_capability.removeprefix(">="),
+        software=(*build.software, *in_container),
     )
 
 

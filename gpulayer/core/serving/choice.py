@@ -10,7 +10,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from gpulayer.core.placement.fit import gpus_of
+from msgspec.structs import replace
+
+from gpulayer.core.placement.fit import Choice, fit, gpus_of, left_of
+from gpulayer.core.placement.refusal import explain
 from gpulayer.core.serving.builds import Build, is_built_in
 from gpulayer.core.serving.engines import BUILT_IN, Engine
 from gpulayer.core.serving.families import Support
@@ -23,6 +26,7 @@ from gpulayer.core.serving.spanning import forced_sizes, sizes_on_one_node, size
 from gpulayer.core.serving.too_large import too_large
 from gpulayer.model.errors import Refused
 from gpulayer.model.node import Node
+from gpulayer.model.units import MILLI
 
 # A larger model is too slow on a CPU to put it there unasked while the cluster has GPUs.
 CPU_FALLBACK_BYTES_MAX = 2 * 2**30
@@ -57,7 +61,8 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
         raise blocked
     if asked.facts.weight_bytes > CPU_FALLBACK_BYTES_MAX:
         raise Refused(blocked.message, hint=f"{blocked.hint}; or run it slowly with --gpus 0", code=blocked.code)
-    return _best_of(asked, on_cpus)._replace(unused_gpus=f"{blocked.message}. To change that: {blocked.hint}")
+    advice = f"{blocked.message}. To change that: {blocked.hint}. Then cancel this job, and serve the model again"
+    return _best_of(asked, on_cpus)._replace(unused_gpus=advice)
 
 
 def _broken_gpus(asked: Asked, nodes: Sequence[Node]) -> str:
@@ -151,6 +156,9 @@ def _no_offer(asked: Asked, engine: Engine, nodes: Sequence[Node]) -> Refused:
     if not kinds:
         hint = "see gpulayer resources, and check the options that select nodes and GPUs"
         text = f"no node has the GPUs or the other requirements that {asked.name} was given"
+        needs = replace(asked.needs, gpus_milli=asked.needs.gpus_milli and MILLI)
+        verdicts = (fit(needs, each, left_of(each)) for each in nodes)
+        text += next((f": {explain(each)}" for each in verdicts if not isinstance(each, Choice)), "")
         return Refused(text, hint=hint, code="never_fits")
     if (asked.wishes.nodes or 1) > 1 and asked.engine is None and kinds == {"cpu"}:
         hint = "remove --nodes, or name an --engine to run it on CPUs"

@@ -12,6 +12,7 @@ from gpulayer.model.model_facts import Format, Task
 INSTALLED = "installed"
 """The value of the node label that has an engine's name."""
 
+_LowestVersion: TypeAlias = Annotated[str, Meta(pattern=r"^((>=)?[0-9]{1,3}(\.[0-9]{1,3})?)?\Z")]
 CacheRules: TypeAlias = Literal["plain", "vllm", "sglang", "llama.cpp"]
 
 
@@ -31,9 +32,9 @@ class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """This and `packages` are for a declared engine. builds.py has those of the built-in ones."""
     packages: str = ""
     """An environment with these wheels is installed for NVIDIA GPUs and CPUs."""
-    cuda: str = ""
+    cuda: _LowestVersion = ""
     """The lowest CUDA version that its images and packages need of the driver, such as `12.8`."""
-    compute_capability: str = ""
+    compute_capability: _LowestVersion = ""
     """The lowest compute capability that its images and packages need of an NVIDIA GPU, such as `8.0`."""
     env: dict[str, str] = {}
     check: str = "/health"

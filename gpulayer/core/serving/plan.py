@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from gpulayer.core.serving.addressing import names_and_rest
+from gpulayer.core.serving.addressing import names_and_rest, notes_on_address, refuse_key_variables
 from gpulayer.core.serving.builds import Source, is_built_in
-from gpulayer.core.serving.choice import choose
+from gpulayer.core.serving.choice import Chosen, choose
 from gpulayer.core.serving.command import Part
 from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.families import Family, with_family
 from gpulayer.core.serving.model_job import explanation_of, job_for, notes_on
 from gpulayer.core.serving.offers import Asked
 from gpulayer.core.serving.wishes import wishes_of, with_context_option_of
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.job import JobSpec
 from gpulayer.model.model_facts import Task
 from gpulayer.model.node import Node
@@ -61,8 +62,10 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
     """Raises InvalidRequest or Refused."""
     _require_model_and_adapters(order)
     given, is_declared = order.given, order.engine is not None and not is_built_in(order.engine)
-    # A declared engine's options are unknown.
-    renamed, arguments = ([], list(order.arguments)) if is_declared else names_and_rest(order.arguments)
+    renamed, arguments = list[str](), list(order.arguments)
+    if not is_declared:  # a declared engine's options are unknown
+        refuse_key_variables(given)
+        renamed, arguments = names_and_rest(arguments, is_public=given.public)
     names = list(dict.fromkeys([*given.models, *renamed])) or [order.model.name]
     for name in (*names, *(each.name for each in order.adapters)):
         if not _NAME.fullmatch(name):
@@ -71,8 +74,7 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
     parts = [order.model._replace(facts=facts), *order.adapters]
     asked = _asked(order, names[0], parts, arguments)
     pinned = [each for each in nodes if given.node in (None, each.name)]
-    candidates = [each for each in pinned if not (each.closed or each.lost_at_utc)] or pinned
-    chosen = choose(asked, candidates)
+    candidates, chosen = _chosen_among(asked, pinned)
     if not is_declared and (respelled := with_context_option_of(chosen.engine, arguments)) != arguments:
         # The option may mean something else to this engine, so it is planned again.
         arguments = respelled
@@ -85,8 +87,27 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         task=facts.task,
         job=job_for(parts, names, chosen, [*chosen.support.arguments, *arguments], candidates, order.code),
         explanation=explanation_of(asked, chosen),
-        notes=notes_on(asked, chosen, arguments, candidates),
+        notes=[*notes_on(asked, chosen, arguments, candidates), *notes_on_address(arguments)],
     )
+
+
+def _chosen_among(asked: Asked, nodes: Sequence[Node]) -> tuple[Sequence[Node], Chosen]:
+    """Plan for the nodes that take work now. If only others can give the model a GPU, it waits for them instead."""
+    open_nodes = [each for each in nodes if not (each.closed or each.lost_at_utc)]
+    if not open_nodes or len(open_nodes) == len(nodes):
+        return nodes, choose(asked, nodes)
+    at_once = None
+    with suppress(Refused):
+        at_once = choose(asked, open_nodes)
+    if at_once is not None and at_once.size.gpus_milli:
+        return open_nodes, at_once
+    try:
+        later = choose(asked, nodes)
+    except Refused:
+        if at_once is None:
+            raise
+        return open_nodes, at_once
+    return (nodes, later) if later.size.gpus_milli or at_once is None else (open_nodes, at_once)
 
 
 def _require_model_and_adapters(order: ModelOrder) -> None:

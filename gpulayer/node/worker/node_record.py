@@ -78,7 +78,7 @@ class OwnRecord:
         statuses: Callable[[], Mapping[AttemptId, ReplicaStatus]],
         reuse_keys: Callable[[], tuple[tuple[str, int], ...]],
         containers: Callable[[], Containers | None],
-        containers_pass_gpus: Callable[[], bool],
+        containers_pass_gpus: Callable[[list[str]], bool],
         weights: Callable[[], Iterable[str]],
         accounts: NodeAccounts,
         unenforced: tuple[tuple[str, str], ...],
@@ -135,6 +135,7 @@ class OwnRecord:
 
     def capabilities(self) -> Capabilities:
         host, inventory = self._host, self._devices.inventory
+        nvidia = [each.uuid for each in inventory.accelerators if each.source == "nvml"]
         return Capabilities(
             accelerators=inventory.accelerators,
             cpus_milli=self._config.cpus_milli or host.cpus_milli,
@@ -159,7 +160,7 @@ class OwnRecord:
             unenforced=self._unenforced,
             weights=tuple(sorted(self._weights())),
             software=software_of_node(
-                self._software, inventory.accelerators, containers_pass_gpus=self._containers_pass_gpus()
+                self._software, inventory.accelerators, containers_pass_gpus=self._containers_pass_gpus(nvidia)
             ),
         )
 

@@ -89,7 +89,7 @@ class ReplicaHost:
             statuses=self.agent.statuses,
             reuse_keys=self.supervisor.reuse_keys,
             containers=lambda: self.supervisor.images.state,
-            containers_pass_gpus=lambda: self.supervisor.images.passes_gpus,
+            containers_pass_gpus=self.supervisor.images.can_pass,
             weights=lambda: weights.store.sets,
             accounts=self.supervisor.accounts,
             unenforced=self.supervisor.limit_groups.unenforced,

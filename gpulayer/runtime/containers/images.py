@@ -73,8 +73,8 @@ class Images:
         nvidia_uuids: Callable[[], Awaitable[Sequence[str]]] = _no_gpus,
     ) -> None:
         self.state: Containers | None = None
-        self.passes_gpus = False
-        """Whether containers can use the node's NVIDIA GPUs, as of the last poll at which the engine worked."""
+        self._gpu_verdict: tuple[frozenset[str], bool] | None = None
+        """The NVIDIA GPUs of the last poll at which the engine worked, and whether containers can use them."""
         self.was_polled = trio.Event()
         self.is_in_use: Callable[[str], bool] | None = None
         """Whether a run owns the container with a name. Nothing is removed until this is set."""
@@ -150,7 +150,7 @@ class Images:
 
     async def _poll(self, client: EngineClient) -> None:
         state = Containers(engine=client.engine.kind, version=self.state.version if self.state else "")
-        passes_gpus = self.passes_gpus
+        verdict = self._gpu_verdict
         try:
             rows = await client.images()
             present = {row[0] for row in rows}
@@ -158,24 +158,35 @@ class Images:
             keys = dict.fromkeys(map(image_key, chain(pinned, *rows)))
             version = state.version if self.state is not None and not self.state.error else await client.version()
             state = replace(state, version=version, images=tuple(sorted(islice(keys, IMAGE_KEYS_MAX))))
-            passes_gpus = await self._can_pass_gpus(client, version)
+            verdict = await self._check_gpus(client, version)
         except EngineFailed as error:
             state, self._may_have_strays = replace(state, error=str(error)), True
-        if (state, passes_gpus) != (self.state, self.passes_gpus):
+        if (state, verdict) != (self.state, self._gpu_verdict):
             if state.error:
                 log.warning("engine.unusable", engine=client.engine.path, reason=state.error)
-            self.state, self.passes_gpus = state, passes_gpus
+            self.state, self._gpu_verdict = state, verdict
             self._changed()
         self.was_polled.set()
         # A container whose start was aborted may appear much later, so a node that runs containers keeps checking.
         if (self._may_have_strays or self._local_ids) and not state.error and self.is_in_use is not None:
             await self._remove_strays(client, self.is_in_use)
 
-    async def _can_pass_gpus(self, client: EngineClient, version: str) -> bool:
+    async def _check_gpus(self, client: EngineClient, version: str) -> tuple[frozenset[str], bool]:
         if not (uuids := await self._nvidia_uuids()):
-            return True  # declared GPUs are not passed, so nothing can be missing
+            return frozenset(), True  # declared GPUs are not passed, so nothing can be missing
         await client.detect_features()
-        return not await trio.to_thread.run_sync(lambda: list(gpu_problems(client.engine, version, uuids)))
+        problems = await trio.to_thread.run_sync(lambda: list(gpu_problems(client.engine, version, uuids)))
+        return frozenset(uuids), not problems
+
+    def can_pass(self, nvidia_uuids: Sequence[str]) -> bool:
+        """Return whether containers are known to get these GPUs. A slow driver lists them late, which starts a poll."""
+        if self._gpu_verdict is None:
+            return False
+        checked, passes = self._gpu_verdict
+        if not checked.issuperset(nvidia_uuids):
+            self._poll_due.set()
+            return False
+        return passes
 
     async def _remove_strays(self, client: EngineClient, is_in_use: Callable[[str], bool]) -> None:
         self._may_have_strays = False

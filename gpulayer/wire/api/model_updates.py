@@ -30,6 +30,8 @@ _UNPLANNED_KEYS = _IN_PLACE_KEYS - {"model", "check"}
 # An update keeps these, and the job has ids where a request has names.
 _FIRST_START_KEYS = ("after", "after_any")
 _MAY_HOLD_SECRETS = ("env", "check")
+# An engine's option such as --hf-token, with its value.
+_SECRET_OPTION = re.compile(r"^('?(?:--[\w-]*(?:token|key|password|secret)|-hft))[ =].*", re.DOTALL)
 
 
 def request_digest(request: Mapping[str, Any]) -> str:
@@ -115,9 +117,13 @@ def _described(key: str, old: Any, new: Any) -> Iterator[str]:
     if not isinstance(new, list):
         yield f"{key}: {json.dumps(old)} -> {json.dumps(new)}"
         return
-    lines = [f"{key}: - {each}" for each in old if each not in new]
-    lines += [f"{key}: + {each}" for each in new if each not in old]
+    lines = [f"{key}: - {_masked(each)}" for each in old if each not in new]
+    lines += [f"{key}: + {_masked(each)}" for each in new if each not in old]
     yield from lines or [f"{key}: reordered"]
+
+
+def _masked(piece: object) -> str:
+    return _SECRET_OPTION.sub(r"\1 (hidden)", str(piece))
 
 
 def _pieces_of(command: Sequence[str]) -> list[str]:

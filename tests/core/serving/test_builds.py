@@ -4,6 +4,7 @@ import itertools
 import re
 from typing import NamedTuple
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,6 +14,7 @@ from gpulayer.core.placement.fit import Choice, fit, left_of, without_weights
 from gpulayer.core.placement.refusal import explain
 from gpulayer.core.serving.builds import parse_engine
 from gpulayer.core.serving.command import Part
+from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.host_findings import check_engines
 from gpulayer.core.serving.plan import ModelOrder, plan_for
 from gpulayer.model.errors import InvalidRequest, Refused
@@ -276,3 +278,30 @@ def test_any_engines_option_for_the_context_reaches_the_chosen_engine_in_its_own
 
 def test_a_context_beyond_the_models_own_gets_a_warning():
     assert "exceeds the model's own 40960" in plan([Host().node()], "--max-model-len", "65536").notes[0]
+
+
+def test_a_key_for_the_engine_is_refused_unless_the_model_is_public_so_that_clients_send_it():
+    node = Host().node()
+    for options in ({"env": {"VLLM_API_KEY": "k"}}, {"secrets": ["mine=LLAMA_API_KEY"]}):
+        with pytest.raises(InvalidRequest, match="API_KEY"):
+            plan([node], **options)
+    assert plan([node], "--api-key", "k", model="m", public=True).job["command"][-1] == "k"
+    assert "without a key" in " ".join(plan([node], "--host", "0.0.0.0").notes)
+
+
+def test_a_model_waits_for_gpus_that_are_closed_for_now_instead_of_moving_to_a_cpu():
+    closed, unfit = replace(Host().node("closed"), marks=("cordoned",)), Host(card="T4", has_gcc=False).node("unfit")
+    for gib in (0.3, 15.3):
+        assert type(verdict(plan([closed, unfit], gib=gib).job, closed)) is Choice
+        assert plan([closed, unfit], gib=gib).engine == "vllm"
+
+
+def test_a_requirement_that_no_node_meets_is_named():
+    with pytest.raises(Refused, match="gcc missing on n"):
+        plan([Host().node()], software="gcc")
+
+
+@pytest.mark.parametrize("cuda", ["12.x", "<13", "sm_80"])
+def test_a_declared_engine_has_only_versions_as_its_needs(cuda):
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert({"name": "e", "command": "x", "cuda": cuda}, Engine)
