@@ -80,7 +80,7 @@ def offers_for(asked: Asked, engines: Sequence[Engine], nodes: Sequence[Node]) -
 
 
 def hardware_of(node: Node, asked: Asked) -> Iterator[tuple[Hardware, Accelerator | None]]:
-    """Yield what the node offers a job with the user's requirements, whoever is using it now, with one such device."""
+    """Yield each kind of hardware that meets the user's requirements, busy or not, with one device as its example."""
     needs, has = asked.needs, node.capabilities
     devices = [replace(each, foreign="", foreign_milli=0) for each in gpus_of(node) if not each.unhealthy]
     counts = Counter((each.kind, each.model, each.memory_mib) for each in devices)
