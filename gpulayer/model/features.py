@@ -234,6 +234,7 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(level=2, name="skipping a jump of the clock", formats=("SkipTime",)),
     Feature(level=3, name="required software", formats=("Requirements.software", "Capabilities.software")),
+    Feature(level=3, name="management keys", formats=("KeyRules.manages",)),
     # Add new features above this line.
 )
 

@@ -43,6 +43,8 @@ class KeyRules(Struct, frozen=True, kw_only=True):
     is_own_only: bool = False
     """Its owner has created it, so it reaches only that owner's services."""
     limits: Limits = Limits()
+    manages: bool = False
+    """It opens the management paths of an engine, such as those that replace its weights."""
 
 
 class KeyUse(Struct, frozen=True):
