@@ -65,7 +65,8 @@ def set_route(
 ) -> Call[RouteJson]:
     """Send the requests for the model `name` to a target, or to several by their weights.
 
-    Each is a route, a served model or a service. Raises NotFound for an unknown one, and Refused for a cycle.
+    Each is a route, a served model or a service; `NAME@OWNER` says whose. A target that the route already has keeps its
+    owner. Raises NotFound for an unknown one, and Refused for a cycle or a name that two owners have.
     """
     weights = {targets: 1} if isinstance(targets, str) else targets
     weighted = [{"name": target, "weight": weight} for target, weight in weights.items()]

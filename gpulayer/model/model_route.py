@@ -14,15 +14,31 @@ TARGETS_MAX = 8
 WEIGHT_MAX = 1_000_000
 
 
+class Binding(Struct, frozen=True, kw_only=True):
+    """What a target meant when an admin named it (core/cluster/route_bindings.py)."""
+
+    target: str
+    """As it is written in the route: NAME or NAME@OWNER."""
+    name: str
+    owner: str
+    is_service: bool
+    """The name was that of a service, which therefore comes before the owner's model of that name."""
+
+
 class ModelRoute(Struct, frozen=True, kw_only=True):
-    """A target is the name of another route, of a served model, or of a service that has models, in that order."""
+    """A target is the name of another route, or else of a served model or a service that has models."""
 
     name: str
     targets: tuple[tuple[str, int], ...]
     """Each with its weight."""
     fallbacks: tuple[str, ...] = ()
     owners: tuple[str, ...] | None = None
-    """The owners of its services when it was set. Nobody else can capture its requests by using a target's name."""
+    """The owners of its services when it was set. Without `bindings`, each target may lead to any of them."""
+    bindings: tuple[Binding, ...] = ()
+    """From feature level 3 on. A target without a binding then leads only to a route."""
+
+    def binding_of(self, target: str) -> Binding | None:
+        return next((each for each in self.bindings if each.target == target), None)
 
 
 class Served(Struct, frozen=True):
@@ -53,13 +69,24 @@ class Resolver:
         self._path: list[str] = []
 
     def is_missing(self, route: str, target: str) -> bool:
-        return not self._is_route(route, target) and self.service_of(route, target) is None
+        return not self.is_route(route, target) and self.service_of(route, target) is None
 
     def service_of(self, route: str, target: str) -> Served | None:
         """Return the service that a target names, unless it names a route."""
-        owners, found = self.routes[route].owners, (self._by_model.get(target), self._by_name.get(target))
-        allowed = (each for each in found if each is not None and (owners is None or each.owner in owners))
-        return None if self._is_route(route, target) else next(allowed, None)
+        if self.is_route(route, target):
+            return None
+        stored = self.routes[route]
+        if not stored.bindings:
+            allowed = (each for each in self.named(target) if stored.owners is None or each.owner in stored.owners)
+            return next(allowed, None)
+        if (binding := stored.binding_of(target)) is None:
+            return None
+        own = [each for each in self.named(binding.name) if each.owner == binding.owner]
+        return next(reversed(own) if binding.is_service else iter(own), None)
+
+    def named(self, name: str) -> list[Served]:
+        """Return the service that has a model of this name, and then the service of this name, whoever owns them."""
+        return [each for each in (self._by_model.get(name), self._by_name.get(name)) if each is not None]
 
     def leaves(self, name: str) -> tuple[Leaf, ...]:
         """Return the weighted targets of a route, and then its fallbacks. Those that are gone are left out."""
@@ -85,20 +112,19 @@ class Resolver:
             )
         return self._leaves[name]
 
-    def _is_route(self, route: str, target: str) -> bool:
+    def is_route(self, route: str, target: str) -> bool:
         """Within a route, its own name means the model that it hides."""
         return target != route and target in self.routes
 
     def _resolve(self, route: str, target: str) -> tuple[Leaf, ...]:
-        if self._is_route(route, target):
+        if self.is_route(route, target):
             return self.leaves(target)
         if (service := self.service_of(route, target)) is None:
             return ()
-        return (
-            Leaf(
-                service.job, next((each for each in (target, route) if each in service.models), service.models[0]), 1.0
-            ),
-        )
+        binding = self.routes[route].binding_of(target)
+        name = target if binding is None else binding.name
+        model = next((each for each in (name, route) if each in service.models), service.models[0])
+        return (Leaf(service.job, model, 1.0),)
 
 
 def in_order(leaves: Sequence[Leaf], draw: float) -> list[Leaf]:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from gpulayer.cli.model_access import access_to
+from tests.accounts import UserOf
 from tests.gateway.engine import CHAT
 from tests.gateway.harness import request
 from tests.integration.daemon import wait_for
@@ -87,6 +88,22 @@ def test_a_route_changes_without_a_restart_and_bad_ones_are_refused(hosts, ports
         assert (refused.returncode != 0, cause in refused.stderr) == (True, True), refused.stderr
     node.client().remove_route("team"), node.client().remove_route("chat")
     assert node.cli_json("route", "list") == []
+
+
+def test_a_later_model_of_another_owner_captures_no_target(hosts, ports):  # noqa: F811
+    """Fault E3."""
+    node, key = hosts[2], new_key(hosts[1], ports)
+    node.client().set_route("chat", {"old": 90, "new": 10})
+    UserOf(node, "bob").submit(["true"], "service", name="his", model="new", labels={"nowhere": "1"})
+    try:
+        changed = node.cli_json("route", "set", "chat", "old=0", "new=100")
+        assert [each["job"] for each in changed["services"]] == ["new"]
+        wait_for(lambda: all(ask(ports[2], key, "chat").json.get("model") == "org/new" for _ in range(5)))
+        assert "new@bob" in node.cli("route", "set", "team", "new").stderr
+        assert "bob" in node.cli("route", "set", "chat", "new@bob").stdout
+    finally:
+        node.client().remove_route("chat")
+        node.cancel("his")
 
 
 def test_chat_follows_a_route(hosts, ports):  # noqa: F811

@@ -159,13 +159,16 @@ async def _record(node: NodeFacade, record: RecordSet) -> None:
 def _change_json(node: NodeFacade, change: Change, *, is_done: bool) -> ChangeJson:
     wanted, before, after = change.wanted, change.before, change.after
     warning = warning_of(node, after, after.name, wanted.owner) if isinstance(after, JobSpec) else None
+    text = None if warning is None else warning["text"]
+    if change.redirected:
+        text = f"the target {wanted.id} of {', '.join(change.redirected)} will mean this route"
     return {
         "path": wanted.path,
         "action": "create" if before is None else "remove" if after is None else "update",
         "job_id": wanted.id if wanted.kind == "services" and (is_done or before is not None) else None,
         "differences": [] if after is None else list(_differences(_flat(before), _flat(after))),
         "restarts": change.restarts,
-        "warning": None if warning is None else warning["text"],
+        "warning": text,
     }
 
 

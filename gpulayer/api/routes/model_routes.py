@@ -14,8 +14,10 @@ from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.core.activity.history import STEP_SECONDS
 from gpulayer.core.activity.merge import JOBS_MAX, RECENT_STEPS
 from gpulayer.core.activity.rows import Row, traffic_summary
+from gpulayer.core.cluster.applied import Rejected, error_of
 from gpulayer.core.cluster.commands import RemoveRoute, SetRoute
-from gpulayer.core.cluster.model_routes import names_in, resolver_of
+from gpulayer.core.cluster.model_routes import names_in, redirected_by, resolver_of
+from gpulayer.core.cluster.route_bindings import bound
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId
@@ -58,11 +60,15 @@ async def routes(request: Request, query: _ListQuery) -> RoutesJson:
 
 @operation("POST", "/v1/routes", role="admin", errors=(404, 409, 507))
 async def set_route(request: Request, body: RouteRequestBody) -> RouteJson:
-    """Create or replace a route. Requests follow it at once."""
-    cluster, route = node_of(request).cluster, body.route
+    """Create or replace a route. Requests follow it at once. A target that it already has keeps its owner."""
+    cluster = node_of(request).cluster
+    await cluster.read()  # a new leader may not have applied the route's last change yet
+    if isinstance(route := bound(cluster.state, body.route), Rejected):
+        raise error_of(route)
+    redirected = redirected_by(cluster.state, route.name)
     await cluster.propose(SetRoute(route=route))
     state = replace(cluster.state, routes={**cluster.state.routes, route.name: route})  # it may be gone already
-    return _document(state, resolver_of(state), route.name, {})
+    return {**_document(state, resolver_of(state), route.name, {}), "redirected": redirected}
 
 
 @operation("DELETE", "/v1/routes", role="admin", responses={204: Content()}, errors=(404, 409, 507))
@@ -82,6 +88,7 @@ def _document(state: ClusterState, resolver: Resolver, name: str, traffic: Mappi
             {
                 "job_id": leaf.job,
                 "job": state.jobs[leaf.job].name,
+                "owner": state.jobs[leaf.job].owner,
                 "model": leaf.model,
                 "share": round(leaf.share, 6),
                 "traffic": _traffic(traffic[leaf.job]) if leaf.job in traffic else None,

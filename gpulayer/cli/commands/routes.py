@@ -40,7 +40,8 @@ def route_set(
     name
         The model that clients ask for. It may be a name that is served already.
     target
-        A model, a service or another route. Give several with weights, as in llm=95 llm-new=5.
+        A model, a service or another route. Give several with weights, as in llm=95 llm-new=5. NAME@OWNER says whose
+        is meant. A target that the route already has keeps its owner.
     fallback
         Try this when the targets have no ready replica, or fail before their first byte. Repeat it for more.
     """
@@ -62,6 +63,8 @@ def route_set(
         weights[other] = int(weight.rstrip("%"))
     made = connection.client().set_route(name, weights, fallbacks=fallback)
     print_json(made) if json else print_routes([made])
+    if redirected := made.get("redirected"):
+        note(f"note: the target {name} of {', '.join(redirected)} now means this route")
 
 
 def route_remove(name: str, /, *, connection: Connection = LOCAL) -> None:
@@ -77,22 +80,24 @@ def route_remove(name: str, /, *, connection: Connection = LOCAL) -> None:
 
 
 def print_routes(routes: Sequence[RouteJson]) -> None:
-    headers = ("ROUTE", "SHARE", "JOB", "MODEL", "REQUESTS", "ERRORS", "MEDIAN", "95TH", "FIRST BYTE")
+    headers: tuple[str, ...] = ("ROUTE", "SHARE", "JOB", "MODEL", "OWNER")
     rows = [
         (
             route["name"],
             f"{100 * each['share']:.3g}%" if each["share"] else "fallback",
             each["job"],
             each["model"],
+            each.get("owner") or "-",
             *_cells(each["traffic"]),
         )
         for route in routes
         for each in route["services"]
     ]
-    rows += [(route["name"], "missing", "-", name, *_cells(None)) for route in routes for name in route["missing"]]
-    width = len(headers) if any(row[4] != "-" for row in rows) else 4
-    cells = [Row(row[:width]) for row in sorted(rows, key=lambda row: row[0])]
-    print_table(headers[:width], cells, names=("ROUTE", "JOB", "MODEL"), is_whole_elsewhere=True)
+    rows += [(route["name"], "missing", "-", name, "-", *_cells(None)) for route in routes for name in route["missing"]]
+    if any(each["traffic"] for route in routes for each in route["services"]):
+        headers += ("REQUESTS", "ERRORS", "MEDIAN", "95TH", "FIRST BYTE")
+    cells = [Row(row[: len(headers)]) for row in sorted(rows, key=lambda row: row[0])]
+    print_table(headers, cells, names=("ROUTE", "JOB", "MODEL", "OWNER"), is_whole_elsewhere=True)
 
 
 def _cells(traffic: RecentTraffic | None) -> tuple[str, ...]:

@@ -6,6 +6,8 @@ Nothing is validated twice: a description is valid if `apply` accepts each of it
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from graphlib import CycleError, TopologicalSorter
 from typing import Literal, NamedTuple, TypeAlias, assert_never, cast
 
 from msgspec.structs import replace
@@ -13,6 +15,8 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Rejected, error_of
 from gpulayer.core.cluster.apply import apply
+from gpulayer.core.cluster.model_routes import names_in, redirected_by
+from gpulayer.core.cluster.route_bindings import bound
 from gpulayer.model.applied_set import SetMember
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId
@@ -54,6 +58,8 @@ class Change(NamedTuple):
     commands: Sequence[cmd.Command]
     restarts: int
     """How many of a service's replicas it stops or replaces."""
+    redirected: Sequence[str] = ()
+    """For a new route: the routes that have a target of its name."""
 
 
 def value_of(state: ClusterState, kind: Kind, id: str) -> Value | None:
@@ -81,7 +87,7 @@ def value_of(state: ClusterState, kind: Kind, id: str) -> Value | None:
             return found and replace(found, next_utc=0.0, is_paused=False, served=(), last_job=None, problem="")
         case "routes":
             route = state.routes.get(id)
-            return route and replace(route, owners=None)
+            return route and replace(route, owners=None, bindings=())
         case _:
             assert_never(kind)
 
@@ -120,24 +126,62 @@ def changes(state: ClusterState, wanted: Sequence[Wanted]) -> Iterator[Change | 
     An object that is refused is tried again after the others: a route may need a later one, and a model's name may be
     free only after a removal. Raises the refusal, with the object's path as its `field`, if that does not help.
     """
+    wanted = _with_inner_routes_first(wanted)
     while wanted:
         refused: list[tuple[Wanted, Rejected]] = []
+        delayed: dict[str, Rejected] = {}  # by the names that the refused objects will have
         for each in wanted:
             before = value_of(state, each.kind, each.id)
-            commands = [] if before == each.value else _commands(state, each)
-            if isinstance(tried := tried_on(state, commands), Rejected):
+            commands, tried = ([], state) if before == each.value else _attempt(state, each, delayed)
+            if isinstance(tried, Rejected):
                 refused.append((each, tried))
+                delayed |= dict.fromkeys(_names_of(each.value), tried)
                 yield None
             elif (after := value_of(tried, each.kind, each.id) if commands else before) == before:
                 yield None
             else:
-                yield Change(each, before, after, commands, _restarts(state, tried, each))
+                redirected = redirected_by(state, each.id) if each.kind == "routes" else ()
+                yield Change(each, before, after, commands, _restarts(state, tried, each), redirected)
                 state = tried
         if len(refused) == len(wanted):
             error = error_of(refused[0][1])
             error.field = refused[0][0].path
             raise error
         wanted = [each for each, _ in refused]
+
+
+def _with_inner_routes_first(wanted: Sequence[Wanted]) -> Sequence[Wanted]:
+    """Order the routes so that a target is not bound to a stranger's namesake of a route that comes later."""
+    routes = {each.id: each for each in wanted if isinstance(each.value, ModelRoute)}
+    needs = {
+        name: [target for target in names_in(cast(ModelRoute, each.value)) if target in routes and target != name]
+        for name, each in routes.items()
+    }
+    with suppress(CycleError):  # SetRoute refuses the cycle
+        ordered = iter(list(TopologicalSorter(needs).static_order()))
+        return [routes[next(ordered)] if isinstance(each.value, ModelRoute) else each for each in wanted]
+    return wanted
+
+
+def _names_of(value: Value | None) -> tuple[str, ...]:
+    """Return the names by which a route can lead to an object."""
+    if isinstance(value, JobSpec):
+        return value.name, *value.models
+    return (value.name,) if isinstance(value, ModelRoute) else ()
+
+
+def _attempt(
+    state: ClusterState, wanted: Wanted, delayed: Mapping[str, Rejected]
+) -> tuple[list[cmd.Command], ClusterState | Rejected]:
+    """Return the commands for one object, and their result. A route waits for the objects that it names."""
+    if isinstance(wanted.value, ModelRoute):
+        awaited = [delayed[target] for target in names_in(wanted.value) if target in delayed]
+        route = awaited[0] if awaited else bound(state, wanted.value)
+        if isinstance(route, Rejected):
+            return [], route
+        wanted = wanted._replace(value=route)
+    commands = _commands(state, wanted)
+    return commands, tried_on(state, commands)
 
 
 def tried_on(state: ClusterState, commands: Sequence[cmd.Command]) -> ClusterState | Rejected:

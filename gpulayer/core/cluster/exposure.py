@@ -18,6 +18,7 @@ DEFAULT_SERVICE_PORTS = range(20000, 30000)
 OLD_MODELS_MAX = 8
 # The most that each takes in the catalog, without the names of models.
 _SERVICE_BYTES, _KEY_BYTES, _RULES_BYTES, _ROUTE_BYTES = 1300, 180, 330, 110
+_BINDING_BYTES = 60
 
 
 def check_relayed_port(port: int | None, service_ports: range, feature_level: int) -> None:
@@ -80,6 +81,7 @@ def catalog_overflow(state: ClusterState, job: JobId | None = None, spec: JobSpe
         size += _ROUTE_BYTES + _bytes_of(
             (route.name, *route.fallbacks, *(route.owners or ()), *(name for name, _ in route.targets))
         )
+        size += sum(_BINDING_BYTES + _bytes_of((each.target, each.name, each.owner)) for each in route.bindings)
     if size <= CATALOG_BYTES_MAX:
         return None
     message = f"the gateways' list of models, keys and routes would exceed {CATALOG_BYTES_MAX} bytes"

@@ -24,6 +24,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import RaiseFeatureLevel
+from gpulayer.core.cluster.model_routes import BINDINGS_LEVEL
+from gpulayer.core.cluster.route_bindings import with_bound_routes
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.features import SUPPORTED_LEVEL, features_needed
 from gpulayer.model.ids import NodeId
@@ -44,6 +46,8 @@ def raise_level(state: ClusterState, command: RaiseFeatureLevel) -> Applied:
     if unpinned:
         return rejected(state, "refused", f"node {min(unpinned)} has not pinned feature level {command.level}")
     raised = replace(state, feature_level=command.level)
+    if state.feature_level < BINDINGS_LEVEL <= command.level:
+        raised = with_bound_routes(raised)
     text = f"feature level raised from {state.feature_level} to {command.level}; older versions can no longer join"
     return Applied(state=raised, result=Accepted(), events=(event_of(raised, "cluster.feature_level_raised", text),))
 

@@ -10,6 +10,9 @@ from gpulayer.core.cluster.exposure import catalog_overflow
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.model_route import ROUTES_MAX, ModelRoute, Resolver, Served
 
+# The feature level of `ModelRoute.bindings`.
+BINDINGS_LEVEL = 3
+
 
 def resolver_of(state: ClusterState) -> Resolver:
     jobs = (job for job in state.job_table.active.values() if job.stopping is None)
@@ -41,7 +44,16 @@ def set_route(state: ClusterState, command: SetRoute) -> Applied:
         return Applied(state=state, result=full)
     text = f"route {route.name} set to " + ", ".join(f"{name} (weight {weight})" for name, weight in route.targets)
     text += f", then {', '.join(route.fallbacks)}" if route.fallbacks else ""
+    if state.feature_level >= BINDINGS_LEVEL and (others := redirected_by(state, route.name)):
+        text += f"; it also takes the place of the target {route.name} in {', '.join(others)}"
     return Applied(state=changed, result=Accepted(), events=(event_of(state, "route.set", text),))
+
+
+def redirected_by(state: ClusterState, name: str) -> list[str]:
+    """Return the routes that have a model or a service of this name as a target, and would follow a new route."""
+    if name in state.routes:
+        return []
+    return sorted(other for other, route in state.routes.items() if name in names_in(route))
 
 
 def remove_route(state: ClusterState, command: RemoveRoute) -> Applied:

@@ -9,6 +9,7 @@ const COLUMNS = [
   ["Share", (row) => (!row.job ? badge("missing", "bad") : row.share ? `${number(100 * row.share)}%` : "fallback")],
   ["Job", (row) => (row.job ? jobLink(row.job_id, row.job) : NONE)],
   ["Model", (row) => row.model],
+  ["Owner", (row) => row.owner || NONE],
   ["Requests", (row) => number(row.traffic?.requests), "number"],
   [
     "Errors",

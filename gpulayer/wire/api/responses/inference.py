@@ -1,6 +1,6 @@
 """The responses about token counts, routes and the playground."""
 
-from typing import Annotated, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 from gpulayer.wire.api.schema import Count, Utc, doc
 
@@ -48,6 +48,7 @@ class RecentTraffic(TypedDict):
 class RouteService(TypedDict):
     job_id: str
     job: str
+    owner: NotRequired[str]
     model: str
     share: Annotated[float, doc("Of the route's requests. 0 for a fallback.")]
     traffic: Annotated[RecentTraffic | None, doc("All recent requests of the service, also those not for this route.")]
@@ -59,6 +60,9 @@ class RouteJson(TypedDict):
     fallbacks: list[str]
     services: Annotated[list[RouteService], doc("Where it leads now.")]
     missing: Annotated[list[str], doc("The targets and fallbacks that no longer exist, and are skipped.")]
+    redirected: NotRequired[
+        Annotated[list[str], doc("When it is created: the routes with a target of its name, which now follow it.")]
+    ]
 
 
 class RoutesJson(TypedDict):
