@@ -57,6 +57,7 @@ GROUPS = {
             "stop": ("job_control:job_stop", "Stop one replica of a service, or one task of an array."),
             "cancel": ("job_control:job_cancel", "Stop one or more jobs permanently."),
             "rerun": ("ended_jobs:job_rerun", "Run an ended job, or its failed tasks, again."),
+            "keep": ("job_keep:job_keep", "Keep a job's results until you release them."),
             "prune": ("ended_jobs:job_prune", "Remove ended jobs."),
         },
     ),

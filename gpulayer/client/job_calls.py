@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.job_actions import (
         CancelledJson,
         HeldJson,
+        KeptJson,
         ListedRevision,
         RerunJobJson,
         RestartedJson,
@@ -217,6 +218,11 @@ def hold(self: Handle, replica: int | None = None) -> Call[HeldJson]:
 def release(self: Handle, replica: int | None = None) -> Call[HeldJson]:
     """Start the command of a held replica (default: of every held one) again."""
     return post(f"{job_path(self.id)}/release", {} if replica is None else {"replica": replica})
+
+
+def keep(self: Handle, kept: bool = True) -> Call[KeptJson]:
+    """Keep the job and its results until `keep(False)` releases them. Raises Refused above the owner's limit."""
+    return post(f"{job_path(self.id)}/keep", {"kept": kept})
 
 
 def scale(self: Handle, replicas: int) -> Call[ScaledJson]:

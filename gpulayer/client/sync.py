@@ -308,6 +308,7 @@ class Job:
     restart = _method(job_calls.restart)
     hold = _method(job_calls.hold)
     release = _method(job_calls.release)
+    keep = _method(job_calls.keep)
     scale = _method(job_calls.scale)
     stop = _method(job_calls.stop)
     update = _method(job_calls.update)

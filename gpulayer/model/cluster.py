@@ -27,6 +27,7 @@ from gpulayer.model.notification import Destination, Outbox
 from gpulayer.model.owners import token_owner
 from gpulayer.model.policy import ClusterPolicy, PastUse
 from gpulayer.model.replica import Assignment, DeviceShare, Outcome, Reason, Saved
+from gpulayer.model.retention import RETENTION_SECONDS, Retention
 from gpulayer.model.schedule import Schedule
 from gpulayer.model.secret import Secret
 from gpulayer.model.token_counts import TokenLedger
@@ -265,6 +266,19 @@ class Job(Struct, frozen=True, kw_only=True):
     """When one of its replicas last began to move for another job."""
     begin_utc: float = 0.0
     """If set, it stays out of the queue until the leader has seen this time."""
+    retention: Retention = Retention()
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether its owner keeps its results. The cluster then keeps the job too."""
+        return self.retention.kept_at_utc is not None
+
+    @property
+    def expires_at_utc(self) -> float | None:
+        """When the cluster forgets the job, and the nodes remove its results. None while it is live or kept."""
+        if self.ended_at_utc is None or self.is_kept:
+            return None
+        return max(self.ended_at_utc, self.retention.released_at_utc) + RETENTION_SECONDS
 
     def position(self, index: int) -> int:
         """Return where the replica with this index is, or belongs, in `replicas`."""

@@ -235,6 +235,13 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=2, name="skipping a jump of the clock", formats=("SkipTime",)),
     Feature(level=3, name="required software", formats=("Requirements.software", "Capabilities.software")),
     Feature(level=3, name="management keys", formats=("KeyRules.manages",)),
+    Feature(
+        level=3,
+        name="keeping results",
+        formats=("KeepResults", "RemoveResults", "Job.retention", "SetOwnerLimits.changes=max_kept_mib"),
+    ),
+    # Not gated: `apply` ignores the field below level 3, as older nodes do.
+    Feature(level=0, name="moving replicas off a full disk", formats=("ReplicaEnded.filled_disk",)),
     # Add new features above this line.
 )
 

@@ -17,7 +17,9 @@ TROUBLE = (
     *("job.failed", "job.crash_looping", "job.rolled_back", "schedule.skipped"),
     *("node.lost", "gpu.failed", "key.budget_spent", "backup.failed"),
 )
-KINDS = (*TROUBLE, "job.succeeded", "job.cancelled")
+# A stored destination has TROUBLE as its default, which a release cannot change. The default also includes these.
+LATER_TROUBLE = ("results.removed", "results.over_limit")
+KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired")
 TEST = "notification.test"
 
 
@@ -32,6 +34,9 @@ class Destination(Struct, frozen=True, kw_only=True):
     """Whose secrets these are."""
     events: tuple[str, ...] = TROUBLE
     """The kinds that it gets from the whole cluster. It also gets all events of the jobs that name it."""
+
+    def wants(self, kind: str) -> bool:
+        return kind in self.events or (self.events == TROUBLE and kind in LATER_TROUBLE)
 
     @property
     def secrets(self) -> list[str]:

@@ -19,6 +19,8 @@ class Limit(NamedTuple):
     kind: Literal["count", "seconds", "size", "cpus"]
     least: float
     most: float
+    has_default: bool = False
+    """It applies even if nobody has set it."""
 
     def shown(self, value: float) -> str:
         if value == LIFTED:
@@ -36,4 +38,5 @@ LIMITS: Mapping[str, Limit] = {
     "max_memory_mib": Limit("max-memory", "size", 0, MIB_MAX),
     "max_queued_jobs": Limit("max-queued-jobs", "count", 0, 10**6),
     "max_sandbox_mib": Limit("max-sandbox", "size", 1, MIB_MAX),
+    "max_kept_mib": Limit("max-kept", "size", 0, MIB_MAX, has_default=True),
 }

@@ -34,6 +34,10 @@ class ClusterPolicy(Struct, frozen=True, kw_only=True):
         value = self.limits.get(owner, {}).get(key, self.limits.get(EVERYONE, {}).get(key, LIFTED))
         return None if value == LIFTED else value
 
+    def kept_mib(self, owner: str) -> float | None:
+        """Return an owner's --max-kept, which may be LIFTED. None means the default share of each disk."""
+        return self.limits.get(owner, {}).get("max_kept_mib", self.limits.get(EVERYONE, {}).get("max_kept_mib"))
+
     def quota(self, owner: str, resource: Resource) -> int | None:
         """Return how much an owner's instances may reserve together, in the unit of `Requirements`."""
         key, scale = ("max_cpus", MILLI) if resource == "cpus_milli" else ("max_memory_mib", 1)

@@ -38,6 +38,7 @@ REASON_CODES: tuple[str, ...] = (
     "signal",
     "out_of_memory",
     "sandbox_full",
+    "filling_disk",
     "never_ready",
     "check_pending",
     "check_failed",

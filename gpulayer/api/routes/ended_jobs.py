@@ -88,7 +88,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
 async def prune(request: Request, body: PruneBody) -> PrunedJson:
     """Remove ended jobs from the cluster's state. Their logs and files can no longer be requested.
 
-    A user removes only their own.
+    A user removes only their own. Kept jobs stay.
     """
     node, caller = node_of(request), caller_of_request(request)
     state, until_utc = node.cluster.state, node.cluster.time_utc() - body.older_than_seconds
@@ -111,6 +111,11 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
         if job.outcome is not None and body.state in (None, job.outcome.result) and body.owner in (None, job.owner)
         if not body.older_than_seconds or (job.ended_at_utc or 0.0) <= until_utc
     ]
+    kept = [job for job in chosen if job.is_kept]
+    if kept and body.jobs is not None:
+        hint = f"release it first: gpulayer job keep {kept[0].id} --release"
+        raise Refused(f"the results of {kept[0].name} are kept", hint=hint)
+    chosen = [job for job in chosen if not job.is_kept]
     for start in range(0, 0 if body.dry_run else len(chosen), FORGET_BATCH):
         ids = tuple(job.id for job in chosen[start : start + FORGET_BATCH])
         try:

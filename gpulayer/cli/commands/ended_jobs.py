@@ -82,7 +82,7 @@ def job_prune(
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Remove ended jobs from the cluster, and print their ids and names. Live jobs are never removed.
+    """Remove ended jobs from the cluster, and print their ids and names. Live and kept jobs are never removed.
 
     The logs and files of a removed job can no longer be requested, so copy its results first.
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
 from gpulayer.cli.arrays import progress_text
+from gpulayer.cli.commands.job_keep import results_lines
 from gpulayer.cli.commands.routes import print_routes
 from gpulayer.cli.commands.status import print_events
 from gpulayer.cli.connection import LOCAL, Connection
@@ -187,6 +188,9 @@ def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()
     ended_text = f", ended {ago(found['ended_at_utc'])} ago" if found["ended_at_utc"] else ""
     by = f" by {found['owner']}" if found.get("owner") else ""
     print_line(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text}){by}")
+    if results := found.get("results"):  # absent from the responses of earlier releases
+        for line in results_lines(results, found["name"]):
+            print_line(line)
     if gateway := found.get("gateway"):
         print_line(f"gateway: {_gateway_text(gateway)}")
     for line in addresses:

@@ -32,6 +32,7 @@ def policy_set(
     max_memory: str | None = None,
     max_queued_jobs: str | None = None,
     max_sandbox: str | None = None,
+    max_kept: str | None = None,
     owner: str | None = None,
     json: Json = False,
     connection: Connection = LOCAL,
@@ -61,10 +62,12 @@ def policy_set(
         How many jobs of an owner may wait. A further submit is refused.
     max_sandbox
         The disk space of one sandbox, such as 200GiB. A job that uses more is stopped.
+    max_kept
+        The results that an owner may keep on one node with job keep, such as 500GiB. Default: a quarter of its disk.
     owner
         Set the limits of this user only.
     """
-    values = (max_priority, max_timeout, max_stop_grace, max_cpus, max_memory, max_queued_jobs, max_sandbox)
+    values = (max_priority, max_timeout, max_stop_grace, max_cpus, max_memory, max_queued_jobs, max_sandbox, max_kept)
     given = zip(KEY_OF_OPTION.items(), values, strict=True)
     limits = {key: limit_of(option, value) for (option, key), value in given if value is not None}
     if half_life is None and idle_timeout is None and not limits:

@@ -26,6 +26,7 @@ from gpulayer.core.cluster import (
     credentials,
     eviction,
     feature_levels,
+    full_disks,
     gates,
     groups,
     holds,
@@ -45,6 +46,7 @@ from gpulayer.core.cluster import (
     quota_changes,
     registry,
     relocation,
+    retention,
     retries,
     scaling,
     schedules,
@@ -159,7 +161,7 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
         case cmd.CommitPlan():
             return plans.commit_plan(state, command)
         case cmd.ReplicaEnded():
-            return _replica_ended(state, command)
+            return full_disks.moved_off(state, command) or _replica_ended(state, command)
         case cmd.ReplicaReleased():
             return _replica_released(state, command)
         case cmd.ReplicaRefused():
@@ -172,6 +174,10 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return images.image_pulled(state, command)
         case cmd.ReplicaPrepared():
             return gates.replica_prepared(state, command)
+        case cmd.KeepResults():
+            return retention.keep_results(state, command)
+        case cmd.RemoveResults():
+            return retention.remove_results(state, command)
         case cmd.CheckpointCopied():
             return checkpoints.copied(state, command)
         case cmd.MarkLost():
@@ -609,8 +615,9 @@ def _release(state: ClusterState, job: Job, replica: Replica, assignment: Assign
 
 
 def _forget_jobs(state: ClusterState, command: cmd.ForgetJobs) -> Applied:
-    """Garbage-collect the named items that have ended or expired. A live job is never removed (P1)."""
-    gone = {id for id in command.jobs if id in state.jobs and not state.jobs[id].is_live}
+    """Garbage-collect the named items that have ended or expired. A live job (P1) or a kept one stays."""
+    named = (state.jobs[id] for id in command.jobs if id in state.jobs)
+    gone = {job.id for job in named if not (job.is_live or job.is_kept)}
     answers = {key for key in command.answers if key in state.answers}
     tokens = {
         id

@@ -23,6 +23,7 @@ from gpulayer.model.node import Accelerator, Capabilities
 from gpulayer.model.notification import Destination
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.replica import DeviceShare, Outcome, Reason, Saved
+from gpulayer.model.retention import Removal
 from gpulayer.model.schedule import Schedule, Span
 from gpulayer.model.secret import Sealed
 from gpulayer.model.trust import Authority, CaStep, GossipKey
@@ -363,6 +364,8 @@ class ReplicaEnded(Struct, frozen=True, kw_only=True):
     released: bool
     start_failed: bool = False
     """A host fault prevented the start, which counts against the node."""
+    filled_disk: bool = False
+    """The node killed it because the host's disk was about to run full, and not for its owner's limit."""
 
 
 class ReplicaReleased(Struct, frozen=True, kw_only=True):
@@ -569,6 +572,22 @@ class ForgetJobs(Struct, frozen=True, kw_only=True):
     answers: tuple[str, ...] = ()
     join_tokens: tuple[TokenId, ...] = ()
     nodes: tuple[NodeId, ...] = ()
+
+
+class KeepResults(Struct, frozen=True, kw_only=True):
+    """Keep a job and its results until they are released, or release them if `kept` is false."""
+
+    job: JobId
+    kept: bool
+    over_limit: str = ""
+    """For a release that a node asks for: by how much the results exceed their owner's limit there."""
+
+
+class RemoveResults(Struct, frozen=True, kw_only=True):
+    """Allow a node to remove results, and record that. Rejected as a whole if any of them is kept."""
+
+    node: NodeId
+    removals: tuple[Removal, ...]
 
 
 class CreateToken(Struct, frozen=True, kw_only=True):
@@ -789,6 +808,8 @@ Command: TypeAlias = (
     | MoveReplica
     | StopGroup
     | ForgetJobs
+    | KeepResults
+    | RemoveResults
     | CreateToken
     | RevokeToken
     | SetQuota

@@ -72,7 +72,7 @@ def with_notices(before: ClusterState, after: ClusterState, events: Sequence[Eve
     for event in events if after.destinations else ():
         for notice, named in _notices(before, after, event):
             for name, destination in after.destinations.items():
-                if name == named or notice.kind in destination.events:
+                if name == named or destination.wants(notice.kind):
                     outboxes = {**outboxes, name: _with_notice(outboxes.get(name, Outbox()), notice)}
     return after if outboxes is after.outboxes else replace(after, outboxes=outboxes)
 
@@ -102,6 +102,8 @@ def _notices(before: ClusterState, after: ClusterState, event: Event) -> Iterato
         yield replace(notice, job_id=job.id, job=job.name, owner=job.owner), job.spec.notify
     elif (schedule := after.schedules.get(data.get("schedule", ""))) is not None:
         yield replace(notice, job=schedule.name, owner=schedule.owner), schedule.spec.notify
+    elif kind.startswith("results."):  # of uploaded weights, or of a job that the cluster has forgotten
+        yield replace(notice, job_id=event.job, owner=data["owner"]), None
     else:
         yield notice, data.get("destination")
 

@@ -34,7 +34,7 @@ def set_limits(state: ClusterState, command: SetOwnerLimits) -> Applied:
         ):
             return rejected(state, "invalid_request", f"the limit {key:.40} is unknown or out of range")
     merged = sorted({**old.get(owner, {}), **command.changes}.items())
-    own = {key: value for key, value in merged if value is not None and (owner, value) != (EVERYONE, LIFTED)}
+    own = {key: value for key, value in merged if value is not None and not _is_implied(owner, key, value)}
     limits = {name: each for name, each in {**old, owner: own}.items() if each}
     if len(limits) > QUOTAS_MAX:
         return rejected(state, "refused", f"{QUOTAS_MAX} owners have limits, which is the most")
@@ -42,6 +42,10 @@ def set_limits(state: ClusterState, command: SetOwnerLimits) -> Applied:
     text = f"limits of {owner or 'everyone'} " + (f"set: {shown}" if own else "removed")
     after = replace(state, policy=replace(state.policy, limits=limits))
     return Applied(state=after, result=Accepted(), events=(event_of(state, "policy.set", text),))
+
+
+def _is_implied(owner: str, key: str, value: float) -> bool:
+    return owner == EVERYONE and value == LIFTED and not LIMITS[key].has_default
 
 
 def within_limits(state: ClusterState, owner: str, spec: JobSpec, before: JobSpec | None = None) -> JobSpec | Rejected:

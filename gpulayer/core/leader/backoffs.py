@@ -29,11 +29,7 @@ class Backoffs:
         self._state = after
         for old, job in differences(before.jobs, after.jobs):
             known = self._due.pop(old.id, {}) if old is not None else {}
-            if (
-                job is None
-                or not (job.spec.retries or job.spec.image or job.spec.checkpoint or job.spec.nodes)
-                or job.stopping is not None
-            ):
+            if job is None or job.stopping is not None:
                 continue
             ends = {each.retry_at_utc for each in job.replicas} - {0.0}
             if due := {end: known.get(end, Instant(now + end - after.time_utc)) for end in ends}:

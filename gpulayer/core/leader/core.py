@@ -42,7 +42,6 @@ from gpulayer.model.shared_map import differences
 from gpulayer.model.units import NEVER, Duration, Instant
 
 # Retention periods, in seconds of cluster time.
-ENDED_JOBS_KEPT_SECONDS = 7 * 86400.0
 ENDED_JOBS_MAX = 10_000
 ANSWERS_KEPT_SECONDS = 24 * 3600.0
 # Longer than all of a client's tries together.
@@ -406,7 +405,7 @@ class Leader:
 
     def _still_has(self, command: ForgetJobs) -> bool:
         return (
-            any(job in self._state.jobs for job in command.jobs)
+            any(id in self._state.jobs and not self._state.jobs[id].is_kept for id in command.jobs)
             or any(key in self._state.answers for key in command.answers)
             or any(token in self._state.join_tokens for token in command.join_tokens)
             or not set(command.nodes).isdisjoint(_long_lost(self._state))
@@ -457,8 +456,8 @@ def overdue(state: ClusterState) -> ForgetJobs:
 
     Ended jobs beyond ENDED_JOBS_MAX are taken from the owner who has the most, so that nobody can evict the others'.
     """
-    ended = sorted((job.ended_at_utc, job.id, job.owner) for job in state.jobs.values() if job.ended_at_utc is not None)
-    jobs = [job for at_utc, job, _ in ended if at_utc + ENDED_JOBS_KEPT_SECONDS <= state.time_utc]
+    ended = sorted((at_utc, job.id, job.owner) for job in state.jobs.values() if (at_utc := job.expires_at_utc))
+    jobs = [job for at_utc, job, _ in ended if at_utc <= state.time_utc]
     if (surplus := len(ended) - len(jobs) - ENDED_JOBS_MAX) > 0:
         jobs += islice(eviction_order([(job, owner, 1) for _, job, owner in ended[len(jobs) :]]), surplus)
     del jobs[FORGET_BATCH:]

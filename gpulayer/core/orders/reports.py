@@ -26,6 +26,9 @@ def report_of(effect: AttemptEffect) -> LogReport | None:
     job, replica, attempt = effect.attempt.replica.job, effect.attempt.replica.index, effect.attempt.attempt
     match effect.effect:
         case Report(outcome=outcome, released=released):
+            filled_disk = outcome.reason.code == "filling_disk"
+            if filled_disk:  # if the replica ends for it, programs expect the released code
+                outcome = replace(outcome, reason=replace(outcome.reason, code="sandbox_full"))
             return ReplicaEnded(
                 job=job,
                 replica=replica,
@@ -33,6 +36,7 @@ def report_of(effect: AttemptEffect) -> LogReport | None:
                 outcome=outcome,
                 released=released,
                 start_failed=outcome.result == "failed" and outcome.reason.code in HOST_FAULT_REASONS,
+                filled_disk=filled_disk,
             )
         case ReportReleased():
             return ReplicaReleased(job=job, replica=replica, attempt=attempt)

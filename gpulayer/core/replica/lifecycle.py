@@ -1095,7 +1095,7 @@ def _tree_gone(life: Lifecycle, now: Instant) -> Step:
 
 
 def _cancelled(life: Lifecycle, reason: Reason, exit: Exit | None, *, gone: bool) -> Step:
-    if reason.code == "sandbox_full":  # another run would find the same sandbox
+    if reason.code in ("sandbox_full", "filling_disk"):  # another run would find the same sandbox
         return _end(life, "failed", reason, exit, gone=gone)
     return _end(life, "lost" if reason.code == "node_lost" else "cancelled", reason, exit, gone=gone)
 

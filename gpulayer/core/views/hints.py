@@ -40,6 +40,7 @@ HINTS: dict[str, str] = {
     "engine_failed": "check the container engine on the node, for example with `podman info` or `docker info`",
     "spawn_failed": "check the node's log for an exhausted limit (processes, open files, memory)",
     "sandbox_full": "write large files to a volume, or reserve the space with --disk; see `gpulayer policy show`",
+    "filling_disk": "see what uses the disk with `gpulayer node status`, or reserve the space with --disk",
     "disk_full": "free space in the node's data directory; the start is retried automatically",
     "exit_nonzero": "see `gpulayer job logs TASK`",
     "exit_zero": "a service must keep running: start it in the foreground, or submit it as a batch",

@@ -47,6 +47,7 @@ from gpulayer.model.replica import (
     ReplicaState,
     ReplicaStatus,
 )
+from gpulayer.model.retention import Retention
 from gpulayer.model.units import format_duration, format_size, format_time
 
 JobState: TypeAlias = Literal[
@@ -176,6 +177,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     owner: str = ""
     failed_start: Reason | None = None
     """Set for an autoscaled service that has no instance left to show its failure."""
+    retention: Retention = Retention()
+    expires_at_utc: float | None = None
 
     @property
     def ready(self) -> int:
@@ -249,6 +252,8 @@ def job_view(
         rolled_back=_rolled_back(job),
         tasks=tasks_view(job),
         failed_start=_failed_start(job) if state in ("idle", "waiting") else None,
+        retention=job.retention,
+        expires_at_utc=job.expires_at_utc,
     )
 
 

@@ -29,6 +29,8 @@ ENDING = (
     cmd.StopDrained,
     cmd.RemoveNode,
     cmd.ForgetJobs,
+    cmd.KeepResults,
+    cmd.RemoveResults,
     cmd.RevokeToken,
     cmd.NoticesDelivered,
 )

@@ -23,6 +23,7 @@ from gpulayer.model.git import DIRTY
 from gpulayer.model.job import JobSpec
 from gpulayer.model.pool import expected_wait_seconds, max_wait_seconds
 from gpulayer.model.replica import DeviceShare, Exit, Reason, ReplicaState, SandboxState
+from gpulayer.model.retention import Retention
 from gpulayer.wire.api.job_spec import share
 from gpulayer.wire.api.schema import Count, Kind, Positive, Share, Utc, doc, one_of
 
@@ -148,6 +149,14 @@ class TaskIndicesJson(TypedDict):
     waiting: str
 
 
+class ResultsJson(TypedDict):
+    kept: Annotated[bool, doc("Its owner keeps the job and its results until they are released.")]
+    until_utc: Annotated[Utc | None, doc("The end of the retention; null while the job is live or kept.")]
+    removed_sandboxes: Annotated[Count, doc("How many sandboxes have lost their files early, for lack of room.")]
+    removed_at_utc: Utc | None
+    removed_from: Annotated[str | None, doc("The node that removed any last.")]
+
+
 class JobFields(Named):
     owner: Annotated[str | None, doc("Who submitted it; null if that was not recorded.")]
     user_job: Annotated[bool, doc("It was submitted with the role user, and runs under an unprivileged account.")]
@@ -163,6 +172,7 @@ class JobFields(Named):
     priority: Annotated[int, Meta(ge=0, le=100)]
     submitted_at_utc: Utc
     ended_at_utc: Utc | None
+    results: ResultsJson
     preemptible: bool
     tasks: Annotated[TasksJson | None, doc("The number of tasks in each state; null unless the job is an array.")]
 
@@ -327,8 +337,19 @@ def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
         "priority": spec.priority,
         "submitted_at_utc": view.submitted_at_utc,
         "ended_at_utc": view.ended_at_utc,
+        "results": results_to_json(view.retention, view.expires_at_utc),
         "preemptible": spec.preemptible,
         "tasks": None if view.tasks is None else _tasks_to_json(view.tasks),
+    }
+
+
+def results_to_json(retention: Retention, expires_at_utc: float | None) -> ResultsJson:
+    return {
+        "kept": retention.kept_at_utc is not None,
+        "until_utc": expires_at_utc,
+        "removed_sandboxes": retention.removed_sandboxes,
+        "removed_at_utc": retention.removed_at_utc or None,
+        "removed_from": retention.removed_from or None,
     }
 
 

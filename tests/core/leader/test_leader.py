@@ -23,7 +23,6 @@ from gpulayer.core.cluster.commands import (
 from gpulayer.core.leader import core as leader_module
 from gpulayer.core.leader.core import (
     ANSWERS_KEPT_SECONDS,
-    ENDED_JOBS_KEPT_SECONDS,
     ENDED_JOBS_MAX,
     FORGET_BATCH,
     FORGET_INTERVAL,
@@ -45,6 +44,7 @@ from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Accelerator
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import Reason
+from gpulayer.model.retention import RETENTION_SECONDS
 from gpulayer.model.units import NEVER, Instant
 from tests.core.cluster.states import (
     CANCELLED,
@@ -325,7 +325,7 @@ def test_ended_jobs_and_old_answers_are_forgotten_after_their_keeping_time() -> 
     led.step(StateAdvanced(state=led.cluster.state))
     assert led.proposed == [ForgetJobs(answers=("k",))]
     led.commit()
-    led.cluster.do(submit(service("c")), seconds_later=ENDED_JOBS_KEPT_SECONDS)
+    led.cluster.do(submit(service("c")), seconds_later=RETENTION_SECONDS)
     led.step(StateAdvanced(state=led.cluster.state))
     assert not led.proposed, "looked a moment ago"
     led.now = led.leader.deadline

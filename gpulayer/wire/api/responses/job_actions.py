@@ -5,7 +5,7 @@ from typing import Annotated, NotRequired, TypeAlias, TypedDict
 from msgspec import Meta
 
 from gpulayer.wire.api.fields import Json
-from gpulayer.wire.api.jobs import JobJson, JobState, Named, ReasonJson
+from gpulayer.wire.api.jobs import JobJson, JobState, Named, ReasonJson, ResultsJson
 from gpulayer.wire.api.schema import Count, Positive, Utc, doc, one_of, ref
 
 SpecificationInForce: TypeAlias = Annotated[Json, Meta(extra_json_schema=ref("SpecificationInForce"))]
@@ -54,6 +54,10 @@ class PrunedJson(TypedDict):
 
 class HeldJson(Named):
     replicas: list[Count]
+
+
+class KeptJson(Named):
+    results: ResultsJson
 
 
 class UpdatedJson(Named):

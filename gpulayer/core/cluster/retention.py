@@ -1,0 +1,88 @@
+"""Keep a job's results, release them, and record their removal.
+
+A node removes a result only after RemoveResults has committed. A removal is therefore never silent, and never overtakes
+a KeepResults that was acknowledged. core/disk decides what to remove.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.commands import KeepResults, RemoveResults
+from gpulayer.core.cluster.instances import node_name, with_job
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.retention import KEPT_JOBS_MAX, REMOVALS_MAX, RETENTION_SECONDS, Removal, RemovalCause
+from gpulayer.model.units import counted, format_bytes, format_duration
+
+_CAUSES: dict[RemovalCause, str] = {
+    "expired": "the retention has ended",
+    "space": "the disk was nearly full",
+    "inodes": "the disk had nearly no inodes left",
+    "count": "the node had reached the most that it can track",
+    "weights_max": "the weights had reached storage.weights_max",
+}
+
+
+def kept_jobs(state: ClusterState, owner: str) -> list[Job]:
+    return [job for job in state.jobs.values() if job.is_kept and job.owner == owner]
+
+
+def keep_results(state: ClusterState, command: KeepResults) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None:
+        return rejected(state, "not_found", f"there is no job {command.job}")
+    accepted = Accepted(job=job.id, name=job.name)
+    if job.is_kept == command.kept:
+        return Applied(state=state, result=accepted)
+    if command.kept and len(kept_jobs(state, job.owner)) >= KEPT_JOBS_MAX:
+        message = f"{job.owner or 'its owner'} already keeps {KEPT_JOBS_MAX} jobs, which is the limit"
+        return rejected(state, "refused", message, "release one with gpulayer job keep JOB --release")
+
+    if command.kept:
+        retention = replace(job.retention, kept_at_utc=state.time_utc)
+        kind, text = "results.kept", f"the results of {job.name} are kept until they are released"
+    else:
+        retention = replace(job.retention, kept_at_utc=None, released_at_utc=state.time_utc)
+        kind, text = "results.released", f"the results of {job.name} are no longer kept"
+    if command.over_limit:
+        kind = "results.over_limit"
+        text += f", and stay for {format_duration(RETENTION_SECONDS)} if there is room: {command.over_limit}"
+    after = with_job(state, replace(job, retention=retention))
+    return Applied(state=after, result=accepted, events=(event_of(state, kind, text, job=job.id),))
+
+
+def remove_results(state: ClusterState, command: RemoveResults) -> Applied:
+    if len(command.removals) > REMOVALS_MAX:
+        return rejected(state, "invalid_request", f"an entry may have {REMOVALS_MAX} removals")
+    for removal in command.removals:
+        job = None if removal.job is None else state.jobs.get(removal.job)
+        if job is not None and job.is_kept:
+            return rejected(state, "refused", f"the results of {job.name} are kept")
+
+    node, after, events = node_name(state, command.node), state, []
+    for removal in command.removals:
+        job = None if removal.job is None else after.jobs.get(removal.job)
+        if job is not None and removal.cause != "expired" and removal.sandboxes:
+            total = job.retention.removed_sandboxes + removal.sandboxes
+            retention = replace(
+                job.retention, removed_sandboxes=total, removed_at_utc=state.time_utc, removed_from=node
+            )
+            after = with_job(after, replace(job, retention=retention))
+        kind, text = describe_removal(removal, node)
+        data = (("cause", removal.cause), ("bytes", str(removal.size_bytes)), ("owner", removal.owner))
+        events.append(event_of(state, kind, text, job=removal.job or "", node=node, data=data))
+    return Applied(state=after, result=Accepted(), events=tuple(events))
+
+
+def describe_removal(removal: Removal, node: str) -> tuple[str, str]:
+    """Return the kind and the text of a removal's event."""
+    size = format_bytes(removal.size_bytes)
+    if removal.job is None:
+        what = f"the weights {removal.name} ({size}) that {removal.owner or 'a user'} had uploaded"
+    elif removal.sandboxes:
+        what = f"the results of {removal.name} ({counted(removal.sandboxes, 'sandbox', 'sandboxes')}, {size})"
+    else:
+        what = f"the logs of {removal.name} ({size})"
+    kind = "results.expired" if removal.cause == "expired" else "results.removed"
+    return kind, f"{node} removed {what}: {_CAUSES[removal.cause]}"

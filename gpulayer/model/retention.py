@@ -1,0 +1,48 @@
+"""How long a job's results stay on the nodes, and the record of those that had to go early."""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+from gpulayer.model.ids import JobId
+
+RETENTION_SECONDS = 7 * 86400.0
+"""How long an ended job and its results stay, unless its owner keeps them."""
+# Kept jobs stay in the replicated state, and so in every voter's memory.
+KEPT_JOBS_MAX = 500
+# Without --max-kept, an owner may keep this part of each node's disk, so that nobody can close a node alone.
+KEPT_SHARE = 0.25
+# An entry has at most 1000 events.
+REMOVALS_MAX = 200
+
+RemovalCause: TypeAlias = Literal["expired", "space", "inodes", "count", "weights_max"]
+
+
+class Retention(Struct, frozen=True, kw_only=True):
+    """The state of a job's results."""
+
+    kept_at_utc: float | None = None
+    """Set while its owner keeps them."""
+    released_at_utc: float = 0.0
+    """The retention begins again at a release."""
+    removed_sandboxes: int = 0
+    """How many of its sandboxes have lost their files before the end of the retention."""
+    removed_at_utc: float = 0.0
+    removed_from: str = ""
+    """The name of the node that did so last."""
+
+
+class Removal(Struct, frozen=True, kw_only=True):
+    """The results of one job, or one set of uploaded weights, that a node is about to remove."""
+
+    cause: RemovalCause
+    size_bytes: int
+    job: JobId | None = None
+    """None for uploaded weights."""
+    name: str = ""
+    """The name of the job, which the cluster may have forgotten, or the start of the upload's digest."""
+    owner: str = ""
+    sandboxes: int = 0
+    """How many sandboxes lose their files. 0 if only the logs were left."""

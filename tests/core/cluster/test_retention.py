@@ -1,0 +1,91 @@
+"""Keeping a job's results, and the record of their removal."""
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import retention
+from gpulayer.core.cluster.applied import Rejected
+from gpulayer.core.cluster.commands import (
+    ForgetJobs,
+    KeepResults,
+    RemoveResults,
+    SetDestination,
+    SetOwnerLimits,
+)
+from gpulayer.core.leader import core
+from gpulayer.core.leader.core import overdue
+from gpulayer.model.features import features_needed
+from gpulayer.model.notification import Destination
+from gpulayer.model.owner_limits import EVERYONE, LIFTED
+from gpulayer.model.retention import RETENTION_SECONDS, Removal
+from tests.core.cluster.states import admit, batch
+from tests.core.placement.test_owners import Shared
+
+KEEP, RELEASE = KeepResults(job="j-a", kept=True), KeepResults(job="j-a", kept=False)
+
+
+def with_ended(*names):
+    cluster = Shared(1)
+    cluster.start("ann", *map(batch, names))
+    for copy in cluster.of("ann"):
+        cluster.end(copy)
+    return cluster
+
+
+def removal(*jobs, cause="space"):
+    removals = (Removal(cause=cause, size_bytes=2**30, job=f"j-{each}", name=each, sandboxes=2) for each in jobs)
+    return RemoveResults(node="n-n1", removals=tuple(removals))
+
+
+def test_a_kept_job_stays_until_a_whole_retention_after_its_release():
+    cluster = with_ended("a", "b")
+    cluster.do(KEEP, seconds_later=RETENTION_SECONDS + 10)
+    assert overdue(cluster.state).jobs == ("j-b",)
+    cluster.do(ForgetJobs(jobs=("j-a", "j-b")), RELEASE)  # proposed before the job was kept
+    assert (list(cluster.state.jobs), overdue(cluster.state).jobs) == (["j-a"], ())
+    cluster.do(admit("n2"), seconds_later=RETENTION_SECONDS)
+    assert overdue(cluster.state).jobs == ("j-a",)
+
+
+def test_a_flood_of_ended_jobs_does_not_displace_a_kept_one(monkeypatch):
+    monkeypatch.setattr(core, "ENDED_JOBS_MAX", 1)
+    cluster = with_ended("a", "b", "c")
+    cluster.do(KEEP)
+    assert overdue(cluster.state).jobs == ("j-b",)
+
+
+def test_an_owner_keeps_a_bounded_number_of_jobs(monkeypatch):
+    monkeypatch.setattr(retention, "KEPT_JOBS_MAX", 1)
+    cluster = with_ended("a", "b")
+    cluster.start("bob", batch("c"))
+    results = [cluster.do(KeepResults(job=job, kept=True)).result for job in ("j-a", "j-a", "j-b", "j-c")]
+    assert [isinstance(each, Rejected) for each in results] == [False, False, True, False]
+
+
+def test_a_removal_never_overtakes_a_keep():
+    cluster = with_ended("a", "b")
+    assert isinstance(cluster.do(KEEP, removal("b", "a")).result, Rejected)
+    assert cluster.job("j-b").retention.removed_sandboxes == 0
+    cluster.do(RELEASE, removal("b", "a"), removal("a"))
+    found = cluster.job("j-a").retention
+    assert (found.removed_sandboxes, found.removed_from, cluster.kinds) == (4, "n1", ["results.removed"])
+
+
+def test_an_early_removal_is_notified_by_default_and_an_expiry_on_request():
+    cluster = with_ended("a")
+    cluster.do(SetDestination(destination=Destination(name="default")))
+    cluster.do(SetDestination(destination=Destination(name="expiries", events=("results.expired",))))
+    upload = Removal(cause="space", size_bytes=1, name="0123456789ab", owner="bob")
+    cluster.do(removal("a"), removal("forgotten", cause="expired"), replace(removal(), removals=(upload,)))
+    sent = {name: [(e.kind, e.job_id, e.owner) for e in box.notices] for name, box in cluster.state.outboxes.items()}
+    assert sent == {
+        "default": [("results.removed", "j-a", "ann"), ("results.removed", "", "bob")],
+        "expiries": [("results.expired", "j-forgotten", "")],
+    }
+
+
+def test_the_limit_has_a_default_that_can_be_lifted_for_everyone_from_level_3_on():
+    cluster, lift = Shared(), SetOwnerLimits(owner=EVERYONE, changes={"max_kept_mib": LIFTED})
+    assert cluster.state.policy.kept_mib("ann") is None
+    cluster.do(lift, SetOwnerLimits(owner="bob", changes={"max_kept_mib": 5.0}))
+    assert [cluster.state.policy.kept_mib(owner) for owner in ("ann", "bob")] == [LIFTED, 5]
+    assert [each.level for each in features_needed(lift, above=2)] == [3]
