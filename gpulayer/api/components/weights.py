@@ -53,6 +53,11 @@ class WeightDirectory:
             del self.manifests[next(iter(self.manifests))]
         return manifest
 
+    def is_public(self, reference: str) -> bool:
+        """Return whether every user may learn a reference. One that this leader knows nothing about may be private."""
+        known = self.described.get(key_of(reference)) or self.manifests.get(reference)
+        return reference.startswith("env://") or (known is not None and not known.is_private)
+
     def follow(self, state: ClusterState) -> None:
         for old, new in differences(self._state.jobs, state.jobs):
             if new is not None and new.is_live and any(spec.requirements.weights for spec in live_specs(new)):

@@ -68,11 +68,14 @@ class ClusterView:
     def node_documents(self) -> list[NodeJson]:
         return [node_to_json(each) for each in self.usage]
 
-    def view(self, job: Job, *, suggest_explain: bool = True, also: Iterable[int] = ()) -> JobView:
+    def view(
+        self, job: Job, *, suggest_explain: bool = True, also: Iterable[int] = (), is_public: bool = True
+    ) -> JobView:
+        """Return a job's status. By default any user may read it, so it names no private weights."""
         view = job_view(
             job,
             self.statuses,
-            self._reason_to_wait(job.id),
+            self._reason_to_wait(job.id, is_public=is_public),
             node_names=self.node_names,
             nodes=self.state.nodes,
             seen=self.table.nodes,
@@ -88,8 +91,8 @@ class ClusterView:
         return view
 
     def view_for(self, caller: Caller, job: Job, *, suggest_explain: bool = True, also: Iterable[int] = ()) -> JobView:
-        """Return `view` with hints that the caller can follow."""
-        view = self.view(job, suggest_explain=suggest_explain, also=also)
+        """Return `view` with what the caller may know, and with hints that the caller can follow."""
+        view = self.view(job, suggest_explain=suggest_explain, also=also, is_public=not caller.may_enter(job))
         return view if caller.user is None else with_hints_for_user(view, is_owner=caller.may_enter(job))
 
     def reason_to_move(self, job: Job, index: int) -> Reason | None:
@@ -100,16 +103,19 @@ class ClusterView:
     def waiting_reasons(self) -> Mapping[tuple[JobId, int], Reason]:
         return self._waiting.of(self.state)
 
-    def _reason_to_wait(self, job: JobId) -> Callable[[int], Reason | None]:
-        return lambda replica: self._with_transfer(job, self.waiting_reasons.get((job, replica)))
+    def _reason_to_wait(self, job: JobId, *, is_public: bool = True) -> Callable[[int], Reason | None]:
+        return lambda replica: self._with_transfer(job, self.waiting_reasons.get((job, replica)), is_public=is_public)
 
-    def _with_transfer(self, job: JobId, reason: Reason | None) -> Reason | None:
+    def _with_transfer(self, job: JobId, reason: Reason | None, *, is_public: bool) -> Reason | None:
         """Show the progress or the failure of a transfer that the job is waiting for."""
         if reason is None or reason.code not in ("fetching", "no_capacity"):
             return reason
         if not (references := self.state.jobs[job].spec.requirements.weights):
             return reason
-        found = self.node.weight_directory.transfers.reason(references, self.node_names)
+        directory = self.node.weight_directory
+        found = directory.transfers.reason(
+            references, self.node_names, may_name=lambda reference: not is_public or directory.is_public(reference)
+        )
         if found is None or reason.code == "fetching":
             return found or reason
         return replace(reason, text=f"{reason.text}; {found.text}")

@@ -302,7 +302,7 @@ async def _statuses(views: ViewFactory, job_id: JobId, caller: Caller) -> AsyncI
         job = current.state.jobs.get(job_id)
         if job is None:
             return  # the job ended and was evicted
-        view = _without_countdown(current.view(job))
+        view = _without_countdown(current.view_for(caller, job))
         is_news, took_seconds = view != shown_last, perf_counter() - began
         if is_news:
             shown_last = view

@@ -90,7 +90,7 @@ async def _listed(node: NodeFacade, caller: Caller) -> list[WeightsJson]:
     references = {each.reference for key, each in described.items() if key in held}
     for reference in sorted({*references, *users, *directory.pulls}):
         known, manifest = described.get(key_of(reference)), directory.manifests.get(reference)
-        is_private = known.is_private if known else manifest is None or manifest.is_private
+        is_private = not directory.is_public(reference)
         jobs, pull = users.get(reference, []), directory.pulls.get(reference)
         owners = {*(job.owner for job in jobs), *([pull.owner] if pull else [])}
         is_own = caller.name in owners or reference.startswith(f"upload://{caller.name}/")

@@ -52,7 +52,7 @@ from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.software import parse_software
 from gpulayer.model.units import MILLI
 from gpulayer.model.versions import accepts, serves_cuda
-from gpulayer.model.weights import key_of, parse_reference
+from gpulayer.model.weights import key_of
 
 # Drivers report slightly less than the nominal size: 24,564 MiB for 24 GiB, and 81,559 MiB for 80 GiB.
 _MEMORY_PERCENT_NEEDED = 99
@@ -157,7 +157,7 @@ def fit(needs: Requirements, node: Node, free: Free) -> Choice | Refusal:
         return min(refusals, key=lambda refusal: not is_permanent(refusal))  # min() takes the first of equals
     for reference in needs.weights:
         if key_of(reference) not in node.capabilities.weights:
-            return MissingWeights(node=node.name, name=parse_reference(reference).name)
+            return MissingWeights(node=node.name)
     assert isinstance(devices, tuple)
     return Choice(devices=devices)
 

@@ -116,10 +116,9 @@ class MissingSoftware(Struct, frozen=True, kw_only=True):
 
 
 class MissingWeights(Struct, frozen=True, kw_only=True):
-    """The replica would fit, but the node does not have these weights yet."""
+    """The replica would fit, but the node lacks its weights. Refusals are public, so they are not named."""
 
     node: str
-    name: str
 
 
 class NoContainerEngine(Struct, frozen=True, kw_only=True):
@@ -399,8 +398,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"volume {needed} missing on {where}"
         case MissingSoftware(needed=needed, there=there):
             return f"{needed} missing on {where}" + (f", which has {there}" if there else "")
-        case MissingWeights(name=name):
-            return f"{name} has not been fetched to {where}"
+        case MissingWeights():
+            return f"its weights have not been fetched to {where}"
         case NoContainerEngine(error=""):
             return f"no container engine on {where}"
         case NoContainerEngine(error=error):
@@ -554,8 +553,8 @@ def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
     may_pass = [refusal for refusal in refusals if not is_permanent(refusal)]
     if refusals and not may_pass:
         return Reason(code="never_fits", text=summary(refusals), hint=_never_fits_hint(refusals))
-    if lacking := next((refusal for refusal in refusals if isinstance(refusal, MissingWeights)), None):
-        return Reason(code="fetching", text=f"fetching {lacking.name}")
+    if any(isinstance(refusal, MissingWeights) for refusal in refusals):
+        return Reason(code="fetching", text="fetching its weights")
     pinned = _pinned_node(refusals)
     if not refusals:
         hint = "join a node to the cluster"

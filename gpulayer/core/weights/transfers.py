@@ -7,7 +7,7 @@ so no node sends more than one copy. Only the first asks the hub, and only while
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -161,14 +161,24 @@ class Transfers:
             is_required=progress.is_required,
         )
 
-    def reason(self, references: Collection[str], names: Mapping[NodeId, str]) -> Reason | None:
-        """Return how the transfer that is furthest is doing, or else why the last one failed."""
+    def reason(
+        self, references: Collection[str], names: Mapping[NodeId, str], *, may_name: Callable[[str], bool]
+    ) -> Reason | None:
+        """Return how the transfer that is furthest is doing, or else why the last one failed.
+
+        `may_name` says whether the reader may learn a reference's name and files.
+        """
         own = [(key, each) for key, each in self.progress.items() if key[0] in references]
         if not own:
             return None
         (reference, node), progress = min(own, key=lambda each: (each[1].failure is not None, -each[1].done_bytes))
-        what, where = parse_reference(reference).name, names.get(node, node)
-        if (failure := progress.failure) is not None:
+        is_named, where = may_name(reference), names.get(node, node)
+        what = parse_reference(reference).name if is_named else "its weights"
+        if (failure := progress.failure) is not None and not is_named:
+            # The failure's text and hint may quote the hub, or name a file.
+            text = f"cannot fetch {what} to {where} ({failure.code})"
+            return Reason(code="weights_unavailable", text=text, hint="`gpulayer job status JOB` shows its owner why")
+        if failure is not None:
             text = f"cannot fetch {what} to {where}: {failure.text}"
             return Reason(code="weights_unavailable", text=text, hint=f"{failure.hint}; it is retried automatically")
         if reference.startswith("env://"):
