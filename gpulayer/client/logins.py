@@ -107,7 +107,10 @@ def save(login: Login, environ: Mapping[str, str]) -> str:
     """Replace the cluster's login atomically and return its path. The file is never readable by others."""
     directory = logins_directory(environ)
     path = _path_of(login.cluster, environ)
-    from gpulayer.files.atomic import atomic_write  # only `login` needs it, and every command imports this module
+    # Only `login` needs these, and every command imports this module.
+    from pathlib import Path
+
+    from gpulayer.files.atomic import NewFile
 
     document = {
         "cluster": login.cluster,
@@ -118,7 +121,9 @@ def save(login: Login, environ: Mapping[str, str]) -> str:
     try:
         os.makedirs(os.path.dirname(directory), exist_ok=True)
         os.makedirs(directory, mode=0o700, exist_ok=True)
-        atomic_write(path, json.dumps(document, indent=1).encode())
+        with NewFile(Path(path)) as new:
+            new.file.write(json.dumps(document, indent=1).encode())
+            new.commit(replaces=True)
     except OSError as error:
         raise StorageFailed(
             f"cannot write {path}: {error.strerror}", hint="check the free disk space, $HOME and $XDG_CONFIG_HOME"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
 import threading
 from collections.abc import Iterator
@@ -11,9 +13,12 @@ from typing import BinaryIO
 
 # conda's Python lacks the name. A system without the flag refuses to open a directory for writing.
 _O_TMPFILE = 0o20000000 | os.O_DIRECTORY
+_OWN_FILES = "/proc/self/fd"
+# No other program's files may match, because a NewFile removes these from any directory.
+_OWN_SUFFIX = ".gpulayer.tmp"
 
 TEMPORARY_GLOB = ".*.[0-9]*-[0-9]*.tmp"
-"""Matches the files that a crash leaves beside their targets."""
+"""Matches the files that `replacing` leaves at a crash. The next start removes them from the data directory."""
 
 
 def atomic_write(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> None:
@@ -45,21 +50,77 @@ def replacing(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[Binar
         raise
 
 
-@contextmanager
-def creating(path: Path, mode: int = 0o600) -> Iterator[BinaryIO]:
-    """Like `replacing`, for a file that does not exist. With O_TMPFILE, not even a killed process leaves a part."""
+class NewFile:
+    """A file that gets its name only at `commit`, for secrets outside the data directory. Methods raise OSError.
+
+    With O_TMPFILE it has no name until then, so not even a killed process leaves a part. Elsewhere, as on NFS or macOS,
+    it has a hidden name and is locked. The next NewFile in that directory removes the files that nobody has locked.
+    """
+
+    def __init__(self, path: Path, mode: int = 0o600) -> None:
+        self._path = path
+        self._temporary = path.with_name(f".{path.name[:50]}.{os.getpid()}-{os.urandom(4).hex()}{_OWN_SUFFIX}")
+        remove_abandoned(path.parent)
+        fd = _open_unnamed(path.parent, mode)
+        self._is_unnamed = fd is not None
+        if fd is None:
+            fd = os.open(self._temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+        self.file: BinaryIO = open(fd, "wb")  # noqa: SIM115
+        with suppress(OSError):  # without locks, `remove_abandoned` removes nothing
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with suppress(OSError):  # this only undoes the umask, and some file systems have no modes
+            os.fchmod(fd, mode)
+
+    def commit(self, *, replaces: bool = False) -> None:
+        """Give the file its name, durably. Raises FileExistsError if the name is taken, unless `replaces`."""
+        self.file.flush()
+        os.fsync(fd := self.file.fileno())
+        if not replaces and os.path.lexists(self._path):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(self._path))
+        if self._is_unnamed:
+            # A link cannot replace a file. The unused directory makes Python call linkat(), which follows /proc's link.
+            os.link(f"{_OWN_FILES}/{fd}", self._temporary if replaces else self._path, src_dir_fd=fd)
+        if replaces or not self._is_unnamed:
+            os.replace(self._temporary, self._path)
+        sync_directory(self._path.parent)
+
+    def close(self) -> None:
+        """Discard the file unless it has been committed. This raises nothing."""
+        with suppress(OSError):
+            self._temporary.unlink()
+        with suppress(OSError):
+            self.file.close()
+
+    def __enter__(self) -> NewFile:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _open_unnamed(directory: Path, mode: int) -> int | None:
+    """Return a file without a name, or None if this system cannot create one and name it later."""
+    if not os.path.isdir(_OWN_FILES):
+        return None
     try:
-        fd = os.open(path.parent, _O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, mode)
-    except OSError:  # macOS, or a file system such as NFS
-        with replacing(path, mode) as file:
-            yield file
-        return
-    with open(fd, "wb") as file:
-        yield file
-        file.flush()
-        os.fsync(fd)
-        # The unused directory makes Python call linkat(), which follows the link in /proc.
-        os.link(f"/proc/self/fd/{fd}", path, src_dir_fd=fd)
+        return os.open(directory, _O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, mode)
+    except OSError:
+        return None
+
+
+def remove_abandoned(directory: Path) -> None:
+    """Remove the files of NewFile whose writers have died, as far as this user may."""
+    names: list[str] = []
+    with suppress(OSError):
+        names = [name for name in os.listdir(directory) if name.startswith(".") and name.endswith(_OWN_SUFFIX)]
+    for name in names:
+        with suppress(OSError):
+            fd = os.open(directory / name, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+            try:
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            finally:
+                os.close(fd)  # first, because NFS only renames a file that is open
+            os.unlink(directory / name)
 
 
 def sync_directory(path: Path) -> None:

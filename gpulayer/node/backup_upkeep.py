@@ -20,9 +20,10 @@ import trio
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.remote.whole_backup import WholeBackup
 from gpulayer.core.cluster.commands import Announce
-from gpulayer.files.atomic import sync_directory
+from gpulayer.files.atomic import NewFile, remove_abandoned
 from gpulayer.model.errors import GpulayerError
 from gpulayer.node.backup_config import BackupConfig
+from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()
@@ -58,13 +59,14 @@ async def keep_backing_up(node: NodeFacade, config: BackupConfig) -> None:
 async def _if_due(node: NodeFacade, config: BackupConfig) -> tuple[float, str]:
     """Return the seconds until the next backup, and what this one lacks."""
     prefix, now_utc = f"gpulayer-{node.cluster.state.cluster_id}-", time.time()
+    await _io(partial(_remove_leftovers, config.directory, prefix))
     # A file from the future was written while a clock was wrong. It neither delays nor displaces any other.
     older = [each for each in await _io(partial(_listed, config.directory, prefix)) if each[0] <= now_utc + 60]
     if older and (left := older[-1][0] + config.every_seconds - now_utc) > 0:
         return left, ""
     path = config.directory / f"{prefix}{datetime.fromtimestamp(now_utc, UTC):{_TIME}}.tar"
     made = WholeBackup(node)
-    await _write(made, path, config.directory / f".{prefix}{node.node_id}.part")
+    await _write(made, path)
     log.info("backup.written", path=str(path))
     missing = made.summary["missing"]
     # An older backup may be the last place that has a missing bundle, so twice as many are kept.
@@ -84,28 +86,25 @@ def _listed(directory: Path, prefix: str) -> list[tuple[float, Path]]:
     return sorted(found)
 
 
-async def _write(made: WholeBackup, path: Path, part: Path) -> None:
-    await _io(partial(part.unlink, missing_ok=True))
-    file = await _io(lambda: open(part, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)))  # noqa: SIM115
+def _remove_leftovers(directory: Path, prefix: str) -> None:
+    """Remove the parts of backups whose writers were killed. Release 0.3.0 named them *.part."""
+    remove_abandoned(directory)
+    for part in directory.glob(f".{prefix}*.part"):
+        with suppress(OSError):
+            part.unlink()
 
-    def finish() -> None:
-        file.flush()
-        os.fsync(file.fileno())
-        part.replace(path)
-        sync_directory(path.parent)
 
-    def clean_up() -> None:
-        with suppress(OSError), file:
-            part.unlink(missing_ok=True)
-
+async def _write(made: WholeBackup, path: Path) -> None:
+    new = await _io(partial(NewFile, path))
     try:
         async with aclosing(made.pieces()) as pieces:
             async for piece in pieces:
-                await _io(partial(file.write, piece))
-        await _io(finish)
+                await _io(partial(new.file.write, piece))
+        failpoint("backup.before_commit")
+        await _io(new.commit)
     finally:
         with trio.move_on_after(POLL_SECONDS, shield=True):
-            await _io(clean_up)
+            await _io(new.close)
 
 
 async def _io(work: Callable[[], T]) -> T:

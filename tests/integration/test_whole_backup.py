@@ -1,5 +1,6 @@
 """A cluster is built from files, destroyed, and restored from one backup onto new hosts."""
 
+import json
 import os
 import shutil
 import signal
@@ -8,9 +9,11 @@ import tarfile
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 from tests.gateway.harness import request
 from tests.integration.conftest import ONE_GPU
-from tests.integration.daemon import end_process, is_alive, wait_for
+from tests.integration.daemon import SECONDS_MAX, end_process, is_alive, wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.test_apply import ADMIN, JOBS, changes, write_site
 from tests.integration.test_schedules import run
@@ -98,10 +101,11 @@ def open_files(pid):
             yield os.readlink(each)
 
 
-def test_a_killed_backup_leaves_no_file(tmp_path, make_daemon):
+@pytest.mark.parametrize("options", [["--whole"], pytest.param([], marks=pytest.mark.full)], ids=["whole", "plain"])
+def test_a_killed_backup_leaves_no_file(tmp_path, make_daemon, options):
     node, directory = make_daemon().start(), tmp_path / "backups"
     directory.mkdir()
-    command = [*node.command, "cluster", "backup", "--whole", str(directory / "all.tar"), "--data-dir", node.data_dir]
+    command = [*node.command, "cluster", "backup", *options, str(directory / "all.tar"), "--data-dir", node.data_dir]
     os.kill(node.pid, signal.SIGSTOP)
     with subprocess.Popen(command, env=node.env) as client:
         try:
@@ -112,6 +116,20 @@ def test_a_killed_backup_leaves_no_file(tmp_path, make_daemon):
     assert list(directory.iterdir()) == []
     subprocess.run(command, env=node.env, check=True)
     assert list(directory.iterdir()) == [directory / "all.tar"]
+
+
+def test_a_leader_that_is_killed_during_a_backup_leaves_no_file(tmp_path, make_daemon):
+    """Fault D7."""
+    (directory := tmp_path / "backups").mkdir()
+    node = make_daemon(config=f'[backup]\ndirectory = "{directory}"\n')
+    assert node.spawn(env={"GPULAYER_FAILPOINTS": "backup.before_commit=kill"}).wait(SECONDS_MAX) == -9
+    assert list(directory.iterdir()) == []
+    # What a lost host leaves on NFS, and what 0.3.0 left anywhere.
+    cluster = json.loads((node.data_dir / "cluster.json").read_text())["cluster_id"]
+    for name in ".a.tar.7-7.gpulayer.tmp", f".gpulayer-{cluster}-n-lost.part":
+        (directory / name).touch()
+    node.start()
+    wait_for(lambda: [each.suffix for each in directory.iterdir()] == [".tar"])
 
 
 def test_a_restore_on_the_same_host_ends_the_old_gateway(tmp_path, make_daemon):

@@ -6,6 +6,7 @@ from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import Refused
 from gpulayer.node.raft import offline_recovery
 from gpulayer.node.raft.offline_recovery import inspect_stopped, restore
+from gpulayer.runtime.storage.data_dir import open_data_dir
 from gpulayer.runtime.storage.raft_store import LogStore
 from gpulayer.wire.backup import Backup
 
@@ -33,3 +34,12 @@ def test_it_leaves_no_empty_log_and_can_be_run_again(tmp_path, monkeypatch, step
     assert not list(tmp_path.glob("restoring*"))
     with pytest.raises(Refused, match="already belongs"):
         restore(tmp_path, backup, "n1")
+
+
+def test_the_next_start_removes_its_copy_of_the_secrets(tmp_path, monkeypatch):
+    monkeypatch.setattr(offline_recovery, "_rename_log", interrupt)
+    with pytest.raises(InterruptedError):
+        restore(tmp_path, Backup(made_at_utc=0.0, state=ClusterState(cluster_id="c-1", index=1, term=1)), "n1")
+    assert list(tmp_path.glob("restoring.db*"))
+    with open_data_dir(tmp_path):
+        assert not list(tmp_path.glob("restoring.db*"))

@@ -134,15 +134,15 @@ def cluster_backup(
         write(sys.stdout.buffer)
         sys.stdout.buffer.flush()
         return
-    from gpulayer.files.atomic import creating, sync_directory
+    from gpulayer.files.atomic import NewFile
 
     file = os.path.expanduser(file)
     if os.path.lexists(file):
         raise InvalidRequest(f"{file} already exists", hint="choose another name; backups are never overwritten")
     try:
-        with creating(Path(file)) as opened:
-            what = write(opened)
-        sync_directory(Path(file).parent)
+        with NewFile(Path(file)) as new:
+            what = write(new.file)
+            new.commit()
     except OSError as error:
         raise StorageFailed(f"cannot write {file}: {error.strerror}", hint="choose another location") from error
     note(f"wrote {what} and the cluster's secrets to {file}")

@@ -17,7 +17,7 @@ from cyclopts import Parameter
 
 from gpulayer.cli.render import note, print_line
 from gpulayer.cli.systemd_unit import own_command, unit_text
-from gpulayer.files.atomic import replacing
+from gpulayer.files.atomic import NewFile
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
 from gpulayer.model.locations import CONFIG_PATH, config_home, user_config_path
 
@@ -227,11 +227,12 @@ def _write(path: Path, text: str, mode: int) -> None:
     """Replace a file atomically, because systemd or the daemon may read it at any time."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(path, mode) as file:
-            file.write(text.encode("utf-8", "surrogateescape"))
+        with NewFile(path, mode) as new:
+            new.file.write(text.encode("utf-8", "surrogateescape"))
             with suppress(FileNotFoundError, PermissionError):
                 before = path.stat()
-                os.fchown(file.fileno(), before.st_uid, before.st_gid)
+                os.fchown(new.file.fileno(), before.st_uid, before.st_gid)
+            new.commit(replaces=True)
     except OSError as error:
         raise GpulayerError(
             f"cannot write {path}: {error.strerror}",

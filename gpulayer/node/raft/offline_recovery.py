@@ -20,6 +20,7 @@ from gpulayer.node.raft.log_files import unlink_log
 from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from gpulayer.runtime.storage.backup_file import restore_data
 from gpulayer.runtime.storage.data_dir import (
+    STAGED_LOG,
     DataDir,
     Membership,
     known_node_id,
@@ -126,8 +127,7 @@ async def _restore(path: Path, backup: Backup, name: str, archive: str) -> NodeI
         # Usage is counted from the time of the restore. The backup's jobs may have ended long ago.
         state = replace(state, time_utc=max(state.time_utc, time.time()))
         # A daemon would start a new cluster from an empty log.db, so the log gets that name when it is complete.
-        staged = path / "restoring.db"
-        _unlink(staged)
+        staged = path / STAGED_LOG
         store, _ = await open_store(staged, node_id=data.node_id, disk_free_min_bytes=0)
         try:
             hard = HardState(cluster_id=state.cluster_id, generation=state.generation, term=state.term + 1)

@@ -43,6 +43,8 @@ _MACHINE_ID_PATHS = ("/etc/machine-id", "/var/lib/dbus/machine-id")
 HOLDER_POLLS, HOLDER_POLL_SECONDS = 20, 0.01
 # The name prefix of the directories that --abandon-state creates.
 ABANDONED = "abandoned-"
+# The log that `cluster restore` is still writing. It has the cluster's secrets.
+STAGED_LOG = "restoring.db"
 # Files that an interrupted first start can leave; a new node may be created next to them.
 _HARMLESS = ("lock", "epoch", "node.json")
 # If any of these exists without node.json, data was lost.
@@ -466,3 +468,5 @@ def _remove_unfinished(where: Path) -> None:
     for directory in (where, where / "trust"):
         for path in directory.glob(TEMPORARY_GLOB):
             path.unlink(missing_ok=True)
+    for path in where.glob(f"{STAGED_LOG}*"):
+        path.unlink(missing_ok=True)
