@@ -11,6 +11,10 @@ from pathlib import Path
 
 import pytest
 
+import gpulayer as gl
+from gpulayer.core.bundle_holders import needed_bundles
+from gpulayer.model.bundle import digest_of
+from gpulayer.runtime.storage.backup_file import read_file
 from tests.gateway.harness import request
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import SECONDS_MAX, end_process, is_alive, wait_for
@@ -60,6 +64,27 @@ def test_one_file_restores_the_services_the_bundles_and_the_usage(tmp_path, make
     assert (again["rows"], usage["gpu_hours"] > 0) == (usage["rows"], True)
     assert changes(new, directory) == {}
     new.kill9()  # it cannot leave a cluster whose other node is gone
+
+
+def test_a_whole_backup_has_the_bundle_of_every_holder(tmp_path, make_daemon):
+    holders = ("service", "revision", "queued", "ended", "schedule", "paused")
+    for name in holders:
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "file").write_text(name)
+    node, file = make_daemon().start(), str(tmp_path / "whole.tar")
+    client, batch = node.client(), lambda name, **more: gl.batch(["true"], name=name, bundle=tmp_path / name, **more)
+    service = client.submit(gl.service(["sleep", "300"], port=False, bundle=tmp_path / "revision"))
+    service.update(bundle=tmp_path / "service")
+    client.submit(batch("queued", after_any=node.batch(["sleep", "300"])))
+    node.wait_ended(client.submit(batch("ended")).id)
+    client.schedule(batch("schedule"), "@yearly"), client.schedule(batch("paused"), "@yearly")
+    client.pause_schedule("paused")
+    run(node, "cluster", "backup", "--whole", file)
+    run(new := make_daemon(), "cluster", "restore", file)
+    restored = [name for name in holders if (new.data_dir / "chunks" / digest_of(name.encode())).exists()]
+    assert restored == list(holders)
+    # Only the ended job's bundle may be evicted, or stay on one node.
+    assert len(needed_bundles(read_file(file)[0].state)) == len(holders) - 1
 
 
 def test_a_backup_without_bundles_is_repaired_by_an_update(tmp_path, make_daemon):

@@ -168,6 +168,41 @@ def test_changed_files_are_fetched_again_and_the_hubs_cache_is_used(hosts, hub):
     assert run(node, CHECKSUM, weights=["hf://org/cached"], node="n2") == [checksum(files)]
 
 
+def test_weights_that_have_rotted_on_a_peer_are_not_accepted(hosts, hub):
+    repository = hub.add("org/rotten", files := chat_model(MIB))
+    run(hosts[1], ["true"], weights=[reference := f"hf://org/rotten@{repository.commit}"], node="n2")
+    blob = hosts[2].data_dir / "weights/blobs" / repository.entries[-1]["lfs"]["oid"]
+    # The size and the time stay, so only the checksum shows the damage.
+    before = blob.stat()
+    blob.chmod(0o644), blob.write_bytes(bytes(before.st_size)), os.utime(blob, ns=(0, before.st_mtime_ns))
+    job = hosts[1].batch(["true"], weights=[reference], node="n3")
+    copy = hosts[3].data_dir / "weights/blobs" / blob.name
+    wait_for(lambda: not blob.exists() or hosts[1].job(job)["ended_at_utc"])  # n3 has told n2, or has run the job
+    assert not copy.exists() or copy.read_bytes() == files["model.safetensors"]
+
+
+def test_damaged_files_in_the_hubs_cache_or_left_in_the_store_are_not_adopted(hosts, hub):
+    node, files = hosts[1], {"cached": os.urandom(5000), "left": os.urandom(5000)}
+    hub.add("org/adopted", files)
+    digests = {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
+    places = {"cached": node.home / "hf/hub/models--org--adopted/blobs", "left": node.data_dir / "weights/blobs"}
+    for name, place in places.items():
+        place.mkdir(parents=True, exist_ok=True)
+        (place / digests[name]).write_bytes(bytes(5000))
+    found = run(node, sh('cd "$GPULAYER_WEIGHTS" && sha256sum *'), weights=["hf://org/adopted"], node="n1")
+    assert found == [f"{digest}  {name}" for name, digest in digests.items()]
+
+
+def test_uploaded_weights_and_chunks_must_match_their_checksums(hosts):
+    node, digest = hosts[1], hashlib.sha256(b"right").hexdigest()
+    send = partial(node.request, "POST", body=b"wrong", headers={"Content-Type": "application/octet-stream"})
+    assert send(f"/v1/chunks/{digest}")[0] == 400
+    upload = {"name": "changed", "files": [{"path": "a", "size": 5, "sha256": digest}]}
+    key = node.call("POST", "/v1/weight-uploads", upload)["key"]
+    send(f"/v1/weight-uploads/{key}/{digest}?offset=0")
+    assert json.loads(node.request("POST", "/v1/weight-uploads", upload)[1]).get("code") == "wrong_checksum"
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("damage", [Path.unlink, partial(os.truncate, length=9)], ids=["deleted", "truncated"])
 def test_a_node_that_has_lost_a_file_stops_offering_it(hosts, hub, damage):

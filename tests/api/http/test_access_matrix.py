@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from gpulayer.api.http.application import OPERATIONS
+from gpulayer.wire.api.description import SECTIONS
 
 # `owner` and `stranger` have the role user. `namesake` is the owner, on a job that they submitted as an admin.
 CALLERS = ("nobody", "invoke", "stranger", "namesake", "owner", "read", "submit", "admin")
@@ -183,3 +184,51 @@ def test_each_role_gets_the_expected_answer(daemon, names, operation):
 
 def test_every_row_has_an_operation():
     assert EXPECTED.keys() <= BY_ID.keys()
+
+
+WEBHOOK = {"format": "slack", "events": []}
+# Each section of `apply`: who may change it, and two versions of it. A new section needs a row here.
+DESCRIBED = {
+    "policy": (ADMINS, [{"max_priority": most} for most in (98, 99)]),
+    "limits": (ADMINS, [{"erin": {"max_priority": most}} for most in (98, 99)]),
+    "quotas": (ADMINS, [{"erin": gpus} for gpus in (1, 2)]),
+    "notifications": (ADMINS, [{"hook": WEBHOOK | {"webhook": f"http://127.0.0.1:1/{at}"}} for at in (1, 2)]),
+    "routes": (ADMINS, [{"alias": {"targets": [{"name": "routed", "weight": weight}]}} for weight in (1, 2)]),
+    # These name their owner, so only an admin can create them. The role submit may change every job.
+    "services": (("submit", "admin"), [{"hers": {"spec": SERVICE | {"replicas": n}, "owner": "erin"}} for n in (1, 2)]),
+    "schedules": (
+        ("submit", "admin"),
+        [
+            {"hers": {"spec": {"kind": "batch", "command": ["true"]}, "cron": cron, "owner": "erin"}}
+            for cron in ("@yearly", "@monthly")
+        ],
+    ),
+}
+
+
+@pytest.mark.parametrize("section", ["policy", *SECTIONS])
+def test_apply_gives_no_role_more_than_the_sections_own_operations(daemon, names, section):
+    may_change, (first, second) = DESCRIBED[section]
+    if section == "routes":
+        daemon.submit(**SERVICE, name="routed", model="routed")
+
+    def applied_by(callers, content, **options):
+        """Return the callers whose request has changed anything."""
+        changed_by = []
+        for caller in callers:
+            before = daemon.ask("GET", "/v1/export").json
+            body = {"set": section, "description": {} if content is None else {section: content}, **options}
+            assert daemon.ask("POST", "/v1/apply", body, role=caller).status in (200, 403), caller
+            if daemon.ask("GET", "/v1/export").json != before:
+                changed_by.append(caller)
+        return changed_by
+
+    # The admin comes last, and finds nothing left to do after a caller who was let through.
+    callers = ("invoke", "stranger", "read", "submit", "admin")
+    assert applied_by(callers, first) == ["admin"]
+    assert applied_by(callers, second) == [may_change[0]]
+    exported = {
+        caller: bool(daemon.ask("GET", "/v1/export", role=caller).json[section]) for caller in ("stranger", "submit")
+    }
+    assert exported == {"stranger": False, "submit": "submit" in may_change}
+    assert applied_by(callers, None, prune=True) == [may_change[0]]

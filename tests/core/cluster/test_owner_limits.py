@@ -9,7 +9,7 @@ from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import obstacle, plan
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.owner_limits import EVERYONE, LIFTED
+from gpulayer.model.owner_limits import EVERYONE, LIFTED, LIMITS
 from gpulayer.model.replica import Reason
 from tests.core.cluster.states import batch, service, submit
 from tests.core.placement.test_owners import Shared, array, run_leader
@@ -55,6 +55,31 @@ def test_a_value_above_a_limit_is_refused_unless_the_owner_is_exempt(spec, text)
     cluster.do(SetOwnerLimits(owner="bob", changes=dict.fromkeys(limits, LIFTED)))
     assert text in refusal(cluster, submit(spec, owner="ann"))
     assert refusal(cluster, submit(spec, owner="bob")) is None
+
+
+def limits_in_effect(cluster, owner):
+    """Return the limits as the code that enforces each of them reads it."""
+    policy = cluster.state.policy
+    found = {key: policy.limit(owner, key) for key in LIMITS}
+    found["max_memory_mib"] = policy.quota(owner, "memory_mib")
+    found["max_cpus"] = (milli := policy.quota(owner, "cpus_milli")) and milli / 1000
+    found["max_kept_mib"] = None if (kept := policy.kept_mib(owner)) == LIFTED else kept
+    return found
+
+
+@pytest.mark.parametrize("value", [LIFTED, 90, 5], ids=["lifted", "higher", "lower"])
+@pytest.mark.parametrize("key", LIMITS)
+def test_an_exception_changes_only_that_limit_of_that_owner(key, value):
+    common = dict.fromkeys(LIMITS, 10)
+    cluster = limited(1, **common)
+    cluster.do(SetOwnerLimits(owner="ann", changes={key: value}))
+    assert limits_in_effect(cluster, "ann") == common | {key: None if value == LIFTED else value}
+    assert limits_in_effect(cluster, "bob") == common
+    assert (refusal(cluster, submit(batch(priority=80), owner="ann")) is None) == (key == "max_priority" and value != 5)
+    # Nor does a later exception undo an earlier one.
+    other = next(each for each in LIMITS if each != key)
+    cluster.do(SetOwnerLimits(owner="ann", changes={other: 20}), SetOwnerLimits(owner="ann", changes={key: None}))
+    assert limits_in_effect(cluster, "ann") == common | {other: 20}
 
 
 def test_an_update_cannot_exceed_a_limit_but_keeps_what_the_job_had():
