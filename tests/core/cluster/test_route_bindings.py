@@ -75,6 +75,8 @@ def test_the_owner_of_one_target_cannot_capture_another(site):
     site.set(route("chat", "his", old=1))
     site.serve("bob", "other", "old")
     assert site.reached() == ["old@root", "his@bob"]
+    site.cancel("old")
+    assert site.reached() == ["his@bob"]
 
 
 def test_a_cancelled_target_returns_only_with_its_owner(site):
