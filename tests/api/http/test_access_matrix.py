@@ -209,6 +209,8 @@ DESCRIBED = {
 @pytest.mark.parametrize("section", ["policy", *SECTIONS])
 def test_apply_gives_no_role_more_than_the_sections_own_operations(daemon, names, section):
     may_change, (first, second) = DESCRIBED[section]
+    if section == "policy":  # an earlier test may have set one, and a set prunes only what it has created
+        daemon.ask("POST", "/v1/apply", {"set": "reset", "description": {"policy": {}}})
     if section == "routes":
         daemon.submit(**SERVICE, name="routed", model="routed")
 
