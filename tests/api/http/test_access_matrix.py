@@ -229,8 +229,7 @@ def test_apply_gives_no_role_more_than_the_sections_own_operations(daemon, names
     callers = ("invoke", "stranger", "read", "submit", "admin")
     assert applied_by(callers, first) == ["admin"]
     assert applied_by(callers, second) == [may_change[0]]
-    exported = {
-        caller: bool(daemon.ask("GET", "/v1/export", role=caller).json[section]) for caller in ("stranger", "submit")
-    }
+    shown = {caller: daemon.ask("GET", "/v1/export", role=caller).json[section] for caller in ("stranger", "submit")}
+    exported = {caller: first.keys() <= (found or {}).keys() for caller, found in shown.items()}
     assert exported == {"stranger": False, "submit": "submit" in may_change}
     assert applied_by(callers, None, prune=True) == [may_change[0]]
