@@ -429,8 +429,8 @@ JOBS = (
     Mutant(
         name="older-copy-is-restored",
         file="core/cluster/checkpoints.py",
-        old="is_same = copy.is_final and copy.attempt",
-        new="is_same = copy.attempt",
+        old="is_same = copy.is_final and",
+        new="is_same =",
         test="integration/test_last_save.py::test_a_moved_job_restores_its_last_save_and_not_the_periodic_copy",
         fails_at='["restored last"]',
     ),
