@@ -365,12 +365,15 @@ class Job:
         response = await self._call(job_calls.cancel(self, force))
         return response if seconds is None else await self.wait(seconds)
 
-    async def rerun(self, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None) -> Job:
+    async def rerun(
+        self, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None, resume: bool = False
+    ) -> Job:
         """Submit this ended job again, and return the new job. Raises Refused if it has not ended.
 
         With `failed`, an array runs only the tasks that did not succeed. `bundle` is a directory with new code.
+        With `resume`, those tasks, or the job's replicas, start with their checkpoints. Raises Refused if one is gone.
         """
-        response = await self.rerun_document(failed, bundle=bundle)
+        response = await self.rerun_document(failed, bundle=bundle, resume=resume)
         calls.warn_if_blocked(response)
         return Job(self._client, response["id"], response["name"])
 

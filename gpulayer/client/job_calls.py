@@ -188,13 +188,15 @@ def cancel(self: Handle, force: bool) -> Call[CancelledJson]:
 
 
 def rerun_document(
-    self: Handle, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None
+    self: Handle, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None, resume: bool = False
 ) -> Call[RerunJobJson]:
     """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
     from gpulayer.client.requests import bundle_source
 
     source = None if bundle is None else bundle_source(bundle)
-    return Call(method="POST", path=f"{job_path(self.id)}/rerun", body={"failed": failed}, read=document, bundle=source)
+    # An older daemon does not know the key.
+    body = {"failed": failed, "resume": True} if resume else {"failed": failed}
+    return Call(method="POST", path=f"{job_path(self.id)}/rerun", body=body, read=document, bundle=source)
 
 
 def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[RestartedJson]:

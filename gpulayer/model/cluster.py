@@ -136,6 +136,8 @@ class Replica(Struct, frozen=True, kw_only=True):
 
 
 _INDEX = attrgetter("index")
+# Bounds the size of an array in the replicated state.
+TASK_CHECKPOINTS_MAX = 10_000
 
 
 class Tasks(Struct, frozen=True, kw_only=True):
@@ -153,16 +155,23 @@ class Tasks(Struct, frozen=True, kw_only=True):
     """The highest attempt number of any ended task."""
     retries: int = 0
     """The retries of all ended tasks."""
+    checkpoints: tuple[tuple[int, tuple[Saved, ...]], ...] = ()
+    """The checkpoints of the tasks that have ended without success or are to resume, sorted by index."""
+
+    def checkpoints_of(self, index: int) -> tuple[Saved, ...]:
+        at = bisect_left(self.checkpoints, (index,))
+        return self.checkpoints[at][1] if at < len(self.checkpoints) and self.checkpoints[at][0] == index else ()
 
     def find(self, index: int) -> Replica | None:
         """Return a task as a replica. One whose record was dropped has no node, and `attempts` is an upper bound."""
         if ranges.contains(self.pending, index):
-            return Replica(index=index)
+            return Replica(index=index, checkpoints=self.checkpoints_of(index))
         if record := next((each for each in self.records if each.index == index), None):
             return record
         for indices, outcome in zip((self.succeeded, self.failed, self.cancelled), _WITHOUT_RECORD, strict=True):
             if ranges.contains(indices, index):
-                return Replica(index=index, attempts=self.most_attempts, outcome=outcome)
+                saved = self.checkpoints_of(index)
+                return Replica(index=index, attempts=self.most_attempts, outcome=outcome, checkpoints=saved)
         return None
 
 
@@ -266,6 +275,8 @@ class Job(Struct, frozen=True, kw_only=True):
     """When one of its replicas last began to move for another job."""
     begin_utc: float = 0.0
     """If set, it stays out of the queue until the leader has seen this time."""
+    resumes: JobId | None = None
+    """The ended job whose checkpoints it started with (core/cluster/resumption.py)."""
     retention: Retention = Retention()
 
     @property

@@ -242,6 +242,11 @@ FEATURES: tuple[Feature, ...] = (
     ),
     # Not gated: `apply` ignores the field below level 3, as older nodes do.
     Feature(level=0, name="moving replicas off a full disk", formats=("ReplicaEnded.filled_disk",)),
+    Feature(
+        level=3,
+        name="resuming an ended job",
+        formats=("SubmitJob.resumes", "SubmitJob.without_copies", "Job.resumes", "Saved.job", "Tasks.checkpoints"),
+    ),
     # Add new features above this line.
 )
 

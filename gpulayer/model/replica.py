@@ -189,6 +189,12 @@ class Saved(Struct, frozen=True, kw_only=True):
     at_utc: float = 0.0
     is_final: bool = False
     """A copy that was made after the attempt had ended."""
+    job: JobId | None = None
+    """The job of that attempt, if it is an earlier one that the replica's job resumes."""
+
+    @property
+    def writer(self) -> tuple[JobId | None, int]:
+        return self.job, self.attempt
 
 
 class Assignment(Struct, frozen=True, kw_only=True):

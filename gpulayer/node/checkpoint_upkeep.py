@@ -1,4 +1,4 @@
-"""Copy this node's checkpoints to other nodes, and delete those that no replica needs any more.
+"""Copy this node's checkpoints to other nodes, and have the others swept (checkpoint_sweep.py).
 
 A running attempt is copied at its job's interval, and once more after it has ended if the leader asks for that.
 """
@@ -15,24 +15,26 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.routes.checkpoints import REPLICAS_MAX, Query, Standing, ask_about
-from gpulayer.core.replica.checkpoint_files import QUIET_SECONDS_MIN, Entry, quiet_seconds, without_torn
+from gpulayer.api.routes.checkpoints import REPLICAS_MAX, Query, ask_about
+from gpulayer.core.replica.checkpoint_fate import Standing, is_place
+from gpulayer.core.replica.checkpoint_files import QUIET_SECONDS_MIN, Entry, quiet_seconds
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.replica import Saved
 from gpulayer.model.units import format_duration
+from gpulayer.node.checkpoint_sweep import CheckpointSweep
 from gpulayer.runtime.checkpoints import transfer
 from gpulayer.runtime.checkpoints.restore import Restorer
-from gpulayer.runtime.checkpoints.store import Name
-from gpulayer.runtime.checkpoints.tree import Changed, Tree
+from gpulayer.runtime.checkpoints.store import Name, stored_name
+from gpulayer.runtime.checkpoints.tree import Changed, Damaged, Tree
+from gpulayer.runtime.checkpoints.work_path import move_back_abandoned
 from gpulayer.runtime.net.blob_links import LinkBroken
+from gpulayer.runtime.process.sandboxes import attempt_id
 from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()
 
 SWEEP_SECONDS = 2.0
-# A copy that has just arrived may not be committed yet.
-UNCOMMITTED_SECONDS = 60.0
 COPIES_AT_ONCE_MAX = 2
 # The job's log gets a warning when no copy has succeeded for two intervals, and at least this long.
 WARN_AFTER_SECONDS = 10.0
@@ -47,6 +49,7 @@ class CheckpointUpkeep:
         """`note` writes a line to a running attempt's log."""
         self._node, self._restorer, self._store, self._note = node, restorer, restorer.store, note
         self._copying: set[AttemptId] = set()
+        self._sweeper = CheckpointSweep(node, restorer)
         self._slots = trio.CapacityLimiter(COPIES_AT_ONCE_MAX)
 
     async def run(self) -> None:
@@ -89,7 +92,7 @@ class CheckpointUpkeep:
     async def _copy_running(self, id: AttemptId, interval: float, sent: list[Entry] | None) -> list[Entry] | None:
         """Copy the directory at its next quiet moment, and return the entries of the latest copy."""
         (standing,) = await ask_about(self._node, Query((_key(id.replica),)))
-        if not standing.checkpoints or standing.checkpoints[0].attempt != id.attempt:
+        if not standing.checkpoints or standing.checkpoints[0].writer != (None, id.attempt):
             raise _NotCopied("another attempt has taken over")
         # Any copy that has files is better than one of a directory which the job has emptied for its next save.
         has_copy = len(standing.checkpoints) > 1 and standing.checkpoints[1].node in standing.targets
@@ -106,25 +109,29 @@ class CheckpointUpkeep:
         while (now := trio.current_time()) < began + min(interval, 60.0) and self._interval(id) is not None:
             needed = quiet_seconds(interval, now - began)
             with suppress(Changed):
-                tree, _ = await trio.to_thread.run_sync(self._store.open, Name(id))
+                tree = await trio.to_thread.run_sync(self._store.open, Name(id))
                 state = [(each.path, each.size, each.mtime_ns) for each in tree.entries if each.is_saved_state]
                 before, since = state, since if state == before else now
                 try:
                     if not state or now - since >= needed:
-                        await trio.to_thread.run_sync(tree.hold)
-                        return tree
+                        # A writer that has paused may have left a save that is visibly incomplete.
+                        settled = await trio.to_thread.run_sync(self._store.settle, Name(id), tree)
+                        if not settled.unreplaced:
+                            await trio.to_thread.run_sync(tree.hold)
+                            return tree
                 except BaseException:
                     tree.close()
                     raise
                 tree.close()
             await trio.sleep(max(QUIET_SECONDS_MIN, needed / 2))
-        raise _NotCopied("its files keep changing, or one of them stays open for writing")
+        raise _NotCopied("its files keep changing, or one of them is incomplete or stays open for writing")
 
     async def _copy(self, id: AttemptId, tree: Tree, standing: Standing, *, is_final: bool) -> None:
         """Store the tree on another node, and commit that."""
         last, at_utc = standing.checkpoints[-1], time.time()
         name = Name(id, max(last.serial + 1, int(at_utc * 1000)))
-        keep = Name(AttemptId(id.replica, last.attempt), last.serial) if last.serial else None
+        replica = _replica_of(id, standing)
+        keep = stored_name(replica, last) if last.serial else None
         problems = []
         for target in standing.targets:
             try:
@@ -135,8 +142,15 @@ class CheckpointUpkeep:
             except Changed:
                 raise _NotCopied("the job changed a file while it was being copied") from None
             if not problem:
-                copy = Saved(node=target, attempt=id.attempt, serial=name.serial, at_utc=at_utc, is_final=is_final)
-                await ask_about(self._node, Query((_key(id.replica),), copy))
+                copy = Saved(
+                    node=target,
+                    attempt=id.attempt,
+                    serial=name.serial,
+                    at_utc=at_utc,
+                    is_final=is_final,
+                    job=None if standing.heir is None else id.replica.job,
+                )
+                await ask_about(self._node, Query((_key(replica),), copy))
                 return
             problems.append(f"{self._restorer.name_of(target)}: {problem}")
         raise _NotCopied("; ".join(problems) or "no other node is available")
@@ -145,51 +159,61 @@ class CheckpointUpkeep:
         id = name.attempt
         try:
             async with self._slots:
-                tree, torn = await trio.to_thread.run_sync(self._store.open, name)
-                with closing(tree):
-                    tree.entries, doubtful = without_torn(tree.entries, torn)
-                    last = standing.checkpoints[-1]
-                    if (
-                        not name.serial
-                        and last.serial
-                        and last.attempt == id.attempt
-                        and (doubtful or not tree.entries)
-                    ):
-                        await ask_about(self._node, Query((_key(id.replica),), replace(last, is_final=True)))
+                with closing(await trio.to_thread.run_sync(self._store.open, name)) as tree:
+                    settled = await trio.to_thread.run_sync(self._store.settle, name, tree)
+                    sandbox, last = standing.checkpoints[0], standing.checkpoints[-1]
+                    if not name.serial and last.serial and last.writer == sandbox.writer and settled.is_wanting:
+                        await self._confirm(id, standing)
                     else:
                         await self._copy(id, tree, standing, is_final=last.is_final or not name.serial)
         except (_NotCopied, GpulayerError, OSError, Changed) as error:
+            if isinstance(error, Damaged):
+                self._store.mark_damaged(name)
             log.warning("checkpoint.not_copied", attempt=str(id), reason=_why(error))
             await trio.sleep(WARN_AFTER_SECONDS)
         finally:
             self._copying.discard(id)
+
+    async def _confirm(self, id: AttemptId, standing: Standing) -> None:
+        """Make the last copy the final one, because it is better than the sandbox."""
+        final = replace(standing.checkpoints[-1], is_final=True)
+        await ask_about(self._node, Query((_key(_replica_of(id, standing)),), final))
 
     async def _keep_sweeping(self, nursery: trio.Nursery) -> None:
         while True:
             await next_tick(SWEEP_SECONDS)
             try:
                 # Most nodes have no such directory, and a thread would cost more than this call.
-                names = await trio.to_thread.run_sync(self._store.names) if self._store.is_in_use() else []
+                names = await trio.to_thread.run_sync(self._tidy_and_list) if self._store.is_in_use() else []
                 for start in range(0, len(names), REPLICAS_MAX):
                     await self._sweep(names[start : start + REPLICAS_MAX], nursery)
             except (GpulayerError, OSError) as error:
                 log.info("checkpoints.not_swept", reason=_why(error))
 
+    def _tidy_and_list(self) -> list[Name]:
+        move_back_abandoned(self._store.root.parent, lambda name: attempt_id(name) in self._node.replicas.orders())
+        return self._store.names()
+
     async def _sweep(self, names: list[Name], nursery: trio.Nursery) -> None:
         # An attempt that is assigned now may become the replica's checkpoint while the leader is being asked.
-        assigned = set(self._node.replicas.orders())
-        names = [each for each in names if each.serial or each.attempt not in assigned]
+        assigned, supervisor = set(self._node.replicas.orders()), self._node.replicas.supervisor
+        running = {each.attempt for each in names if each.attempt in assigned or supervisor.shim_pid(each.attempt)}
+        names = [each for each in names if each.serial or each.attempt not in running]
         query = Query(tuple(_key(each.attempt.replica) for each in names))
         for name, standing in zip(names, await ask_about(self._node, query) if names else (), strict=True):
-            own = (self._node.node_id, name.attempt.attempt, name.serial)
-            if own not in {(each.node, each.attempt, each.serial) for each in standing.needed}:
-                if not (name.serial and standing.needed) or self._store.age_seconds(name) > UNCOMMITTED_SECONDS:
-                    await trio.to_thread.run_sync(self._store.remove, name)
-            elif standing.needs_final_copy and standing.targets and (only := standing.sole_place) is not None:
-                is_here = own == (only.node, only.attempt, only.serial)
-                if is_here and name.attempt not in self._copying:
-                    self._copying.add(name.attempt)
-                    nursery.start_soon(self._copy_ended, name, standing)
+            try:
+                await self._sweeper.sweep(name, standing, nursery)
+            except OSError as error:
+                log.info("checkpoint.not_swept", name=str(name), reason=_why(error))
+            is_only_here = is_place(standing.sole_place, self._node.node_id, name.attempt, name.serial, standing.heir)
+            if is_only_here and standing.needs_final_copy and standing.targets and name.attempt not in self._copying:
+                self._copying.add(name.attempt)
+                nursery.start_soon(self._copy_ended, name, standing)
+
+
+def _replica_of(writer: AttemptId, standing: Standing) -> ReplicaId:
+    """Return the replica that now depends on an attempt's checkpoint."""
+    return ReplicaId(standing.heir or writer.replica.job, writer.replica.index)
 
 
 def _key(replica: ReplicaId) -> tuple[JobId, int]:

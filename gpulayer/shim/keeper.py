@@ -46,7 +46,7 @@ def serve(fd: int) -> None:
 def _run(daemon: socket.socket, request: dict[str, Any]) -> dict[str, object]:
     command = launch.Command(request["argv"], request["env"], request["cwd"], request.get("env_file"))
     command = command._replace(account=parse_account(request.get("account")), sandbox=request.get("sandbox", ""))
-    command = command._replace(shared=tuple(request.get("shared", ())))
+    command = command._replace(shared=tuple(request.get("shared", ())), work_mount=tuple(request.get("work_mount", ())))
     woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)

@@ -19,7 +19,7 @@ import stat
 import struct
 from typing import Any, NamedTuple, NoReturn, TypeAlias
 
-from gpulayer.shim import device_filter, limits, linux, tree
+from gpulayer.shim import device_filter, limits, linux, mounts, tree
 from gpulayer.shim.account import Account, enter
 from gpulayer.shim.device_filter import DeviceRange
 from gpulayer.shim.limits import Group
@@ -56,6 +56,8 @@ class Command(NamedTuple):
     """With any, the command runs in its cgroup or not at all."""
     has_terminal: bool = False
     """Whether its standard output is a terminal that is also its input."""
+    work_mount: tuple[str, ...] = ()
+    """The sandbox's work/, and the path at which only this command sees it too."""
 
 
 class Launched(NamedTuple):
@@ -69,7 +71,7 @@ class Report(NamedTuple):
 
     cgroup_errno: int
     failed_step: str
-    """Empty if the command was executed, else "limits", "account", "chdir", "exec" or "prepare"."""
+    """Empty if the command was executed, else "limits", "mount", "account", "chdir", "exec" or "prepare"."""
     failed_errno: int
     exec_error: str
     """Why exec failed. The child finds that out, because it takes reading the job's files."""
@@ -157,6 +159,8 @@ def explain(command: Command, report: Report) -> tuple[str, str]:
         return "spawn_failed", f"cannot switch to the account {command.account.name}: {why}"
     if report.failed_step == "limits":
         return "spawn_failed", f"cannot join the cgroup that enforces the job's limits: {why}"
+    if report.failed_step == "mount":
+        return "spawn_failed", f"cannot mount the job's working directory: {why}"
     if report.failed_step == "chdir":
         who = "" if command.account is None else f" as {command.account.name}"
         return "bad_workdir", f"cannot enter the working directory {command.cwd}{who}: {why}"
@@ -280,6 +284,9 @@ def _run_child(
         os.umask(0o022)
         step = "limits"
         limits.join(command.limits)
+        if command.work_mount:
+            step = "mount"
+            command = _with_work_mounted(command)
         if command.account is not None:
             step = "account"
             enter(command.account, command.sandbox, command.shared)
@@ -297,6 +304,14 @@ def _run_child(
         _report(report_fd, {"step": step, "errno": 0})
     finally:
         os._exit(127)
+
+
+def _with_work_mounted(command: Command) -> Command:
+    work, target = command.work_mount
+    mounts.unshare_mounts()
+    os.makedirs(target, exist_ok=True)
+    mounts.bind(work, target)
+    return command._replace(cwd=target) if command.cwd == work else command
 
 
 class _NotExecuted(Exception):

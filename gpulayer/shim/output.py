@@ -67,7 +67,9 @@ class Output:
     def _launch(self, command: Command, stdout_fd: int, stderr_fd: int) -> Launched:
         attempt = self._shared.attempt
         return launch.launch(
-            command._replace(limits=attempt.limits, denied_devices=attempt.denied_devices),
+            command._replace(
+                limits=attempt.limits, denied_devices=attempt.denied_devices, work_mount=attempt.work_mount
+            ),
             stdout_fd=stdout_fd,
             stderr_fd=stderr_fd,
             cgroup=attempt.cgroup,

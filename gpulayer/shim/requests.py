@@ -46,6 +46,7 @@ class Attempt(NamedTuple):
     denied_devices: tuple[DeviceRange, ...]
     has_private_shm: bool
     stops_top_first: bool
+    work_mount: tuple[str, ...]
 
 
 class PreStopCommand(NamedTuple):
@@ -89,6 +90,7 @@ def _attempt(content: Json) -> Attempt:
         denied_devices=device_filter.parse(content.get("denied_devices", ())),
         has_private_shm=content.get("private_shm") is True,
         stops_top_first=content.get("stop_target") == "top",
+        work_mount=tuple(map(str, content.get("work_mount", ()))),
     )
 
 

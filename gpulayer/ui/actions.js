@@ -86,6 +86,19 @@ export const kill = (job) => ({
   result: () => `Killed ${job.name}`,
 });
 
+export const resume = (job) => ({
+  label: "Resume",
+  role: "submit",
+  job,
+  title: `Resume ${job.name}`,
+  text: "This submits a new job with the same specification, which continues from this job's checkpoint.",
+  command: () => ["job", "rerun", job.id, "--resume"],
+  path: jobPath(job.id, "/rerun"),
+  body: () => ({ resume: true }),
+  result: (response) => `Submitted ${response.name}`,
+  next: (response) => pageUrl("jobs", response.id),
+});
+
 export const rerun = (job, failed = false) => ({
   label: failed ? "Rerun unfinished tasks" : "Rerun",
   role: "submit",

@@ -13,8 +13,11 @@ from tests.integration.local_cluster import SLEEP, Hosts
 from tests.integration.test_checkpoints import COUNTER, wait_line
 
 PREEMPTIBLE = {"gpus": 1, "checkpoint": "ckpt", "preemptible": True, "priority": 1}
-# Changes every restored file, and shows the owners of the entries.
+# Changes every restored file, and shows the owners of the entries. Fails if a path that it has stored is not valid.
 NESTED = """
+test -e ckpt/path.txt || realpath ckpt > ckpt/path.txt
+test "$(cat ckpt/path.txt)" = "$(realpath "$GPULAYER_CHECKPOINT")" || exit 3
+new=$(mktemp) && ln "$new" ckpt/moved.$GPULAYER_ATTEMPT || exit 4
 cd "$GPULAYER_CHECKPOINT"; mkdir -p deep/er; echo $GPULAYER_ATTEMPT >> deep/er/state; ln -sf deep/er/state last
 chmod 600 deep/er/state; touch deep/er/new.$GPULAYER_ATTEMPT new.$GPULAYER_ATTEMPT
 trap 'echo stopped >> last; exit 0' TERM

@@ -58,8 +58,9 @@ def test_each_task_returns_to_its_own_checkpoint_after_a_failure(hosts):
     assert hosts[1].wait_ended(job)["state"] == "succeeded"
 
 
-def test_a_save_that_was_killed_is_left_out(hosts):
-    script = "cd ckpt; test -e step-1 && exec echo has *; echo a > step-1; echo b > step-2; kill -9 $$"
+@pytest.mark.parametrize("end", ["kill -9 $$", "kill $$", pytest.param("exit 1", marks=pytest.mark.full)])
+def test_a_save_that_was_killed_is_left_out(hosts, end):
+    script = f"cd ckpt; test -e step-1 && exec echo has *; echo a > step-1; echo b > step-2; {end}"
     job = hosts[1].batch(["sh", "-c", script], checkpoint="ckpt", retries=1)
     assert wait_line(hosts[1], job, "has") == "has step-1"
 

@@ -150,7 +150,7 @@ def visit_service(page, node):
 def visit_overview_and_batches(page, node):
     follow(page, "Overview")
     failing = sh(f"echo {shlex.quote(MARKUP)}; [ $GPULAYER_INDEX != 2 ]")
-    node.batch(failing, name="sweep", completions=4, parallelism=4)
+    node.batch(failing, name="sweep", completions=4, parallelism=4, checkpoint="saves")
     node.batch(["true"], name="picky", gpus=1, labels={"note": f"other {MARKUP}"})
     node.batch([f"/missing/{MARKUP}"], name="broken")
     expect(region(page, "GPUs").locator("a.gpu")).to_have_count(6)
@@ -168,6 +168,7 @@ def visit_overview_and_batches(page, node):
     expect(page.locator(".log .stdout .replica")).to_have_text(["2"])
     act(page, "Rerun unfinished tasks", f"gpulayer job rerun {node.job('sweep')['id']} --failed")
     expect(page.locator(".tasks .task")).to_have_count(1)
+    act(page, "Resume", f"gpulayer job rerun {node.wait_ended('sweep')['id']} --resume")
 
     follow(page, "Jobs")
     follow(page, "picky")

@@ -4,6 +4,7 @@ from contextlib import suppress
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -11,9 +12,10 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, node_of
 from gpulayer.api.http.to_leader import ask_leader
-from gpulayer.core.cluster import checkpoints
+from gpulayer.core.cluster import checkpoints, resumption
 from gpulayer.core.cluster.commands import CheckpointCopied
-from gpulayer.model.cluster import ClusterState
+from gpulayer.core.replica.checkpoint_fate import Standing
+from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.replica import Saved
@@ -28,16 +30,6 @@ class Query(Struct, frozen=True):
     replicas: tuple[tuple[JobId, int], ...]
     copy: Saved | None = None
     """A new copy for the first of the replicas."""
-
-
-class Standing(Struct, frozen=True):
-    """The state of one replica's checkpoint."""
-
-    checkpoints: tuple[Saved, ...] = ()
-    needed: tuple[Saved, ...] = ()
-    needs_final_copy: bool = False
-    targets: tuple[NodeId, ...] = ()
-    sole_place: Saved | None = None
 
 
 async def ask_about(node: NodeFacade, query: Query) -> list[Standing]:
@@ -66,12 +58,25 @@ async def _answer(node: NodeFacade, query: Query) -> list[Standing]:
             await node.cluster.propose(CheckpointCopied(job=job, replica=index, copy=query.copy))
     await node.cluster.read()
     alive = {id for id, each in node.peers.table().nodes.items() if each.state == "alive"}
-    return [_standing(node.cluster.state, job, index, alive) for job, index in query.replicas[:REPLICAS_MAX]]
+    state, heirs = node.cluster.state, resumption.heirs(node.cluster.state)
+    return [_standing(state, key, heirs.get(key), alive) for key in query.replicas[:REPLICAS_MAX]]
 
 
-def _standing(state: ClusterState, id: JobId, index: int, alive: set[NodeId]) -> Standing:
-    job = state.jobs.get(id)
-    if job is None or (replica := job.find_replica(index)) is None or not (needed := checkpoints.needed(job, replica)):
+def _standing(state: ClusterState, key: tuple[JobId, int], heir: Job | None, alive: set[NodeId]) -> Standing:
+    job, index = state.jobs.get(key[0]), key[1]
+    standing = Standing() if heir is None else replace(_needs(state, heir, index, alive), heir=heir.id)
+    if job is None or (replica := job.find_replica(index)) is None:
+        return standing
+    standing = _needs(state, job, index, alive) if heir is None else standing
+    standing = replace(standing, latest_attempt=checkpoints.latest_attempt(replica), attempts=replica.attempts)
+    ended_with = checkpoints.ended_with(job, replica)
+    if ended_with and replica.copies:  # it may still be saving, so its sandbox cannot be judged yet
+        return replace(standing, needed=ended_with)
+    return replace(standing, ended_with=ended_with)
+
+
+def _needs(state: ClusterState, job: Job, index: int, alive: set[NodeId]) -> Standing:
+    if (replica := job.find_replica(index)) is None or not (needed := checkpoints.needed(job, replica)):
         return Standing()
     is_final = checkpoints.needs_final_copy(state, job, replica)
     is_copied = is_final or job.spec.checkpoint_every_seconds is not None

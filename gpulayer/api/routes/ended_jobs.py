@@ -1,5 +1,6 @@
 """Run an ended job again, and remove ended jobs before their retention period is over."""
 
+from contextlib import suppress
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
@@ -11,7 +12,9 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.routes.explain import resolved
 from gpulayer.api.routes.jobs import GIT_HEADERS, commit_job, new_job_id, with_git
+from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle
+from gpulayer.core.cluster import resumption
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
 from gpulayer.core.leader.core import FORGET_BATCH
 from gpulayer.core.views.dependencies import spec_of_rerun
@@ -19,6 +22,7 @@ from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.bundle import Digest
 from gpulayer.model.errors import Refused
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.owners import OWNER_PATTERN
 from gpulayer.model.units import DURATION_MAX
@@ -29,6 +33,7 @@ from gpulayer.wire.api.schema import doc
 class RerunBody(Struct, frozen=True):
     failed: Annotated[bool, doc("For an array: run only the tasks that did not succeed.")] = False
     bundle: Annotated[Digest | None, doc("The digest of an uploaded bundle that replaces the job's.")] = None
+    resume: Annotated[bool, doc("Start with the ended job's checkpoints. Implies `failed`.")] = False
 
 
 class PruneBody(Struct, frozen=True):
@@ -66,11 +71,14 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     if job.outcome is None:
         hint = f"wait for it with gpulayer job wait {job.name}, or cancel it first"
         raise Refused(f"job {job.name} has not ended", hint=hint)
+    if body.resume and (obstacle := resumption.obstacle(job)) is not None:
+        raise Refused(obstacle.message, hint=obstacle.hint)
+    only_failed = body.failed or body.resume
     if body.failed and job.outcome.result == "succeeded":
         raise Refused(f"job {job.name} succeeded, so nothing is left to run", hint="omit --failed to run it all again")
     tasks = job.tasks
-    indices = ranges.joined((tasks.failed, tasks.cancelled, tasks.pending)) if tasks and body.failed else ()
-    if tasks and body.failed and not indices:
+    indices = ranges.joined((tasks.failed, tasks.cancelled, tasks.pending)) if tasks and only_failed else ()
+    if tasks and only_failed and not indices:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
     owner = job.owner or caller_of_request(request).name
     spec = resolved(state, spec_of_rerun(state, job, owner), owner)
@@ -80,7 +88,17 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         spec = with_git(request, replace(spec, bundle=body.bundle))
         await check_bundle(request, spec)
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
+    if body.resume:
+        # The name stays, so that one job at a time resumes a checkpoint, and finds it at the same path.
+        command = replace(command, resumes=job.id, name_is_derived=False)
+        # Below that level, nodes may not know the request, and the proposal fails with the cause.
+        if state.feature_level >= level_of("SubmitJob.resumes"):
+            command = replace(command, without_copies=await retain_checkpoints(node, job))
     document = await commit_job(node, command)
+    if body.resume:
+        # A node that has asked the leader just before the commit has released its checkpoint again.
+        with suppress(Refused):  # the new job reports that itself
+            await retain_checkpoints(node, job)
     return {**document, "rerun_of": job.id, "tasks": ranges.count(indices or spec.task_indices) or None}
 
 

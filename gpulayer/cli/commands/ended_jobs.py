@@ -22,6 +22,7 @@ def job_rerun(
     /,
     *,
     failed: bool = False,
+    resume: bool = False,
     bundle: Annotated[str | None, Parameter(metavar="DIR")] = None,
     wait: str | None = None,
     detach: bool = False,
@@ -34,6 +35,8 @@ def job_rerun(
     ----------
     failed
         Run only the tasks of an array that did not succeed. They keep their indices.
+    resume
+        Continue from the checkpoint of a job that timed out, failed or was cancelled. Implies --failed.
     bundle
         Run the code in this local directory instead of the job's bundle.
     wait
@@ -46,11 +49,12 @@ def job_rerun(
     whole_job(job, "rerun")
     wait_seconds, client = wait_limit(wait, detach or json), connection.client()
     client.on_upload = UploadPrinter()
-    response = job_handle(client, job).rerun_document(failed, bundle=bundle)
+    response = job_handle(client, job).rerun_document(failed, bundle=bundle, resume=resume)
     what = (
         response["name"] if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of {response['name']}"
     )
-    note(f"rerunning {what}; the earlier job remains available as {response['rerun_of']}")
+    verb = "resuming" if resume else "rerunning"
+    note(f"{verb} {what}; the earlier job remains available as {response['rerun_of']}")
     if detach or json:
         print_json(response) if json else print_line(response["id"])
         if response["warning"]:
@@ -61,8 +65,8 @@ def job_rerun(
 
     again = Job(client, response["id"], response["name"])
     spec = again.spec()
-    if directory := spec.get("checkpoint"):
-        note(f"note: it starts without a checkpoint; the earlier job's is at {response['rerun_of']}:{directory}")
+    if spec.get("checkpoint") and not resume:
+        note("note: it starts without a checkpoint; --resume continues from that of the earlier job")
     if spec.get("interactive"):
         from gpulayer.cli.terminal_job import TerminalJob
 

@@ -5,22 +5,26 @@ A task has a Replica only from its first placement to its last release. Before a
 
 from __future__ import annotations
 
+from bisect import bisect_left
+
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.instances import describe_outcome, withdraw_all
 from gpulayer.model import ranges
-from gpulayer.model.cluster import ClusterState, Job, Replica, Tasks
+from gpulayer.model.cluster import TASK_CHECKPOINTS_MAX, ClusterState, Job, Replica, Tasks
 from gpulayer.model.event import Event
-from gpulayer.model.replica import Outcome, Reason
+from gpulayer.model.features import level_of
+from gpulayer.model.replica import Outcome, Reason, Saved
 from gpulayer.model.units import counted
 
 # The records of this many failed tasks are kept, and as many of the others.
 RECORDS_KEPT = 32
+_CHECKPOINTS_LEVEL = level_of("Tasks.checkpoints")
 
 
 def settled(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
     """Record the tasks that have ended. Stop the array if none is left, or if too many have failed."""
-    job = _recorded(job)
+    job = _recorded(state, job)
     tasks, limit = job.tasks, job.spec.max_failures
     if tasks is None or job.stopping is not None:
         return job, ()
@@ -30,10 +34,10 @@ def settled(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
         return job, ()
     text = f"stopped after {counted(failed, 'task')} failed (--max-failures {limit})"
     job, events = withdraw_all(state, job, _failure(tasks, text), Reason(code="tasks_failed", text=text))
-    return _recorded(job), events
+    return _recorded(state, job), events
 
 
-def _recorded(job: Job) -> Job:
+def _recorded(state: ClusterState, job: Job) -> Job:
     tasks = job.tasks
     if tasks is None or not any(map(_is_over, job.replicas)):
         return job
@@ -42,16 +46,29 @@ def _recorded(job: Job) -> Job:
         group = "failed" if _has_failed(replica) else replica.outcome.result
         alike = [each for each in tasks.records if _has_failed(each) == _has_failed(replica)]
         dropped = alike[0] if len(alike) >= RECORDS_KEPT else None
-        record = replace(replica, weighed="", lost=(), failed_placements=(), retry_at_utc=0.0, checkpoints=())
+        may_be_resumed = group != "succeeded" and state.feature_level >= _CHECKPOINTS_LEVEL
+        saved = replica.checkpoints if may_be_resumed else ()
+        record = replace(replica, weighed="", lost=(), failed_placements=(), retry_at_utc=0.0, checkpoints=saved)
         tasks = replace(
             tasks,
             records=(*(each for each in tasks.records if each is not dropped), record),
             attempts=tasks.attempts + replica.attempts,
             most_attempts=max(tasks.most_attempts, replica.attempts),
             retries=tasks.retries + replica.retries,
+            checkpoints=_with_checkpoints(tasks, replica.index, saved),
             **{group: ranges.toggled(getattr(tasks, group), replica.index)},
         )
     return replace(job, tasks=tasks, replicas=tuple(each for each in job.replicas if not _is_over(each)))
+
+
+def _with_checkpoints(tasks: Tasks, index: int, saved: tuple[Saved, ...]) -> tuple[tuple[int, tuple[Saved, ...]], ...]:
+    known, had_some = tasks.checkpoints, bool(tasks.checkpoints_of(index))
+    # A full table stays full, which tells a rerun that it is incomplete.
+    if len(known) >= TASK_CHECKPOINTS_MAX or not (saved or had_some):
+        return known
+    at = bisect_left(known, (index,))
+    own = ((index, saved),) if saved else ()
+    return (*known[:at], *own, *known[at + 1 if had_some else at :])
 
 
 def _is_over(replica: Replica) -> bool:

@@ -31,7 +31,7 @@ def sources(state: ClusterState, replica: Replica, node: NodeId) -> tuple[Saved,
     if len(replica.checkpoints) < 2:
         return replica.checkpoints
     sandbox, copy = replica.checkpoints
-    is_same = copy.is_final and copy.attempt == sandbox.attempt
+    is_same = copy.is_final and copy.writer == sandbox.writer
     if not _is_present(state.nodes, sandbox.node) or (is_same and sandbox.node != node):
         return copy, sandbox
     return sandbox, copy
@@ -53,7 +53,8 @@ def copied(state: ClusterState, command: CheckpointCopied) -> Applied:
     if job is None or replica is None or replica.outcome is not None or not replica.checkpoints:
         return rejected(state, "refused", f"{command.job}.{command.replica} needs no checkpoint any more")
     sandbox, *older = replica.checkpoints
-    if copy.attempt != sandbox.attempt or any((e.attempt, e.serial) > (copy.attempt, copy.serial) for e in older):
+    has_newer = any(e.job == copy.job and (e.attempt, e.serial) > (copy.attempt, copy.serial) for e in older)
+    if copy.writer != sandbox.writer or has_newer:
         return rejected(state, "refused", f"{job.name}.{replica.index} has a newer checkpoint")
     return finish(state, with_replica(job, replace(replica, checkpoints=(sandbox, copy))), ())
 
@@ -78,7 +79,24 @@ def needed(job: Job, replica: Replica) -> set[Saved]:
     """Return the sandboxes and copies that the nodes must keep."""
     if job.stopping is not None or (replica.outcome is not None and job.spec.nodes is None):
         return set()
-    return {*replica.checkpoints, *(each for copy in replica.copies for each in copy.checkpoints)}
+    restoring = (copy for copy in replica.copies if copy.gate == "closed")
+    return {*replica.checkpoints, *(each for copy in restoring for each in copy.checkpoints)}
+
+
+def latest_attempt(replica: Replica) -> int:
+    """Return the attempt whose sandbox has, or ended with, the replica's checkpoint. 0 if there is none to name."""
+    if replica.checkpoints:
+        return replica.checkpoints[0].attempt if replica.checkpoints[0].job is None else 0
+    # The record of a task that has succeeded has no checkpoints. Without a record, `attempts` is only a bound.
+    has_succeeded = replica.outcome is not None and replica.outcome.result == "succeeded"
+    return replica.attempts if has_succeeded and replica.last_node is not None else 0
+
+
+def ended_with(job: Job, replica: Replica) -> tuple[Saved, ...]:
+    """Return the sandbox and the copy of a replica that no longer needs them, but that another job may resume."""
+    outcome = job.stopping if job.tasks is None else replica.outcome or job.stopping
+    has_succeeded = outcome is not None and outcome.result == "succeeded"
+    return () if has_succeeded or needed(job, replica) else replica.checkpoints
 
 
 def needs_final_copy(state: ClusterState, job: Job, replica: Replica) -> bool:
@@ -92,7 +110,7 @@ def sole_place(state: ClusterState, job: Job, replica: Replica) -> Saved | None:
     """Return the only place with a waiting replica's latest checkpoint: a sandbox, or a copy that has outlived it."""
     if len(replica.checkpoints) > 1 and not _is_present(state.nodes, replica.checkpoints[0].node):
         is_waiting = needed(job, replica) and not replica.copies
-        if is_waiting and replica.checkpoints[1].attempt == replica.checkpoints[0].attempt:
+        if is_waiting and replica.checkpoints[1].writer == replica.checkpoints[0].writer:
             return replica.checkpoints[1]
     return replica.checkpoints[0] if depends_on_sandbox(job, replica) else None
 
@@ -102,7 +120,8 @@ def depends_on_sandbox(job: Job, replica: Replica) -> bool:
     if not replica.checkpoints or not needed(job, replica):
         return False
     sandbox, last = replica.checkpoints[0], replica.checkpoints[-1]
-    return replica.copy(sandbox.attempt) is None and not (last.is_final and last.attempt == sandbox.attempt)
+    is_running = sandbox.job is None and replica.copy(sandbox.attempt) is not None
+    return not is_running and not (last.is_final and last.writer == sandbox.writer)
 
 
 def left_on(state: ClusterState, node: NodeId) -> Iterator[tuple[Job, Replica]]:

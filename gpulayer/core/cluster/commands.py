@@ -129,6 +129,10 @@ class SubmitJob(Struct, frozen=True, kw_only=True):
     """For an array: run only these tasks."""
     owner: str = ""
     begin_utc: float = 0.0
+    resumes: JobId | None = None
+    """An ended job of the same owner, whose checkpoints the new job starts with."""
+    without_copies: Ranges = ()
+    """The replicas of that job whose checkpoint no longer has a copy."""
 
 
 class UpdateBatch(Struct, frozen=True, kw_only=True):

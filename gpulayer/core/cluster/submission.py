@@ -11,6 +11,7 @@ from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of,
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.cluster.owner_limits import obstacle_to_queue, within_limits
+from gpulayer.core.cluster.resumption import resumed
 from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
 from gpulayer.core.cluster.termination import after_end_of, finish
 from gpulayer.model import ranges
@@ -58,10 +59,16 @@ def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
     spec = pinned(state, command.owner, spec)
     job = new_job(state, command.job, spec, command.indices, owner=command.owner)
     job = replace(job, begin_utc=command.begin_utc) if command.begin_utc > 0 else job
+    if command.resumes is not None:
+        if isinstance(heir := resumed(state, command, job), Rejected):
+            return Applied(state=state, result=heir)
+        job = heir
     if key:
         kept = IdempotentResult(at_utc=state.time_utc, request_digest=command.request_digest, job=job.id)
         state = replace(state, answers=shared(state.answers).changed({key: kept}))
     text = f"{spec.kind} {name} submitted with {counted(job.size, 'replica' if job.tasks is None else 'task')}"
+    if job.resumes is not None:
+        text += f", to resume {job.resumes}"
     event = event_of(state, "job.submitted", text, job=job.id, data=(("name", name), ("revision", "1")))
     events: tuple[Event, ...] = (event,)
     for id, _ in job.awaited:

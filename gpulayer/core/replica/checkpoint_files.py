@@ -1,30 +1,20 @@
-"""Decide which files of a checkpoint directory are whole, and which a rank of a gang starts with. Pure.
-
-gpulayer cannot read a checkpoint, so it judges by the writes: a save is over when its files are closed and the
-directory has been quiet, and it may be half-written if the run was killed just after a write.
-"""
+"""Describe the files of a checkpoint directory, and decide which a rank of a gang starts with. Pure."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from typing import Literal
 
 from msgspec import Struct
 
-from gpulayer.model.replica import Exit
-
 ENTRIES_MAX, DEPTH_MAX = 100_000, 32
 # The quiet time that a copy asks for at first, and the least that it accepts when the job saves very often.
 QUIET_SECONDS_MAX, QUIET_SECONDS_MIN = 5.0, 0.05
-# A file that changed this shortly before a kill may be incomplete.
-TORN_SECONDS = 2.0
 
 _LOG = re.compile(rb"(?s).*(?:\.(?:log|txt|csv|jsonl|out|err|wandb|lock)|(?:^|/)events\.out\.tfevents[^/]*)")
 _NUMBER = re.compile(rb"[0-9]+(?:\.[0-9]+)?")
-_SHARD = re.compile(rb"(?i)[0-9]-of-[0-9]|(?:rank|shard|part)[-_]?[0-9]|\.distcp$")
 _TRAINER_SAVE = re.compile(rb"checkpoint-[0-9]+")
-_TEMPORARY = re.compile(rb"(?s)(?:.*\.(?:tmp|part|partial)|\.?tmp.*)")
 
 
 class Entry(Struct, frozen=True, array_like=True):
@@ -51,41 +41,6 @@ def quiet_seconds(interval: float, waited: float) -> float:
     return max(QUIET_SECONDS_MIN, first * float(0.5 ** min(waited // first, 20)))
 
 
-def was_killed(exit: Exit) -> bool:
-    """Return whether the run had no chance to finish a write. An engine reports SIGKILL as 137."""
-    return exit.signal == 9 or exit.code == 137 or (exit.code is None and exit.signal is None)
-
-
-def torn(entries: Iterable[Entry], killed_at_utc: float) -> list[bytes]:
-    """Return the top-level names that were being written when the run was killed."""
-    since_ns = (killed_at_utc - TORN_SECONDS) * 1e9
-    return sorted({each.top for each in entries if each.is_saved_state and each.mtime_ns >= since_ns})
-
-
-def without_torn(entries: Sequence[Entry], names: Collection[bytes]) -> tuple[list[Entry], list[bytes]]:
-    """Leave out the newest of numbered saves, such as step-300 after step-200, and temporary files.
-
-    Return the rest, and the names that remain although they may be half-written.
-    """
-    newest: dict[bytes, int] = {}
-    for each in entries:
-        newest[each.top] = max(newest.get(each.top, 0), each.mtime_ns if each.kind == "file" else 0)
-    dropped = {name for name in names if _TEMPORARY.fullmatch(name)}
-    doubtful = {name for name in names if name not in dropped}
-    for series in {_series(name) for name in doubtful}:
-        members = sorted((name for name in newest if _series(name) == series), key=lambda name: (newest[name], name))
-        if len(members) > 1 and _is_later_save(entries, members[-1], newest[members[-2]]):
-            dropped.add(members[-1])
-            doubtful.difference_update(members)
-    return [each for each in entries if each.top not in dropped], sorted(doubtful)
-
-
-def _is_later_save(entries: Sequence[Entry], name: bytes, previous_ns: int) -> bool:
-    """Shards of one save also differ by a number, and so do directories that each have their own saves."""
-    files = (each for each in entries if each.top == name and each.is_saved_state)
-    return not _SHARD.search(name) and all(each.mtime_ns >= previous_ns for each in files)
-
-
 def for_rank(own: Sequence[Entry], first: Sequence[Entry]) -> tuple[list[Entry], list[Entry]]:
     """Return which of its own files a rank keeps, and which of rank 0's it adds.
 
@@ -94,10 +49,10 @@ def for_rank(own: Sequence[Entry], first: Sequence[Entry]) -> tuple[list[Entry],
     the rank.
     """
     theirs = {each.path: each for each in first}
-    common = {_series(e.top) for e in own if e.kind == "directory" and e.path == e.top and e.path in theirs}
+    common = {series_of(e.top) for e in own if e.kind == "directory" and e.path == e.top and e.path in theirs}
     if b"checkpoint-0" not in theirs:
-        common |= {_series(e.path) for e in own if e.kind == "directory" and _TRAINER_SAVE.fullmatch(e.path)}
-    kept = [each for each in own if each.top in theirs or _series(each.top) not in common]
+        common |= {series_of(e.path) for e in own if e.kind == "directory" and _TRAINER_SAVE.fullmatch(e.path)}
+    kept = [each for each in own if each.top in theirs or series_of(each.top) not in common]
     taken = {each.path: each.kind for each in kept}
     added: list[Entry] = []
     for each in first:
@@ -136,5 +91,6 @@ def is_valid(entries: Sequence[Entry]) -> bool:
     return len(entries) <= ENTRIES_MAX
 
 
-def _series(name: bytes) -> bytes:
+def series_of(name: bytes) -> bytes:
+    """Return what a name has in common with those that differ from it only in their numbers."""
     return _NUMBER.sub(b"\0", name)

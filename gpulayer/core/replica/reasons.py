@@ -24,7 +24,7 @@ def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | 
             return start_failure(exit.engine_error, program="".join(spec.argv[:1]), has_secrets=bool(spec.secrets))
         case "timeout":
             limit = format_duration(spec.timeout_seconds) if spec.timeout_seconds is not None else "its limit"
-            resume = ", or add --retries to resume from the checkpoint" if spec.checkpoint else ""
+            resume = ", or continue with `gpulayer job rerun JOB --resume`" if spec.checkpoint else ""
             return Reason(code="timeout", text=f"timed out after {limit}", hint=f"raise --timeout{resume}; {see_log}")
         case "supervisor_killed":
             return _unknown(after)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import PurePosixPath
@@ -13,16 +13,17 @@ from pathlib import PurePosixPath
 import trio
 
 from gpulayer.core.cluster.checkpoints import LOST, UNAVAILABLE
-from gpulayer.core.replica.checkpoint_files import Entry, for_rank, without_torn
+from gpulayer.core.replica.checkpoint_files import Entry, for_rank
 from gpulayer.core.replica.messages import Order
+from gpulayer.core.replica.unfinished_saves import Settled
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
+from gpulayer.model.ids import NodeId, ReplicaId
 from gpulayer.model.replica import Reason, Saved
 from gpulayer.model.units import counted, format_bytes, format_duration
 from gpulayer.runtime.checkpoints import transfer
-from gpulayer.runtime.checkpoints.store import CheckpointStore, Name
-from gpulayer.runtime.checkpoints.transfer import MALFORMED, MISSING, Offer, Request
-from gpulayer.runtime.checkpoints.tree import Changed, NewTree, Tree
+from gpulayer.runtime.checkpoints.store import CheckpointStore, Name, stored_name
+from gpulayer.runtime.checkpoints.transfer import DAMAGED, MISSING, PERMANENT, Offer, Request
+from gpulayer.runtime.checkpoints.tree import Changed, Damaged, NewTree, Tree
 from gpulayer.runtime.net.blob_links import BlobLinks, LinkBroken
 
 # A holder's daemon may be restarting. Only after this long does an older copy, or the queue, get its turn.
@@ -33,6 +34,11 @@ FIRST_RANK_POLL_SECONDS = 0.05
 
 class _Unusable(Exception):
     """A source cannot provide the checkpoint now."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(problem)
+        self.is_missing, self.is_damaged = problem == MISSING, problem == DAMAGED
+        self.is_permanent = problem in PERMANENT
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,19 +86,40 @@ class Restorer:
                     await trio.to_thread.run_sync(tree.close)
         return None
 
+    async def remove_superseded(self, order: Order) -> None:
+        """Delete the checkpoints of earlier attempts on this node, once the log has recorded this attempt's.
+
+        The sweep would do so a moment later, but the command may need the room at once.
+        """
+        own = order.assignment
+        for saved in own.checkpoints:
+            # The sandbox of a job that this one resumes is that job's result, and stays.
+            if saved.node == self.node and not saved.serial and saved.job is None:
+                with suppress(OSError):  # the sweep tries again
+                    await trio.to_thread.run_sync(self.store.remove, stored_name(own.replica, saved))
+
+    async def has_settled(self, replica: ReplicaId, saved: Saved) -> bool:
+        """Return whether a place responds, and has a checkpoint to which no copy would be preferred."""
+        with suppress(_Unusable):
+            async with self._opened(replica, saved, patience_seconds=0) as source:
+                return not source.offer.settled().is_wanting
+        return False
+
     async def _own_files(
         self, order: Order, tree: NewTree, first: Sequence[Entry] | None, notes: list[str]
     ) -> list[Entry] | Reason:
-        own, problems = order.assignment, list[str]()
+        own, problems, is_permanent = order.assignment, list[str](), True
         for saved in own.checkpoints:
-            others = [each for each in own.checkpoints if each != saved]
-            # A copy of this attempt is whole for certain. Any copy is better than a directory that was emptied.
-            is_choosy = not saved.serial and saved == own.checkpoints[0] and bool(others)
+            copy = own.checkpoints[-1] if saved == own.checkpoints[0] and own.checkpoints[-1].serial else None
             try:
-                return await self._from(own.replica, saved, tree, first, notes, others[0] if is_choosy else None)
+                entries = await self._from(own.replica, saved, tree, first, notes, None if saved.serial else copy)
             except _Unusable as error:
                 problems.append(f"{self.name_of(saved.node)}: {error}")
-        if all(each.endswith((MISSING, MALFORMED)) for each in problems):
+                is_permanent &= error.is_permanent
+            else:
+                notes += [f"checkpoint: could not use the one on {each}" for each in problems]
+                return entries
+        if is_permanent:
             return Reason(code=LOST, text=f"its checkpoint is gone ({'; '.join(problems)})")
         return Reason(code=UNAVAILABLE, text=f"cannot get its checkpoint from {'; '.join(problems)}")
 
@@ -107,34 +134,58 @@ class Restorer:
     ) -> list[Entry]:
         """Fill the tree from one source, or from `copy` if that is the safer choice."""
         async with self._opened(replica, saved) as source:
-            entries, doubtful = without_torn(source.offer.entries, source.offer.torn)
-            if copy is not None and (not entries or (doubtful and copy.attempt == saved.attempt)):
-                with_copy: list[str] = []
-                try:
-                    found = await self._from(replica, copy, tree, first, with_copy, None)
-                except _Unusable:
-                    pass
-                else:
-                    why = f"{_listed(doubtful)} may be half-written" if entries else "the directory was empty"
-                    notes += [f"checkpoint: using the last copy, because {why}"] * bool(found or entries) + with_copy
-                    return found
-            dropped = {each.top for each in source.offer.entries} - {each.top for each in entries}
-            whole = {each.top for each in entries}
-            entries = entries if first is None else for_rank(entries, first)[0]
+            settled = source.offer.settled()
+            # A copy of an earlier attempt is too old to replace a save that is probably whole.
+            is_of_this_attempt = copy is not None and copy.writer == saved.writer
+            is_lacking = bool(settled.unreplaced) or not settled.entries
+            prefers_copy = is_lacking or (bool(settled.doubtful) and is_of_this_attempt)
+            if copy and prefers_copy and (found := await self._from_copy(replica, copy, tree, first, notes, settled)):
+                return found
+            entries = list(settled.entries) if first is None else for_rank(settled.entries, first)[0]
             await source.fill(tree, entries)
         files = [each for each in entries if each.kind == "file"]
         size, where = format_bytes(sum(each.size for each in files)), self.name_of(saved.node)
         age = format_duration(max(0, round(time.time() - saved.at_utc)))
-        what = f"attempt {saved.attempt}" + (f", copied {age} ago," if saved.serial and not saved.is_final else "")
+        what = f"attempt {saved.attempt}" + ("" if saved.job is None else f" of {saved.job}")
+        what += f", copied {age} ago," if saved.serial and not saved.is_final else ""
         notes.append(f"checkpoint: restored {counted(len(files), 'file')} ({size}) of {what} from {where}")
+        without_first = {each.top for each in settled.entries} - {each.top for each in entries}
         for names, text in (
-            (sorted(dropped), "left out {}, which was being written when the run was killed"),
-            (sorted(whole - {each.top for each in entries}), "left out {}, which rank 0 does not have"),
-            (doubtful, "warning: {} may be half-written, because the run was killed, and there is no copy"),
+            (settled.left_out, "left out {}, which was being written when the run ended"),
+            (sorted(without_first), "left out {}, which rank 0 does not have"),
+            (settled.unreplaced, "warning: there is no earlier save of {}, and no copy"),
+            (settled.doubtful, "warning: {} may be half-written, and there is no earlier save or copy"),
             (source.offer.skipped, "left out {}: only files, directories and links within it are kept"),
         ):
-            notes += [f"checkpoint: {text.format(_listed(names))}"] * bool(names)
+            if names:
+                notes.append(f"checkpoint: {text.format(_listed(names))}")
         return entries
+
+    async def _from_copy(
+        self,
+        replica: ReplicaId,
+        copy: Saved,
+        tree: NewTree,
+        first: Sequence[Entry] | None,
+        notes: list[str],
+        instead_of: Settled,
+    ) -> list[Entry]:
+        """Fill the tree from a copy that has saved state. Otherwise leave it empty, and return no entries."""
+        lines: list[str] = []
+        try:
+            found = await self._from(replica, copy, tree, first, lines, None)
+        except _Unusable as error:
+            if error.is_damaged and not instead_of.entries:
+                raise _Unusable(MISSING) from None  # a job that had a checkpoint never starts without one
+            notes.append(f"checkpoint: could not use the copy on {self.name_of(copy.node)}: {error}")
+            return []
+        if not any(each.is_saved_state for each in found) and (instead_of.entries or not found):
+            await trio.to_thread.run_sync(tree.clear)
+            return []
+        unsafe = (*instead_of.unreplaced, *instead_of.doubtful)
+        why = f"{_listed(unsafe)} may be half-written" if unsafe else "the directory was empty"
+        notes += [f"checkpoint: using the last copy, because {why}", *lines]
+        return found
 
     async def _first_rank(self, order: Order) -> Sequence[Entry] | None:
         """Wait until rank 0 has restored its checkpoint, and return its entries. A stop cancels this.
@@ -147,7 +198,7 @@ class Restorer:
                 async with self._opened(ReplicaId(own.replica.job, 0), own.first_rank) as source:
                     return source.offer.entries
             except _Unusable as error:
-                if str(error) != MISSING:
+                if not error.is_missing:
                     raise
             await trio.sleep(FIRST_RANK_POLL_SECONDS)
         return None
@@ -161,27 +212,47 @@ class Restorer:
         return added
 
     @asynccontextmanager
-    async def _opened(self, replica: ReplicaId, saved: Saved) -> AsyncIterator[_Source]:
+    async def _opened(
+        self, replica: ReplicaId, saved: Saved, patience_seconds: float = PATIENCE_SECONDS
+    ) -> AsyncIterator[_Source]:
         """Raises _Unusable, also for a failure of the source within the block."""
-        name, deadline = Name(AttemptId(replica, saved.attempt), saved.serial), trio.current_time() + PATIENCE_SECONDS
+        name, deadline = stored_name(replica, saved), trio.current_time() + patience_seconds
         while True:
             async with AsyncExitStack() as stack:
                 try:
-                    source = await (self._local if saved.node == self.node else self._remote)(stack, name, saved.node)
+                    source = await self._source(stack, name, saved)
                     problem = source.offer.problem
                 except (GpulayerError, LinkBroken):
                     problem = "the node is unreachable"
                 if not problem:
                     try:
                         yield source
+                    except Damaged:
+                        self.store.mark_damaged(name)
+                        raise _Unusable(DAMAGED) from None
                     except (LinkBroken, Changed) as error:
+                        # A sender that finds its copy damaged breaks the link, and says so when it is asked again.
+                        if name.serial and await self._problem_now(name, saved) == DAMAGED:
+                            raise _Unusable(DAMAGED) from None
                         raise _Unusable(f"the transfer was interrupted: {error or transfer.BUSY}") from None
                     return
-            if problem in (MISSING, MALFORMED) or trio.current_time() > deadline or not self.is_up(saved.node):
+            if problem in PERMANENT or trio.current_time() > deadline or not self.is_up(saved.node):
                 raise _Unusable(problem)
             await trio.sleep(RETRY_SECONDS)
 
-    async def _local(self, stack: AsyncExitStack, name: Name, _: NodeId) -> _Source:
+    async def _problem_now(self, name: Name, saved: Saved) -> str:
+        with suppress(GpulayerError, LinkBroken):
+            async with AsyncExitStack() as stack:
+                return (await self._source(stack, name, saved)).offer.problem
+        return ""
+
+    async def _source(self, stack: AsyncExitStack, name: Name, saved: Saved) -> _Source:
+        if saved.node != self.node:
+            return await self._remote(stack, name, saved.node)
+        # The job may change its files in place, so it gets links only to those of a sandbox that it replaces.
+        return await self._local(stack, name, may_link=not saved.serial and saved.job is None)
+
+    async def _local(self, stack: AsyncExitStack, name: Name, *, may_link: bool) -> _Source:
         offer, source = await trio.to_thread.run_sync(transfer.offer_of, self.store, name)
         if source is not None:
             stack.callback(source.close)
@@ -191,9 +262,8 @@ class Restorer:
             for each in files:
                 tree.write(each, map(_unless_cancelled, source.read(each)))
 
-        # The job may change its files in place, so it gets links only to those of a sandbox that it replaces.
         async def fill(tree: NewTree, entries: Sequence[Entry]) -> None:
-            await trio.to_thread.run_sync(self._fill, tree, entries, None if name.serial else source, copy)
+            await trio.to_thread.run_sync(self._fill, tree, entries, source if may_link else None, copy)
 
         return _Source(offer, fill)
 
@@ -205,21 +275,23 @@ class Restorer:
             transfer.send(link, Request("fetch", str(name)))
             return transfer.receive(link, Offer)
 
-        async def fill(tree: NewTree, entries: Sequence[Entry]) -> None:
-            await link.run(partial(self._fill, tree, entries, None, partial(transfer.receive_files, link)))
+        offer = await link.run(ask)
 
-        return _Source(await link.run(ask), fill)
+        async def fill(tree: NewTree, entries: Sequence[Entry]) -> None:
+            await link.run(partial(self._fill, tree, entries, None, partial(transfer.receive_files, link, offer)))
+
+        return _Source(offer, fill)
 
     def _fill(
         self, tree: NewTree, entries: Sequence[Entry], alike: Tree | None, get: Callable[[NewTree, list[Entry]], None]
     ) -> None:
         try:
             get(tree, tree.begin(entries, alike, self.store.reserve_bytes))
-        except OSError as error:
-            raise OSError(error.errno, transfer.describe(error, entries)) from error
-        except (LinkBroken, Changed):
+        except (LinkBroken, Changed, Damaged):
             tree.clear()
             raise
+        except OSError as error:
+            raise OSError(error.errno, transfer.describe(error, entries)) from error
 
 
 def _unless_cancelled(piece: bytes) -> bytes:

@@ -1,30 +1,41 @@
-"""Keep this node's checkpoints: `<data>/checkpoints/<job>.<replica>.<attempt>.<serial>`. Blocks.
+"""Keep this node's checkpoints, below `<data>/checkpoints/`. Blocks.
 
-With serial 0, it is a MessagePack file that says where in that attempt's sandbox the checkpoint is, and that it has
-been restored. It keeps the sandbox from being pruned. With any other serial, it is a directory with a whole copy.
+    JOB.REPLICA.ATTEMPT.0             a record: where in that attempt's sandbox the checkpoint is, and what was restored
+    JOB.REPLICA.ATTEMPT.SERIAL/       a whole copy
+    JOB.REPLICA.ATTEMPT.SERIAL.sums   its entries and their checksums; release 0.3.0 wrote none
+    running/                          see work_path.py
+
+A record keeps its sandbox from being removed. When the job ends, the record moves into the sandbox, which is from then
+on a result like any other. It moves back if another job resumes from that checkpoint.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Struct
 
-from gpulayer.core.replica.checkpoint_files import Entry, torn, was_killed, written
+from gpulayer.core.replica.checkpoint_files import Entry, written
+from gpulayer.core.replica.unfinished_saves import SETTLE_SECONDS, FileState, Settled, settle
 from gpulayer.files.atomic import atomic_write
-from gpulayer.model.ids import AttemptId
-from gpulayer.runtime.checkpoints.tree import NewTree, Tree, open_below
+from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.replica import Saved
+from gpulayer.runtime.checkpoints.tree import Damaged, NewTree, Tree, open_below
+from gpulayer.runtime.checkpoints.work_path import TEMPORARY, moved_work
 from gpulayer.runtime.process.adoption import exit_of
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.shim import linux
 
-INCOMING = "incoming-"
+T = TypeVar("T")
+INCOMING, SUMS, RELEASED = "incoming-", ".sums", "checkpoint.record"
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
 class Name(NamedTuple):
@@ -41,10 +52,27 @@ def parsed_name(text: str) -> Name | None:
     return Name(attempt, int(serial)) if attempt and serial.isascii() and serial.isdigit() else None
 
 
+def stored_name(replica: ReplicaId, saved: Saved) -> Name:
+    """Return the name that one of a replica's checkpoints has on its node."""
+    return Name(AttemptId(ReplicaId(saved.job or replica.job, replica.index), saved.attempt), saved.serial)
+
+
 class _Restored(Struct, frozen=True):
     path: str
     received: tuple[Entry, ...] = ()
     """The files of rank 0, which are not this rank's checkpoint until it changes them."""
+    inherited: tuple[Entry, ...] = ()
+    """The other files that the attempt started with."""
+
+
+class _Sums(Struct, frozen=True):
+    entries: tuple[Entry, ...]
+    digests: dict[bytes, bytes]
+
+
+class _End(NamedTuple):
+    how: Literal["running", "clean", "unclean", "host_down"]
+    at_utc: float = 0.0
 
 
 class CheckpointStore:
@@ -73,48 +101,147 @@ class CheckpointStore:
         return time.time() - os.lstat(self.root / str(name)).st_ctime
 
     def remove(self, name: Name) -> None:
+        """Delete a copy, or the checkpoint and the temporary files in a sandbox. Its other files stay."""
         if name.serial:
             # A half-removed copy must not keep its name.
-            remove_tree((self.root / str(name)).rename(self.root / f"{INCOMING}removed-{name}"))
-        else:
-            (self.root / str(name)).unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                remove_tree((self.root / str(name)).rename(self.root / f"{INCOMING}removed-{name}"))
+            (self.root / f"{name}{SUMS}").unlink(missing_ok=True)
+            return
+        with suppress(FileNotFoundError, Damaged):
+            for path in (_read(self.root / str(name), _Restored).path, TEMPORARY):
+                self._remove_from_work(name.attempt, path)
+        (self.root / str(name)).unlink(missing_ok=True)
+
+    def _remove_from_work(self, attempt: AttemptId, path: str) -> None:
+        parent, _, last = os.fsencode(path).rpartition(b"/")
+        work = os.open(self._work(attempt), _DIRECTORY)
+        try:
+            fd = open_below(work, parent)
+        except (FileNotFoundError, NotADirectoryError):
+            return  # the job has removed a directory on the way, or has replaced it by a link
+        finally:
+            os.close(work)
+        # The tree first moves out of the job's reach.
+        removed = self._sandboxes.path(attempt) / "checkpoint.old"
+        try:
+            remove_tree(removed)
+            with suppress(FileNotFoundError, PermissionError):
+                os.rename(last, removed, src_dir_fd=fd)
+        finally:
+            os.close(fd)
+        if removed.is_symlink() or removed.is_file():
+            removed.unlink()
+        remove_tree(removed)
+
+    def release(self, attempt: AttemptId) -> None:
+        """Leave a checkpoint in its sandbox, as one of the job's results."""
+        try:
+            (self.root / str(Name(attempt))).rename(self._sandboxes.path(attempt) / RELEASED)
+        except OSError:  # the sandbox is gone, or the disk is full; `retain` can do without the record
+            (self.root / str(Name(attempt))).unlink(missing_ok=True)
+
+    def retain(self, name: Name, path: str) -> bool:
+        """Keep an ended job's checkpoint for a job that resumes from it. Return False if it is gone."""
+        if name.serial:
+            return self.has(name)
+        if not os.path.lexists(self._work(name.attempt) / path):
+            return False
+        self.root.mkdir(mode=0o700, exist_ok=True)
+        with suppress(FileNotFoundError):
+            (self._sandboxes.path(name.attempt) / RELEASED).rename(self.root / str(name))
+        if not self.has(name):
+            atomic_write(self.root / str(name), msgspec.msgpack.encode(_Restored(path)))
+        return True
 
     def remove_incomplete(self) -> None:
         """Call this only while nothing is being received."""
         for path in self.root.glob(f"{INCOMING}*"):
             remove_tree(path)
+        for path in self.root.glob(f"*{SUMS}"):
+            if not path.with_suffix("").exists():
+                path.unlink()
 
-    def open(self, name: Name) -> tuple[Tree, list[bytes]]:
-        """Return a checkpoint, and its names that may be half-written. Raises FileNotFoundError, and Changed."""
+    def open(self, name: Name) -> Tree:
+        """Return a checkpoint with all of its files. Raises FileNotFoundError, Damaged and Changed."""
         if name.serial:
-            return Tree(self.root / str(name)), []
-        try:
-            restored = msgspec.msgpack.decode((self.root / str(name)).read_bytes(), type=_Restored)
-        except msgspec.DecodeError as error:
-            raise OSError(f"its record is damaged: {error}") from None
-        tree = Tree(self._sandboxes.work(name.attempt), restored.path)
-        tree.entries = written(tree.entries, set(restored.received))
-        killed_at_utc = self._killed_at_utc(name.attempt, tree)
-        return tree, [] if killed_at_utc is None else torn(tree.entries, killed_at_utc)
+            return self._open_copy(name)
+        record = self._record(name.attempt)
+        seen_at = (self._sandboxes.read_attempt(name.attempt) or {}).get("work_path")
+        aliases = (self._sandboxes.work(name.attempt), *([Path(seen_at)] if seen_at else []))
+        tree = Tree(self._work(name.attempt), record.path, aliases)
+        tree.entries = written(tree.entries, set(record.received))
+        return tree
 
-    def _killed_at_utc(self, attempt: AttemptId, tree: Tree) -> float | None:
+    def _open_copy(self, name: Name) -> Tree:
+        tree = Tree(self.root / str(name))
+        try:
+            with suppress(FileNotFoundError):
+                sums = _read(self.root / f"{name}{SUMS}", _Sums)
+                if _layout(tree.entries) != _layout(sums.entries):
+                    raise Damaged
+                tree.digests = dict(sums.digests)
+        except OSError:
+            tree.close()
+            raise
+        return tree
+
+    def mark_damaged(self, name: Name) -> None:
+        """Make a copy unusable, without deleting files that its owner may want to rescue."""
+        if name.serial:
+            with suppress(OSError):  # the next read then finds the damage again
+                os.truncate(self.root / f"{name}{SUMS}", 0)
+
+    def settle(self, name: Name, tree: Tree) -> Settled:
+        """Remove the unfinished saves from the entries of an open checkpoint. Raises Changed."""
+        if name.serial:
+            return Settled(tuple(tree.entries))  # they were left out when it was made
+        inherited, end = set(self._record(name.attempt).inherited), self._end_of(name.attempt)
+        files = [each for each in tree.entries if each.is_saved_state and each not in inherited]
+        states: dict[bytes, FileState] = {}
+        # A host goes down at an unknown time, so its last write counts as the end.
+        end_ns = max((each.mtime_ns for each in files), default=0) if end.how == "host_down" else end.at_utc * 1e9
+        for each in files:
+            state = tree.completeness(each)
+            is_recent = end.how in ("unclean", "host_down") and each.mtime_ns >= end_ns - SETTLE_SECONDS * 1e9
+            if state == "cut":
+                states[each.path] = "cut"
+            elif end.how == "host_down" and is_recent and not each.path.endswith(b".json"):
+                states[each.path] = "recent"  # its end may have reached the disk without its middle
+            else:
+                states[each.path] = state or ("recent" if is_recent else "quiet")
+        settled = settle(tree.entries, states, changed_at_ns=tree.changed_at_ns, is_clean=end.how == "clean")
+        tree.entries = list(settled.entries)
+        return settled
+
+    def _end_of(self, attempt: AttemptId) -> _End:
         if not (runs := self._sandboxes.runs(attempt)):
-            return None
+            return _End("clean")
         run, marker, note = runs[-1]
         if note is not None:
             exit = exit_of(run, note)
-            return exit.ended_at_utc if was_killed(exit) and exit.ended_by != "spawn_failed" else None
-        if marker.get("boot_id") == linux.boot_id() and self._sandboxes.read_shim(attempt) is not None:
-            return None
-        # The host went down at an unknown time, and its last writes may not have reached the disk.
-        return max((each.mtime_ns / 1e9 for each in tree.entries if each.is_saved_state), default=None)
+            return _End("clean" if exit.succeeded else "unclean", exit.ended_at_utc)
+        is_running = marker.get("boot_id") == linux.boot_id() and self._sandboxes.read_shim(attempt) is not None
+        return _End("running" if is_running else "host_down")
+
+    def _record(self, attempt: AttemptId) -> _Restored:
+        try:
+            return _read(self.root / str(Name(attempt)), _Restored)
+        except FileNotFoundError:
+            return _read(self._sandboxes.path(attempt) / RELEASED, _Restored)
+
+    def _work(self, attempt: AttemptId) -> Path:
+        return moved_work(self._sandboxes.path(attempt)) or self._sandboxes.work(attempt)
 
     def new_copy(self, name: Name) -> NewTree:
         self.root.mkdir(mode=0o700, exist_ok=True)
         return NewTree(self.root / f"{INCOMING}{name}")
 
-    def commit_copy(self, tree: NewTree, name: Name) -> None:
-        fd = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    def commit_copy(self, tree: NewTree, name: Name, entries: tuple[Entry, ...]) -> None:
+        if self.has(name):
+            raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
+        atomic_write(self.root / f"{name}{SUMS}", msgspec.msgpack.encode(_Sums(entries, tree.digests)))
+        fd = os.open(self.root, _DIRECTORY)
         try:
             tree.move_to(fd, str(name).encode())
         finally:
@@ -127,7 +254,7 @@ class CheckpointStore:
         """Put a tree at `path` in a sandbox that has no process. Without one, files from the bundle stay there."""
         parent, _, name = os.fsencode(path).rpartition(b"/")
         old = self._sandboxes.path(attempt) / "checkpoint.old"
-        work = os.open(self._sandboxes.work(attempt), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        work = os.open(self._sandboxes.work(attempt), _DIRECTORY)
         try:
             fd = open_below(work, parent if tree else os.fsencode(path), owner, creates=True)
         finally:
@@ -143,7 +270,19 @@ class CheckpointStore:
             os.close(fd)
 
     def mark_restored(self, attempt: AttemptId, path: str, from_first_rank: set[bytes]) -> None:
-        with closing(Tree(self._sandboxes.work(attempt), path)) as tree:
+        with closing(Tree(self._work(attempt), path)) as tree:
             received = tuple(each for each in tree.entries if each.path in from_first_rank)
+            inherited = tuple(each for each in tree.entries if each.is_saved_state and each.path not in from_first_rank)
         self.root.mkdir(mode=0o700, exist_ok=True)
-        atomic_write(self.root / str(Name(attempt)), msgspec.msgpack.encode(_Restored(path, received)))
+        atomic_write(self.root / str(Name(attempt)), msgspec.msgpack.encode(_Restored(path, received, inherited)))
+
+
+def _read(path: Path, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(path.read_bytes(), type=kind)
+    except msgspec.DecodeError:
+        raise Damaged from None
+
+
+def _layout(entries: list[Entry] | tuple[Entry, ...]) -> set[tuple[bytes, str, int]]:
+    return {(each.path, each.kind, each.size) for each in entries}

@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import hashlib
 import os
 import signal
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, ENTRIES_MAX, Entry, stays_inside
+from gpulayer.runtime.checkpoints.file_formats import completeness
 from gpulayer.runtime.storage.removal import remove_tree
 
 PIECE_BYTES = 256 * 1024
@@ -27,6 +30,13 @@ _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 class Changed(Exception):
     """The job has changed a file since it was listed."""
+
+
+class Damaged(OSError):
+    """Files differ from their checksums, or a record cannot be read."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.EBADMSG, "it is damaged")
 
 
 def open_below(root: int, path: bytes, owner: tuple[int, int] | None = None, *, creates: bool = False) -> int:
@@ -47,18 +57,25 @@ def open_below(root: int, path: bytes, owner: tuple[int, int] | None = None, *, 
 
 
 class Tree:
-    """The entries of `path` below `root`, as they were at one moment. Raises OSError. Call `close`."""
+    """The entries of `path` below `root`, as they were at one moment. Raises OSError. Call `close`.
 
-    def __init__(self, root: Path, path: str = "") -> None:
+    `aliases` are other paths of `root`, which the job may have used in its links.
+    """
+
+    def __init__(self, root: Path, path: str = "", aliases: Sequence[Path] = ()) -> None:
         self.entries: list[Entry] = []
         self.skipped: list[bytes] = []
         """Links that lead outside, sockets and pipes."""
-        self._prefix = os.fsencode(os.path.normpath(root / path)) + b"/"
+        self.digests: dict[bytes, bytes] = {}
+        """The SHA-256 of each file that has been read. `read` verifies those that are known beforehand."""
+        self.changed_at_ns = 0
+        self._prefixes = [os.fsencode(os.path.normpath(each / path)) + b"/" for each in (root, *aliases)]
         self._held: dict[bytes, int] = {}
         self._fd: int | None = None
         outer = os.open(root, _DIRECTORY)
         try:
             self._fd = open_below(outer, os.fsencode(path))
+            self.changed_at_ns = os.fstat(self._fd).st_mtime_ns
             self._list(self._fd, b"")
         except FileNotFoundError:
             if self._fd is not None:
@@ -90,8 +107,9 @@ class Tree:
                 self.skipped.append(path)
 
     def _target(self, path: bytes, target: bytes) -> bytes:
-        if target.startswith(self._prefix):
-            target = b"../" * path.count(b"/") + target.removeprefix(self._prefix)
+        for prefix in self._prefixes:
+            if target.startswith(prefix):
+                target = b"../" * path.count(b"/") + target.removeprefix(prefix)
         return target if stays_inside(path, target) else b""
 
     def hold(self) -> None:
@@ -120,17 +138,30 @@ class Tree:
             raise Changed
         return fd
 
+    def completeness(self, entry: Entry) -> Literal["whole", "cut"] | None:
+        """Return what a file itself shows about its writer's progress, if anything. Raises Changed."""
+        fd = self._open(entry)
+        try:
+            was_renamed = os.fstat(fd).st_ctime_ns > entry.mtime_ns
+            return completeness(fd, entry.path, entry.size) or ("whole" if was_renamed else None)
+        finally:
+            os.close(fd)
+
     def read(self, entry: Entry) -> Iterator[bytes]:
-        """Yield exactly `entry.size` bytes, or raise Changed."""
+        """Yield exactly `entry.size` bytes, or raise Changed. Raises Damaged after the last of them."""
+        digest = hashlib.sha256()
         fd = self._held.pop(entry.path) if entry.path in self._held else self._open(entry)
         try:
             for offset in range(0, entry.size, PIECE_BYTES):
                 size = min(PIECE_BYTES, entry.size - offset)
                 if len(piece := os.pread(fd, size, offset)) != size:
                     raise Changed
+                digest.update(piece)
                 yield piece
             if not _is_unchanged(fd, entry):
                 raise Changed
+            if self.digests.setdefault(entry.path, digest.digest()) != digest.digest():
+                raise Damaged
         finally:
             os.close(fd)
 
@@ -174,6 +205,8 @@ class NewTree:
 
     def __init__(self, path: Path, owner: tuple[int, int] | None = None) -> None:
         self.path, self._owner = path, owner
+        self.digests: dict[bytes, bytes] = {}
+        """The SHA-256 of each file that was written, or that was linked and has a known one."""
         self._directories: list[Entry] = []
         self._fd = self._created()
 
@@ -184,6 +217,7 @@ class NewTree:
 
     def clear(self) -> None:
         old, self._fd, self._directories = self._fd, self._created(), []
+        self.digests = {}
         os.close(old)
 
     def begin(self, entries: Sequence[Entry], alike: Tree | None, reserve_bytes: int) -> list[Entry]:
@@ -201,6 +235,8 @@ class NewTree:
             elif alike is None or each not in known or not alike.link(each, self._fd):
                 wanted.append(each)
                 continue
+            elif each.path in alike.digests:
+                self.digests[each.path] = alike.digests[each.path]
             self._give(each.path)
         disk, size = os.statvfs(self._fd), sum(each.size for each in wanted)
         if size and size > disk.f_bavail * disk.f_frsize - reserve_bytes:
@@ -209,10 +245,12 @@ class NewTree:
 
     def write(self, entry: Entry, pieces: Iterable[bytes | memoryview]) -> None:
         fd = os.open(entry.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=self._fd)
+        digest = hashlib.sha256()
         with open(fd, "wb") as file:
             flushed = size = 0
             for piece in pieces:
                 size += file.write(piece)
+                digest.update(piece)
                 if size - flushed >= FLUSH_BYTES:
                     os.posix_fadvise(fd, flushed, size - flushed, os.POSIX_FADV_DONTNEED)
                     flushed = size
@@ -220,6 +258,7 @@ class NewTree:
             os.fchmod(fd, entry.mode & 0o777 | 0o400)
             os.utime(fd, ns=(entry.mtime_ns, entry.mtime_ns))
             os.fsync(fd)
+        self.digests[entry.path] = digest.digest()
         self._give(entry.path)
 
     def _give(self, path: bytes) -> None:

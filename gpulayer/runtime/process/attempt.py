@@ -8,6 +8,7 @@ after each RunExited and ShimDied.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -19,6 +20,7 @@ from gpulayer.core.replica.reasons import gpus_not_held
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Endpoint, Reason
+from gpulayer.runtime.checkpoints.work_path import move_back
 from gpulayer.runtime.checks.checker import Checker
 from gpulayer.runtime.checks.connections import watch_connections
 from gpulayer.runtime.checks.probes import Target
@@ -338,6 +340,9 @@ class AttemptShell:
                 await tracker.sweep(tracker.run)
             tracker.release_port(tracker.run)
         services.checks.forget(self.id)
+        if "work_path" in self._context.content:
+            with suppress(OSError):  # the sweep of checkpoints tries again
+                await trio.to_thread.run_sync(move_back, self._context.directory)
         if self._context.content.get("limits"):
             services.limit_groups.remove(str(self.id))
         cgroup = self._context.cgroup or cgroup_of(self.id, services.sandboxes.read_attempt(self.id))

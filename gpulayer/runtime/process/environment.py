@@ -22,6 +22,7 @@ from gpulayer.model.inputs import INPUTS_DIRECTORY
 from gpulayer.model.replica import Assignment, Gang
 from gpulayer.model.units import MILLI
 from gpulayer.model.weights import variables_of
+from gpulayer.runtime.checkpoints.work_path import MOUNTED, TEMPORARY
 from gpulayer.runtime.net.interfaces import GangInterface
 from gpulayer.shim.account import Account, temporary_directory
 
@@ -68,6 +69,7 @@ def run_environment(
     interface: GangInterface | None = None,
     has_own_user: bool = False,
     account: Account | None = None,
+    work_path: str | None = None,
 ) -> dict[str, str]:
     """Return the run's environment. The job's variables override inherited ones and defaults, but not the run's
     identity.
@@ -77,10 +79,11 @@ def run_environment(
     `interface` is the network interface that has the address `host`. Only a gang needs it.
     `has_own_user` means that a container runs as an account that its image knows.
     `account` is the job's Unix account, whose variables replace the daemon's and the node's.
+    `work_path` is where a job with a checkpoint sees its sandbox's work/.
     """
-    assignment, spec = order.assignment, order.spec
+    assignment, spec, work = order.assignment, order.spec, work_path or f"{sandbox}/work"
     inherited = {key: value for key, value in base.items() if key in INHERITED or key.startswith(INHERITED_PREFIX)}
-    inherited["HOME"] = inherited.get("HOME") or f"{sandbox}/work"
+    inherited["HOME"] = inherited.get("HOME") or work
     convenient, fixed = _gpu_variables(order, gpus)
     convenient |= _launcher_variables(order, host, interface)
     # Python buffers piped output in 8 KiB blocks, which would delay logs by minutes and lose the last output after a
@@ -100,7 +103,9 @@ def run_environment(
     if spec.completions is not None:
         fixed |= {"GPULAYER_INDEX": str(assignment.replica.index), "GPULAYER_COMPLETIONS": str(spec.completions)}
     if spec.checkpoint is not None:
-        fixed["GPULAYER_CHECKPOINT"] = os.path.normpath(f"{sandbox}/work/{spec.checkpoint}")
+        fixed["GPULAYER_CHECKPOINT"] = os.path.normpath(f"{work}/{spec.checkpoint}")
+    if work == MOUNTED:
+        convenient["TMPDIR"] = f"{MOUNTED}/{TEMPORARY}"
     if assignment.gang is not None:
         fixed["GPULAYER_PEERS"] = ",".join(assignment.gang.peers)
     if spec.kind == "service":
@@ -113,7 +118,7 @@ def run_environment(
             fixed[f"GPULAYER_VOLUME_{name.upper().replace('-', '_')}"] = volumes[name]
     fixed |= variables_of(weights) | git_variables(spec.git)
     if spec.inputs:
-        fixed["GPULAYER_INPUTS"] = f"{sandbox}/work/{INPUTS_DIRECTORY}"
+        fixed["GPULAYER_INPUTS"] = f"{work}/{INPUTS_DIRECTORY}"
     if port is not None:
         convenient["HOST"] = host
         fixed["PORT"] = str(port)
@@ -124,13 +129,14 @@ def run_environment(
         own = {"USER": account.name, "LOGNAME": account.name}
         inherited |= own
         if spec.image is None:
-            home = account.home or f"{sandbox}/work"
-            own |= {"HOME": home, "SHELL": account.shell, "TMPDIR": temporary_directory(sandbox)}
+            home = account.home or work
+            temporary = convenient.get("TMPDIR") or temporary_directory(sandbox)
+            own |= {"HOME": home, "SHELL": account.shell, "TMPDIR": temporary}
         node_env, has_own_user = {**node_env, **own}, False
     if spec.image is not None:  # the host's paths mean nothing in a container
         logins = {name: value for name, value in inherited.items() if name in ("USER", "LOGNAME")}
         of_node = {name: value for name, value in node_env.items() if name not in _OF_THE_IMAGE}
-        defaults = {} if has_own_user else {**logins, "HOME": f"{sandbox}/work"}
+        defaults = {} if has_own_user else {**logins, "HOME": work}
         return {**defaults, **convenient, **of_node, **dict(spec.env), **secrets, **fixed}
     fixed["GPULAYER_PYTHON"] = _PYTHON
     return {"PATH": PATH_DEFAULT, **inherited, **convenient, **node_env, **dict(spec.env), **secrets, **fixed}

@@ -39,7 +39,7 @@ def confinement(context: AttemptContext, order: Order) -> Json:
 
 def confinement_in(content: Json) -> Json:
     """Return those keys of an attempt.json, which a keeper needs too."""
-    return {key: content[key] for key in ("denied_devices", "private_shm") if key in content}
+    return {key: content[key] for key in ("denied_devices", "private_shm", "work_mount") if key in content}
 
 
 def _needs_host_shm(context: AttemptContext, order: Order) -> bool:

@@ -128,7 +128,8 @@ class RunContainer:
         # With --reuse, `work` is a link, and programs may have recorded either path.
         work = services.sandboxes.work(context.id)
         real = os.path.realpath(work)
-        mounts = {target: Mount(real, target) for target in (real, str(work))}
+        seen = context.content.get("work_path", real)
+        mounts = {target: Mount(real, target) for target in (real, str(work), seen)}
         account, has_volumes = context.runs_as.account, bool(spec.requirements.volumes)
         for volume, name in zip(spec.requirements.volumes, spec.requirements.volume_names, strict=True):
             if (path := services.volumes.get(name)) is not None:
@@ -173,7 +174,7 @@ class RunContainer:
             job=f"{self._order.job_name}.{context.id.replica.index}",
             env=env,
             mounts=tuple(mounts.values()),
-            workdir=spec.workdir or (real if uses_sandbox else None),
+            workdir=spec.workdir or (seen if uses_sandbox else None),
             nvidia_uuids=tuple(nvidia),
             uses_cdi=uses_cdi,
             device_files=tuple(files),

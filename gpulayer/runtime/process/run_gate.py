@@ -45,4 +45,6 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
             return Reason(code="never_ready", text="another rank did not start within the start timeout")
         await trio.sleep(pause)
         pause = min(pause * 1.3, POLL_SECONDS[1])
+    if services.checkpoints is not None:
+        await services.checkpoints.remove_superseded(order)
     return None

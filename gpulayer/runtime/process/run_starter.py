@@ -22,6 +22,7 @@ from gpulayer.model.ids import AttemptId
 from gpulayer.model.image import IMAGE_FAILURES
 from gpulayer.model.replica import Reason
 from gpulayer.model.weights import key_of, parse_reference
+from gpulayer.runtime.checkpoints.work_path import MOUNTED
 from gpulayer.runtime.net.interfaces import gang_interface
 from gpulayer.runtime.process.adoption import START_HINTS, boottime, run_id_of
 from gpulayer.runtime.process.attempt_context import AttemptContext
@@ -38,6 +39,7 @@ from gpulayer.runtime.process.run_inputs import place_inputs
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_setup import cache_directories, prepare_setup, setup_line, with_cache
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
+from gpulayer.runtime.process.run_work_path import PATH_IN_USE, choose_work_path, make_temporary_directory
 from gpulayer.runtime.process.sandbox_account import hand_over
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimLink, ShimSilent, SpawnFailed
 
@@ -110,6 +112,8 @@ class RunStarter:
                 return failure
             if failure := await place_inputs(context, order.spec, effect.run):
                 return failure
+            if context.content.get("work_path") == MOUNTED:
+                await trio.to_thread.run_sync(make_temporary_directory, context)
             if failure := await prepare_setup(context, effect, order, self.image.local.id if self.image.local else ""):
                 return failure
             if not effect.is_setup and (failure := await self._pass_gate(effect.run, order)):
@@ -260,8 +264,11 @@ class RunStarter:
             await self._connection.quit(link)
             link = await self._connection.living_link()
         if link is None:
-            live = () if order.spec.reuse is None else await self._services.live_attempts()
+            takes_over = order.spec.reuse is not None or order.spec.checkpoint is not None
+            live = await self._services.live_attempts() if takes_over else ()
             await trio.to_thread.run_sync(self._make_sandbox, order, live)
+            if order.spec.checkpoint is not None and "work_path" not in self._context.content:
+                await self._notes.write(None, PATH_IN_USE)
             link = await self._connection.spawn()
         pending, self._notes.pending = self._notes.pending, []
         for text in pending:
@@ -301,6 +308,7 @@ class RunStarter:
             **({"weights": context.weight_directories(order)} if spec.requirements.weights else {}),
             **context.runs_as.recorded,
             **confinement(context, order),
+            **choose_work_path(context, order, live),
         }
         key = reuse_key(spec.reuse, spec.requirements.user)
         bytes_max = order.assignment.sandbox_mib_max * 2**20
@@ -421,6 +429,7 @@ class RunStarter:
             port=run.port,
             run_id=run.run_id,
             sandbox=str(self._context.directory),
+            work_path=self._context.content.get("work_path"),
             secrets=self.secrets(order),
             volumes=self._services.volumes,
             weights=self._context.weight_directories(order),

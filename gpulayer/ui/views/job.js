@@ -1,6 +1,6 @@
 // One job: its heading, actions and tabs.
 
-import { actionButton, cancel, kill, rerun, restart, rollBack, scale } from "../actions.js";
+import { actionButton, cancel, kill, rerun, restart, resume, rollBack, scale } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { h } from "../dom.js";
 import { hasNoLeader, live } from "../live.js";
@@ -62,8 +62,11 @@ export function jobView(name, tab, signal) {
 }
 
 function actionsOf(job) {
-  if (job.ended_at_utc !== null)
-    return job.tasks && job.state !== "succeeded" ? [rerun(job), rerun(job, true)] : [rerun(job)];
+  if (job.ended_at_utc !== null) {
+    if (job.state === "succeeded") return [rerun(job)];
+    const hasCheckpoint = job.replicas.some((replica) => replica.checkpoint);
+    return [hasCheckpoint && resume(job), rerun(job), job.tasks && rerun(job, true)].filter(Boolean);
+  }
   if (job.state === "stopping") return [kill(job)];
   if (job.kind === "batch") return [cancel(job)];
   const count = job.replicas.filter((replica) => !replica.surplus && !replica.rank).length;

@@ -1,4 +1,4 @@
-"""The rules for which files of a checkpoint are whole, safe to create, and given to a rank."""
+"""The rules for which files of a checkpoint are safe to create, and given to a rank."""
 
 import pytest
 from hypothesis import given
@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica import checkpoint_files as rules
 from gpulayer.core.replica.checkpoint_files import Entry
-from gpulayer.model.replica import Exit
 
 
 def tree(*paths):
@@ -31,36 +30,6 @@ def link(path, target):
 def test_the_quiet_time_starts_at_an_eighth_of_the_interval_and_shrinks_to_a_floor():
     assert [rules.quiet_seconds(8, waited) for waited in (0, 1, 2, 1e9)] == [1, 0.5, 0.25, rules.QUIET_SECONDS_MIN]
     assert rules.quiet_seconds(3600, 0) == rules.QUIET_SECONDS_MAX
-
-
-@pytest.mark.parametrize(
-    ("exit", "expected"),
-    [({"signal": 9}, True), ({"code": 137}, True), ({}, True), ({"code": 0}, False), ({"code": 1}, False)],
-)
-def test_a_run_counts_as_killed_after_sigkill_or_an_unknown_end(exit, expected):
-    assert rules.was_killed(Exit(run=1, **exit)) is expected
-
-
-def test_only_state_that_was_written_just_before_the_kill_is_torn():
-    entries = tree("old.pt", "step-2/model", "train.log", "runs/events.out.tfevents.1.host")
-    assert rules.torn(entries, 20 + rules.TORN_SECONDS) == [b"step-2"]
-    assert rules.torn(entries, 21 + rules.TORN_SECONDS) == []
-
-
-@pytest.mark.parametrize(
-    ("paths", "torn", "kept", "doubtful"),
-    [
-        (["step-9/a", "step-10/a"], [], ["step-9/a", "step-10/a"], []),
-        (["step-9/a", "step-10/a"], [b"step-9", b"step-10"], ["step-9/a"], []),
-        (["e1-loss0.52.pt", "e2-loss0.4.pt"], [b"e2-loss0.4.pt"], ["e1-loss0.52.pt"], []),
-        (["model.pt", "model.pt.tmp"], [b"model.pt.tmp"], ["model.pt"], []),
-        (["model.pt"], [b"model.pt"], ["model.pt"], [b"model.pt"]),
-        (["step-1/a"], [b"step-1"], ["step-1/a"], [b"step-1"]),
-    ],
-)
-def test_a_torn_save_is_left_out_only_if_it_is_temporary_or_has_a_predecessor(paths, torn, kept, doubtful):
-    entries, names = rules.without_torn(tree(*paths), torn)
-    assert (files(entries), names) == (kept, doubtful)
 
 
 @pytest.mark.parametrize(
@@ -136,16 +105,3 @@ def test_the_number_of_entries_is_limited():
     entries = [Entry(b"%d" % number, "file") for number in range(rules.ENTRIES_MAX + 1)]
     assert rules.is_valid(entries[1:])
     assert not rules.is_valid(entries)
-
-
-@pytest.mark.parametrize(
-    "mtimes",
-    [
-        {b"model-00001-of-00002.safetensors": 9, b"model-00002-of-00002.safetensors": 10},
-        {b"rank_0.pt": 9, b"rank_1.pt": 10},
-        {b"seed0/step-1": 2, b"seed1/step-1": 1, b"seed1/step-2": 10},
-    ],
-)
-def test_numbered_names_that_are_not_successive_saves_are_kept_as_doubtful(mtimes):
-    entries = [Entry(path, "file", 1, mtime) for path, mtime in mtimes.items()]
-    assert rules.without_torn(entries, [entries[-1].top]) == (entries, [entries[-1].top])

@@ -1,0 +1,199 @@
+"""Decide which saves in a checkpoint directory are unfinished, and leave them out. Pure.
+
+A *save* is a directory whose name counts progress (`checkpoint-300`), or else a single file. Saves in one directory
+whose names differ only in their numbers are a *series*.
+
+    broken      There is proof that it is incomplete. It is always left out.
+    unsettled   It may have been cut off, and nothing shows that it was finished. It is left out if the previous save
+                of its series is there. Otherwise it stays, and is reported as doubtful.
+    settled     Every other save, including all that the attempt has not changed.
+
+Wherever a writer is cut off, the newest save that remains is complete or is reported as doubtful. Without proof, the
+last save of a series is never left out. The caller provides the state of each file that the attempt has written.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+from gpulayer.core.replica.checkpoint_files import Entry, series_of
+
+FileState: TypeAlias = Literal["whole", "cut", "quiet", "recent"]
+"""Its format or a rename shows that it is `whole`, or its format that it is `cut`. Otherwise only its age is known."""
+
+# A file that changed this shortly before the end of a run is `recent`.
+SETTLE_SECONDS = 2.0
+# A full disk cuts a file at the end of a block.
+BLOCK_BYTES = 4096
+
+_COUNTS_PROGRESS = re.compile(
+    rb"(?i)[0-9]+|(?:.*[^a-z])?(?:checkpoint|ckpt|step|epoch|iter|iteration|save|snapshot|update)s?[-_=.]?[0-9]+\b.*"
+)
+_SHARD = re.compile(rb"(?i)[0-9]-of-[0-9]|(?:rank|shard|part)[-_]?[0-9]|\.distcp$")
+_TEMPORARY = re.compile(rb"(?s).*\.(?:tmp|part|partial)|\.tmp.+|.*(?:tmp-checkpoint|checkpoint-tmp).*")
+_TRAINER_SAVE = re.compile(rb"checkpoint-[0-9]+")
+# Trainer begins with what `save_pretrained` writes, continues with its arguments, and ends with its state.
+_PRETRAINED = re.compile(rb"(?:model|adapter_|tokenizer|special_tokens|vocab|chat_template).*(?<!\.pt)|.*config\.json")
+_TRAINER_ARGUMENTS, _TRAINER_STATE = b"training_args.bin", b"trainer_state.json"
+
+
+class Settled(Struct, frozen=True):
+    entries: tuple[Entry, ...]
+    left_out: tuple[bytes, ...] = ()
+    unreplaced: tuple[bytes, ...] = ()
+    """Those of `left_out` that have no earlier save to take their place."""
+    doubtful: tuple[bytes, ...] = ()
+
+    @property
+    def is_wanting(self) -> bool:
+        """Whether a copy could be better than these entries."""
+        return bool(self.unreplaced or self.doubtful) or not self.entries
+
+
+@dataclass(slots=True)
+class _Save:
+    path: bytes
+    is_directory: bool
+    files: dict[bytes, Entry] = field(default_factory=dict)
+    """By their path within the save. A save that is one file has it under the empty path."""
+    mtime_ns: int = 0
+
+    @property
+    def parent(self) -> bytes:
+        return self.path.rpartition(b"/")[0]
+
+    @property
+    def name(self) -> bytes:
+        return self.path.rpartition(b"/")[2]
+
+    @property
+    def kinds_of_files(self) -> Counter[bytes]:
+        """Its files without the temporary ones, and without their numbers, which may be the step."""
+        return Counter(series_of(path) for path in self.files if not _TEMPORARY.fullmatch(path.rpartition(b"/")[2]))
+
+
+def settle(
+    entries: Sequence[Entry], states: Mapping[bytes, FileState], *, changed_at_ns: int = 0, is_clean: bool = False
+) -> Settled:
+    """Return the entries without the unfinished saves.
+
+    `changed_at_ns` is the modification time of the checkpoint directory itself. After a clean exit, only broken saves
+    are left out: a shell may exit with 0 although its program was killed.
+    """
+    directory_times = {b"": changed_at_ns} | {each.path: each.mtime_ns for each in entries if each.kind == "directory"}
+    last_writes: dict[bytes, int] = defaultdict(int)
+    all_series: dict[tuple[bytes, bytes], list[_Save]] = defaultdict(list)
+    left_out, unreplaced, doubtful = list[bytes](), list[bytes](), list[bytes]()
+    for save in _saves(entries):
+        if not _TEMPORARY.fullmatch(save.name):
+            last_writes[save.parent] = max(last_writes[save.parent], save.mtime_ns)
+            all_series[save.parent, save.name if _SHARD.search(save.name) else series_of(save.name)].append(save)
+        elif _is_written(save, states) and not is_clean:
+            left_out.append(save.path)
+
+    for series in all_series.values():
+        # A clock tick may span two saves. A longer name then has the higher number.
+        series.sort(key=lambda save: (save.mtime_ns, len(save.name), save.name))
+        newest = series[-1]
+        # Deleting an earlier save would have changed the directory after the last write.
+        is_first = len(series) == 1 and directory_times.get(newest.parent, 0) < newest.mtime_ns
+        intact = [save for save in series if not _is_broken(save, states)]
+        if is_first and not is_clean and _has_only_a_model(newest, states):
+            intact = []
+        left_out += {save.path for save in series} - {save.path for save in intact}
+        if not intact:
+            unreplaced += [save.path for save in series if save.files]
+        elif intact[-1] is newest and _is_written(newest, states) and not is_clean:
+            previous = intact[-2] if len(intact) > 1 else None
+            verdict = _judge(newest, previous, states, is_last_write=newest.mtime_ns >= last_writes[newest.parent])
+            if verdict != "keep":
+                (left_out if verdict == "leave_out" else doubtful).append(newest.path)
+
+    gone = set(left_out)
+    kept = tuple(each for each in entries if gone.isdisjoint(_with_ancestors(each.path)))
+    return Settled(kept, tuple(sorted(left_out)), tuple(sorted(unreplaced)), tuple(sorted(doubtful)))
+
+
+def _judge(
+    newest: _Save, previous: _Save | None, states: Mapping[bytes, FileState], *, is_last_write: bool
+) -> Literal["keep", "leave_out", "doubt"]:
+    """Decide about the newest save of a series, whose own files do not prove it broken."""
+    if previous is not None and newest.kinds_of_files < previous.kinds_of_files:
+        return "leave_out"
+    if not _is_unsettled(newest, previous, states):
+        return "keep"
+    # A previous save that lacks files was being deleted.
+    has_fallback = previous is not None and newest.kinds_of_files == previous.kinds_of_files
+    # A later write, such as that of a file which names the latest save, may depend on this save.
+    return "leave_out" if has_fallback and is_last_write else "doubt"
+
+
+def _saves(entries: Sequence[Entry]) -> list[_Save]:
+    saves: list[_Save] = []
+    enclosing: dict[bytes, _Save] = {}
+    for each in entries:
+        parent, _, name = each.path.rpartition(b"/")
+        save = enclosing.get(parent)
+        if save is None:
+            is_directory = each.kind == "directory" and _is_name_of_a_save(name)
+            if not is_directory and not each.is_saved_state:
+                continue
+            saves.append(save := _Save(each.path, is_directory, mtime_ns=each.mtime_ns))
+        if each.kind == "directory":
+            enclosing[each.path] = save
+        elif each.is_saved_state:
+            # Only an empty save has the time of its directory, because deleting a file changes that too.
+            save.mtime_ns = max(save.mtime_ns if save.files else 0, each.mtime_ns)
+            save.files[each.path[len(save.path) + 1 :]] = each
+    # A numbered directory of logs or links is no save.
+    occupied = {each.path.rpartition(b"/")[0] for each in entries if each.kind != "directory"}
+    filled = {enclosing[path].path for path in occupied if path in enclosing}
+    return [save for save in saves if save.files or save.path not in filled]
+
+
+def _is_name_of_a_save(name: bytes) -> bool:
+    """Other numbered directories, such as `seed1` or `version_0`, each hold saves of their own."""
+    return bool(_COUNTS_PROGRESS.fullmatch(name.replace(b"_", b"-")) or _TEMPORARY.fullmatch(name))
+
+
+def _is_written(save: _Save, states: Mapping[bytes, FileState]) -> bool:
+    return any(each.path in states for each in save.files.values())
+
+
+def _is_broken(save: _Save, states: Mapping[bytes, FileState]) -> bool:
+    """Return whether the save's own files prove that it is incomplete."""
+    if not save.files or any(states.get(each.path) == "cut" for each in save.files.values()):
+        return True
+    if _TRAINER_SAVE.fullmatch(save.name) and _TRAINER_ARGUMENTS in save.files and _is_written(save, states):
+        state = save.files.get(_TRAINER_STATE)
+        return state is None or states.get(state.path, "whole") != "whole"
+    return False
+
+
+def _has_only_a_model(save: _Save, states: Mapping[bytes, FileState]) -> bool:
+    """Return whether it looks like the beginning of a save by Trainer."""
+    is_trainers = save.is_directory and _TRAINER_SAVE.fullmatch(save.name) and _is_written(save, states)
+    return bool(is_trainers) and all(_PRETRAINED.fullmatch(name) or _TEMPORARY.fullmatch(name) for name in save.files)
+
+
+def _is_unsettled(save: _Save, previous: _Save | None, states: Mapping[bytes, FileState]) -> bool:
+    for name, file in save.files.items():
+        if states.get(file.path) == "recent":
+            return True
+        # A writer may fail long before its process exits, and may close its file properly on the way.
+        before = previous.files[name].size if previous is not None and name in previous.files else 0
+        is_much_shorter = before >= BLOCK_BYTES and file.size < 0.9 * before
+        ends_with_a_block = file.size < before and file.size % BLOCK_BYTES == 0 and states.get(file.path) != "whole"
+        if is_much_shorter or ends_with_a_block:
+            return True
+    return False
+
+
+def _with_ancestors(path: bytes) -> list[bytes]:
+    return [path, *(path[: found.start()] for found in re.finditer(b"/", path))]

@@ -1,0 +1,42 @@
+"""Checkpoints move in both directions between a node of release 0.3.0 and a current one."""
+
+import pytest
+
+from tests.compat.release import upgrade
+from tests.compat.test_upgrade_from_0_1 import level_of
+from tests.integration.conftest import ONE_GPU
+from tests.integration.daemon import Answered, wait_for
+from tests.integration.local_cluster import Hosts
+from tests.integration.test_checkpoint_faults import PREEMPTIBLE, preempt, running
+from tests.integration.test_checkpoint_trust import resume, wait_for_copy
+from tests.integration.test_checkpoints import COUNTER, wait_line
+
+pytestmark = [pytest.mark.parametrize("version", ["0.3.0"]), pytest.mark.full]
+
+
+@pytest.mark.parametrize("current", [1, 2], ids=["leader", "follower"])
+def test_a_job_moves_between_the_releases_and_is_resumed_after_the_upgrade(release, tmp_path, current):
+    hosts = Hosts(tmp_path, 2, config=ONE_GPU)
+    for node in hosts.all:
+        node.config_path.write_text(node.config_path.read_text().replace("GPU-a", f"GPU-{node.name}"))
+        node.command = list(release.command)
+    with running(hosts):
+        upgrade(hosts[current])
+        daemon = hosts.leader()
+        job = daemon.batch(["sh", "-c", COUNTER], checkpoint_every_seconds=1, **PREEMPTIBLE)
+        wait_line(daemon, job, "start 1")
+        for start in (2, 3):
+            wait_for_copy(hosts, job)
+            urgent = preempt(daemon, job)
+            assert wait_line(daemon, job, f"start {start}") == f"start {start} stopped={start - 1} files=n stopped"
+            daemon.cancel(urgent)
+            daemon.wait_ended(urgent)
+        daemon.cancel(job)
+        daemon.wait_ended(job)
+        with pytest.raises(Answered) as refused:
+            resume(hosts[current], job)
+        assert refused.value.code == ("feature_level_too_low" if current == 1 else "invalid_request")
+
+        upgrade(hosts[3 - current])
+        wait_for(lambda: level_of(hosts.leader()) >= 3)
+        assert wait_line(daemon, resume(daemon, job), "start") == "start 4 stopped=3 files=n stopped"
