@@ -306,13 +306,14 @@ def create_token(
     budget_period: Literal["day", "month"] | None = None,
     models: str | Iterable[str] | None = None,
     background: bool | None = None,
+    manages: bool = False,
 ) -> Call[NewTokenJson]:
     """Create a token. Returns its fields with the secret `token`, which is never shown again.
 
     `user` names the owner of its jobs and secrets, and `max_gpus` sets that owner's quota. A token with the role
-    `invoke` is a key for the gateway, and `job` limits it to the service with that name. The
-    arguments from `requests_per_minute` on are a key's limits. Without the role admin, only keys for the caller's own
-    services can be created.
+    `invoke` is a key for the gateway, and `job` limits it to the service with that name. The arguments from
+    `requests_per_minute` to `background` are a key's limits. With `manages`, it also opens the management paths of
+    engines. Without the role admin, only keys for the caller's own services can be created.
     """
     # An empty name must be sent and refused: omitting it would create a key for all services.
     given = {
@@ -327,6 +328,7 @@ def create_token(
         "budget_period": budget_period,
         "models": None if models is None else names_of(models),
         "background": background,
+        "manages": manages or None,  # earlier releases refuse the key
     }
     return post("/v1/tokens", {"role": role, "label": label} | {k: v for k, v in given.items() if v is not None})
 

@@ -51,7 +51,9 @@ def test_an_owner_chats_makes_a_key_and_opens_a_private_service(make_daemon, pag
         expect(region(page, "Keys")).to_contain_text("No keys.")  # the playground has revoked its own
         page.get_by_label("Label").fill(MARKUP)
         page.get_by_label("Tokens per month").fill("5000")
+        page.get_by_label("Open management paths").check()
         page.get_by_role("button", name="Create").click()
+        expect(region(page, "Keys")).to_contain_text("manages")
         expect(region(page, "Create a key")).to_contain_text("gpl_")
         expect(region(page, "Keys")).to_contain_text("0 of 5,000 this month")
         assert_shows_markup_as_text(page, region(page, "Keys"))

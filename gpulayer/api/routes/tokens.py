@@ -36,7 +36,7 @@ from gpulayer.wire.api.schema import doc
 # One line, without control characters or characters that change the text direction.
 _LABEL = r"^[^\u0000-\u001f\u007f-\u009f\u200e\u200f\u2028-\u202e\u2066-\u2069]{0,200}$"
 _NULL = {"type": "null"}
-_NO_LIMITS = dict.fromkeys(LimitsRequestBody.__struct_fields__, _NULL)
+_ONLY_FOR_KEYS = dict.fromkeys((*LimitsRequestBody.__struct_fields__, "manages"), _NULL)
 
 
 class TokenRequestBody(LimitsRequestBody, frozen=True, kw_only=True):
@@ -44,10 +44,10 @@ class TokenRequestBody(LimitsRequestBody, frozen=True, kw_only=True):
         "anyOf": [
             {"properties": {"role": {"const": "invoke"}, "user": {}, "lasts_seconds": {}, "max_gpus": _NULL}},
             {
-                "properties": {"role": {"const": "user"}, "job": _NULL, "user": {"type": "string"}} | _NO_LIMITS,
+                "properties": {"role": {"const": "user"}, "job": _NULL, "user": {"type": "string"}} | _ONLY_FOR_KEYS,
                 "required": ["user"],
             },
-            {"properties": {"role": {"enum": ["admin", "submit", "read"]}, "job": _NULL} | _NO_LIMITS},
+            {"properties": {"role": {"enum": ["admin", "submit", "read"]}, "job": _NULL} | _ONLY_FOR_KEYS},
         ]
     }
 
@@ -65,6 +65,9 @@ class TokenRequestBody(LimitsRequestBody, frozen=True, kw_only=True):
     ] = None
     lasts_seconds: Annotated[Annotated[float, Meta(ge=1, le=DURATION_MAX)] | None, doc("Default: for ever.")] = None
     max_gpus: Annotated[Gpus | None, doc("Set the quota of its owner. Default: leave it as it is.")] = None
+    manages: Annotated[
+        bool | None, doc("With the role invoke: it also opens the management paths of engines. Default: false.")
+    ] = None
 
     def __post_init__(self) -> None:
         if self.job is not None and self.role != "invoke":
@@ -74,7 +77,7 @@ class TokenRequestBody(LimitsRequestBody, frozen=True, kw_only=True):
             raise invalid("user", "a token with the role user needs a name", "add one, as in --user alice")
         if self.role == "invoke" and self.max_gpus is not None:
             raise invalid("max_gpus", "a token with the role invoke cannot have this", "use another role, or omit it")
-        for key in _NO_LIMITS if self.role != "invoke" else ():
+        for key in _ONLY_FOR_KEYS if self.role != "invoke" else ():
             if getattr(self, key) is not None:
                 raise invalid(key, "only a token with the role invoke can have this", "use that role, or omit it")
 
@@ -116,6 +119,7 @@ def _listed(node: NodeFacade, token: Token) -> ListedToken:
         "node": None,
         "limits": limits_json(rules.limits) if is_key else None,
         "own_services_only": rules.is_own_only if is_key else None,
+        "manages": rules.manages if is_key else None,
         "tokens_today": spent_in(spent, "day", day) if is_key else None,
         "tokens_this_month": spent_in(spent, "month", day) if is_key else None,
     }
@@ -141,6 +145,7 @@ async def tokens(request: Request) -> TokensJson:
             "node": state.nodes[token.node].name if token.node is not None else None,
             "limits": None,
             "own_services_only": None,
+            "manages": None,
             "tokens_today": None,
             "tokens_this_month": None,
         }
@@ -197,6 +202,7 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
         "user": rules.owner if rules else body.user,
         "max_gpus": quota_of(node.cluster.state, command.user or token_owner(token_id)),
         "expires_at_utc": command.expires_at_utc,
+        "manages": bool(body.manages) if role == "invoke" else None,
         "token": secret,
     }
     return json_response(document, 201, {"Cache-Control": "no-store"})
@@ -212,10 +218,10 @@ def _rules(state: ClusterState, caller: Caller, body: TokenRequestBody) -> KeyRu
         if job.spec.private:
             problem = f"{job.name} is private, so only a key of its owner opens it"
             raise Refused(problem, hint=f"add --user {job.owner}", field="job")
-    is_plain = is_admin and (body.user, body.lasts_seconds, limits) == (None, None, Limits())
+    is_plain = is_admin and not body.manages and (body.user, body.lasts_seconds, limits) == (None, None, Limits())
     if is_plain and state.feature_level < level_of("Token.rules"):
         return None
-    return KeyRules(owner=owner, is_own_only=not is_admin, limits=limits)
+    return KeyRules(owner=owner, is_own_only=not is_admin, limits=limits, manages=bool(body.manages))
 
 
 def _needs_admin(caller: Caller, action: str) -> PermissionDenied:

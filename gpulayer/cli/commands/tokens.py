@@ -30,6 +30,7 @@ def token_create(
     user: str | None = None,
     max_gpus: float | None = None,
     job: str | None = None,
+    manage: Annotated[bool, Parameter(negative=())] = False,
     label: str = "",
     join: bool = False,
     uses: int | None = None,
@@ -59,6 +60,8 @@ def token_create(
         Set the quota of that owner: the most GPUs that their jobs may hold together.
     job
         With --role invoke: the name of the only service that the token may call. Default: all.
+    manage
+        With --role invoke: the key also opens an engine's management paths, such as those that replace its weights.
     label
         A description for gpulayer token list.
     join
@@ -74,6 +77,8 @@ def token_create(
     """
     if job is not None and role != "invoke":
         raise InvalidRequest("--job requires --role invoke", hint="use --role invoke, or remove --job")
+    if manage and role != "invoke":
+        raise InvalidRequest("--manage requires --role invoke", hint="use --role invoke, or remove --manage")
     given = limits.given()
     if given and role != "invoke":
         raise InvalidRequest("only a key can have limits", hint="use --role invoke, or remove the limits")
@@ -103,12 +108,15 @@ def token_create(
     if role == "invoke" and max_gpus is not None:
         raise InvalidRequest("--role invoke cannot be combined with --max-gpus", hint="remove --max-gpus")
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
-    made = client.create_token(role, label, job=job, user=user, lasts_seconds=lasts_seconds, max_gpus=max_gpus, **given)
+    made = client.create_token(
+        role, label, job=job, user=user, lasts_seconds=lasts_seconds, max_gpus=max_gpus, manages=manage, **given
+    )
     if json:
         print_json(made)
         return
     print_line(made["token"])
     scope = f" for {_services_of(client, job)}" if role == "invoke" else ""
+    scope += ", including management paths" if manage else ""
     scope += "" if not user else f", held by {user}" if role == "invoke" else f" for {user}"
     scope += "" if made.get("max_gpus") is None else f", with a GPU quota of {made['max_gpus']:g}"
     scope += f", until {utc(expiry)}" if (expiry := made.get("expires_at_utc")) else ""
@@ -197,7 +205,7 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
                 _job_of(token),
                 token.get("user") or "-",
                 utc(token["created_at_utc"]),
-                "; ".join(filter(None, (token["label"], _left_of(token), limits_text(token)))),
+                "; ".join(filter(None, (token["label"], _left_of(token), _purpose_of(token), limits_text(token)))),
             )
         )
         for token in found
@@ -208,6 +216,10 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
 def _job_of(token: ListedToken) -> str:
     every = "(own)" if token.get("own_services_only") else "(all)"
     return token.get("job") or (every if token["role"] == "invoke" else "-")
+
+
+def _purpose_of(token: ListedToken) -> str:
+    return "management key" if token.get("manages") else ""
 
 
 def _left_of(token: ListedToken) -> str:

@@ -83,7 +83,7 @@ function spent({ limits, tokens_today: today, tokens_this_month: month }) {
 }
 
 const COLUMNS = [
-  ["Key", (key) => [h("b", key.label), " ", h("code.nowrap", key.id)]],
+  ["Key", (key) => [h("b", key.label), " ", h("code.nowrap", key.id), " ", key.manages && badge("manages", "warn")]],
   ["Owner", (key) => key.user ?? NONE],
   ["Service", (key) => key.job ?? (key.own_services_only ? "the owner's" : "all")],
   ["Limits", limitsOf],
@@ -122,16 +122,16 @@ export function keysTab(signal) {
     if (key === "job" && !hasRole("admin")) placeholder = "all of yours";
     return h("label.field", label, h("input", { ...kind, placeholder, value: values[key] ?? "", oninput }));
   };
-  const onchange = (event) => (values.background = event.target.checked);
+  const check = (key, label) => {
+    const onchange = (event) => (values[key] = event.target.checked);
+    return h("label.check", h("input", { type: "checkbox", checked: Boolean(values[key]), onchange }), label);
+  };
   const form = () =>
     card(
       "Create a key",
       h("div.fields", FIELDS.map(field), hasRole("admin") && h("label.field", "Owner", ownerInput())),
-      h(
-        "label.check",
-        h("input", { type: "checkbox", checked: Boolean(values.background), onchange }),
-        "Use only spare capacity",
-      ),
+      check("background", "Use only spare capacity"),
+      check("manages", "Open management paths, such as those that replace a model's weights"),
       errorBox(draft.error),
       draft.made && h("div.field", "Copy the key now. It is not shown again.", copyable(draft.made.token)),
       h("div.buttons", h("button.primary", { type: "submit", "aria-busy": draft.isSent && "true" }, "Create")),

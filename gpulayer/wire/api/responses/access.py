@@ -19,8 +19,9 @@ class ListedToken(TypedDict):
     uses_left: Annotated[Count | None, doc("For a join token.")]
     expires_at_utc: Utc | None
     node: Annotated[str | None, doc("The member that a join token readmits; null if it admits new hosts.")]
-    limits: Annotated[LimitsJson | None, doc("Null unless it is a gateway key, like the next three.")]
+    limits: Annotated[LimitsJson | None, doc("Null unless it is a gateway key, like the next four.")]
     own_services_only: Annotated[bool | None, doc("Its user has created it, and it reaches only their services.")]
+    manages: Annotated[bool | None, doc("It opens the management paths of engines.")]
     tokens_today: Annotated[Count | None, doc("The input and output of models on this UTC day.")]
     tokens_this_month: Count | None
 
@@ -37,6 +38,7 @@ class NewTokenJson(TypedDict):
     user: str | None
     max_gpus: Annotated[Share | None, doc("The quota of its owner.")]
     expires_at_utc: Utc | None
+    manages: Annotated[bool | None, doc("Whether a gateway key opens the management paths of engines.")]
     token: Annotated[str, doc("The secret. It is not shown again.")]
 
 
