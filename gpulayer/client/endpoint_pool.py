@@ -19,7 +19,7 @@ from gpulayer.client.calls import Feed
 from gpulayer.client.waits import ENDED_STATES, ended
 from gpulayer.core.gateway.balancer import Balancer, Lease, RoutingHints
 from gpulayer.core.gateway.ejection import Ejection
-from gpulayer.core.gateway.request_body import routing_hints
+from gpulayer.core.gateway.large_body import routing_hints
 from gpulayer.model.errors import (
     GpulayerError,
     InvalidRequest,

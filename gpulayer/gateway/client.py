@@ -17,6 +17,7 @@ from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.messages import HEAD_BYTES_MAX, Malformed, Memo, RequestHead
 from gpulayer.gateway.replies import Refusal
 from gpulayer.gateway.router import Router
+from gpulayer.model.ids import JobId
 
 CONNECTIONS_MAX = 10_000
 # For the TLS handshake and the first request's head, and for each later head from its first byte.
@@ -66,15 +67,17 @@ class Clients:
     def is_full(self) -> bool:
         return len(self.open) >= self.connections_max
 
-    def accept(self, sock: socket.socket, address: Any) -> None:
+    def accept(self, sock: socket.socket, address: Any, open_job: JobId | None = None) -> None:
+        """`open_job` is the service whose --expose-port the client has connected to. That port has no TLS."""
+        tls = self.tls if open_job is None else None
         with suppress(OSError):  # the peer has already disconnected
             if not self.is_full:
-                if self.tls is not None:
-                    sock = self.tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
-                self.open.add(Client(self._loop, sock, self, address[0].removeprefix("::ffff:")))
+                if tls is not None:
+                    sock = tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+                self.open.add(Client(self._loop, sock, self, address[0].removeprefix("::ffff:"), open_job))
                 return
             self.rejected["too_many_connections"] += 1
-            if self.tls is None:
+            if tls is None:
                 text = f"this gateway worker has {self.connections_max} connections"
                 sock.send(Refusal(503, "too_many_connections", text, "try again").reply().encoded(_CLOSE))
                 sock.recv(HEAD_BYTES_MAX)
@@ -95,13 +98,14 @@ class Clients:
 
 
 class Client(Connection):
-    __slots__ = ("_backlog", "_has_served", "_head", "_memo", "address", "clients", "exchange", "is_secure")
+    __slots__ = ("_backlog", "_has_served", "_head", "_memo", "address", "clients", "exchange", "is_secure", "open_job")
     # A client that has closed its side has left, and its request must end even while it is not being read.
     EVENTS_WHILE_PAUSED = EPOLLRDHUP
 
-    def __init__(self, loop: Loop, sock: socket.socket, clients: Clients, address: str) -> None:
+    def __init__(self, loop: Loop, sock: socket.socket, clients: Clients, address: str, open_job: JobId | None) -> None:
         super().__init__(loop, sock)
-        self.clients, self.address, self.is_secure = clients, address.encode(), clients.tls is not None
+        self.clients, self.address, self.is_secure = clients, address.encode(), isinstance(sock, ssl.SSLSocket)
+        self.open_job = open_job
         self.exchange: Request | None = None
         self.deadline = loop.now + HEAD_SECONDS
         self._head: RequestHead | None = None

@@ -1,7 +1,7 @@
 """Relay one HTTP request and its response, or one WebSocket, with back-pressure in both directions.
 
     head ──> reading the body ──> at the service (service.py) ──> connected ──> responding ──> ended
-               (only a small one, or until its model is known)
+               (only a small one, or until its model and its ids are known; a large one is scanned in the background)
 
 Invariants:
 - `end` runs once, whichever side fails, and closes the replica's connection unless its response was complete;
@@ -16,13 +16,19 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
-from gpulayer.core.gateway.request_body import NO_FIELDS, Fields, fields_of, model_of_multipart
+from gpulayer.core.gateway.engine_paths import normal_path
+from gpulayer.core.gateway.form import Form, is_form
+from gpulayer.core.gateway.json_members import Steps
+from gpulayer.core.gateway.large_body import LargeBody
+from gpulayer.core.gateway.request_body import NO_FIELDS, SMALL_BODY_BYTES, Body, Parts, fields_of
+from gpulayer.core.gateway.response_ids import Sealer
 from gpulayer.core.gateway.tally import COUNT_MARK, Tally
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
 from gpulayer.core.gateway.websocket import CLOSE_FOR_RESTART, Frames
 from gpulayer.gateway import rewrite
 from gpulayer.gateway.client import Client
 from gpulayer.gateway.destination import Destination
+from gpulayer.gateway.inference import is_charged
 from gpulayer.gateway.messages import (
     CHUNK_STARTS,
     CHUNKED,
@@ -37,14 +43,20 @@ from gpulayer.gateway.model_list import Listing
 from gpulayer.gateway.plan import Plan
 from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply
 from gpulayer.gateway.service import Call
+from gpulayer.gateway.stored_responses import is_responses_path
 from gpulayer.gateway.upstream import Pool, Upstream
+from gpulayer.model.gateway import MODEL_BYTES_MAX
 
 # A body up to this size is read before a replica is chosen. A longer one is streamed over a new connection.
 SMALL_BYTES = 2**20
-# How much of a body is read to find its model.
-MODEL_BYTES_MAX = 64 * 2**20
+# A whole batch of such bodies can be decoded without a noticeable delay, whatever their shape.
+TINY_BYTES = 2048
+# How much of a body is read to find its model, or the id of a stored response.
+READ_BYTES_MAX = 64 * 2**20
 SIGN_IN_BYTES_MAX = 16 * 1024
 BUFFERED_BYTES_MAX = 512 * 2**20
+# In addition, for bodies up to SMALL_BYTES, so that a few large ones cannot shut out ordinary requests.
+RESERVED_BYTES = 128 * 2**20
 # A close that crossed the request arrives within a round trip. After this long, the replica has read the request.
 CROSSED_CLOSE_SECONDS = 1.0
 # A client decides how long a generation may take. This only ends what it has forgotten.
@@ -53,9 +65,10 @@ SILENCE_SECONDS = 3600.0
 
 class Exchange(Call):
     __slots__ = (
-        *("_body", "_buffered", "_chunks", "_client", "_destination", "_fields", "_grant", "_plan", "_tally"),
+        *("_body", "_buffered", "_chunks", "_client", "_destination", "_grant", "_plan", "_tally"),
+        *("_form", "_form_model", "_parts", "_reading", "_received", "_sealer"),
         *("_is_between_events", "_plain_events"),
-        *("_failure", "_first_byte_at", "_status", "_frames", "_left", "_check_at"),
+        *("_failure", "_first_byte_at", "_status", "_frames", "_left"),
         *("_is_rechunked", "_is_responding", "_is_reusable", "_is_reused", "_was_sent"),
         *("_request", "_response", "_response_chunks", "_response_left", "_stripped", "_upstream", "awaits_body"),
     )
@@ -64,9 +77,9 @@ class Exchange(Call):
         Call.__init__(self)
         self._client, self._request = client, request
         self._grant = client.clients.router.keys.take(request)
+        self._grant.open_job = client.open_job
         self._destination: Destination | None = None
         self._plan: Plan | None = None
-        self._fields: Fields | None = None
         self._stripped = b""
         self._is_reusable = request.is_reusable
         self._is_reused = self._was_sent = False
@@ -76,8 +89,16 @@ class Exchange(Call):
         self.awaits_body = request.length != 0
         self._left = request.length
         self._chunks = ChunkedBody() if request.length == CHUNKED else None
-        self._body: list[bytes] = []
-        self._buffered = self._check_at = 0
+        self._received: bytes | bytearray = b""
+        self._buffered = 0
+        """The bytes that count against the worker's memory for bodies."""
+        self._body: Body | None = None
+        """Set once it is complete."""
+        self._reading: Steps[Body] | None = None
+        self._form: Form | None = None
+        self._form_model: slice | None = None
+        self._parts: Parts | None = None
+        """The whole body for the current destination."""
         # The response.
         self._upstream: Upstream | None = None
         self._response: ResponseHead | None = None
@@ -85,6 +106,7 @@ class Exchange(Call):
         self._response_left = 0
         self._response_chunks: ChunkedBody | None = None
         self._tally: Tally | None = None
+        self._sealer: Sealer | None = None
         self._is_between_events, self._plain_events = False, 0
         # For the traffic meter.
         self._status, self._first_byte_at = 0, 0.0
@@ -103,6 +125,8 @@ class Exchange(Call):
             client.keep(data)
         try:
             routed = client.clients.router.route(request, self._grant)
+            if not 0 <= request.length <= SMALL_BODY_BYTES and not isinstance(routed, Reply | Listing):
+                self._check_limits(routed)
         except Refusal as refusal:
             return self.refuse(refusal)
         if isinstance(routed, Reply):
@@ -116,6 +140,14 @@ class Exchange(Call):
         if not data and request.is_modern and request.fields.get(b"expect", b"").lower() == b"100-continue":
             client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         return self.from_client(data)
+
+    def _check_limits(self, destination: Destination | None) -> None:
+        """Raise Refusal for a key that is over a limit, before a large body is read."""
+        request, client = self._request, self._client
+        has_models = destination is None or bool(destination.service.spec.models)
+        path = (request.target if destination is None else destination.target).partition(b"?")[0]
+        uses_tokens = has_models and is_charged(request.method, path)
+        client.clients.router.metering.check_any(self._grant.keys, client.loop.now, uses_tokens=uses_tokens)
 
     def _listed(self, reply: Reply) -> None:
         if self._client.exchange is self and not self._client.is_closed:
@@ -143,11 +175,20 @@ class Exchange(Call):
             client.rearm()
         if upstream is not None and upstream.is_open:
             return self._forward(data if self._chunks is None else chunk(data, not self.awaits_body))
-        self._body.append(data)
+        if self._buffered:
+            # One growing buffer: a list of many tiny reads would take far more memory than their bytes.
+            if isinstance(self._received, bytes):
+                self._received = bytearray(self._received)
+            self._received += data
+            most = BUFFERED_BYTES_MAX + (RESERVED_BYTES if len(self._received) <= SMALL_BYTES else 0)
+            if client.clients.buffered_bytes + len(data) > most:
+                return self.refuse(
+                    Refusal(503, "gateway_overloaded", "the gateway's memory for request bodies is full")
+                )
+        else:
+            self._received = data
         self._buffered += len(data)
         client.clients.buffered_bytes += len(data)
-        if client.clients.buffered_bytes > BUFFERED_BYTES_MAX and self._buffered > len(data):
-            return self.refuse(Refusal(503, "gateway_overloaded", "the gateway's memory for request bodies is full"))
         if self.service is None:
             self._proceed()
         elif self.awaits_body and self._buffered > SMALL_BYTES:
@@ -157,6 +198,10 @@ class Exchange(Call):
     def _proceed(self) -> None:
         """Pass the request to its service, if enough of its body has arrived."""
         request, destination, client = self._request, self._destination, self._client
+        if self._body is None and not self.awaits_body:
+            self._read_body()
+        if self._reading is not None:
+            return None
         try:
             if destination is None:
                 found = self._route_by_body()
@@ -165,16 +210,56 @@ class Exchange(Call):
                 destination = found
             elif self.awaits_body and 0 < request.length <= SMALL_BYTES:
                 return None
-            plan = Plan(request, destination, None if self.awaits_body else self._joined(), self._fields)
+            path = normal_path(destination.target)
+            if self._body is None and destination.service.spec.has_models and is_responses_path(path):
+                return self._check_size("the id of a stored response", "send fewer or smaller files")
+            plan = Plan(request, destination, path, self._body, self._form_model)
             plan.admit(client.clients.router.metering, self._grant, client.loop.now)
         except Refusal as refusal:
             return self.refuse(refusal)
         self._plan = plan
         return self._begin(plan)
 
+    def _read_body(self) -> None:
+        """Read the fields of the complete body: at once if it is tiny, and otherwise in the background."""
+        data, spec = self._received, None if self._destination is None else self._destination.service.spec
+        is_needed = spec is None or spec.has_models or spec.policy in ("prefix", "session")
+        if not is_needed or not data:
+            self._body = Body(data, NO_FIELDS)
+        elif len(data) <= TINY_BYTES:
+            self._body = Body(data, fields_of(data))
+        else:
+            self._reading = self._steps_of_reading(data)
+            self._client.loop.background.append((self._read_more, self._client))
+
+    def _steps_of_reading(self, data: bytes | bytearray) -> Steps[Body]:
+        if len(data) <= SMALL_BODY_BYTES:
+            return Body(data, fields_of(data))
+        body = LargeBody(data)
+        # The scan would accept a form that is wrapped in a JSON string.
+        if not is_form(self._request.header(b"content-type")):
+            yield from body.read()
+        return body
+
+    def _read_more(self) -> None:
+        if self._reading is None:  # the request has ended
+            return
+        try:
+            next(self._reading)
+        except StopIteration as end:
+            self._body, self._reading = end.value, None
+        if self._reading is None:
+            self._proceed()
+        else:
+            self._client.loop.background.append((self._read_more, self._client))
+
+    def _check_size(self, wanted: str, hint: str) -> None:
+        if max(self._buffered, self._request.length) > READ_BYTES_MAX:
+            text = f"the gateway reads at most {READ_BYTES_MAX // 2**20} MiB of a body to find {wanted}"
+            raise Refusal(413, "too_large", text, hint)
+
     def _begin(self, plan: Plan) -> None:
-        if (body := plan.prepare(self)) is not None:
-            self._body = [body]
+        self._parts = plan.prepare(self)
         destination = self._destination = plan.destination
         self._stripped = b"" if destination.service.spec.keeps_prefix else destination.prefix
         destination.service.begin(self, is_for_model=plan.inference is not None)
@@ -197,42 +282,48 @@ class Exchange(Call):
 
     def _route_by_body(self) -> Destination | Reply | None:
         client, request = self._client, self._request
-        router, size = client.clients.router, max(self._buffered, request.length)
+        router, body = client.clients.router, self._body
         if request.target == SIGN_IN_PATH:
-            if size > SIGN_IN_BYTES_MAX:
+            if max(self._buffered, request.length) > SIGN_IN_BYTES_MAX:
                 raise Refusal(413, "too_large", f"the sign-in form exceeds {SIGN_IN_BYTES_MAX // 1024} KiB")
-            return None if self.awaits_body else router.sign_in(request, self._joined(), is_secure=client.is_secure)
-        self._fields = NO_FIELDS if self.awaits_body else fields_of(self._joined())
-        model = self._fields.model
-        if model is None and (content_type := request.header(b"content-type"))[:10].lower() == b"multipart/":
-            # A form's model may come before a huge file. Looking at doubling sizes keeps the search linear.
-            size = self._buffered
-            if not self.awaits_body or size >= self._check_at:
-                self._check_at = min(2 * size, MODEL_BYTES_MAX)
-                model = model_of_multipart(self._joined(), content_type)
-                if self.awaits_body and model in router.routes:
-                    model = None  # the whole form is needed, to change the name or to send it again
-        if model is None:
-            if size > MODEL_BYTES_MAX:
-                text = f"the gateway reads at most {MODEL_BYTES_MAX // 2**20} MiB of a body to find its model"
-                raise Refusal(413, "too_large", text, "send it to /s/NAME/v1/, which has no limit")
-            if self.awaits_body:
-                return None
-            return router.by_query(request.target, self._grant)
-        return router.by_model(model, request.target, self._grant)
+            return None if body is None else router.sign_in(request, bytes(body.data), is_secure=client.is_secure)
+        if (model := None if body is None else body.fields.model) is None:
+            model = self._model_of_form()
+        if model is not None:
+            return router.by_model(model, request.target, self._grant)
+        hint = "send it to /s/NAME/v1/, which has no limit"
+        self._check_size("its model", hint)
+        if body is not None and body.excess:
+            raise Refusal(413, "too_large", body.excess, hint)
+        return None if body is None else router.by_query(request.target, self._grant)
 
-    def _joined(self) -> bytes:
-        if len(self._body) != 1:
-            self._body = [b"".join(self._body)]
-        return self._body[0]
+    def _model_of_form(self) -> str | None:
+        """Return the model as soon as a form has named it, because a huge file may follow."""
+        if self._form is None:
+            content_type = self._request.header(b"content-type")
+            self._form = Form(content_type if is_form(content_type) else b"")
+        if (place := self._form.model_in(self._received)) is None:
+            return None
+        self._form_model = place
+        # One byte more than any model's name has.
+        model = self._received[place.start : min(place.stop, place.start + MODEL_BYTES_MAX + 1)].decode(
+            errors="replace"
+        )
+        # A route needs the whole form, to change the name or to send it again.
+        return None if self.awaits_body and model in self._client.clients.router.routes else model
 
     def _drop_body(self) -> None:
         self._client.clients.buffered_bytes -= self._buffered
-        self._body, self._buffered = [], 0
+        self._received, self._buffered = b"", 0
+        self._body = self._parts = self._reading = None
 
     def _forward(self, data: bytes) -> None:
         assert self._upstream is not None
-        self._upstream.write(data)
+        self._upstream.write_parts((data,)) if self._upstream.queued else self._upstream.write(data)
+        self._forwarded()
+
+    def _forwarded(self) -> None:
+        assert self._upstream is not None
         if not self.is_socket:
             self._upstream.deadline = self._upstream.loop.now + SILENCE_SECONDS
         if self._upstream.unsent and self.wants_input:
@@ -253,23 +344,26 @@ class Exchange(Call):
             self.connected(upstream)
 
     def connected(self, upstream: Upstream) -> None:
-        client, request, body = self._client, self._request, self._joined()
+        client, request, parts = self._client, self._request, self._parts or (self._received,)
+        size = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
         assert self._destination is not None
         if not self.awaits_body:
             has_length = request.length or b"content-length" in request.fields
-            framing = b"Content-Length: %d\r\n" % len(body) if has_length else b""
+            framing = b"Content-Length: %d\r\n" % size if has_length else b""
             framing += rewrite.WEBSOCKET_HEADERS if request.is_websocket else b""
         elif self._chunks is None:
             framing = b"Content-Length: %d\r\n" % request.length
         else:
-            framing, body = rewrite.CHUNKED_HEADER, chunk(body, False)
+            framing, parts = rewrite.CHUNKED_HEADER, (b"%x\r\n" % size, *parts, b"\r\n") if size else ()
         head = rewrite.request_head(request, self._destination.target, self._stripped, client.address, client.is_secure)
-        self._forward(b"%b%b\r\n%b" % (head, framing, body))
+        if size <= SMALL_BODY_BYTES:
+            upstream.write(b"".join((head, framing, b"\r\n", *parts)))
+        else:
+            upstream.write_parts((head + framing + b"\r\n", *parts))
+        self._forwarded()
         self._was_sent = True
-        if not self._is_reused:
-            self._body = []  # it stays counted while the connection's buffer holds it
-            if not upstream.unsent:
-                self.replica_drained()
+        if not self._is_reused and not upstream.unsent:
+            self.replica_drained()
 
     def replica_drained(self) -> None:
         if not self._is_reused and (self._plan is None or self._plan.body is None):
@@ -282,6 +376,8 @@ class Exchange(Call):
         assert self._upstream is not None
         if self._is_responding and self._response_left == UNTIL_CLOSE:
             rest = b"" if self._tally is None else self._tally.rest()
+            if self._sealer is not None:
+                rest = self._sealer.feed(rest, is_last=True)
             if output := chunk(rest, True) if self._is_rechunked else rest:
                 self._client.write(output)
             self._complete(is_reusable=False)
@@ -333,7 +429,7 @@ class Exchange(Call):
                 rest = self._read_response_head(data, upstream.pool)
                 if rest is None:
                     return
-                if self._is_passed_over(upstream, rest):
+                if self._is_passed_over(upstream):
                     self._start_again()
                     return
                 head, data = self._begin_response(upstream), rest
@@ -357,6 +453,8 @@ class Exchange(Call):
             self._is_between_events = data[-2:] == b"\n\n" and COUNT_MARK not in data
         if (tally := self._tally) is not None:
             data = tally.feed(data) + tally.rest() if is_complete else tally.feed(data)
+        if self._sealer is not None:
+            data, self._is_between_events = self._sealer.feed(data, is_last=is_complete), False
         if output := head + (chunk(data, is_complete) if self._is_rechunked else data):
             client.write(output)
         if is_complete:
@@ -420,10 +518,10 @@ class Exchange(Call):
                 return rest
             self._response, self._is_reused, data = None, False, rest
 
-    def _is_passed_over(self, upstream: Upstream, body: bytes) -> bool:
+    def _is_passed_over(self, upstream: Upstream) -> bool:
         assert self._response is not None
         status = self._response.status
-        if status < 400 or self._plan is None or not self._plan.after_response(status, body, self._grant):
+        if status < 400 or self._plan is None or not self._plan.after_response(status, self._grant):
             return False
         self._status = status
         if status >= 500 and status != 501 and self.service is not None:
@@ -453,7 +551,10 @@ class Exchange(Call):
             self._frames = Frames(), Frames()
             self.from_client(self._client.take_backlog())
         else:
-            if response.length < 0:
+            if response.length and (sealer := self._plan.sealer(upstream.pool)) is not None:
+                self._sealer = sealer  # which changes the length
+                response.fields = {name: text for name, text in response.fields.items() if name != b"content-length"}
+            if response.length < 0 or self._sealer is not None:
                 self._response_chunks = ChunkedBody() if response.length == CHUNKED else None
                 self._is_rechunked = request.is_modern
                 self._is_reusable &= request.is_modern
@@ -479,8 +580,12 @@ class Exchange(Call):
     def reauthorize(self) -> None:
         """End the request if its key has been revoked, or if it has none and its service is no longer public."""
         self._client.clients.router.keys.recheck(self._grant)
-        if self._destination is not None and not self._grant.allows(spec := self._destination.service.spec):
+        if self._destination is None:
+            return
+        if not self._grant.allows(spec := self._destination.service.spec):
             self.refuse(self._grant.refusal(spec))
+        elif self._plan is not None and self._plan.lacks_management_key(self._grant, spec):
+            self.refuse(self._grant.management_refusal(spec, self._destination.target.partition(b"?")[0]))
 
     def refuse(self, refusal: Refusal) -> None:
         if self._is_responding:
@@ -523,8 +628,8 @@ class Exchange(Call):
             if self._tally is not None:
                 self._tally.events += self._plain_events
             # Nothing is charged for an error, unless the client has left, or was cut off, while a replica worked.
-            is_charged = self._was_sent and self._status < 300
-            plan.end(self._client.clients.router.metering, times, is_charged, is_complete)
+            costs_tokens = self._was_sent and self._status < 300
+            plan.end(self._client.clients.router.metering, times, costs_tokens, is_complete)
 
     def _count(self, meter: TrafficMeter, is_complete: bool) -> None:
         meter.by_status[self._status // 100] += 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gpulayer.core.gateway.request_body import Fields, with_fields
+from gpulayer.core.gateway.request_body import Fields
 from gpulayer.core.gateway.tally import Tally
 from gpulayer.gateway.messages import ResponseHead
 from gpulayer.gateway.metering import Metering
@@ -42,13 +42,13 @@ class Inference:
         self.estimated_input = 0
         self.tally: Tally | None = None
 
-    def asking_for_usage(self, body: bytes, fields: Fields) -> bytes:
-        """Return the body of a streamed request. OpenAI's completions report usage only on request."""
+    def asking_for_usage(self, fields: Fields) -> dict[str, object]:
+        """Return the fields to set in a streamed request. OpenAI's completions report usage only on request."""
         options = {} if fields.stream_options is None else fields.stream_options
         if self._spec.reports_usage or not self._path.endswith(b"/completions") or not isinstance(options, dict):
-            return body
+            return {}
         self.asks_usage = not options.get("include_usage")
-        return with_fields(body, {"stream_options": options | {"include_usage": True}}) if self.asks_usage else body
+        return {"stream_options": options | {"include_usage": True}} if self.asks_usage else {}
 
     def begin_response(self, response: ResponseHead) -> Tally:
         headers = response.passed.lower() if response.length < 0 else b""

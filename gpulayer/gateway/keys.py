@@ -8,12 +8,13 @@ from __future__ import annotations
 import re
 import time
 from base64 import b64decode
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from hashlib import sha256
 
 from gpulayer.gateway.messages import RequestHead
 from gpulayer.gateway.replies import Refusal, shown
 from gpulayer.model.gateway import ExposedService, GatewayKey
+from gpulayer.model.ids import JobId
 
 PREFIX = b"gpl_"
 COOKIE = b"gpulayer_key"
@@ -36,7 +37,7 @@ def covers(key: GatewayKey, service: ExposedService) -> bool:
 class Grant:
     """What the keys of one request allow."""
 
-    __slots__ = ("is_explicit", "keys", "problem", "secrets")
+    __slots__ = ("in_cookies", "is_explicit", "keys", "open_job", "problem", "secrets")
 
     def __init__(self) -> None:
         self.keys: list[GatewayKey] = []
@@ -46,6 +47,10 @@ class Grant:
         """Why a key of the request is not valid."""
         self.is_explicit = False
         """A valid key is in a header, which a browser never adds by itself."""
+        self.in_cookies: Sequence[bytes] = ()
+        """The secrets that are in no such header."""
+        self.open_job: JobId | None = None
+        """The service at whose --expose-port the request has arrived. That port needs no key."""
 
     def key_for(self, service: ExposedService) -> GatewayKey | None:
         """Return the key that a request to the service is charged to."""
@@ -55,7 +60,21 @@ class Grant:
         return None
 
     def allows(self, service: ExposedService) -> bool:
-        return service.is_public or self.key_for(service) is not None
+        return service.is_public or self.key_for(service) is not None or service.job == self.open_job
+
+    def manages(self, service: ExposedService) -> bool:
+        """A cookie does not count: any link would make a browser send it, and engines also act on a GET."""
+        return any(
+            key.rules.manages and covers(key, service) and secret not in self.in_cookies
+            for key, secret in zip(self.keys, self.secrets, strict=True)
+        )
+
+    def management_refusal(self, service: ExposedService, path: bytes) -> Refusal:
+        text = f"the path {shown(path)} of {service.name} needs a management key in a header"
+        hint = (
+            f"its owner or an admin creates one with gpulayer token create --role invoke --job {service.name} --manage"
+        )
+        return Refusal(403, "management_key_required", text, hint)
 
     def refusal(self, service: ExposedService | None = None) -> Refusal:
         create = f"create one with gpulayer token create --role invoke{f' --job {service.name}' if service else ''}"
@@ -106,8 +125,10 @@ class Keys:
             if others := [cookie for cookie in cookies if not cookie.startswith(COOKIE + b"=")]:
                 head.passed += b"Cookie: %b\r\n" % b"; ".join(others)
             if is_same_origin(head):
+                in_headers = list(grant.secrets)
                 for cookie in [cookie for cookie in cookies if cookie.startswith(COOKIE + b"=")][:COOKIES_MAX]:
                     self.check(cookie[len(COOKIE) + 1 :], grant)
+                grant.in_cookies = [secret for secret in grant.secrets if secret not in in_headers]
         if PREFIX in head.passed:
             head.passed = b"".join(line for line in head.passed.splitlines(keepends=True) if not _KEY.search(line))
         return grant

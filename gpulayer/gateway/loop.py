@@ -7,12 +7,15 @@ import itertools
 import math
 import select
 import traceback
+from collections import deque
 from collections.abc import Callable
 from time import monotonic
 from typing import Protocol
 
 # The resolution of every handler's deadline.
 SWEEP_SECONDS = 0.5
+# How long background steps may run before the sockets are polled again.
+BACKGROUND_SECONDS = 0.002
 
 
 class Handler(Protocol):
@@ -34,6 +37,8 @@ class Loop:
         self.is_running = True
         self.deferred: list[Callable[[], None]] = []
         """Called once, after the current batch of events."""
+        self.background: deque[tuple[Callable[[], None], Handler]] = deque()
+        """The next step of each long computation, with its connection. However many wait, a batch runs only a few."""
         self._handlers: dict[int, Handler] = {}
         self._removed: set[int] = set()
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
@@ -63,8 +68,9 @@ class Loop:
 
     def run(self) -> None:
         handlers, removed, timers, deferred = self._handlers, self._removed, self._timers, self.deferred
+        background = self.background
         while self.is_running:
-            ready = self.poll.poll(max(0.0, timers[0][0] - self.now), 256)
+            ready = self.poll.poll(0.0 if background else max(0.0, timers[0][0] - self.now), 256)
             now = self.now = monotonic()
             if removed:
                 removed.clear()
@@ -77,6 +83,10 @@ class Loop:
                         self._fail(error, handler)
             while timers[0][0] <= now:
                 self._call(heapq.heappop(timers)[2])
+            if background:
+                until = monotonic() + BACKGROUND_SECONDS
+                while background and monotonic() < until:
+                    self._call(*background.popleft())
             while deferred:
                 self._call(deferred.pop())
 

@@ -22,6 +22,7 @@ _CREDENTIALS = b"authorization|cookie|x-api-key|api-key|x-gpulayer-key"
 _FORWARDED = b"forwarded|x-forwarded-(?:for|host|proto|prefix)"
 _SEPARATORS = {b"cookie": b"; "}
 _LENGTH = re.compile(rb"(?i)\r\ncontent-length: (\d+)(?=\r\n)")
+_CONTROL = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
 _MEMO_BYTES_MAX = 4096
 # By the size of a read: how it begins if it is exactly one chunk.
 CHUNK_STARTS = {len(start := b"%x\r\n" % size) + size + 2: start for size in range(2, 2048)}
@@ -151,7 +152,7 @@ class _Head:
         if value == b"keep-alive":
             self.is_reusable = True
             return
-        options = value.replace(b",", b" ").split()
+        options = set(value.replace(b",", b" ").split())
         self.is_reusable = (self.is_reusable or b"keep-alive" in options) and b"close" not in options
         lines = self.passed.splitlines(keepends=True)
         self.passed = b"".join([line for line in lines if line.partition(b":")[0].lower() not in options])
@@ -211,6 +212,8 @@ class ResponseHead(_Head):
     def _read_first_line(self, line: bytes) -> None:
         if not line.startswith((b"HTTP/1.1 ", b"HTTP/1.0 ")) or not b"100" <= line[9:12] <= b"999":
             raise Malformed("invalid HTTP: no status line")
+        if _CONTROL.search(line):  # llhttp accepts any reason phrase
+            raise Malformed("invalid HTTP: a control character in the status line")
         self.status, self.reason, self.is_reusable = int(line[9:12]), line[13:], line[7:8] == b"1"
         if self.status < 200 or self.status in (204, 304):
             self.length = 0

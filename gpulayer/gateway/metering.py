@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
-from gpulayer.core.gateway.limits import Limiter, Meter
+from gpulayer.core.gateway.limits import Exceeded, Limiter, Meter
 from gpulayer.core.gateway.traffic import ModelMeter
 from gpulayer.gateway.replies import Refusal
 from gpulayer.model.gateway import GatewayKey
@@ -29,18 +29,18 @@ class Metering:
         meter = self.limiter.meters.get(key.id)
         if meter is None or (exceeded := meter.admit(now, time.time(), uses_tokens=uses_tokens)) is None:
             return meter
-        limit, seconds, headers = (
-            getattr(meter.limits, exceeded.limit),
-            exceeded.retry_seconds,
-            limit_headers(meter, now),
-        )
-        if exceeded.limit == "budget_tokens":
-            text = f"this key has spent its budget of {limit} tokens per {meter.limits.budget_period}"
-            hint = f"it is renewed in {format_duration(seconds)}; to raise it, use gpulayer token update {key.id}"
-            # OpenAI's and Anthropic's clients would otherwise retry.
-            raise Refusal(429, "insufficient_quota", text, hint, seconds, headers + b"X-Should-Retry: false\r\n")
-        text = f"this key has reached its limit of {limit} {exceeded.limit.replace('_', ' ')}"
-        raise Refusal(429, "rate_limit_exceeded", text, f"try again in {seconds}s", seconds, headers)
+        raise _refusal(key, meter, exceeded, now)
+
+    def check_any(self, keys: Sequence[GatewayKey], now: float, *, uses_tokens: bool) -> None:
+        """Raise Refusal if `admit` would, whichever of a request's keys pays for it. Count nothing."""
+        refusals = []
+        for key in keys:
+            meter = self.limiter.meters.get(key.id)
+            if meter is None or (exceeded := meter.exceeded(now, time.time(), uses_tokens)) is None:
+                return
+            refusals.append(_refusal(key, meter, exceeded, now))
+        if refusals:
+            raise refusals[0]
 
     def charge(
         self, key: GatewayKey | None, job: JobId, model: str, tokens: tuple[int, int, int, bool], now: float
@@ -65,6 +65,17 @@ class Metering:
             taken.setdefault(job, {})[model] = meter.traffic()
         self._models = {}
         return taken
+
+
+def _refusal(key: GatewayKey, meter: Meter, exceeded: Exceeded, now: float) -> Refusal:
+    limit, seconds, headers = getattr(meter.limits, exceeded.limit), exceeded.retry_seconds, limit_headers(meter, now)
+    if exceeded.limit == "budget_tokens":
+        text = f"this key has spent its budget of {limit} tokens per {meter.limits.budget_period}"
+        hint = f"it is renewed in {format_duration(seconds)}; to raise it, use gpulayer token update {key.id}"
+        # OpenAI's and Anthropic's clients would otherwise retry.
+        return Refusal(429, "insufficient_quota", text, hint, seconds, headers + b"X-Should-Retry: false\r\n")
+    text = f"this key has reached its limit of {limit} {exceeded.limit.replace('_', ' ')}"
+    return Refusal(429, "rate_limit_exceeded", text, f"try again in {seconds}s", seconds, headers)
 
 
 def limit_headers(meter: Meter, now: float) -> bytes:

@@ -12,28 +12,26 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from gpulayer.core.gateway.balancer import NO_HINTS
+from gpulayer.core.gateway.engine_paths import needs_management_key
+from gpulayer.core.gateway.form import is_form
 from gpulayer.core.gateway.limits import Meter
-from gpulayer.core.gateway.request_body import (
-    NO_FIELDS,
-    Fields,
-    estimated_tokens,
-    fields_of,
-    routing_hints,
-    with_fields,
-    with_model_part,
-)
+from gpulayer.core.gateway.request_body import NO_BODY, NO_FIELDS, Body, Parts, spliced
+from gpulayer.core.gateway.response_ids import Sealer, own_request_id
 from gpulayer.core.gateway.tally import BYTES_PER_TOKEN, Tally
 from gpulayer.gateway import affinity
-from gpulayer.gateway.destination import Destination, searching
+from gpulayer.gateway.destination import Destination
 from gpulayer.gateway.inference import Inference, is_charged
 from gpulayer.gateway.keys import Grant
 from gpulayer.gateway.messages import RequestHead, ResponseHead
 from gpulayer.gateway.metering import Metering, limit_headers
+from gpulayer.gateway.replies import Refusal
 from gpulayer.gateway.service import Call
+from gpulayer.gateway.stored_responses import at_replica, id_in, is_responses_path, not_found, stored_response
 from gpulayer.gateway.upstream import Pool
-from gpulayer.model.gateway import GatewayKey
+from gpulayer.model.gateway import ExposedService, GatewayKey
 
 _MODEL_PARAMETER = re.compile(rb"(?<=[?&]model=)[^&]*")
+_ACCEPT_ENCODING = re.compile(rb"(?im)^accept-encoding:.*\n")
 # The estimate for a request that is too long to be read first. It is mostly images or sound.
 UNREAD_TOKENS_MAX = 2**18
 # About 30 tokens for a second of uncompressed speech.
@@ -42,33 +40,74 @@ UPLOAD_BYTES_PER_TOKEN = 1024
 
 class Plan:
     __slots__ = (
-        *("_fields", "_is_sticky", "_key", "_may_ask_usage", "_meter", "_others", "_path", "_request"),
-        *("body", "destination", "inference"),
+        *("_engine_ids", "_fields", "_form_model", "_is_sticky", "_key", "_may_ask_usage", "_meter", "_normal_path"),
+        *("_others", "_path", "_request", "body", "destination", "inference"),
     )
 
-    def __init__(self, request: RequestHead, first: Destination, body: bytes | None, fields: Fields | None) -> None:
-        """`body` is None if it is still arriving, and `fields` if it has not been read."""
-        self._request, self._path, self.body = request, first.target.partition(b"?")[0], body
-        if fields is None:
-            fields = fields_of(body) if body and first.service.spec.models else NO_FIELDS
-        if fields.previous_response_id and first.replica is None:
-            first = searching((first, *first.others)) or first
-        self._fields, self._others, self.destination = fields, first.others, first
+    def __init__(
+        self, request: RequestHead, first: Destination, normal_path: bytes, body: Body | None, form_model: slice | None
+    ) -> None:
+        """`body` is None if it is still arriving. `form_model` is where a form has named the model."""
+        self._request, self._path, self._normal_path = request, first.target.partition(b"?")[0], normal_path
+        self.body, self._form_model = body, form_model
+        self._fields = NO_FIELDS if body is None else body.fields
+        self._others, self.destination = first.others, first
         self._key: GatewayKey | None = None
         self._meter: Meter | None = None
         self._may_ask_usage, self._is_sticky = True, False
+        self._engine_ids: dict[str, object] | None = None
+        """For a request about stored responses: the fields whose ids the engine knows by other names."""
         self.inference: Inference | None = None
 
     def admit(self, metering: Metering, grant: Grant, now: float) -> None:
-        """Raise Refusal if the request exceeds a limit of its key. Otherwise, `end` must follow."""
+        """Raise Refusal unless the request's keys allow it, within their limits. Otherwise, `end` must follow."""
         spec = self.destination.service.spec
+        if self.lacks_management_key(grant, spec):
+            raise grant.management_refusal(spec, self._path)
+        if spec.has_models and (self._fields.previous_response_id or is_responses_path(self._normal_path)):
+            self._open_ids(grant)
+            spec = self.destination.service.spec
         if (key := grant.key_for(spec)) is not None:
             uses_tokens = bool(spec.models) and (
                 self._request.is_websocket or is_charged(self._request.method, self._path)
             )
             self._key, self._meter = key, metering.admit(key, now, uses_tokens=uses_tokens)
 
-    def prepare(self, call: Call) -> bytes | None:
+    def lacks_management_key(self, grant: Grant, spec: ExposedService) -> bool:
+        """Every request for a service passes this check, by whichever URL it came."""
+        return (
+            spec.has_models
+            and needs_management_key(self._request.method, self._normal_path, spec.has_built_in_engine)
+            and not grant.manages(spec)
+        )
+
+    def _open_ids(self, grant: Grant) -> None:
+        """Give the request its engine's ids, and no destination but their service. Raises Refusal."""
+        body, fields, first = self.body, self._fields, self.destination
+        if body is None or (body.data and fields is NO_FIELDS):
+            # An engine may read what the gateway cannot, and find an id there.
+            problem = (body and body.excess) or "the body is not an uncompressed JSON object in UTF-8"
+            raise Refusal(400, "invalid_request", problem)
+        self._engine_ids = {}
+        if (id := id_in(self._normal_path)) is not None:
+            stored = stored_response(id, grant)
+            first = replace(at_replica(stored, first), target=first.target.replace(id, stored.id, 1))
+            if not first.service.pools:
+                raise not_found()  # a new replica would not have it
+        if previous := fields.previous_response_id:
+            stored = stored_response(previous.encode() if isinstance(previous, str) else b"", grant)
+            first = at_replica(stored, first)
+            self._engine_ids["previous_response_id"] = stored.id.decode()
+        if self.lacks_management_key(grant, first.service.spec):
+            raise grant.management_refusal(first.service.spec, self._path)
+        if fields.request_id is not None:
+            key = grant.key_for(first.service.spec)
+            self._engine_ids["request_id"] = own_request_id(fields.request_id, "" if key is None else key.digest)
+        self.destination, self._others = first, first.others
+        # The ids in a compressed response could not be sealed.
+        self._request.passed = _ACCEPT_ENCODING.sub(b"", self._request.passed)
+
+    def prepare(self, call: Call) -> Parts | None:
         """Set up the call for the current destination, and return the whole body for it."""
         request, destination, body, key = self._request, self.destination, self.body, self._key
         spec, model, fields = destination.service.spec, destination.model, self._fields
@@ -77,47 +116,53 @@ class Plan:
         if spec.policy == "session":
             self._keep_session(call)
         else:
-            call.hints, call.preferred, self._is_sticky = routing_hints(spec.policy, body or b"", None), None, False
+            call.hints, call.preferred, self._is_sticky = (body or NO_BODY).hints(spec.policy, None), None, False
+        if destination.preferred is not None:
+            call.preferred, self._is_sticky = destination.preferred, False
+        parts: Parts | None = None if body is None else (body.data,)
+        changes = self._engine_ids or {}
         if model is not None and model != fields.model:
-            body = self._renamed(model)
+            if fields.model is not None:
+                changes = changes | {"model": model}
+            else:
+                parts = self._renamed_outside_json(model)
         if spec.models and is_charged(request.method, self._path):
             model = model or (fields.model if fields.model in spec.models else None) or spec.models[0]
             inference = self.inference = Inference(spec, model, self._path)
             if body is None or fields is NO_FIELDS:
-                size = max(request.length, len(body or b""))
-                is_upload = request.header(b"content-type")[:10].lower() == b"multipart/"
-                per_token = UPLOAD_BYTES_PER_TOKEN if is_upload else BYTES_PER_TOKEN
+                size = max(request.length, len((body or NO_BODY).data))
+                per_token = UPLOAD_BYTES_PER_TOKEN if is_form(request.header(b"content-type")) else BYTES_PER_TOKEN
                 inference.estimated_input = min(size // per_token, UNREAD_TOKENS_MAX)
             else:
-                inference.estimated_input = call.hints.tokens or estimated_tokens(body)
+                inference.estimated_input = call.hints.tokens or body.estimated_tokens()
                 if fields.stream and self._may_ask_usage:
-                    body = inference.asking_for_usage(body, fields)
+                    changes = changes | inference.asking_for_usage(fields)
             if key is not None:
                 call.flow = key.id
         if key is not None and key.rules.limits.background and spec.models:
             call.flow, call.is_background, call.is_counted = key.id, True, False
         if not self._others and not (self.inference is not None and self.inference.asks_usage):
             self.body = None
-        return body
+        return body.with_fields(changes) if changes and body is not None else parts
 
     def _keep_session(self, call: Call) -> None:
         request = self._request
         before = call.preferred if self._is_sticky else affinity.take_replica(request)
         named = request.header(b"x-session-id") or (request.header(b"mcp-session-id") if before is None else b"")
-        call.hints = routing_hints("session", self.body or b"", named)
+        call.hints = (self.body or NO_BODY).hints("session", named)
         self._is_sticky = call.hints is NO_HINTS and call.replica is None
         call.preferred = before if self._is_sticky else None
 
-    def _renamed(self, model: str) -> bytes | None:
-        """Give the request the name by which its destination knows the model."""
+    def _renamed_outside_json(self, model: str) -> Parts | None:
+        """Put the name by which the destination knows the model in the query and the form, and return the body."""
         body, destination = self.body, self.destination
-        if body is not None and self._fields.model is not None:
-            return with_fields(body, {"model": model})
         if b"model=" in destination.target:
             self.destination = replace(
                 destination, target=_MODEL_PARAMETER.sub(quote(model).encode(), destination.target)
             )
-        return body and with_model_part(body, self._request.header(b"content-type"), model)
+        if body is None:
+            return None
+        return (body.data,) if self._form_model is None else spliced(body.data, [(self._form_model, model.encode())])
 
     # --- starting again ---
 
@@ -128,9 +173,9 @@ class Plan:
         """Move on after one of the gateway's own errors, and return whether there is another destination."""
         return (status >= 500 or status == 429) and self._move_on(grant)
 
-    def after_response(self, status: int, body: bytes, grant: Grant) -> bool:
+    def after_response(self, status: int, grant: Grant) -> bool:
         """Move on after a replica's error, and return whether the request starts again."""
-        if self.destination.is_passed_over(status, body):
+        if status >= 500 or status == 429:
             return self._move_on(grant)
         if status in (400, 422) and self.inference is not None and self.inference.asks_usage:
             self._may_ask_usage = False  # a strict server may not know the option
@@ -138,7 +183,8 @@ class Plan:
         return False
 
     def _move_on(self, grant: Grant) -> bool:
-        others = [each for each in self._others if grant.allows(each.service.spec)]
+        allowed = (each for each in self._others if grant.allows(each.service.spec))
+        others = [each for each in allowed if not self.lacks_management_key(grant, each.service.spec)]
         if self.body is None or not others:
             return False
         self.destination = next((each for each in others if each.service.has_replica), others[0])
@@ -156,6 +202,13 @@ class Plan:
         if self._meter is not None:
             response.passed += limit_headers(self._meter, now)
         return self.inference.begin_response(response) if self.inference is not None and response.status < 300 else None
+
+    def sealer(self, pool: Pool) -> Sealer | None:
+        """Return what hides the engine's ids in the response, if it may have any."""
+        if self._engine_ids is None:
+            return None
+        digest = "" if self._key is None else self._key.digest
+        return Sealer(self.destination.service.spec.job, pool.target.replica, digest)
 
     def end(self, metering: Metering, times: tuple[float, float, float], is_charged: bool, is_complete: bool) -> None:
         if self._meter is not None:

@@ -11,7 +11,8 @@ from urllib.parse import parse_qs, unquote
 from msgspec.structs import replace
 
 from gpulayer.core.gateway.balancer import Balancer
-from gpulayer.gateway.destination import RESPONSE_PATH, Destination, searching
+from gpulayer.core.gateway.engine_paths import normal_path
+from gpulayer.gateway.destination import Destination
 from gpulayer.gateway.inference import ENGINE_PATHS
 from gpulayer.gateway.keys import Grant, Keys, check_all_models, check_model, cookie_header, covers, is_same_origin
 from gpulayer.gateway.messages import RequestHead
@@ -19,6 +20,7 @@ from gpulayer.gateway.metering import Metering
 from gpulayer.gateway.model_list import ContextLengths, Listing
 from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply, json_reply, shown, sign_in_page
 from gpulayer.gateway.service import Context, Service
+from gpulayer.gateway.stored_responses import id_in, not_found, stored_response
 from gpulayer.model.gateway import ExposedService, GatewayKey
 from gpulayer.model.ids import JobId
 from gpulayer.model.model_route import Leaf, Resolver, Served, in_order
@@ -77,6 +79,12 @@ class Router:
     def route(self, head: RequestHead, grant: Grant) -> Destination | Reply | Listing | None:
         """Route a request by its head. Return None if that needs its body. Raises Refusal."""
         target = head.target
+        if grant.open_job is not None:
+            if (service := self.services.get(grant.open_job)) is None or service.spec.tcp_port is None:
+                raise Refusal(
+                    404, "not_found", "no service is exposed at this port any longer", "see gpulayer job list"
+                )
+            return self._admit(head, grant, Destination(service, target))
         if target == SIGN_IN_PATH and head.method == b"POST":
             return None
         if target.startswith(b"/v1/") and not self._suffix:
@@ -192,8 +200,6 @@ class Router:
             return Reply(308, b"Location: %b/%b\r\n" % (prefix, head.target[len(prefix) :]))
         if grant.allows(spec):
             check_all_models(grant.key_for(spec), spec, "send the request to /v1/ with its model")
-            if spec.models and destination.replica is None and RESPONSE_PATH.match(destination.target):
-                return searching([destination]) or destination
             is_down = spec.is_idle or (spec.failed_start and not destination.service.pools)
             return _idle_check(spec) if is_down and destination.is_check(head.method) else destination
         if (reply := _preflight(head)) is not None:
@@ -207,8 +213,11 @@ class Router:
             return reply
         if not grant.keys and not self.has_public_model:
             raise grant.refusal()
-        if head.target.startswith(b"/v1/responses/") and RESPONSE_PATH.match(head.target):
-            return self._stored_response(head, grant)
+        if head.target.startswith(b"/v1/responses/") and (id := id_in(normal_path(head.target))) is not None:
+            service = self.services.get(stored_response(id, grant).job)
+            if service is None or not self._may_use_a_model(grant, service.spec):
+                raise not_found()
+            return Destination(service, head.target)
         if head.length:
             return None
         path = head.target.decode("latin-1").partition("?")[0]
@@ -234,15 +243,6 @@ class Router:
             any(leaf.job == spec.job for leaf in self.routes[name]) if name in self.routes else name in spec.models
             for name in allowed
         )
-
-    def _stored_response(self, head: RequestHead, grant: Grant) -> Destination:
-        services = (each for each in self._by_name.values() if self._may_use_a_model(grant, each.spec))
-        found = searching(Destination(each, head.target) for each in services)
-        if found is None:
-            raise Refusal(
-                404, "not_found", "no running replica can have this response", "a replica loses them when it stops"
-            )
-        return found
 
 
 def model_in_query(target: bytes) -> str | None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 import socket
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from gpulayer.core.gateway.request_body import Parts
 from gpulayer.gateway.connection import Connection, dial
 from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.messages import Memo
@@ -17,6 +19,8 @@ from gpulayer.model.replica import Endpoint
 # Below the 5 s after which uvicorn and llama.cpp close an idle connection.
 IDLE_SECONDS = 3.0
 IDLE_MAX = 256
+# How much of a large body is copied to a connection's buffer at a time.
+PIECE_BYTES = 256 * 1024
 
 
 class User(Protocol):
@@ -69,12 +73,26 @@ class Pool:
 
 
 class Upstream(Connection):
-    __slots__ = ("has_expired", "pool", "user")
+    __slots__ = ("has_expired", "pool", "queued", "user")
 
     def __init__(self, loop: Loop, sock: socket.socket, pool: Pool, user: User) -> None:
         super().__init__(loop, sock, is_connecting=True)
         self.pool, self.has_expired = pool, False
         self.user: User | None = user
+        self.queued: deque[memoryview] | None = None
+        """What follows `unsent`, which is not empty meanwhile."""
+
+    def write_parts(self, parts: Parts) -> None:
+        """Send data without copying all of it at once. While any is `queued`, further data must come this way too."""
+        self.queued = self.queued or deque()
+        for part in parts:
+            view = memoryview(part)
+            self.queued.extend(view[at : at + PIECE_BYTES] for at in range(0, len(view), PIECE_BYTES))
+        self._write_queued()
+
+    def _write_queued(self) -> None:
+        while self.queued and not self.unsent:
+            self.write(bytes(self.queued.popleft()))
 
     def abandon(self) -> None:
         """Close without telling the user."""
@@ -93,7 +111,8 @@ class Upstream(Connection):
             self.user.from_replica(data)
 
     def drained(self) -> None:
-        if self.user is not None:
+        self._write_queued()
+        if self.user is not None and not self.unsent:
             self.user.replica_drained()
 
     def ended(self) -> None:
@@ -107,7 +126,7 @@ class Upstream(Connection):
         self.close()
 
     def closed(self) -> None:
-        user, self.user = self.user, None
+        user, self.user, self.queued = self.user, None, None
         if user is not None:
             user.replica_closed(self)
         elif self in self.pool.idle:

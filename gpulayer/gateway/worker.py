@@ -273,10 +273,13 @@ class Worker:
         self._is_rebinding = False
         self._bind_relays()
 
-    def _relay(self, port: int, sock: socket.socket, _address: Any) -> None:
+    def _relay(self, port: int, sock: socket.socket, address: Any) -> None:
         service = next((each for each in self.router.services.values() if each.spec.tcp_port == port), None)
         if service is None or self.clients.is_full:
             sock.close()
+        elif service.spec.has_models:
+            # An engine speaks HTTP, and a plain relay would open its management paths.
+            self.clients.accept(sock, address, service.spec.job)
         else:
             Relay(self.loop, sock, service, self.clients.open)
 

@@ -69,6 +69,13 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     """More than one key has used its models within the last days."""
     reports_usage: bool = False
     """Its streams have token counts, whether or not a request asks for them."""
+    has_built_in_engine: bool = False
+    """`serve` has planned it with an engine whose paths the gateway knows."""
+
+    @property
+    def has_models(self) -> bool:
+        """Whether any of its running revisions is a model's engine."""
+        return bool(self.models or self.past_models)
 
 
 class GatewayKey(Struct, frozen=True, kw_only=True):

@@ -12,6 +12,8 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from gpulayer.model.job import JobSpec
+
 VARIABLE = "SERVE_PLAN"
 
 
@@ -35,3 +37,13 @@ def record_in(env: Mapping[str, str]) -> PlanRecord | None:
         return msgspec.json.decode(env.get(VARIABLE, ""), type=PlanRecord)
     except msgspec.DecodeError:
         return None
+
+
+def engine_of(spec: JobSpec) -> str | None:
+    """Return the name of the engine with which `serve` has planned a job, if it has."""
+    env = dict(spec.env)
+    if (record := record_in(env)) is not None:
+        return record.engine
+    # Release 0.3.0 left no record, so its jobs are known by their form. The script's $0 is the engine's name.
+    has_planned_command = spec.argv[:2] == ("sh", "-c") and len(spec.argv) >= 4 and spec.argv[2].endswith(' "$@"')
+    return spec.argv[3] if has_planned_command and "HF_HUB_OFFLINE" in env else None

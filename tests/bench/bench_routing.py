@@ -25,7 +25,7 @@ from pathlib import Path
 from random import Random
 
 from gpulayer.core.gateway.balancer import Balancer, Lease
-from gpulayer.core.gateway.request_body import routing_hints
+from gpulayer.core.gateway.large_body import routing_hints
 from gpulayer.model.gateway import Policy, Target
 from gpulayer.model.replica import Endpoint
 from tests.bench.inference_model import BLOCK_TOKENS, BlockCache, Clock, Generation, Replica

@@ -26,12 +26,17 @@ class Engine(Replica):
 
 class EngineHandler(Handler):
     def do_GET(self):
+        self.server.paths.append(self.path)
         if self.path == "/v1/models":
             return self.answer({"data": [{"id": "m", "max_model_len": 4096}]})
-        is_known = self.path == "/health" or self.path.rpartition("/")[2] in self.server.stored
+        is_known = self.path == "/health" or not self.server.stored.isdisjoint(self.path.split("/"))
         return self.answer({"replica": self.server.name}, 200 if is_known else 404)
 
+    do_DELETE = do_GET
+
     def do_POST(self):
+        if self.path.endswith("/cancel"):
+            return self.do_GET()
         server, body = self.server, json.loads(self.read_body())
         server.bodies.append(body)
         if server.status != 200 or (server.is_strict and "stream_options" in body):
@@ -62,10 +67,15 @@ class EngineHandler(Handler):
             end = {"type": "message_delta", "usage": {"output_tokens": count}}
             return {"usage": usage}, [start, *[{"delta": {"text": text}}] * count, end, {"type": "message_stop"}]
         if self.path.endswith("/responses"):
-            self.server.stored.add(id := f"resp_{uuid.uuid4().hex}")
+            self.server.stored.add(id := body.get("request_id", f"resp_{uuid.uuid4().hex}"))
             usage = {"input_tokens": 10, "input_tokens_details": {"cached_tokens": 4}, "output_tokens": count}
-            whole = {"id": id, "output": [text * count], "usage": usage}
-            return whole, [{"response": {"usage": None}}, *[{"delta": text}] * count, {"response": whole}]
+            whole = {
+                "id": id,
+                "previous_response_id": body.get("previous_response_id"),
+                "output": [text * count],
+                "usage": usage,
+            }
+            return whole, [{"response": {"id": id, "usage": None}}, *[{"delta": text}] * count, {"response": whole}]
         usage = {"prompt_tokens": 10, "completion_tokens": count, "prompt_tokens_details": {"cached_tokens": 4}}
         last = [{"choices": [], "usage": usage}] if (body.get("stream_options") or {}).get("include_usage") else []
         events = [*[{"choices": [{"delta": {"content": text}}]}] * count, *last, "[DONE]"]

@@ -25,10 +25,10 @@ KEY = "gpl_for-every-service"
 AUTHORIZED = {"Authorization": f"Bearer {KEY}"}
 
 
-def key_of(secret, service="", *, owner="", is_own_only=False, expires_at_utc=None, **limits):
+def key_of(secret, service="", *, owner="", is_own_only=False, expires_at_utc=None, manages=False, **limits):
     """Return a key whose id is its secret without the prefix."""
     rules, digest = (
-        KeyRules(owner=owner, is_own_only=is_own_only, limits=Limits(**limits)),
+        KeyRules(owner=owner, is_own_only=is_own_only, limits=Limits(**limits), manages=manages),
         sha256(secret.encode()).hexdigest(),
     )
     return GatewayKey(digest=digest, service=service, id=secret[4:], expires_at_utc=expires_at_utc, rules=rules)

@@ -2,17 +2,8 @@
 
 import json
 
-from gpulayer.model.model_route import ModelRoute
 from tests.gateway.engine import CHAT
 from tests.gateway.harness import key_of, route
-
-
-def test_a_stored_response_needs_a_key_for_one_of_its_services_models(gateway, make_engine):
-    services = route("llm", make_engine("llm").port, models=("m",)), route("x", make_engine("x").port, models=("x",))
-    keys = [key_of(f"gpl_{name}", models=(name,)) for name in ("m", "chat", "x")]
-    gateway.set_routes(*services, keys=keys, model_routes=(ModelRoute(name="chat", targets=(("llm", 1),)),))
-    path = "/v1/responses/" + gateway.request("POST", "/v1/responses", {"model": "m"}).json["id"]
-    assert [gateway.get(path, {"Api-Key": f"gpl_{key.id}"}).status for key in keys] == [200, 200, 404]
 
 
 def test_a_model_in_the_query_does_not_cover_another_in_an_unreadable_body(gateway, make_engine):

@@ -98,19 +98,6 @@ def test_a_route_whose_targets_are_gone_says_so(gateway):
     assert "none of the targets" in ask(gateway).json["error"]["message"]
 
 
-def test_a_stored_response_is_found_on_its_replica(gateway, make_engine):
-    engines = [make_engine(name) for name in "abc"]
-    other = route("other", make_engine("other").port, models=("x",))
-    gateway.set_routes(route("llm", *(each.port for each in engines), models=("m",)), other)
-    for _ in range(6):
-        first = ask(gateway, "m", "/v1/responses").json
-        for prefix in ("", "/s/llm"):
-            assert gateway.get(f"{prefix}/v1/responses/{first['id']}").json["replica"] == first["replica"]
-            second = ask(gateway, "m", f"{prefix}/v1/responses", previous_response_id=first["id"])
-            assert second.json["replica"] == first["replica"]
-    assert gateway.get("/v1/responses/resp_none").status == 404
-
-
 def test_a_cookie_or_an_mcp_session_stays_with_its_replica(gateway, make_replica):
     replicas = [make_replica(name) for name in "ab"]
     gateway.set_routes(route("web", *(each.port for each in replicas), policy="session"))

@@ -202,6 +202,54 @@ def transcribes(architecture):
         return None
 
 
+def routes(words, variables, is_everything):
+    """Return the method and path of each route of `vllm WORDS`, or of every route that any model could have."""
+    from types import SimpleNamespace
+    from typing import get_args
+
+    from vllm.entrypoints.launchers.app import build_app
+    from vllm.entrypoints.scale_out.factories import DISABLED_ROUTE_TAG
+    from vllm.tasks import SupportedTask
+
+    options = parsed(words)
+    os.environ.update(variables)
+    tasks = [name for each in get_args(SupportedTask) for name in get_args(each) or [each]]
+    model = _AnyModel(enable_sleep_mode=is_everything, hf_config=SimpleNamespace(num_labels=1))
+    app = build_app(options, tuple(tasks) if is_everything else ("generate",), model)
+    for name in variables:
+        del os.environ[name]
+    # A disabled route only answers 403.
+    enabled = [each for each in app.routes if DISABLED_ROUTE_TAG not in getattr(each, "tags", ())]
+    return sorted({(method, each.path) for each in enabled for method in getattr(each, "methods", None) or ["GET"]})
+
+
+class _AnyModel:
+    """A model's configuration that has every pooling task."""
+
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+    def __getattr__(self, name):
+        return None
+
+    def get_pooling_task(self, tasks):
+        return "embed"
+
+
+def serve_routes(table, port, http, root_path):
+    """Serve these routes with vLLM's own FastAPI and uvicorn. Each answers with its path in X-Route."""
+    import threading
+
+    import uvicorn
+    from fastapi import FastAPI, Response
+
+    app = FastAPI(openapi_url=None, root_path=root_path)
+    for method, path in table:
+        app.add_route(path, lambda _, path=path: Response(headers={"X-Route": path}), [method])
+    server = uvicorn.Server(uvicorn.Config(app, port=port, http=http, log_level="critical"))
+    threading.Thread(target=server.run, daemon=True).start()
+
+
 def main():
     # Libraries print to the standard output.
     responses = os.fdopen(os.dup(1), "w")

@@ -1,4 +1,4 @@
-"""A stand-in for `vllm serve`. GET /v1/start describes its start, and a chat repeats the conversation.
+"""A stand-in for `vllm serve`. Any GET describes its start, and a chat repeats the conversation.
 
 It refuses what vLLM 0.36.0 refuses, and each refusal names the place in vLLM's source. It imports nothing of gpulayer,
 so that it cannot share a mistake. Its GPU has 24 GiB, and nothing but the KV cache takes any.

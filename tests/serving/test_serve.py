@@ -57,7 +57,7 @@ def node(shared_node):
 def start_of(node, job):
     """A gateway learns of a new service a moment after its submit."""
     port = gateway_port(node)
-    return wait_for(lambda: (found := request(port, "GET", f"/s/{job}/start")).status == 200 and found).json
+    return wait_for(lambda: (found := request(port, "GET", f"/s/{job}/version")).status == 200 and found).json
 
 
 def test_a_name_becomes_an_endpoint_with_a_working_curl_line_and_a_chat(node):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from hashlib import blake2b
 
+from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.views.gossiped_jobs import KnownJob, known_jobs
 from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState, Job, Token
@@ -12,6 +13,7 @@ from gpulayer.model.gateway import AWAITED_MAX, TEXT_BYTES_MAX, Catalog, Exposed
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.keys import KeyRules
 from gpulayer.model.node_view import Table
+from gpulayer.model.plan_record import engine_of
 from gpulayer.model.pool import measured_start, ready_at_utc
 from gpulayer.model.replica import Endpoint
 from gpulayer.model.token_counts import HOUR_SECONDS
@@ -68,6 +70,7 @@ def _exposed(job: Job, is_shared: bool) -> ExposedService:
         is_shared=is_shared,
         # llama.cpp moves its `timings` to the usage event, which the gateway would hide if it had asked for it.
         reports_usage=bool(spec.models) and any("llama-server" in word for word in spec.argv),
+        has_built_in_engine=bool(spec.models) and engine_of(spec) in BUILT_IN,
     )
 
 

@@ -84,6 +84,16 @@ class Meter:
 
     def admit(self, now: float, now_utc: float, *, uses_tokens: bool) -> Exceeded | None:
         """Count a new request, unless it exceeds a limit. The caller later decrements `in_flight`."""
+        if (exceeded := self.exceeded(now, now_utc, uses_tokens)) is not None:
+            return exceeded
+        if self.requests is not None:
+            self.requests.take(1, now)
+        self.in_flight += 1
+        self.new_requests += 1
+        return None
+
+    def exceeded(self, now: float, now_utc: float, uses_tokens: bool) -> Exceeded | None:
+        """Return the limit that a new request would exceed."""
         limits, requests, tokens = self.limits, self.requests, self.tokens
         if uses_tokens and (left := limits.budget_tokens) and self._spent.month_tokens + self.uncounted >= left:
             day = day_of(now_utc)
@@ -95,12 +105,8 @@ class Meter:
             others = self._others if now - self._others_at < STALE_SECONDS else 0
             if self.in_flight + others >= limits.concurrent_requests:
                 return Exceeded("concurrent_requests", 1)
-        if requests is not None:
-            if requests.left(now) < 1:
-                return Exceeded("requests_per_minute", requests.seconds_until(1, now))
-            requests.take(1, now)
-        self.in_flight += 1
-        self.new_requests += 1
+        if requests is not None and requests.left(now) < 1:
+            return Exceeded("requests_per_minute", requests.seconds_until(1, now))
         return None
 
     def learn(self, others: int, spent: Spent, now: float) -> None:

@@ -85,6 +85,11 @@ _TRANSFORMERS_SERVE = (
     f"exec transformers serve {{model}} {_ADDRESS}"
 )
 _SPEECH_SERVER = f"exec python {{environment}}/speech_server.py {{weights}} {_ADDRESS} --name {{model}}"
+# Without an admin key, anyone who reaches SGLang's port can abort all requests. Nobody knows this one. A job may bring
+# its own.
+_SGLANG_ADMIN_KEY = (
+    'export SGLANG_ADMIN_API_KEY="${SGLANG_ADMIN_API_KEY-$(od -An -N24 -tx1 /dev/urandom | tr -dc 0-9a-f)}";'
+)
 # By default llama.cpp keeps 8 GiB of old prompts in host memory, which a job with a reservation does not have.
 _LLAMA_HOST_LIMITS = "--cache-ram 0 --ctx-checkpoints {checkpoints}"
 
@@ -121,8 +126,8 @@ _IN_ORDER_OF_PREFERENCE = (
     ),
     Engine(
         name="sglang",
-        command=f"exec sglang serve --model-path {{weights}} {_ADDRESS} --served-model-name {{model}} "
-        "--enable-cache-report",
+        command=f"{_SGLANG_ADMIN_KEY} exec sglang serve --model-path {{weights}} {_ADDRESS} "
+        "--served-model-name {model} --enable-cache-report",
         tasks={"chat": "", "completion": "", "embedding": "--is-embedding", "rerank": "--is-embedding"},
         accelerators=("cuda", "rocm"),
         program="sglang",
@@ -156,6 +161,8 @@ _IN_ORDER_OF_PREFERENCE = (
             "rerank": "--reranking --batch-size {batch} --ubatch-size {batch}",
         },
         program="llama-server",
+        # /slots shows the requests of others. Its other management paths are off unless an argument turns them on.
+        env={"LLAMA_ARG_ENDPOINT_SLOTS": "0"},
         cache_rules="llama.cpp",
         context_option="--ctx-size",
         cpu_arguments=_LLAMA_HOST_LIMITS,

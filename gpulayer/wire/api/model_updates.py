@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from gpulayer.model.job import OPTIONS, JobSpec
 from gpulayer.model.model_names import ModelName
-from gpulayer.model.plan_record import VARIABLE, PlanRecord, record_in
+from gpulayer.model.plan_record import VARIABLE, PlanRecord, engine_of, record_in
 from gpulayer.model.weights import parse_reference
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.job_spec import request_json, spec_to_json
@@ -48,12 +48,8 @@ def unplanned(options: Mapping[str, Any]) -> Json:
 
 
 def is_served_model(spec: JobSpec) -> bool:
-    """Return whether `serve` has planned the job. Release 0.3.0 left no record, so its jobs are known by their form."""
-    env = dict(spec.env)
-    if spec.kind != "service" or not spec.models or not spec.requirements.weights:
-        return False
-    has_planned_command = spec.argv[:2] == ("sh", "-c") and len(spec.argv) >= 4 and spec.argv[2].endswith(' "$@"')
-    return record_in(env) is not None or (has_planned_command and "HF_HUB_OFFLINE" in env)
+    """Return whether `serve` has planned the job."""
+    return spec.kind == "service" and bool(spec.models and spec.requirements.weights) and engine_of(spec) is not None
 
 
 def source_of(name: ModelName) -> str:

@@ -12,6 +12,7 @@ from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState, Token
 from gpulayer.model.gateway import Catalog, ExposedService, GatewayFacts
 from gpulayer.model.keys import LIMIT_MAX, KeyRules, Limits
+from gpulayer.model.plan_record import VARIABLE, PlanRecord
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import Endpoint, Reason
 from gpulayer.wire.codec import encode
@@ -32,6 +33,28 @@ def test_only_a_live_exposed_service_is_in_the_catalog():
     assert catalog_of(cluster.state) == Catalog()
 
 
+SCRIPT = ("sh", "-c", 'exec engine "$@"')
+
+
+def plan_with(engine):
+    return {VARIABLE: PlanRecord(request="", model="m", engine=engine, task="chat", sources=(), scaling={}).encoded()}
+
+
+@pytest.mark.parametrize(
+    ("argv", "env", "is_built_in"),
+    [
+        pytest.param((*SCRIPT, "vllm"), plan_with("vllm"), True, id="served"),
+        pytest.param((*SCRIPT, "sglang"), {"HF_HUB_OFFLINE": "1"}, True, id="served by 0.3.0"),
+        pytest.param((*SCRIPT, "mine"), plan_with("mine"), False, id="a declared engine"),
+        pytest.param(("vllm", "serve", "m"), {"HF_HUB_OFFLINE": "1"}, False, id="submitted"),
+    ],
+)
+def test_the_catalog_tells_the_built_in_engines_of_serve_from_other_servers(argv, env, is_built_in):
+    cluster = running(models=("m",))
+    cluster.do(update(cluster, argv=argv, env=tuple(env.items())))
+    assert catalog_of(cluster.state).services[0].has_built_in_engine == is_built_in
+
+
 def test_a_model_stays_in_the_catalog_while_a_replica_of_its_revision_runs():
     cluster = running(models=("v1",))
     cluster.do(update(cluster, models=("v2",), argv=("serve", "v2")))
@@ -43,7 +66,7 @@ def test_a_model_stays_in_the_catalog_while_a_replica_of_its_revision_runs():
 def test_the_largest_catalog_that_is_accepted_fits_into_a_frame(count, has_rules):
     name, text = "m" * gateway.MODEL_BYTES_MAX, "t" * gateway.TEXT_BYTES_MAX
     limits = Limits(**dict.fromkeys(Limits.__struct_fields__[:4], LIMIT_MAX), budget_period="day", background=True)
-    rules = KeyRules(owner="o" * 64, is_own_only=True, limits=limits) if has_rules else None
+    rules = KeyRules(owner="o" * 64, is_own_only=True, limits=limits, manages=True) if has_rules else None
     key = Token(id="t-12345678", role="invoke", digest="0" * 64, job="n" * 63, created_at_utc=0, rules=rules)
     keys = {f"t-{number}": replace(key, expires_at_utc=rules and 1.0) for number in range(gateway.KEYS_MAX)}
     job = running(models=(name,)).state.jobs[WEB]

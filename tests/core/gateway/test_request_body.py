@@ -9,10 +9,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gpulayer.core.gateway.balancer import NO_HINTS
+from gpulayer.core.gateway.form import Form
+from gpulayer.core.gateway.large_body import routing_hints
 from gpulayer.core.gateway.prefixes import BLOCK_ENDS
-from gpulayer.core.gateway.request_body import fields_of, model_of_multipart, routing_hints
+from gpulayer.core.gateway.request_body import fields_of
 
 FORM = b"multipart/form-data; boundary=xyz"
+
+
+def model_of_multipart(body, content_type):
+    place = Form(content_type).model_in(body)
+    return place and body[place].decode()
 
 
 def prefix(**fields):
