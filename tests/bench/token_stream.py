@@ -3,7 +3,8 @@
     serve RATE PORT…                 answer every POST with RATE numbered events a second, until the client leaves
     read PORT STREAMS SECONDS        open the streams with the key $KEY, print `go`, read, and print statistics as JSON
 
-The server's streams are dealt into 10 batches that tick evenly apart, like engines that emit a token for a whole batch.
+SIGINT ends the reading early. The server's streams are dealt into 10 batches that tick evenly apart, like engines that
+emit a token for a whole batch.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import json
 import os
 import re
 import select
+import signal
 import socket
 import sys
 import time
@@ -122,12 +124,15 @@ def read(port: int, key: str, count: int, seconds: float) -> None:
     listen(20, lambda: all(stream.events or stream.is_broken for stream in streams.values()))
     listen(0.7)
     before = [stream.events for stream in streams.values()]
+    interrupts: list[int] = []
+    signal.signal(signal.SIGINT, lambda number, _: interrupts.append(number))
     print("go", flush=True)
-    delays, reads = listen(seconds)
+    delays, reads = listen(seconds, lambda: bool(interrupts))
     result = {
         "events": len(delays),
         "events_per_read": len(delays) / max(1, reads),
         "p99_ms": delays[len(delays) * 99 // 100] / 1e6 if delays else 0,
+        "max_ms": delays[-1] / 1e6 if delays else 0,
         "lost": sum(each.is_broken or each.events == was for each, was in zip(streams.values(), before, strict=True)),
     }
     print(json.dumps(result), flush=True)
