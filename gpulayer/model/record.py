@@ -12,6 +12,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from gpulayer.model.address import Address
+from gpulayer.model.disk import DiskUse
 from gpulayer.model.gateway import GatewayFacts
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.node import Block, Capabilities
@@ -68,6 +69,8 @@ class Load(Struct, frozen=True, kw_only=True):
     cpu_percent: int = 0
     memory_percent: int = 0
     disk_percent: int = 0
+    disks: tuple[DiskUse, ...] = ()
+    """What uses each file system of its data directory. Empty until its first survey."""
 
 
 class ReplicaRecord(Struct, frozen=True, kw_only=True):

@@ -1,48 +1,23 @@
-"""Bound this node's chunk cache, and on the leader restore the second copy of bundles after a node is lost."""
+"""On the leader, restore the second copy of bundles after a node is lost."""
 
 from __future__ import annotations
-
-import json
 
 import structlog
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.bundle_copies import find_holders, replicate
-from gpulayer.api.routes.bundles import NEEDED_PATH
 from gpulayer.core.bundle_holders import COPIES, needed_bundles
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.ticks import next_tick
-from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
 
 POLL_SECONDS = 5.0
-EVICTION_SECONDS = 300.0
 # Copies are counted whenever the set of live nodes changes, and otherwise this often.
 RECOUNT_SECONDS = 600.0
 RETRY_SECONDS = 30.0
-
-
-async def evict_chunks(node: NodeFacade) -> None:
-    """Evict periodically. Without a leader, nothing is evicted."""
-    head = RequestHead(method="GET", path=NEEDED_PATH, query="", headers=(), role="node")
-    while True:
-        await trio.sleep(EVICTION_SECONDS)
-        try:
-            if not await node.bundles.in_thread(node.bundles.store.root.exists):
-                continue
-            if node.cluster.leads:
-                await node.cluster.read()
-                needed = needed_bundles(node.cluster.state)
-            else:
-                needed = json.loads(await ask_leader(node, head))["bundles"]
-            if removed := await node.bundles.in_thread(node.bundles.store.evict, needed):
-                log.info("chunks.evicted", count=removed)
-        except GpulayerError as error:
-            log.info("chunks.not_evicted", reason=error.message)
 
 
 async def restore_copies(node: NodeFacade) -> None:

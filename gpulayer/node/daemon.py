@@ -27,7 +27,6 @@ from gpulayer.api.http.server import BoundSockets, serve
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.api.remote.inputs import provide_inputs
 from gpulayer.api.remote.usage_gaps import keep_filling_gaps
-from gpulayer.api.remote.weight_sets import needed_by
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
 from gpulayer.core.gateway.traffic import TrafficTotals
@@ -42,12 +41,14 @@ from gpulayer.node.activity.collector import SeriesCollector
 from gpulayer.node.activity.monitor import ActivityMonitor
 from gpulayer.node.backup_upkeep import keep_backing_up
 from gpulayer.node.bootstrap import bootstrap, raise_level_if_only_member
-from gpulayer.node.bundle_upkeep import evict_chunks, restore_copies
+from gpulayer.node.bundle_upkeep import restore_copies
 from gpulayer.node.checkpoint_upkeep import CheckpointUpkeep
 from gpulayer.node.components.cluster import RaftCluster
 from gpulayer.node.components.lifecycle import NodeLifecycle
 from gpulayer.node.components.peers import MeshPeers
 from gpulayer.node.config import Config
+from gpulayer.node.disk.keeper import DiskKeeper
+from gpulayer.node.disk.stores import Stores
 from gpulayer.node.gateway.catalog_store import CatalogStore
 from gpulayer.node.gateway.manager import Gateway
 from gpulayer.node.gateway.use_collector import UseCollector
@@ -131,6 +132,14 @@ class Daemon:
             weights=self._weights,
             on_change=changes.notify,
             checkpoints=self._checkpoints,
+            freeable_bytes=lambda: self._disk.freeable_bytes,
+        )
+        self._disk: DiskKeeper = DiskKeeper(
+            Stores(data.path, host.supervisor.sandboxes, self._checkpoints.store, self._weights.store, self._chunks),
+            lambda: self.facade,
+            self._own_events,
+            free_min_bytes=config.disk_free_min_mib * 2**20,
+            on_report=host.own_record.set_disks,
         )
         self._peers = MeshPeers(config.name, context, host.own_record, host.agent)
         self._cluster = RaftCluster(config, context, host.own_record, self._peers, changes)
@@ -157,7 +166,7 @@ class Daemon:
 
     def _make_stores(self) -> None:
         config, path, reserve_bytes = self._config, self._data.path, self._config.disk_free_min_mib * 2**20
-        self._chunks = ChunkStore(path, reserve_bytes)
+        self._chunks = ChunkStore(path, reserve_bytes, lambda demand: self._disk.make_room_in_thread(demand))
         store = WeightStore(
             config.weights_dir or path / "weights",
             bytes_max=None if config.weights_max_mib is None else config.weights_max_mib * 2**20,
@@ -171,7 +180,7 @@ class Daemon:
             store,
             self._blobs,
             with_user(os.environ) | dict(config.env),
-            needed=lambda: needed_by(self.facade, self._node),
+            make_room=lambda demand: self._disk.make_room(demand),
             on_change=lambda: self._host.own_record.publish(),  # the host is made later
         )
 
@@ -250,6 +259,7 @@ class Daemon:
             ),
             weights=self._weights,
             weight_uploads=WeightUploads(self._weights),
+            disk=self._disk,
             events=self._events,
             usage=usage,
             catalog=self._catalogs.catalog,
@@ -315,11 +325,11 @@ class Daemon:
                 await nursery.start(mesh.run)
                 nursery.start_soon(self._certificates.run)
                 nursery.start_soon(watch_supervision, mesh, self._host.agent_loop, self._host.supervisor)
-                nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib)
+                nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib, self._disk)
                 nursery.start_soon(self._gateway.run)
                 nursery.start_soon(self._use.run)
                 nursery.start_soon(restore_copies, self.facade)
-                nursery.start_soon(evict_chunks, self.facade)
+                nursery.start_soon(self._disk.run)
                 nursery.start_soon(keep_filling_gaps, self.facade)
                 if self._config.backup is not None:
                     nursery.start_soon(keep_backing_up, self.facade, self._config.backup)

@@ -40,7 +40,7 @@ from gpulayer.runtime.accelerators.declared import declared_accelerators, declar
 from gpulayer.runtime.accelerators.device_files import ISOLATION_HINT, isolation_error
 from gpulayer.runtime.accelerators.survey import DriverQuery, survey
 from gpulayer.runtime.host.detect import detect_host
-from gpulayer.runtime.host.load import DiskBudget
+from gpulayer.runtime.host.load import ReservableSpace
 from gpulayer.runtime.net.handshake import ask_to_join
 from gpulayer.runtime.net.peer_sockets import PeerSockets, bind_peer_sockets
 from gpulayer.runtime.observe.logging_setup import configure_logs
@@ -221,7 +221,7 @@ def _surveyed(config: Config, data_dir: Path) -> Capabilities:
             sorted({**declared_drivers(config.accelerators), **dict(host.drivers), **dict(found.drivers)}.items())
         ),
         disk_mib=host.disk_mib,
-        disk_usable_mib=config.disk_mib or DiskBudget(host.disk_free_mib).mib,
+        disk_usable_mib=config.disk_mib or ReservableSpace(host.disk_free_mib).mib,
         volumes=config.volumes,
         numa=host.numa,
     )

@@ -112,6 +112,21 @@ export const rerun = (job, failed = false) => ({
   next: (response) => pageUrl("jobs", response.id),
 });
 
+export const keep = (job, kept) => ({
+  label: kept ? "Keep results" : "Release results",
+  role: "submit",
+  job,
+  title: kept ? `Keep the results of ${job.name}` : `Release the results of ${job.name}?`,
+  text: kept
+    ? "The job, its files and its logs stay until you release them, even when a disk runs full."
+    : "They then stay for 7 days, and only while there is room.",
+  isDestructive: () => !kept,
+  command: () => ["job", "keep", job.id, ...(kept ? [] : ["--release"])],
+  path: jobPath(job.id, "/keep"),
+  body: () => ({ kept }),
+  result: () => `${kept ? "Keeping" : "Released"} the results of ${job.name}`,
+});
+
 export const cordon = (node) => ({
   label: "Cordon",
   role: "admin",

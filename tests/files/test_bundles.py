@@ -2,10 +2,12 @@
 
 import os
 import random
+import time
 
 import pytest
 
 from gpulayer.client.bundle_source import script_source
+from gpulayer.core.disk.budget import Shortage, choose
 from gpulayer.files.bundle_pack import PackedBundle
 from gpulayer.files.bundle_scan import scan
 from gpulayer.model.bundle import CHUNK_BYTES, Entry, Group, digest_of, manifest_chunks
@@ -153,9 +155,15 @@ def test_eviction_spares_needed_and_recent_bundles_and_takes_the_oldest_first(tm
     def kept():
         return [name for name in bundles if (store.root / digest_of(name.encode() * 50_000)).exists()]
 
-    store.evict([bundles["a"].digest, "f" * 64], cache_bytes=140_000)
+    def free(amount, needed):
+        shortage = Shortage(cause="space", unit="bytes", amount=amount)
+        for victim in choose(store.items(needed, time.time()), [shortage]).victims:
+            store.remove(victim.item)
+
+    free(2**30, None)  # no leader has said what is needed
+    free(50_000, [bundles["a"].digest, "f" * 64])
     assert kept() == ["a", "c", "d"]
-    store.evict([bundles["a"].digest], cache_bytes=0)
+    free(2**30, [bundles["a"].digest])
     assert kept() == ["a", "d"]
     assert store.missing(bundles["a"].digest) == []
 

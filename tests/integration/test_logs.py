@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import time
@@ -13,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.runtime.process.sandboxes import Sandboxes
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import Daemon, UnixConnection, get, is_alive, wait_for
 from tests.integration.programs import python, serve, sh
@@ -245,7 +245,7 @@ def test_job_logs_fails_for_a_pruned_sandbox_but_not_for_a_job_without_output(da
     daemon.wait_ended(job)
     daemon.wait_nothing_left()
     assert daemon.cli("job", "logs", job).returncode == 0
-    assert Sandboxes(daemon.data_dir).prune((), kept_seconds=-1.0)
+    shutil.rmtree(daemon.data_dir / "sandboxes" / f"{job}.0.1")
     for options in ((), ("--follow",), ("--tail", "5")):
         done = daemon.cli("job", "logs", job, *options)
         assert (done.returncode, done.stdout) == (4, ""), done.stderr

@@ -11,6 +11,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -112,6 +113,7 @@ class Node:
             bundles=None,
             weights=None,
             weight_uploads=None,
+            disk=SimpleNamespace(reports=()),
             events=None,
             usage=None,
             catalog=Watch(Catalog()),

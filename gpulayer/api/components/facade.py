@@ -9,6 +9,7 @@ from typing import Protocol
 
 from gpulayer.api.components.changes import Changes
 from gpulayer.api.components.cluster import Cluster
+from gpulayer.api.components.disk import Disk
 from gpulayer.api.components.lifecycle import Lifecycle
 from gpulayer.api.components.metrics import Metrics
 from gpulayer.api.components.peers import Peers
@@ -63,6 +64,7 @@ class NodeFacade:
     weights: WeightFetcher
     weight_uploads: WeightUploads
     weight_directory: WeightDirectory = field(default_factory=WeightDirectory)
+    disk: Disk
     events: EventStore
     usage: UsageLedger
     catalog: Watch[Catalog]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from gpulayer import __version__
 from gpulayer.api.http.request_context import ClusterView
 from gpulayer.api.metrics.exposition import Exposition
+from gpulayer.core.disk.report import Report
 
 
 def write_daemon(out: Exposition, current: ClusterView) -> None:
@@ -16,6 +19,7 @@ def write_daemon(out: Exposition, current: ClusterView) -> None:
     out.gauge("warnings", "The node's warnings, which gpulayer status shows.", len(node.lifecycle.warnings))
     own, log = table.nodes.get(node.node_id), node.cluster.log_status()
     out.gauge("disk_low", "1 if the data directory's disk is nearly full.", bool(own and "disk_low" in own.conditions))
+    _write_disks(out, node.disk.reports)
     out.gauge("storage_failed", "1 if a write to the Raft log has failed.", log is not None and log.role == "failed")
     out.gauge("log_index", "Index of the newest applied log entry.", current.state.index)
     out.gauge("log_term", "Term of the newest applied log entry.", current.state.term)
@@ -36,3 +40,13 @@ def write_daemon(out: Exposition, current: ClusterView) -> None:
     out.counters("peer_total", "Gossip and peer link counters.", ("what",), {(k,): counts[k] for k in sorted(counts)})
     out.gauge("gossip_rumours", "Rumours that this node is spreading.", counts.get("gossip_rumours", 0))
     out.gauge("gossip_suspected", "Nodes that this node suspects.", counts.get("gossip_suspected", 0))
+
+
+def _write_disks(out: Exposition, reports: Sequence[Report]) -> None:
+    labels = ("disk", "use")
+    used = {(each.name, part): size for each in reports for part, size in each.used.items()}
+    freeable = {(each.name, part): size for each in reports for part, size in each.freeable.items()}
+    out.gauges("disk_used_bytes", "What uses the disks of the data directory, at the latest survey.", labels, used)
+    out.gauges("disk_freeable_bytes", "How much of that the node removes if a disk runs short.", labels, freeable)
+    free = {(each.name,): each.space.free_bytes for each in reports}
+    out.gauges("disk_free_bytes", "The free space at the latest survey.", ("disk",), free)

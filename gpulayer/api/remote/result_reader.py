@@ -30,7 +30,7 @@ def main(request: dict[str, Any]) -> None:
                 stack.enter_context(kept_in_place(sandbox / "work"))
                 os.stat(sandbox / "work")
             except (OSError, ValueError):
-                problem = "the directory has expired, or --reuse has passed it on"
+                problem = "the directory has expired, was removed for lack of room, or --reuse has passed it on"
                 _write(task_frame(index, problem=problem, code="expired"))
                 continue
             arguments = index, job, workdir or str(sandbox / "work"), request

@@ -1,17 +1,24 @@
-"""Keep a job's results, and release them."""
+"""Keep a job's results, release them, and serve the nodes' requests about them (api/remote/retention.py)."""
 
-from typing import Annotated
+from typing import Annotated, TypeVar
 
+import msgspec
 from msgspec import Struct
 from starlette.requests import Request
+from starlette.responses import Response
 
-from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import node_of
+from gpulayer.api.http.feature_gate import require_level
+from gpulayer.api.http.operations import BINARY, operation
+from gpulayer.api.http.request_context import body_of, node_of
+from gpulayer.api.remote.retention import KEEP_PATH, PATH, KeepQuery, Query, answer, obstacles_to_keep
 from gpulayer.core.cluster.commands import KeepResults
 from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.wire.api.jobs import results_to_json
 from gpulayer.wire.api.responses.job_actions import KeptJson
 from gpulayer.wire.api.schema import doc
+
+T = TypeVar("T")
 
 
 class KeepBody(Struct, frozen=True):
@@ -23,6 +30,37 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
     """Keep a job and its results until they are released, even when a disk runs full."""
     node = node_of(request)
     job = resolve_job(node.cluster.state, request.path_params["job"])
-    await node.cluster.propose(KeepResults(job=job.id, kept=body.kept))
+    command = KeepResults(job=job.id, kept=body.kept)
+    require_level(node, command, node.cluster.state.feature_level)
+    # Also a release asks the nodes, so that they survey their disks again.
+    obstacles = await obstacles_to_keep(node, job)
+    if obstacles and body.kept and not job.is_kept:
+        hint = "copy them with gpulayer job cp, release another job, or ask for gpulayer policy set --max-kept"
+        raise Refused(f"the results of {job.name} are too large to keep: {obstacles[0]}", hint=hint)
+    await node.cluster.propose(command)
     job = node.cluster.state.jobs.get(job.id, job)
     return {"id": job.id, "name": job.name, "results": results_to_json(job.retention, job.expires_at_utc)}
+
+
+@operation("POST", PATH, role="peer", raw_body=BINARY)
+async def peer_retention(request: Request) -> Response:
+    """Describe the jobs of a node's sandboxes, or record that the node removes or releases results."""
+    return _encoded(await answer(node_of(request), _decoded(request, Query)))
+
+
+@operation("POST", KEEP_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_obstacle_to_keep(request: Request) -> Response:
+    """Say by how much a job's results on this node would exceed their owner's limit."""
+    query = _decoded(request, KeepQuery)
+    return _encoded(await node_of(request).disk.obstacle_to_keep(query.job, query.standing))
+
+
+def _decoded(request: Request, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body_of(request), type=kind)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"the query is malformed: {error}", hint="upgrade the asking node") from None
+
+
+def _encoded(value: object) -> Response:
+    return Response(msgspec.json.encode(value), media_type="application/json")

@@ -308,7 +308,7 @@ async def _prepare_copy(
     except ValueError:
         exists = False
     if not exists:
-        hint = "it has not started yet, its sandbox has expired, or a later replica with --reuse has taken it over"
+        hint = "it has not started, its files were removed (see gpulayer job status), or --reuse has passed them on"
         raise NotFound(f"the directory of {place.name} does not exist on {node.node_name}", hint=hint)
     if account is not None:
         return partial(_copy, partial(work.copy_as, str(sandbox), exclude, root, path), kept)

@@ -19,6 +19,7 @@ from gpulayer.model.units import counted, parse_duration
 if TYPE_CHECKING:
     from gpulayer.model.finding import Finding
     from gpulayer.node.config import Config
+    from gpulayer.wire.api.node_types import DiskJson, NodeJson
 
 IMAGE = "python:3.13-slim"
 _INDENT = " " * 18
@@ -120,6 +121,7 @@ def _findings(config: Config) -> Iterator[Finding]:
     from gpulayer.runtime.host.detect import detect_host
 
     query, pid, report, own_node = DriverQuery(), None, None, None
+    disks: list[DiskJson] = []
     if os.path.isdir(config.data_dir) and not os.access(config.data_dir, os.X_OK):
         yield Finding("daemon", "error", f"no permission to enter {config.data_dir}", "run this command with sudo")
     elif os.path.exists(config.data_dir / SOCKET_NAME):
@@ -127,6 +129,7 @@ def _findings(config: Config) -> Iterator[Finding]:
             client = connect(data_dir=str(config.data_dir))
             report, pid = client.check_connectivity(), client.daemon_pid()
             own_node = next((each for each in client.nodes() if each["is_self"]), None)
+            disks = client.node(own_node["id"]).get("disks", []) if own_node else []  # absent before 0.4.0
             yield Finding("daemon", "ok", f"{report['node']} is running with pid {pid}")
         except GpulayerError as error:
             if error.code == "not_found":
@@ -167,11 +170,24 @@ def _findings(config: Config) -> Iterator[Finding]:
     yield from environments.check_shared_memory(os.geteuid())
     yield from environments.check_selinux(own_command()[0]) if not os.geteuid() else ()
     yield from diagnosis.check_disk(detect_host(config.data_dir), config.disk_free_min_mib)
+    yield from (_disk_use(each, own_node) for each in disks)
     yield from diagnosis.check_clock([*report["peers"]] if report else [])
     if report:
         yield from diagnosis.check_network(report)
     else:
         yield Finding("network", "skipped", "the test needs a running daemon and another node")
+
+
+def _disk_use(disk: DiskJson, node: NodeJson | None) -> Finding:
+    from gpulayer.cli.disk_use import disk_parts, disk_summary
+    from gpulayer.model.finding import Finding
+
+    text = f"{disk_summary(disk)}; used by {disk_parts(disk)}"
+    is_closed = node is not None and "disk_low" in node["conditions"]
+    if is_closed and any(part["name"] == "kept" for part in disk["parts"]):
+        hint = "the node gets no new replicas; release some results with gpulayer job keep JOB --release"
+        return Finding("storage", "error", text, hint)
+    return Finding("storage", "ok", text)
 
 
 def _unavailable(config: Config) -> list[str]:

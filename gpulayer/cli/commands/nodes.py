@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, TypedDict
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.disk_use import disk_summary
 from gpulayer.cli.known_nodes import refresh
 from gpulayer.cli.layout import shortened
 from gpulayer.cli.options import Json, NodeName
@@ -100,6 +101,13 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
         _print_pairs(software=",".join(f"{name}={version}" if version else name for name, version in software.items()))
     if engine := found.get("containers"):  # absent from a 0.1.0 daemon's response
         _print_pairs(engine=engine["engine"], engine_version=engine["version"], engine_error=engine["error"])
+    for disk in found.get("disks", ()):  # absent before 0.4.0
+        print_line()
+        print_line(disk_summary(disk))
+        print_table(
+            ("USED BY", "SIZE", "CAN BE FREED"),
+            [Row((e["name"], format_size(e["used_mib"]), format_size(e["freeable_mib"]))) for e in disk["parts"]],
+        )
     if gpus_of(found):
         print_line()
         print_devices([found])

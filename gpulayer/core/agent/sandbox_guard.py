@@ -13,7 +13,6 @@ from gpulayer.model.replica import Assignment, Reason
 from gpulayer.model.units import Instant, format_bytes
 
 MIB = 2**20
-CODE = "sandbox_full"
 # A sandbox with a limit is measured at least this often, because other processes may free what it takes.
 MEASURE_SECONDS = 30.0
 # How long before the disk would reach its floor the sandboxes are watched, and one is stopped.
@@ -54,23 +53,23 @@ class SandboxGuard:
         return limit > 0 and (size + lost > limit or now - at >= MEASURE_SECONDS)
 
     def to_stop(
-        self, live: Mapping[AttemptId, Assignment], sizes: Mapping[AttemptId, int], now: Instant
+        self, live: Mapping[AttemptId, Assignment], sizes: Mapping[AttemptId, int], now: Instant, freeable: int = 0
     ) -> dict[AttemptId, Reason]:
-        """Take the sizes that `to_measure` has asked for."""
+        """Take the sizes that `to_measure` has asked for, and the bytes that the disk budget can still free."""
         found, growth = {}, dict[AttemptId, int]()
         for id, size in sizes.items():
             self._measured[id], copy = (size, self._free, now), live[id]
             if 0 < (limit := copy.sandbox_mib_max * MIB) < size:
                 text = f"its sandbox has {format_bytes(size)}, and its owner's limit is {format_bytes(limit)}"
-                found[id] = Reason(code=CODE, text=text)
+                found[id] = Reason(code="sandbox_full", text=text)
             elif self._is_watching:
                 first_size, first_free = self._watched.setdefault(id, (size, self._free))
                 least = max(GROWTH_MIN, GROWTH_SHARE * (first_free - self._free))
                 growth |= {id: size - first_size} if size - first_size >= least and size > copy.disk_mib * MIB else {}
         assert self._last is not None
         # A slow walk delays the next round too.
-        if growth and self._free - self._rate * (STOP_SECONDS + 2 * (now - self._last[1])) < self._floor:
+        if growth and self._free + freeable - self._rate * (STOP_SECONDS + 2 * (now - self._last[1])) < self._floor:
             id = max(growth, key=growth.__getitem__)
             text = f"its sandbox has grown to {format_bytes(sizes[id])}, and was about to fill the node's disk"
-            found[id] = Reason(code=CODE, text=text)
+            found[id] = Reason(code="filling_disk", text=text)
         return found

@@ -99,7 +99,8 @@ def _notices(before: ClusterState, after: ClusterState, event: Event) -> Iterato
                 text = f"{gpu.label} on {event.node} {'is lost' if gpu.fault == 'lost' else 'has hardware errors'}"
                 yield replace(notice, id=f"{id}-{number}", kind="gpu.failed", text=text), None
     elif (job := after.jobs.get(JobId(event.job))) is not None:
-        yield replace(notice, job_id=job.id, job=job.name, owner=job.owner), job.spec.notify
+        is_routine = kind == "results.expired"  # a service's old sandboxes expire all the time
+        yield replace(notice, job_id=job.id, job=job.name, owner=job.owner), None if is_routine else job.spec.notify
     elif (schedule := after.schedules.get(data.get("schedule", ""))) is not None:
         yield replace(notice, job=schedule.name, owner=schedule.owner), schedule.spec.notify
     elif kind.startswith("results."):  # of uploaded weights, or of a job that the cluster has forgotten

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 
+from gpulayer.model.disk import FULL_OF_KEPT
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DISK_LOW, DUPLICATE, IMPAIRED, RESTARTING, SLUGGISH, TCP_IMPAIRED, Member
 from gpulayer.model.node_view import NodeState, NodeView, Table
@@ -114,7 +115,8 @@ def why_closed(node: NodeView) -> str:
     if node.state != "alive":
         return node.state
     if node.troubles:
-        return ", ".join(node.troubles)
+        is_full_of_kept = node.load is not None and any(each.is_full_of_kept for each in node.load.disks)
+        return ", ".join(node.troubles) + (f": {FULL_OF_KEPT}" if is_full_of_kept else "")
     if node.is_self:
         return ""
     return "no resource report yet" if node.facts is None or node.is_stale else ""

@@ -1,11 +1,18 @@
-"""Choose the sets of weights that a node deletes to make room. Pure."""
+"""Decide what a node's sets of weights are worth to the disk budget (core/disk). Pure."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
+
+from gpulayer.core.disk.budget import age_of
+from gpulayer.core.disk.items import Cost, Item, Size
+
+# Protects an upload whose job has not been submitted yet.
+RECENT_SECONDS = 900.0
 
 
 class Needed(Struct, frozen=True, kw_only=True):
@@ -17,28 +24,45 @@ class Needed(Struct, frozen=True, kw_only=True):
     """Of a live job. It is deleted last, and only for a required set."""
 
 
-def victims(
-    sets: Sequence[tuple[str, Mapping[str, int]]],
-    *,
-    spared_blobs: Collection[str],
-    bytes_short: int,
-    sets_short: int,
-    needed: Needed,
-    is_required: bool,
-) -> list[str] | None:
-    """Return the keys to delete, or None if that cannot make enough room.
+class StoredSet(NamedTuple):
+    key: str
+    uploader: str | None
+    """None unless it is an upload."""
+    blobs: Mapping[str, Size]
+    """What the deletion of each blob frees."""
+    used_at_utc: float
 
-    `sets` has each key with the sizes of its blobs, least recently used first. A blob that several sets share is freed
-    only with the last of them.
+
+def items_of(
+    sets: Iterable[StoredSet], needed: Needed | None, spared_blobs: Collection[str], now_utc: float
+) -> list[Item]:
+    """Without `needed`, the node has not reached a leader, and any set may be required.
+
+    A blob that several sets share is freed only with the last of them, and so counts towards that one.
     """
-    users = Counter(digest for _, blobs in sets for digest in blobs)
-    chosen: list[str] = []
-    for key, blobs in sorted(sets, key=lambda each: each[0] in needed.wanted):
-        if bytes_short <= 0 and len(chosen) >= sets_short:
-            break
-        if key in needed.required or (key in needed.wanted and not is_required):
-            continue
-        chosen.append(key)
-        users.subtract(blobs.keys())
-        bytes_short -= sum(size for digest, size in blobs.items() if not users[digest] and digest not in spared_blobs)
-    return chosen if bytes_short <= 0 and len(chosen) >= sets_short else None
+    unsized = [(_unsized(each, needed, now_utc), each.blobs) for each in sets]
+    counted, items = set(spared_blobs), []
+    for item, blobs in sorted(unsized, key=lambda each: (each[0].cost, *age_of(each[0])), reverse=True):
+        own = [size for digest, size in blobs.items() if digest not in counted]
+        counted.update(blobs)
+        items.append(replace(item, size=Size(sum(each.bytes for each in own), sum(each.inodes for each in own))))
+    return items
+
+
+def _unsized(stored: StoredSet, needed: Needed | None, now_utc: float) -> Item:
+    is_upload = stored.uploader is not None
+    is_recent_upload = is_upload and now_utc - stored.used_at_utc < RECENT_SECONDS
+    if needed is None or stored.key in needed.required or is_recent_upload:
+        cost = Cost.IN_USE
+    elif is_upload:
+        cost = Cost.RESULT
+    else:
+        cost = Cost.SPARE if stored.key in needed.wanted else Cost.UNUSED
+    return Item(
+        kind="uploads" if is_upload else "weights",
+        name=stored.key,
+        cost=cost,
+        size=Size(),
+        used_at_utc=stored.used_at_utc,
+        owner=stored.uploader or "",
+    )

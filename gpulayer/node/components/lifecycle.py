@@ -71,6 +71,7 @@ class NodeLifecycle:
             found.append(
                 f"the disk of {self.data.path} is nearly full: this node gets no new replicas until space is freed"
             )
+        found += self.host.own_record.disk_warnings()
         found += [f"voter: this node cannot vote: {text}" for text in sorted({*raft.rejections.values()})]
         if self.usage.warning:
             found.append(self.usage.warning)

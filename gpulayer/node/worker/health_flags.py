@@ -7,10 +7,11 @@ from pathlib import Path
 import structlog
 
 from gpulayer.model.member import DISK_LOW, SLUGGISH
+from gpulayer.node.disk.keeper import DiskKeeper
 from gpulayer.node.membership.mesh import Mesh
 from gpulayer.node.worker.agent_loop import AgentLoop
-from gpulayer.runtime.host.load import disk_free_mib
 from gpulayer.runtime.process.supervisor import Supervisor
+from gpulayer.runtime.storage.room import space_of
 from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()
@@ -34,16 +35,18 @@ async def watch_supervision(mesh: Mesh, agent_loop: AgentLoop, supervisor: Super
             was_sluggish = is_sluggish
 
 
-async def watch_disk(mesh: Mesh, path: Path, free_min_mib: int) -> None:
+async def watch_disk(mesh: Mesh, path: Path, free_min_mib: int, keeper: DiskKeeper) -> None:
     """Flag a nearly full disk. Replicas would fail there at once, so the node would drain the whole queue."""
     was_low = False
     while True:
         await next_tick(DISK_POLL_SECONDS)
-        free_mib = disk_free_mib(path)
-        # 25% hysteresis, so that the flag does not flap.
-        least_mib = free_min_mib * (1.25 if was_low else 1.0)
-        is_low = free_mib is not None and free_mib < least_mib
+        try:
+            space = space_of(path, free_min_mib * 2**20)
+        except OSError:
+            continue
+        is_low = space.is_low(was_low=was_low) or keeper.is_full_of_kept
         if is_low != was_low:
-            log.warning("disk.low" if is_low else "disk.not_low_any_more", path=str(path), free_mib=free_mib)
+            kind = "disk.low" if is_low else "disk.not_low_any_more"
+            log.warning(kind, path=str(path), free_mib=space.free_bytes // 2**20, free_inodes=space.free_inodes)
             mesh.set_flag(DISK_LOW, is_low)
             was_low = is_low

@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from gpulayer import __version__
 from gpulayer.core.cluster.feature_levels import level_to_pin
+from gpulayer.core.disk.report import Report, rounded
 from gpulayer.core.gateway.gpu_load import SAMPLE_SECONDS, GpuLoadMeter
 from gpulayer.core.leader.node_loss import HostsClassified
 from gpulayer.model.address import Address
+from gpulayer.model.disk import FULL_OF_KEPT, DiskUse
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.gateway import GatewayFacts
@@ -36,7 +39,7 @@ from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.accelerators.nvml import PciGpu
 from gpulayer.runtime.accelerators.survey import cards_of_other_vendors
 from gpulayer.runtime.host.detect import Host
-from gpulayer.runtime.host.load import DiskBudget, LoadMeter, disk_free_mib
+from gpulayer.runtime.host.load import LoadMeter, ReservableSpace, disk_free_mib
 from gpulayer.runtime.host.software import detect_software
 from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.storage.data_dir import pin_level, pinned_level
@@ -98,8 +101,11 @@ class OwnRecord:
         self._job_env = {**os.environ, **dict(config.env)}
         self._software = detect_software(self._job_env)
         self._load: Load | None = None
+        self._meter = LoadMeter(data_dir)
+        self._disks: tuple[DiskUse, ...] = ()
+        self._freeable_mib = 0
         self._gpu_load = GpuLoadMeter()
-        self._room = DiskBudget(host.disk_free_mib)
+        self._room = ReservableSpace(host.disk_free_mib)
         self._declared_drivers = declared_drivers(config.accelerators)
         self._volume_checks = trio.CapacityLimiter(VOLUME_CHECKS_MAX)
         self._volumes: tuple[tuple[str, str], ...] = ()
@@ -174,7 +180,12 @@ class OwnRecord:
             gpulayer_version=__version__,
             is_voter=self._context.raft.is_elector,
             voter=self._config.voter,
-            warnings=(*self._config.warnings, *self._devices.warnings, *self._accounts.warnings),
+            warnings=(
+                *self._config.warnings,
+                *self._devices.warnings,
+                *self._accounts.warnings,
+                *self.disk_warnings(),
+            ),
             marked=self._marked(),
             hosts_up=tuple(sorted(hosts.up)),
             hosts_silent=tuple(sorted(hosts.silent)),
@@ -186,6 +197,20 @@ class OwnRecord:
     def set_gateway(self, facts: GatewayFacts) -> None:
         self._gateway = facts
         self.publish()
+
+    def set_disks(self, reports: Sequence[Report]) -> None:
+        """Take the result of a survey. In a large cluster it waits for the next load, unless it closes the node."""
+        was_full = [each.is_full_of_kept for each in self._disks]
+        self._disks = tuple(map(rounded, reports))
+        self._freeable_mib = sum(sum(each.freeable.values()) for each in reports if each.name == "data") // 2**20
+        is_large_cluster = self._context.member_count() * LOAD_SECONDS_PER_NODE > LOAD_SECONDS
+        if not is_large_cluster or was_full != [each.is_full_of_kept for each in self._disks]:
+            self._load = replace(self._load or self._meter.measure(), disks=self._disks)
+        self.publish()
+
+    def disk_warnings(self) -> list[str]:
+        hint = "copy some with gpulayer job cp, and release them with gpulayer job keep JOB --release"
+        return [f"{FULL_OF_KEPT}; {hint}"] if any(each.is_full_of_kept for each in self._disks) else []
 
     def _marked(self) -> tuple[MarkedNode, ...]:
         nodes = self._context.state.nodes if self._context.leader_loop is not None else {}
@@ -248,16 +273,16 @@ class OwnRecord:
             mesh.publish(changed)
 
     async def _measure_load(self) -> None:
-        meter = LoadMeter(self._data_dir)
         measured_at = -math.inf
         while True:
             await next_tick(LOAD_SECONDS)
             every = self._context.member_count() * LOAD_SECONDS_PER_NODE
             if trio.current_time() - measured_at >= every - LOAD_SECONDS / 2:
-                self._load, measured_at = meter.measure(), trio.current_time()
+                self._load, measured_at = replace(self._meter.measure(), disks=self._disks), trio.current_time()
             free_mib = disk_free_mib(self._data_dir)
             if free_mib is not None:
-                self._room.update(free_mib, sum(order.assignment.disk_mib for order in self._context.orders.values()))
+                held_mib = sum(order.assignment.disk_mib for order in self._context.orders.values())
+                self._room.update(free_mib + self._freeable_mib, held_mib)
             await self.check_volumes()
             # Publish even without a known change. That costs no traffic, and bounds the delay of a missed one.
             self.publish()

@@ -60,12 +60,13 @@ class ReplicaHost:
         provide_inputs: ProvideInputs,
         weights: WeightFetcher,
         checkpoints: Restorer,
+        freeable_bytes: Callable[[], int],
         on_change: Callable[[], None],
     ) -> None:
         """`nofile` is the open-files limit for replicas."""
         self._config, self._data, self._context, self._own_events = config, data, context, own_events
         self._weights, self._provide_inputs = weights, provide_inputs
-        self._checkpoints = checkpoints
+        self._checkpoints, self._freeable_bytes = checkpoints, freeable_bytes
         self._nursery: trio.Nursery | None = None
         self._reports: list[LogReport] = []
         self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
@@ -177,6 +178,7 @@ class ReplicaHost:
             self._data.path,
             self._config.disk_free_min_mib,
             self.supervisor.sandboxes,
+            self._freeable_bytes,
             lambda: self._context.orders,
             self.agent_loop.put_nowait,
         )

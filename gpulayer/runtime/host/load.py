@@ -51,8 +51,8 @@ def _percent(part: float, whole: float) -> float | None:
     return min(100.0, max(0.0, 100 * part / whole)) if whole > 0 else None
 
 
-class DiskBudget:
-    """The disk space that replicas may request: the free space, measured while none of them holds any.
+class ReservableSpace:
+    """The disk space that replicas may request: what is free or can be freed, measured while none of them holds any.
 
     While replicas hold space, their files count against their reservations and are not measured.
     """

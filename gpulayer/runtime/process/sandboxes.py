@@ -1,4 +1,4 @@
-"""Create, read and prune the directories that replicas run in: `<data>/sandboxes/<job>.<replica>.<attempt>/`.
+"""Create and read the directories that replicas run in: `<data>/sandboxes/<job>.<replica>.<attempt>/`.
 
     attempt.json   the attempt's settings; written by the daemon before the shim starts
     bundle.done    the bundle that has been unpacked into work/; written by the daemon
@@ -16,27 +16,22 @@ import json
 import math
 import os
 import re
-import sys
 import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import islice
-from operator import attrgetter
 from pathlib import Path
-from typing import Any, ClassVar, TypeAlias, cast, get_args
-
-from msgspec import Struct
+from typing import Any, TypeAlias, cast, get_args
 
 from gpulayer.files.atomic import atomic_write, sync_directory
 from gpulayer.model.check import CheckStage
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.fair_share import eviction_order
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.replica import SandboxState
+from gpulayer.model.retention import RETENTION_SECONDS
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
 from gpulayer.runtime.process.sandbox_account import account_in, hand_over
-from gpulayer.runtime.storage.removal import remove_tree, usage_below
+from gpulayer.runtime.storage.removal import usage_below
 from gpulayer.runtime.storage.setup_cache import SetupCache
 from gpulayer.shim import linux, notes
 from gpulayer.shim.account import Account, parse_account
@@ -44,13 +39,6 @@ from gpulayer.shim.account import Account, parse_account
 Json: TypeAlias = dict[str, Any]
 
 FORMAT = 1
-# Sandboxes and logs are kept 7 days, within a tenth of the disk's bytes and inodes (docs/configuration.md).
-KEPT_SECONDS = 7 * 86400.0
-KEPT_FRACTION_OF_DISK = 0.1
-# The tasks of the largest array. This bounds the daemon's start time and memory on a large disk.
-KEPT_COUNT = 100_000
-# The cluster keeps as many ended jobs, so nothing could refer to the sandboxes of more.
-KEPT_JOBS = 10_000
 # The files are under 2 KiB, so a larger one was not written by gpulayer.
 JSON_BYTES_MAX = 1024 * 1024
 CHECK_FILE_BYTES = 64
@@ -64,18 +52,6 @@ def attempt_id(name: str) -> AttemptId | None:
     return AttemptId(ReplicaId(JobId(match[1]), int(match[2])), int(match[3])) if match else None
 
 
-class _Ended(Struct, frozen=True, gc=False):
-    """When a sandbox ended, and what it occupies."""
-
-    at_utc: float
-    bytes: int
-    files: int
-    has_link: bool
-    user: str
-    """The owner, if the job had the role `user`."""
-    count: ClassVar[int] = 1
-
-
 class Sandboxes:
     def __init__(self, data_dir: Path) -> None:
         self.root = data_dir / "sandboxes"
@@ -83,7 +59,6 @@ class Sandboxes:
         self.setups = SetupCache(self.root)
         self.states: dict[AttemptId, SandboxState] = {}
         """Whether each attempt with --reuse got a stopped sandbox's directory. Reading this does not block."""
-        self._ended: dict[str, _Ended] = {}
 
     def path(self, attempt: AttemptId) -> Path:
         """Return the sandbox's path. Raises InvalidRequest for an id that could escape the root."""
@@ -143,8 +118,8 @@ class Sandboxes:
             return None
         if (before and before.uid) != (account and account.uid):
             return None
-        ended_at_utc = self._ended_at_utc(attempt)
-        return ended_at_utc if time.time() - ended_at_utc <= KEPT_SECONDS else None
+        ended_at_utc = self.ended_at_utc(attempt)
+        return ended_at_utc if time.time() - ended_at_utc <= RETENTION_SECONDS else None
 
     def restore_reuse(self) -> None:
         """Restore `states` from each attempt.json, and the keys from the links, when a daemon starts."""
@@ -157,10 +132,10 @@ class Sandboxes:
         self.reused.refresh()
 
     def attempts(self) -> list[AttemptId]:
-        return sorted(attempt for _, attempt in self._listed())
+        return sorted(attempt for _, attempt in self.listed())
 
     def attempts_of(self, jobs: Container[str]) -> list[AttemptId]:
-        return [attempt for _, attempt in self._listed(lambda name: name.partition(".")[0] in jobs)]
+        return [attempt for _, attempt in self.listed(lambda name: name.partition(".")[0] in jobs)]
 
     def unfinished(self, replicas: Iterable[ReplicaId]) -> list[AttemptId]:
         """Return the attempts of `replicas`, and those whose shim is alive or died without cleaning up.
@@ -172,9 +147,9 @@ class Sandboxes:
         def is_unfinished(name: str) -> bool:
             return name.rpartition(".")[0] in prefixes or os.access(f"{root}/{name}/shim.json", os.F_OK)
 
-        return [attempt for _, attempt in self._listed(is_unfinished)]
+        return [attempt for _, attempt in self.listed(is_unfinished)]
 
-    def _listed(self, is_wanted: Callable[[str], bool] = bool) -> Iterator[tuple[str, AttemptId]]:
+    def listed(self, is_wanted: Callable[[str], bool] = bool) -> Iterator[tuple[str, AttemptId]]:
         try:
             names = [entry.name for entry in os.scandir(self.root) if entry.is_dir(follow_symlinks=False)]
         except OSError:
@@ -218,102 +193,19 @@ class Sandboxes:
         """Return the recorded runs, oldest first."""
         return notes.read_all(str(self.path(attempt) / "runs"))
 
-    def prune(
-        self,
-        live: Container[AttemptId],
-        *,
-        measure_again: bool = True,
-        now_utc: float | None = None,
-        kept_seconds: float = KEPT_SECONDS,
-        kept_count: int = KEPT_COUNT,
-        kept_jobs: int = KEPT_JOBS,
-        kept_bytes: int | None = None,
-        kept_files: int | None = None,
-    ) -> list[AttemptId]:
-        """Remove old sandboxes, except those in `live`, and return their attempts.
-
-        Until the rest are within all limits, removes the oldest of the user who has the most. Bytes and files default
-        to a tenth of the disk's.
-        Without `measure_again`, the sandboxes that an earlier call has measured are not read.
-        """
-        now_utc = time.time() if now_utc is None else now_utc
-        known = {} if measure_again else self._ended
-        ended = self._ended = {
-            name: known.get(name) or self._measure(attempt) for name, attempt in self._listed() if attempt not in live
-        }
-        disk = os.statvfs(self.root if ended else "/")
-        if kept_bytes is None:
-            kept_bytes = int(disk.f_blocks * disk.f_frsize * KEPT_FRACTION_OF_DISK)
-        if kept_files is None:
-            kept_files = int(disk.f_files * KEPT_FRACTION_OF_DISK) or sys.maxsize  # btrfs has no inode limit
-        removed = []
-
-        def remove(name: str) -> bool:
-            attempt = cast(AttemptId, attempt_id(name))
-            if attempt in live:
-                return False  # assigned again meanwhile
-            remove_tree(self.path(attempt))
-            if self.path(attempt).exists():
-                return False
-            removed.append(attempt)
-            del ended[name]
-            self.states.pop(attempt, None)
-            return True
-
-        oldest_first = sorted(ended, key=lambda name: (ended[name].at_utc, name))
-        for name, each in [(name, ended[name]) for name in oldest_first]:
-            # One that exceeds a limit by itself cannot stay, and must not take the older ones with it.
-            if each.bytes > kept_bytes or each.files > kept_files or now_utc - each.at_utc > kept_seconds:
-                remove(name)
-        for measure, limit in (
-            (attrgetter("bytes"), kept_bytes),
-            (attrgetter("files"), kept_files),
-            (attrgetter("count"), kept_count),
-        ):
-            sizes = {name: measure(ended[name]) for name in oldest_first if name in ended}
-            excess = sum(sizes.values()) - limit
-            for name in eviction_order([(name, ended[name].user, size) for name, size in sizes.items()]):
-                if excess <= 0:
-                    break
-                excess -= sizes[name] if remove(name) else 0
-        of_job: dict[str, list[str]] = {}
-        for name in reversed(oldest_first) if len(ended) > kept_jobs else ():
-            if name in ended and not ended[name].has_link:
-                of_job.setdefault(name.partition(".")[0], []).append(name)
-        jobs = [(job, ended[names[0]].user, 1) for job, names in reversed(of_job.items())]
-        for job in islice(eviction_order(jobs), max(0, len(jobs) - kept_jobs)):
-            for name in of_job[job]:
-                remove(name)
-        # A reused directory counts towards its owner, which may change.
-        self._ended = {name: each for name, each in ended.items() if not each.has_link}
-        self.reused.remove_unowned()
-        return removed
-
-    @property
-    def ended_count(self) -> int:
-        """About how many sandboxes the last `prune` has kept. Reading this does not block."""
-        return len(self._ended)
+    def directories(self, attempt: AttemptId) -> list[Path]:
+        """Return the sandbox, followed by the directories outside it that it owns."""
+        found = [self.path(attempt)]
+        with suppress(OSError):
+            if (link := link_in(found[0])) is not None:
+                found.append(link.directory)
+        return found
 
     def sizes(self, attempts: Iterable[AttemptId]) -> dict[AttemptId, int]:
         """Return the bytes that each attempt has stored. Its logs have a limit of their own."""
-        found = {}
-        for attempt in attempts:
-            with suppress(OSError):
-                link = link_in(self.path(attempt))
-                whole, _ = usage_below([self.path(attempt), *([] if link is None else [link.directory])])
-                found[attempt] = whole - usage_below([self.logs(attempt)])[0]
-        return found
+        return {each: usage_below(self.directories(each), without=("logs",))[0] for each in attempts}
 
-    def _measure(self, attempt: AttemptId) -> _Ended:
-        """Measure a sandbox, including the reused directory that it owns."""
-        path, link = self.path(attempt), None
-        with suppress(OSError):
-            link = link_in(path)
-        size, files = usage_below([path] if link is None else [path, link.directory])
-        user = str((self.read_attempt(attempt) or {}).get("user") or "")
-        return _Ended(self._ended_at_utc(attempt), size, files, has_link=link is not None, user=user)
-
-    def _ended_at_utc(self, attempt: AttemptId) -> float:
+    def ended_at_utc(self, attempt: AttemptId) -> float:
         runs = self.runs(attempt)
         noted = runs[-1].exit.get("ended_at_utc") if runs and runs[-1].exit else None
         if isinstance(noted, int | float):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from random import Random
 from types import MappingProxyType
@@ -76,13 +75,6 @@ log = structlog.get_logger()
 
 CONNECTING_AT_ONCE_MAX = 64
 EVENTS_HELD_MAX = 100_000
-# Prune sandboxes shortly after startup and then hourly; retention is measured in days.
-HOUSEKEEPING_FIRST_SECONDS = 60.0
-HOUSEKEEPING_SECONDS = 3600.0
-# A sweep can end 100,000 attempts in less than an hour. Pruning also runs after this many, or after a tenth of the kept
-# number if that is more, so that its cost per attempt is constant.
-PRUNE_AFTER_ATTEMPTS = 1000
-PRUNED_LOGGED_MAX = 20
 # How long a replica with --reuse waits for the shims of released attempts to exit, which normally takes milliseconds.
 RELEASED_SECONDS_MAX = 5.0
 NO_ENGINE = EngineSettings(engine="off")
@@ -135,7 +127,7 @@ class Supervisor:
 
         - `ports`: the first and last service port.
         - `nofile`: the open-file limit for runs, if the daemon has raised its own.
-        - `wanted`: returns the assigned attempts, whose sandboxes are never pruned.
+        - `wanted`: returns the assigned attempts, whose sandboxes are never removed.
         - `is_withdrawn`: returns whether an assignment was withdrawn after its effect was queued.
         - `tethered`: shims and replicas exit with this process, however it ends.
         - `engine_changed`: called when `images.state` has changed. The caller runs `images`.
@@ -200,8 +192,8 @@ class Supervisor:
         devices.find_misuse = self._find_gpu_misuse
         self._attempts: dict[AttemptId, AttemptShell] = {}
         self._forgotten = trio.lowlevel.ParkingLot()
-        self._ended_since_pruning = 0
-        self._pruning_due = trio.Event()
+        self.attempts_changed = 0
+        """Rises whenever an attempt begins or ends."""
         self._nursery: trio.Nursery | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -214,7 +206,6 @@ class Supervisor:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._services.checks.run)
-                nursery.start_soon(self._prune_sandboxes)
                 nursery.start_soon(self.accounts.run)
                 task_status.started()
         finally:
@@ -273,6 +264,11 @@ class Supervisor:
                 *self.accounts.warnings,
             )
         return self.accounts.warnings
+
+    @property
+    def live(self) -> Container[AttemptId]:
+        """The attempts that may still use their sandboxes."""
+        return _LiveAttempts(self._wanted, self._attempts)
 
     @property
     def sandboxes(self) -> Sandboxes:
@@ -440,15 +436,14 @@ class Supervisor:
         if known is None:
             known = self._attempts[attempt] = AttemptShell(attempt, self._services, self._forget)
             self._nursery.start_soon(known.run)
+            self.attempts_changed += 1
         return known
 
     def _forget(self, attempt: AttemptShell) -> None:
         if self._attempts.get(attempt.id) is attempt:
             del self._attempts[attempt.id]
             self._forgotten.unpark_all()
-            self._ended_since_pruning += 1
-            if self._ended_since_pruning >= max(PRUNE_AFTER_ATTEMPTS, self._services.sandboxes.ended_count // 10):
-                self._pruning_due.set()
+            self.attempts_changed += 1
 
     async def wait_for_nothing(self) -> None:
         """Wait until every attempt has been discarded and its shim has exited. The caller sets the timeout."""
@@ -461,7 +456,7 @@ class Supervisor:
         with trio.move_on_after(RELEASED_SECONDS_MAX):
             while not released.isdisjoint(self._attempts):
                 await self._forgotten.park()
-        return _Union(self._wanted(), self._attempts)
+        return self.live
 
     def _share_locks_again(self, attempt: AttemptId) -> None:
         if attempt in self._attempts:
@@ -492,27 +487,12 @@ class Supervisor:
             self._cgroups_unavailable = prepared.reason
             log.info("cgroups.unavailable", reason=prepared.reason)
 
-    async def _prune_sandboxes(self) -> None:
-        """Prune sandboxes periodically, and whenever many attempts have ended."""
-        due_at = trio.current_time() + HOUSEKEEPING_FIRST_SECONDS
-        while True:
-            with trio.move_on_at(due_at):
-                await self._pruning_due.wait()
-            self._ended_since_pruning, self._pruning_due = 0, trio.Event()
-            if is_periodic := trio.current_time() >= due_at:
-                due_at = trio.current_time() + HOUSEKEEPING_SECONDS
-            restorer = self._services.checkpoints
-            kept = _Union(self._wanted(), self._attempts, () if restorer is None else restorer.store)
-            prune = partial(self._services.sandboxes.prune, kept, measure_again=is_periodic)
-            if removed := await trio.to_thread.run_sync(prune, abandon_on_cancel=True):
-                log.info("sandboxes.pruned", count=len(removed), attempts=list(map(str, removed[:PRUNED_LOGGED_MAX])))
-            live = [self.sandbox_path(attempt) for attempt in (*self._wanted(), *self._attempts)]
-            await trio.to_thread.run_sync(self.sandboxes.setups.prune, live, abandon_on_cancel=True)
 
+class _LiveAttempts:
+    """Always current, also in a thread that has been removing sandboxes for a while."""
 
-class _Union:
-    def __init__(self, *parts: Container[AttemptId]) -> None:
-        self._parts = parts
+    def __init__(self, wanted: Callable[[], Container[AttemptId]], supervised: Container[AttemptId]) -> None:
+        self._wanted, self._supervised = wanted, supervised
 
     def __contains__(self, attempt: object) -> bool:
-        return any(attempt in part for part in self._parts)
+        return attempt in self._wanted() or attempt in self._supervised

@@ -7,25 +7,24 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import threading
-import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 import structlog
 
+from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.files.atomic import replacing, sync_directory
 from gpulayer.model import bundle
 from gpulayer.model.bundle import Group, Root, checked_digest, digest_of
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits
 
 log = structlog.get_logger()
 
-# Chunks that no live job needs may take this much space.
-CACHE_BYTES_MAX = 10 * 2**30
-CACHE_FRACTION_OF_DISK = 0.05
+# How long a chunk that no live job needs stays after its last use, for reruns and for the next version of the code.
+KEPT_SECONDS = 30 * 86400.0
 # Protects an upload in progress, whose job has not been submitted yet.
 RECENT_SECONDS = 900.0
 
@@ -36,10 +35,10 @@ class ChunksMissing(Exception):
 
 
 class ChunkStore:
-    def __init__(self, data_dir: Path, reserve_bytes: int = 0) -> None:
+    def __init__(self, data_dir: Path, reserve_bytes: int = 0, make_room: MakeRoomInThread = fits) -> None:
         """`reserve_bytes` of the disk stay free for the Raft log and the replicas' output."""
         self.root = data_dir / "chunks"
-        self._reserve_bytes = reserve_bytes
+        self._reserve_bytes, self._make_room = reserve_bytes, make_room
         self._eviction = threading.Lock()
 
     def write(self, digest: str, content: bytes) -> None:
@@ -52,7 +51,7 @@ class ChunkStore:
             file.write(content)
 
     def require_space(self, size: int) -> None:
-        if shutil.disk_usage(self.root.parent).free < size + self._reserve_bytes:
+        if not self._make_room(Demand(path=self.root.parent, size_bytes=size, reserve_bytes=self._reserve_bytes)):
             raise OSError(errno.ENOSPC, "the disk is full, or would have less than storage.free_min left")
 
     def read(self, digest: str) -> bytes:
@@ -132,29 +131,30 @@ class ChunkStore:
             return True
         return False
 
-    def evict(self, needed: Iterable[str], *, cache_bytes: int | None = None) -> int:
-        """Delete the least recently used chunks outside `needed` that exceed the cache size, and count them."""
-        if not self.root.exists():
-            return 0
-        if cache_bytes is None:
-            disk = shutil.disk_usage(self.root)
-            is_low = disk.free < self._reserve_bytes + bundle.CHUNK_BYTES
-            cache_bytes = 0 if is_low else min(CACHE_BYTES_MAX, int(disk.total * CACHE_FRACTION_OF_DISK))
-        kept: set[str] = set()
-        for digest in needed:
-            with suppress(ChunksMissing, InvalidRequest):  # this node is not one of the bundle's holders
-                kept.update(self.chunks_of(digest))
-        cached = []
-        for name in set(os.listdir(self.root)) - kept:
-            with suppress(FileNotFoundError):
-                found = os.stat(self.root / name)
-                cached.append((found.st_mtime, name, max(found.st_size, found.st_blocks * 512)))
-        excess, removed = sum(size for _, _, size in cached) - cache_bytes, 0
-        for _, name, size in sorted(cached):
-            if excess <= 0:
-                break
-            with self._eviction, suppress(FileNotFoundError):
-                if abs(time.time() - os.stat(self.root / name).st_mtime) > RECENT_SECONDS:
-                    os.unlink(self.root / name)
-                    excess, removed = excess - size, removed + 1
-        return removed
+    def items(self, needed: Iterable[str] | None, now_utc: float) -> list[Item]:
+        """List the chunks for the disk budget. Without `needed`, a live job may need any bundle."""
+        in_use: set[str] = set()
+        for digest in needed or ():
+            with suppress(ChunksMissing, InvalidRequest, OSError):  # this node is not one of the bundle's holders
+                in_use.update(self.chunks_of(digest))
+        found = []
+        for path in self.root.glob("*"):
+            with suppress(OSError):
+                about = path.stat()
+                is_recent = abs(now_utc - about.st_mtime) <= RECENT_SECONDS
+                item = Item(
+                    kind="bundles",
+                    name=path.name,
+                    cost=Cost.IN_USE if needed is None or path.name in in_use or is_recent else Cost.UNUSED,
+                    size=Size(max(about.st_size, about.st_blocks * 512), 1),
+                    used_at_utc=about.st_mtime,
+                    expires_at_utc=about.st_mtime + KEPT_SECONDS,
+                )
+                found.append(item)
+        return found
+
+    def remove(self, item: Item) -> None:
+        """Remove a chunk, unless it has been used since it was listed."""
+        with self._eviction, suppress(OSError):
+            if os.stat(self.root / item.name).st_mtime == item.used_at_utc:
+                os.unlink(self.root / item.name)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,14 +25,17 @@ def remove_tree(root: Path) -> None:
         root.rmdir()
 
 
-def usage_below(roots: Iterable[Path]) -> tuple[int, int]:
-    """Return the bytes and inodes that trees occupy. A file with several hard links counts once."""
+def usage_below(roots: Iterable[Path], *, without: Collection[str] = ()) -> tuple[int, int]:
+    """Return the bytes and inodes that trees occupy. A file with several hard links counts once.
+
+    `without` has names at the top of the trees that do not count.
+    """
     size = files = 0
     linked: set[tuple[int, int]] = set()
     for root in roots:
         files += 1
         with suppress(OSError):
-            for _, _, found in _entries(root, unlocks=False):
+            for _, _, found in _entries(root, unlocks=False, without=without):
                 if found.st_nlink > 1 and not stat.S_ISDIR(found.st_mode):
                     if (found.st_dev, found.st_ino) in linked:
                         continue
@@ -53,14 +56,14 @@ def make_writable(path: Path, directory_fd: int | None = None) -> bool:
     return is_own
 
 
-def _entries(root: Path, *, unlocks: bool) -> Iterator[tuple[int, str, os.stat_result]]:
+def _entries(root: Path, *, unlocks: bool, without: Collection[str] = ()) -> Iterator[tuple[int, str, os.stat_result]]:
     """Yield each entry with the descriptor of its directory, a directory after its contents. Raises OSError.
 
     One descriptor serves any depth. The walk ends if a directory has been moved, because `..` then leads elsewhere.
     """
     fd = os.open(root, _DIRECTORY)
     try:
-        path = [("", os.fstat(fd), os.listdir(fd))]
+        path = [("", os.fstat(fd), [name for name in os.listdir(fd) if name not in without])]
         while True:
             name, directory, names = path[-1]
             if not names:

@@ -13,25 +13,25 @@ from __future__ import annotations
 import os
 import stat
 import threading
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.model.setup_cache import LOCK_FILE
 from gpulayer.runtime.storage.removal import remove_tree, usage_below
 
 KEPT_SECONDS = 7 * 86400.0
-KEPT_FRACTION_OF_DISK = 0.05
-KEPT_COUNT = 64
-# A build that was claimed this recently may have a user that the pruning does not know yet.
-RECENT_SECONDS = 600.0
+# A build that was claimed this recently may have a user that a survey does not know yet.
+RECENT_SECONDS = 60.0
 LOCK_BYTES_MAX = 32 * 2**20
 
 
 class SetupCache:
     def __init__(self, sandboxes: Path) -> None:
         self._root, self._lock = sandboxes / "setups", threading.Lock()
+        self._sizes: dict[Path, Size] = {}
+        """Of the finished builds, which do not change."""
 
     def build_of(self, sandbox: Path) -> Path | None:
         try:
@@ -63,23 +63,50 @@ class SetupCache:
             if (build := self.build_of(sandbox)) is not None:
                 (build / "done").touch()
 
-    def prune(self, live: Iterable[Path], *, now_utc: float | None = None, kept_count: int = KEPT_COUNT) -> None:
-        """Remove failed builds, and the least recently used ones beyond the limits, unless `live` uses them."""
+    def items(self, live: Iterable[Path], now_utc: float) -> list[Item]:
+        """List the builds for the disk budget. `live` has the sandboxes that may be using one."""
+        builds = [each for each in self._root.glob("*") if not each.is_symlink()]
+        in_use, known, self._sizes = set(map(self.build_of, live)), self._sizes, {}
+        found = []
+        for build in builds:
+            with suppress(OSError):
+                used_at_utc, is_finished = build.stat().st_mtime, is_done(build)
+                size = known.get(build) or Size(*usage_below([build]))
+                if is_finished:
+                    self._sizes[build] = size
+                if build in in_use or now_utc - used_at_utc < RECENT_SECONDS:
+                    cost = Cost.IN_USE
+                else:
+                    cost = Cost.UNUSED if is_finished and self._is_latest(build) else Cost.LEFTOVER
+                expires_at_utc = used_at_utc + (0.0 if cost is Cost.LEFTOVER else KEPT_SECONDS)
+                found.append(
+                    Item(
+                        kind="setups",
+                        name=build.name,
+                        cost=cost,
+                        size=size,
+                        used_at_utc=used_at_utc,
+                        expires_at_utc=expires_at_utc,
+                    )
+                )
+        return found
+
+    def remove(self, item: Item) -> None:
+        """Remove a build, unless it has been claimed since it was listed."""
+        build = self._root / item.name
         with suppress(OSError):
-            builds = [each for each in self._root.iterdir() if not each.is_symlink()]
-            in_use, disk = set(map(self.build_of, live)), os.statvfs(self._root)
-            room, now_utc = disk.f_blocks * disk.f_frsize * KEPT_FRACTION_OF_DISK, now_utc or time.time()
-            for build in sorted(builds, key=lambda each: -each.stat().st_mtime):
-                size, latest = usage_below([build])[0], self._root / build.name.partition(".")[0]
-                with self._lock:
-                    age, is_latest = now_utc - build.stat().st_mtime, latest.resolve() == build.resolve()
-                    is_wanted = is_latest and is_done(build) and age < KEPT_SECONDS and size <= room and kept_count > 0
-                    if is_wanted or build in in_use or age < RECENT_SECONDS:
-                        room, kept_count = room - size, kept_count - 1
-                        continue
-                    if is_latest:
-                        latest.unlink()
-                remove_tree(build)
+            with self._lock:
+                if build.stat().st_mtime != item.used_at_utc:
+                    return
+                if self._is_latest(build):
+                    self._link_of(build).unlink()
+            remove_tree(build)
+
+    def _link_of(self, build: Path) -> Path:
+        return self._root / build.name.partition(".")[0]
+
+    def _is_latest(self, build: Path) -> bool:
+        return self._link_of(build).resolve() == build.resolve()
 
 
 def is_done(build: Path) -> bool:

@@ -13,13 +13,15 @@ from typing import Any, TypeVar
 
 import structlog
 import trio
+from msgspec.structs import replace
 
-from gpulayer.core.weights.eviction import Needed
+from gpulayer.core.disk.items import Cost
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.replica import Reason
 from gpulayer.model.weights import File, Manifest, key_of, parse_reference
 from gpulayer.runtime.net.blob_links import BlobLink, BlobLinks, LinkBroken
+from gpulayer.runtime.storage.room import MakeRoom
 from gpulayer.runtime.weights import environments
 from gpulayer.runtime.weights.hub import Hub
 from gpulayer.runtime.weights.neighbours import clone_environment
@@ -71,11 +73,12 @@ class WeightFetcher:
         links: BlobLinks,
         env: Mapping[str, str],
         *,
-        needed: Callable[[], Awaitable[Needed]],
+        make_room: MakeRoom,
         on_change: Callable[[], None],
     ) -> None:
         self.store, self.hub = store, Hub(env)
-        self._links, self._env, self._needed, self._on_change = links, env, needed, on_change
+        self._links, self._env, self._make_room, self._on_change = links, env, make_room, on_change
+        self._admission = trio.Lock()
         self._fetches: dict[str, _Fetch] = {}
         self._running: list[_Fetch] = []
         self._threads = trio.CapacityLimiter(16)
@@ -103,21 +106,39 @@ class WeightFetcher:
     async def make_room(self, manifest: Manifest, *, is_required: bool, extra_bytes: int = 0) -> None:
         """Make room for an arriving set. A required one also takes the room of spare copies that are under way."""
         while True:
-            needed = await self._needed()
-            others = (each for each in self._running if is_required and each.manifest.key != manifest.key)
-            spares = [each for each in others if not each.order.is_required]
-            work = partial(
-                self.store.make_room,
-                is_required=is_required,
-                extra_bytes=extra_bytes,
-                yielding_bytes=sum(size for each in spares for size in each.manifest.blobs.values()),
-            )
-            if await self.in_thread(work, manifest, needed):
+            async with self._admission:
+                spare = await self._admit(manifest, is_required, extra_bytes)
+            if spare is None:
                 return
-            spare, text = spares[-1], "too little disk space: a job needs the room for other weights"
+            text = "too little disk space: a job needs the room for other weights"
             spare.failure = Reason(code="disk_full", text=text, hint=_FREE_SPACE)
             spare.scope.cancel()
             await spare.ended.wait()
+
+    async def _admit(self, manifest: Manifest, is_required: bool, extra_bytes: int) -> _Fetch | None:
+        """Admit a set, or return a spare transfer that must stop first. Raises StorageFailed if it cannot fit."""
+
+        async def has_room(up_to: Cost, *, yielding_bytes: int = 0) -> tuple[bool, str]:
+            extra = extra_bytes - yielding_bytes
+            demand, why_not = await self.in_thread(
+                partial(self.store.demand, manifest, is_required=is_required, extra_bytes=extra)
+            )
+            return await self._make_room(replace(demand, up_to=up_to, is_trial=yielding_bytes > 0)), why_not
+
+        with _storage_errors():
+            fits, why_not = await has_room(Cost.SPARE if is_required else Cost.UNUSED)
+            if not fits and is_required:
+                # A spare transfer is cheaper than any result.
+                others = (each for each in self._running if each.manifest.key != manifest.key)
+                spares = [each for each in others if not each.order.is_required]
+                yielding_bytes = sum(size for each in spares for size in each.manifest.blobs.values())
+                if yielding_bytes and (await has_room(Cost.RESULT, yielding_bytes=yielding_bytes))[0]:
+                    return spares[-1]
+                fits, why_not = await has_room(Cost.RESULT)
+            if not fits:
+                raise OSError(errno.ENOSPC, why_not)
+        self.store.admit(manifest)
+        return None
 
     async def read(self, file: File, start: int, end: int, holders: Sequence[NodeId]) -> bytes:
         """Return a range of a stored file, from this node or else from one of `holders`."""

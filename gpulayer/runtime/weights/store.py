@@ -9,39 +9,33 @@ weights/sets/KEY.json     the manifest, written last. Its modification time is t
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import os
 import shutil
 import threading
-import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 
 import msgspec
 import structlog
 from msgspec import Struct
 
-from gpulayer.core.weights.eviction import Needed, victims
+from gpulayer.core.disk.budget import Shortage
+from gpulayer.core.disk.items import Kind
 from gpulayer.files.atomic import atomic_write, sync_directory
 from gpulayer.model.units import format_bytes
 from gpulayer.model.weights import SETS_PER_NODE_MAX, File, Manifest, parse_reference
 from gpulayer.runtime.storage.removal import remove_tree
+from gpulayer.runtime.storage.room import Demand, space_of
 from gpulayer.runtime.weights.neighbours import neighbours_of
 
 log = structlog.get_logger()
 
-# Without storage.weights_max, weights may take this part of their disk.
-DISK_SHARE = 0.8
 # A copy that is made in advance leaves this part of the disk free.
 SPARE_FREE_SHARE = 0.1
-# Protects an upload whose job has not been submitted yet.
-RECENT_SECONDS = 900.0
-# What an interrupted transfer left is kept this long, unless its space is needed.
-LEFTOVER_SECONDS = 86400.0
 _READ_BYTES = 2**20
+_KINDS: tuple[Kind, ...] = ("weights", "uploads")
 
 
 class Stored(Struct, frozen=True, kw_only=True):
@@ -77,7 +71,7 @@ class WeightStore:
         self._arriving: dict[object, Manifest] = {}
         self._admitted: set[object] = set()
         """The arrivals for which room has been made."""
-        self._lock = threading.RLock()
+        self.lock = threading.RLock()
 
     def _read_sets(self) -> Iterator[tuple[str, Stored]]:
         for path in self.root.glob("sets/*.json"):
@@ -172,7 +166,7 @@ class WeightStore:
         with open(path, "rb") as content:
             os.fchmod(content.fileno(), 0o444)
             os.fsync(content.fileno())
-        with self._lock:
+        with self.lock:
             if self._is_known_good(file.digest):
                 path.unlink()  # other sets link to the existing one
             else:
@@ -195,7 +189,7 @@ class WeightStore:
     def commit(self, manifest: Manifest) -> None:
         """Add a set whose blobs are verified, or whose environment has been installed into its directory."""
         directory = self.directory(manifest.key)
-        with self._lock:
+        with self.lock:
             if manifest.key in self.sets:
                 return
             if manifest.files:
@@ -244,19 +238,19 @@ class WeightStore:
 
     def discard(self, digest: str) -> None:
         log.warning("weights.corrupt", digest=digest)
-        with self._lock:
+        with self.lock:
             for key in [key for key, each in self.sets.items() if digest in each.blobs]:
                 self._forget(key)
             self.blob(digest).unlink(missing_ok=True)
 
     def _forget(self, key: str) -> None:
         """Stop offering a set. Its directory stays for the replicas that are using it."""
-        with self._lock:
+        with self.lock:
             self.sets = {other: each for other, each in self.sets.items() if other != key}
             Path(f"{self.directory(key)}.json").unlink(missing_ok=True)
 
     def remove(self, key: str) -> None:
-        with self._lock:
+        with self.lock:
             blobs = self.sets[key].blobs if key in self.sets else ()
             self._forget(key)
             remove_tree(self.directory(key))
@@ -264,73 +258,60 @@ class WeightStore:
                 self.blob(digest).unlink(missing_ok=True)
 
     def _live_blobs(self) -> set[str]:
-        manifests = (*(each.manifest for each in self.sets.values()), *self._arriving.values())
+        manifests = (*(each.manifest for each in self.sets.values()), *list(self._arriving.values()))
         return {file.digest for each in manifests for file in each.files}
 
-    def make_room(
-        self, manifest: Manifest, needed: Needed, *, is_required: bool, extra_bytes: int = 0, yielding_bytes: int = 0
-    ) -> bool:
-        """Delete what is necessary for an arriving set to fit beside those that already have room.
+    # --- room -------------------------------------------------------------------------------------------------------
 
-        Return False if it fits only once transfers of `yielding_bytes` have been stopped. Raises OSError with ENOSPC if
-        even that is not enough.
+    @property
+    def has_limit(self) -> bool:
+        return self._bytes_max is not None
+
+    def arriving_blobs(self) -> set[str]:
+        return {digest for each in list(self._arriving.values()) for digest in each.blobs}
+
+    def is_in_use(self, name: str) -> bool:
+        """Return whether a key or a digest belongs to a complete or an arriving set."""
+        is_arriving = any(each.key == name for each in list(self._arriving.values()))
+        return is_arriving or name in self.sets or name in self._live_blobs()
+
+    def demand(self, manifest: Manifest, *, is_required: bool, extra_bytes: int = 0) -> tuple[Demand, str]:
+        """Return the room that an arriving set needs beside those that already have room, and what to say without it.
+
+        `extra_bytes` may be negative, to leave out transfers that could be stopped.
         """
-        with self._lock:
-            tokens = {
-                token: each
-                for token, each in self._arriving.copy().items()
-                if token in self._admitted or each.key == manifest.key
-            }
-            arriving = list(tokens.values())
-            for directory in (self.root, *(self.root / name for name in ("blobs", "partial", "sets"))):
-                directory.resolve().mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._remove_leftovers(time.time() - LEFTOVER_SECONDS, needed.required)
-            if self._shortage(manifest, arriving, is_required, extra_bytes)[0] > 0:
-                self._remove_leftovers(time.time(), needed.required)
-            short, text = self._shortage(manifest, arriving, is_required, extra_bytes)
-            used_at = {key: self.used_at_utc(key) for key in self.sets}
-            uploads = (key for key, each in self.sets.items() if each.manifest.reference.startswith("upload://"))
-            recent = {key for key in uploads if time.time() - used_at[key] < RECENT_SECONDS}
-            choose = partial(
-                victims,
-                [(key, self.sets[key].blobs) for key in sorted(used_at, key=used_at.__getitem__)],
-                spared_blobs={digest for each in list(self._arriving.values()) for digest in each.blobs},
-                sets_short=len(self.sets) + len(arriving) - SETS_PER_NODE_MAX,
-                needed=Needed(required=needed.required | recent, wanted=needed.wanted),
-                is_required=is_required,
-            )
-            if (keys := choose(bytes_short=short)) is None:
-                if choose(bytes_short=short - yielding_bytes) is not None:
-                    return False
-                raise OSError(errno.ENOSPC, text if short > 0 else f"jobs need all its {SETS_PER_NODE_MAX} sets")
-            for key in keys:
-                log.info("weights.evicted", weights=self.sets[key].manifest.reference)
-                self.remove(key)
-            self._admitted.update(token for token in tokens if token in self._arriving)
-            return True
-
-    def _shortage(
-        self, manifest: Manifest, arriving: Collection[Manifest], is_required: bool, extra_bytes: int
-    ) -> tuple[int, str]:
-        """Return how many bytes must be freed, and a description."""
+        for directory in (self.root, *(self.root / name for name in ("blobs", "partial", "sets"))):
+            directory.resolve().mkdir(mode=0o700, parents=True, exist_ok=True)
+        arriving = [
+            each for token, each in self._arriving.copy().items() if token in self._admitted or each.key == manifest.key
+        ]
         sizes = {digest: size for each in arriving for digest, size in each.blobs.items()}
         left = {each: size - (_size(self.blob(each)) or _size(self.partial(each))) for each, size in sizes.items()}
         missing = sum(left.pop(digest, 0) for digest in manifest.blobs) + extra_bytes
-        disk = shutil.disk_usage(self.root)
-        used = sum(_size(path) for name in ("blobs", "partial") for path in (self.root / name).iterdir())
-        used += sum(each.environment_bytes for each in self.sets.values())
-        most = int(disk.total * DISK_SHARE) if self._bytes_max is None else self._bytes_max
-        free = disk.free - max(self._reserve_bytes, 0 if is_required else int(disk.total * SPARE_FREE_SHARE))
-        room, limit = min((most - used, "storage.weights_max"), (free, "its disk"))
-        room -= sum(left.values())  # what the other transfers still need
-        return missing - room, f"it needs {format_bytes(missing)}, and {limit} leaves {format_bytes(max(0, room))}"
+        of_others = sum(left.values())
 
-    def _remove_leftovers(self, before_utc: float, in_use: Collection[str]) -> None:
-        live = self._live_blobs() | {*self.sets, *in_use, *(each.key for each in list(self._arriving.values()))}
-        for path in (path for name in ("blobs", "partial", "sets") for path in (self.root / name).iterdir()):
-            with suppress(FileNotFoundError):
-                if path.name.partition(".")[0] not in live and path.lstat().st_ctime < before_utc:
-                    remove_tree(path) if path.is_dir() else path.unlink()
+        space = space_of(self.root)
+        reserve = max(self._reserve_bytes, 0 if is_required else int(space.total_bytes * SPARE_FREE_SHARE))
+        room, where = space.free_bytes - reserve - of_others, "its disk"
+        limits = []
+        if self._bytes_max is not None:
+            used = sum(_size(path) for name in ("blobs", "partial") for path in (self.root / name).iterdir())
+            used += sum(each.environment_bytes for each in self.sets.values())
+            within_limit = self._bytes_max - used - of_others
+            room, where = min((room, where), (within_limit, "storage.weights_max"))
+            if missing > within_limit:
+                limits.append(Shortage(cause="weights_max", unit="bytes", amount=missing - within_limit, among=_KINDS))
+        if (surplus := len(self.sets) + len(arriving) - SETS_PER_NODE_MAX) > 0:
+            limits.append(Shortage(cause="count", unit="count", amount=surplus, among=_KINDS))
+
+        demand = Demand(path=self.root, size_bytes=missing + of_others, reserve_bytes=reserve, limits=tuple(limits))
+        if missing <= room:
+            return demand, f"jobs need all its {SETS_PER_NODE_MAX} sets"
+        return demand, f"it needs {format_bytes(missing)}, and {where} leaves {format_bytes(max(0, room))}"
+
+    def admit(self, manifest: Manifest) -> None:
+        """Count an arriving set against the room of later ones. This does not block."""
+        self._admitted.update(token for token, each in self._arriving.items() if each.key == manifest.key)
 
 
 def _size(path: Path) -> int:

@@ -1,6 +1,6 @@
 // One job: its heading, actions and tabs.
 
-import { actionButton, cancel, kill, rerun, restart, resume, rollBack, scale } from "../actions.js";
+import { actionButton, cancel, keep, kill, rerun, restart, resume, rollBack, scale } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { h } from "../dom.js";
 import { hasNoLeader, live } from "../live.js";
@@ -48,7 +48,7 @@ export function jobView(name, tab, signal) {
         h("h1", job.name),
         jobBadge(job),
         muted(job.tasks ? "array" : job.kind),
-        h("div.buttons", actionsOf(job).map(actionButton)),
+        h("div.buttons", [...actionsOf(job), ...keeping(job)].map(actionButton)),
       ),
       status.error?.status > 0 && errorBox({ message: `this view is not current: ${status.error.message}` }),
       job.reason &&
@@ -59,6 +59,12 @@ export function jobView(name, tab, signal) {
       shown.describe(job, fingerprint),
     ];
   };
+}
+
+function keeping(job) {
+  if (!job.results) return []; // the leader has an earlier release
+  const hasResults = job.kind === "batch" || job.ended_at_utc !== null;
+  return hasResults || job.results.kept ? [keep(job, !job.results.kept)] : [];
 }
 
 function actionsOf(job) {

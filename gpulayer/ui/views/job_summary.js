@@ -3,7 +3,7 @@
 import { actionButton, restart } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { h } from "../dom.js";
-import { NONE, commandLine, duration, latency, number, percent, size, visibleText } from "../format.js";
+import { NONE, commandLine, date, duration, latency, number, percent, size, visibleText } from "../format.js";
 import { gpusOf, idleSecondsOf, live, nowUtc, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
 import { pageUrl } from "../router.js";
@@ -58,6 +58,13 @@ function summary(job, address) {
       Owner: job.owner,
       Submitted: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
+      Results: job.results?.kept
+        ? "kept until released"
+        : job.results?.until_utc && `kept until ${date(job.results.until_utc)}, while there is room`,
+      "Removed for lack of room": job.results?.removed_sandboxes > 0 && [
+        `the files of ${number(job.results.removed_sandboxes)} of its sandboxes, last on ${job.results.removed_from} `,
+        muted(ago(job.results.removed_at_utc)),
+      ],
       Autoscaling:
         scaling &&
         `${scaling.min_replicas} to ${scaling.max_replicas} replicas, ${scaling.target_concurrency} requests each`,

@@ -59,6 +59,7 @@ export function nodeView(name, signal) {
         node.undetected.map((text) => h("div.hint", text)),
       ),
       card("Replicas", replicas(status.data.replicas, isDraining ? (drained.data?.left ?? []) : [], paging)),
+      h("div", (status.data.disks ?? []).map(diskCard)),
       card(
         "History",
         loaded(series, (data) => plots(node, data)),
@@ -88,6 +89,31 @@ function summary(node) {
     Volumes: Object.keys(node.volumes).join(", "),
     Labels: labelsOf(node),
   });
+}
+
+const DISK_PARTS = {
+  running: "Sandboxes of running replicas",
+  checkpoints: "Checkpoints",
+  kept: "Kept results",
+  results: "Other results and logs",
+  uploads: "Uploaded weights",
+  weights: "Downloaded weights and engines",
+  setups: "Cached setups",
+  bundles: "Bundles",
+  other: "Other files",
+};
+
+function diskCard(disk) {
+  const columns = [
+    ["Used by", (part) => DISK_PARTS[part.name] ?? part.name],
+    ["Size", (part) => meter(part.used_mib / disk.total_mib, size(part.used_mib))],
+    ["Can be freed", (part) => (part.freeable_mib ? size(part.freeable_mib) : NONE), "number"],
+  ];
+  const title = disk.name === "data" ? "Disk" : `Disk of ${disk.name}/`;
+  return card(
+    [title, muted(`${size(disk.free_mib)} of ${size(disk.total_mib)} free`)],
+    table(columns, disk.parts, { key: (part) => part.name }),
+  );
 }
 
 function devices(node) {

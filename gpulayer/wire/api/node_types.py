@@ -145,7 +145,21 @@ class NodeReplica(TypedDict):
     disk_mib: Mib
 
 
+class DiskPartJson(TypedDict):
+    name: Annotated[str, doc("running, checkpoints, kept, results, uploads, weights, setups, bundles or other.")]
+    used_mib: Count
+    freeable_mib: Annotated[Count, doc("How much of it the node removes if the disk runs short.")]
+
+
+class DiskJson(TypedDict):
+    name: Annotated[str, doc("data, or a directory in the data directory that is on another file system.")]
+    total_mib: Count
+    free_mib: Count
+    parts: list[DiskPartJson]
+
+
 class NodeStatusJson(NodeJson):
+    disks: Annotated[list[DiskJson], doc("What uses its disks, to within 2 %. Empty until the node has surveyed them.")]
     warnings: list[str]
     replicas: list[NodeReplica]
 

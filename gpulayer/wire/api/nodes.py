@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from gpulayer.core.placement.capacity import NodeUsage
 from gpulayer.core.views.addresses import gateway_of
+from gpulayer.model.disk import DiskUse
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.image import Containers
 from gpulayer.model.node import Accelerator, Node
@@ -23,6 +24,7 @@ from gpulayer.wire.api.node_types import (
     AwayNodeJson,
     Block,
     ContainersJson,
+    DiskJson,
     GpuCount,
     Holder,
     LoadPercent,
@@ -140,11 +142,21 @@ def node_status(usage: NodeUsage) -> NodeStatusJson:
     seen = usage.seen
     return {
         **node_to_json(usage),
+        "disks": [_disk_to_json(each) for each in seen.load.disks] if seen.load is not None else [],
         "warnings": list(seen.facts.warnings) if seen.facts is not None else [],
         "replicas": [
             _replica_to_json(attempt, reported)
             for attempt, reported in sorted(seen.replicas.items(), key=_name_and_index)
         ],
+    }
+
+
+def _disk_to_json(disk: DiskUse) -> DiskJson:
+    return {
+        "name": disk.name,
+        "total_mib": disk.total_mib,
+        "free_mib": disk.free_mib,
+        "parts": [{"name": e.name, "used_mib": e.used_mib, "freeable_mib": e.freeable_mib} for e in disk.parts],
     }
 
 

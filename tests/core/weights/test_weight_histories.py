@@ -6,8 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.disk.budget import Shortage, choose
+from gpulayer.core.disk.items import Cost, Size
 from gpulayer.core.placement.plan import Planner
-from gpulayer.core.weights.eviction import Needed, victims
+from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.core.weights.transfers import PER_NODE_MAX, Transfers
 from gpulayer.core.weights.wants import Wants
 from gpulayer.model.replica import Reason
@@ -96,18 +98,14 @@ class World(Batches):
     def make_room(self, id, is_required, ordered):
         disk, required = self.disks[id], {want.reference for want in self.wants if want.node == id and want.is_required}
         wanted = {each for job in self.live_jobs() for each in job.spec.requirements.weights}
-        chosen = victims(
-            [(each, {each: SIZE}) for each in disk if is_required or each not in ordered],
-            spared_blobs=(),
-            bytes_short=(len(disk) + 1 - self.sets_max) * SIZE,
-            sets_short=0,
-            needed=Needed(required=frozenset(required), wanted=frozenset(wanted)),
-            is_required=is_required,
-        )
-        for each in chosen or ():
-            assert each not in (required if is_required else wanted), "needed weights are evicted"
-            del disk[each]
-        return chosen is not None
+        sets = [StoredSet(each, None, {each: Size(SIZE)}, 0.0) for each in disk if is_required or each not in ordered]
+        items = items_of(sets, Needed(required=frozenset(required), wanted=frozenset(wanted)), (), self.now)
+        shortage = Shortage(cause="space", unit="bytes", amount=(len(disk) + 1 - self.sets_max) * SIZE)
+        victims, is_enough = choose(items, [shortage], Cost.RESULT if is_required else Cost.UNUSED)
+        for each in victims if is_enough else ():
+            assert each.item.name not in (required if is_required else wanted), "needed weights are evicted"
+            del disk[each.item.name]
+        return is_enough
 
     def rounds(self, count):
         for _ in range(count):

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.runtime.host.load import DiskBudget, LoadMeter, in_steps
+from gpulayer.runtime.host.load import LoadMeter, ReservableSpace, in_steps
 
 
 @pytest.mark.parametrize(("measured", "told", "then"), [(24, 20, 20), (26, 20, 20), (27.9, 20, 20), (28, 20, 30)])
@@ -27,7 +27,7 @@ def test_where_nobody_knows_no_load_is_told() -> None:
 
 
 def test_what_replicas_write_is_not_taken_twice_from_the_disk() -> None:
-    room = DiskBudget(1000)
+    room = ReservableSpace(1000)
     assert room.mib == 960, "rounded down, so that it is not told with every file"
     assert room.update(free_mib=970, held_mib=0) == 960
     assert room.update(free_mib=200, held_mib=800) == 960, "they hold it, written or not"
@@ -37,7 +37,7 @@ def test_what_replicas_write_is_not_taken_twice_from_the_disk() -> None:
 
 def test_a_daemon_that_finds_its_replicas_at_work_offers_no_more_than_there_is() -> None:
     """A replica holds 600 of 1000 MiB, and wrote 500 of them before the daemon restarted."""
-    assert DiskBudget(500).update(free_mib=500, held_mib=600) == 600
+    assert ReservableSpace(500).update(free_mib=500, held_mib=600) == 600
 
 
 def test_this_host_has_a_load(tmp_path: Path) -> None:

@@ -12,8 +12,9 @@ import pytest
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.process import reused_directories
 from gpulayer.runtime.process.reused_directories import kept_in_place
+from gpulayer.runtime.process.sandbox_usage import SandboxUsage
 from gpulayer.runtime.process.sandboxes import Sandboxes
-from tests.runtime.process.test_sandboxes import DAY, an_attempt
+from tests.runtime.process.test_sandboxes import DAY, an_attempt, remove_ended
 
 A, B, C, D = (an_attempt(number) for number in range(1, 5))
 
@@ -79,15 +80,16 @@ def test_a_directory_is_not_taken_during_a_copy(sandboxes: Sandboxes) -> None:
     assert start(sandboxes, C, B) == first
 
 
-def test_a_directory_counts_towards_its_last_sandbox_and_is_pruned_with_it(sandboxes: Sandboxes) -> None:
-    work = start(sandboxes, A)
+@pytest.mark.parametrize("keeps_logs", [False, True])
+def test_a_directory_counts_towards_its_last_sandbox_and_goes_with_it(sandboxes: Sandboxes, keeps_logs: bool) -> None:
+    work, usage = start(sandboxes, A), SandboxUsage(sandboxes)
     (work / "model").write_bytes(os.urandom(2**20))
+    assert [each.size.bytes // 2**20 for each in usage.survey(())[0]] == [1]
     start(sandboxes, B)
-    assert sandboxes.prune({B}, kept_seconds=-1) == [A]
-    assert sandboxes.prune((), kept_bytes=2**21) == []
-    assert (work / "model").exists()
-    assert sandboxes.prune((), kept_bytes=2**19) == [B]
-    assert (work.exists(), sandboxes.reused.keys, sandboxes.states) == (False, (), {})
+    assert {each.name: each.size.bytes // 2**20 for each in usage.survey(())[0]} == {str(A): 0, str(B): 1}
+    assert (remove_ended(sandboxes, {B}), (work / "model").exists()) == ([A], True)
+    assert remove_ended(sandboxes, keeps_logs=keeps_logs) == [B]
+    assert (work.exists(), sandboxes.reused.keys, B in sandboxes.states) == (False, (), keeps_logs)
 
 
 def test_a_link_that_a_job_redirected_is_neither_reused_nor_followed(sandboxes: Sandboxes, tmp_path: Path) -> None:
@@ -96,7 +98,8 @@ def test_a_link_that_a_job_redirected_is_neither_reused_nor_followed(sandboxes: 
     sandboxes.work(A).unlink()
     sandboxes.work(A).symlink_to(outside)
     assert start(sandboxes, B) != outside
-    sandboxes.prune((), kept_seconds=-1)
+    remove_ended(sandboxes, keeps_logs=True)
+    remove_ended(sandboxes)
     assert outside.is_dir()
 
 

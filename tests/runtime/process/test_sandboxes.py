@@ -1,4 +1,4 @@
-"""Test creating, listing and pruning sandboxes on a real disk."""
+"""Test creating, listing, measuring and removing sandboxes on a real disk."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import pytest
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.runtime.process import sandbox_usage
+from gpulayer.runtime.process.sandbox_usage import SandboxUsage
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
 from gpulayer.shim import notes
 
@@ -61,7 +63,7 @@ def test_strangers_are_left_alone(tmp_path: Path) -> None:
     (sandboxes.root / "j-bbbbbbbbbb.0.1").write_text("a file")
     (sandboxes.root / "j-cccccccccc.0.1").symlink_to("/etc")
     assert sandboxes.attempts() == [an_attempt()]
-    assert sandboxes.prune((), now_utc=NOW + 1000 * DAY, kept_bytes=0) == [an_attempt()]
+    assert remove_ended(sandboxes) == [an_attempt()]
     assert (sandboxes.root / "lost+found").is_dir()
     assert os.path.exists("/etc/passwd")
 
@@ -83,56 +85,38 @@ def test_what_cannot_be_read_is_not_there(tmp_path: Path) -> None:
     assert sandboxes.read_shim(an_attempt(2)) is None
 
 
-def test_the_old_go_and_the_living_stay(tmp_path: Path) -> None:
+def remove_ended(sandboxes, in_use=(), *, keeps_logs=False):
+    usage = SandboxUsage(sandboxes)
+    attempts = sorted(attempt_id(each.name) for each in usage.survey(in_use)[0])
+    for attempt in attempts:
+        usage.remove(attempt, keeps_logs=keeps_logs)
+    usage.remove_unowned()
+    return attempts
+
+
+def test_a_survey_has_the_ended_sandboxes_with_their_files_and_logs_apart(tmp_path: Path) -> None:
     sandboxes = Sandboxes(tmp_path)
-    old, living, young = (
-        ended(sandboxes, number, at_utc=NOW - days * DAY) for number, days in ((1, 8), (2, 30), (3, 6))
-    )
-    assert sandboxes.prune({living}, now_utc=NOW, kept_bytes=2**40) == [old]
-    assert sandboxes.attempts() == [living, young]
+    old, living = ended(sandboxes, 1, at_utc=NOW - 5, megabytes=2, user="ann"), ended(sandboxes, 2, at_utc=NOW)
+    sandboxes.logs(old).mkdir()
+    (sandboxes.logs(old) / "output").write_bytes(os.urandom(2**20))
+    (found,), others = SandboxUsage(sandboxes).survey({living})
+    assert (found.name, found.user, found.ended_at_utc, others) == (str(old), "ann", NOW - 5, [living])
+    assert (found.size.bytes // 2**20, found.logs.bytes // 2**20) == (3, 1)
+    assert found.size.inodes == 1 + len(list(sandboxes.path(old).rglob("*")))
+
+    remove_ended(sandboxes, {living}, keeps_logs=True)
+    (left,), _ = SandboxUsage(sandboxes).survey({living})
+    assert (left.size, left.ended_at_utc, sandboxes.work(old).exists()) == (found.logs, NOW - 5, False)
 
 
-def test_beyond_the_bound_the_oldest_go_first(tmp_path: Path) -> None:
-    sandboxes = Sandboxes(tmp_path)
-    attempts = [ended(sandboxes, number, at_utc=NOW - (10 - number), megabytes=1) for number in range(1, 5)]
-    assert sandboxes.prune((), now_utc=NOW, kept_bytes=int(2.5 * 2**20)) == attempts[:2]
-    assert sandboxes.prune((), now_utc=NOW, kept_bytes=int(2.5 * 2**20)) == []
-
-
-def test_an_oversized_sandbox_does_not_take_the_older_ones_with_it(tmp_path):
-    sandboxes = Sandboxes(tmp_path)
-    ended(sandboxes, 1, at_utc=NOW - 2)
-    huge = ended(sandboxes, 2, at_utc=NOW - 1, megabytes=2)
-    assert sandboxes.prune((), now_utc=NOW, kept_bytes=2**20) == [huge]
-
-
-def test_the_number_of_sandboxes_and_their_inodes_are_bounded(tmp_path: Path) -> None:
-    sandboxes = Sandboxes(tmp_path)
-    attempts = [ended(sandboxes, number, at_utc=NOW - (10 - number)) for number in range(1, 5)]
-    files_each = 1 + len(list(sandboxes.path(attempts[0]).rglob("*")))
-    assert sandboxes.prune((), now_utc=NOW, kept_count=3) == attempts[:1]
-    assert sandboxes.prune((), now_utc=NOW, kept_files=2 * files_each) == attempts[1:2]
-
-
-def test_the_sandboxes_of_one_job_count_once_against_the_number_of_jobs(tmp_path: Path) -> None:
-    """Fault O4."""
-    sandboxes = Sandboxes(tmp_path)
-    made = [AttemptId(ReplicaId(job, index), 1) for job, index in (("j-a", 0), ("j-a", 1), ("j-b", 0), ("j-c", 0))]
-    for age, attempt in enumerate(reversed(made)):
-        os.utime(sandboxes.make(attempt, {}), (NOW - age, NOW - age))
-    assert sandboxes.prune((), now_utc=NOW, kept_jobs=3) == []
-    assert sorted(sandboxes.prune((), now_utc=NOW, kept_jobs=2)) == made[:2]
-
-
-def test_a_quick_pass_measures_only_the_new_sandboxes(tmp_path: Path) -> None:
-    sandboxes = Sandboxes(tmp_path)
+def test_a_sandbox_is_measured_again_only_after_a_while(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    usage = SandboxUsage(sandboxes := Sandboxes(tmp_path))
     old = ended(sandboxes, 1, at_utc=NOW - 2)
-    assert sandboxes.prune((), now_utc=NOW, kept_bytes=2**19) == []
+    (first,), _ = usage.survey(())
     (sandboxes.work(old) / "late").write_bytes(os.urandom(2**20))
-    assert sandboxes.prune((), measure_again=False, now_utc=NOW, kept_bytes=2**19) == []
-    assert sandboxes.prune((), now_utc=NOW, kept_bytes=2**19) == [old]
-    new = ended(sandboxes, 2, at_utc=NOW - 1, megabytes=1)
-    assert sandboxes.prune((), measure_again=False, now_utc=NOW, kept_bytes=2**19) == [new]
+    assert usage.survey(())[0] == [first]
+    monkeypatch.setattr(sandbox_usage, "MEASURE_AGAIN_SECONDS", 0)
+    assert usage.survey(())[0][0].size.bytes >= first.size.bytes + 2**20
 
 
 def test_a_link_in_a_sandbox_is_not_followed(tmp_path: Path) -> None:
@@ -143,13 +127,5 @@ def test_a_link_in_a_sandbox_is_not_followed(tmp_path: Path) -> None:
     (precious / "file").write_text("keep")
     attempt = ended(sandboxes, 1, at_utc=NOW - 30 * DAY)
     (sandboxes.work(attempt) / "link").symlink_to(precious)
-    assert sandboxes.prune((), now_utc=NOW) == [attempt]
+    assert remove_ended(sandboxes) == [attempt]
     assert (precious / "file").read_text() == "keep"
-
-
-@pytest.mark.parametrize("limit", [{"kept_count": 2}, {"kept_bytes": 3 * 2**20}])
-def test_one_user_cannot_displace_the_sandboxes_of_another(tmp_path: Path, limit: dict[str, int]) -> None:
-    sandboxes = Sandboxes(tmp_path)
-    ended(sandboxes, 1, at_utc=NOW - 9, megabytes=1, user="ann")
-    bobs = [ended(sandboxes, number, at_utc=NOW - 9 + number, megabytes=1, user="bob") for number in (2, 3, 4)]
-    assert sandboxes.prune((), now_utc=NOW, **limit) == bobs[:2]

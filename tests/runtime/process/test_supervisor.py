@@ -47,7 +47,7 @@ from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, shared_directory
 from gpulayer.runtime.accelerators.devices import Devices
-from gpulayer.runtime.process import orphans, run_starter, sandboxes, shim_link, supervisor
+from gpulayer.runtime.process import orphans, run_starter, shim_link
 from gpulayer.runtime.process.shim_link import ShimGone, ShimLink, living_shim
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.watch import Watch
@@ -968,16 +968,6 @@ async def test_a_restart_skips_only_finished_unassigned_sandboxes(data_dir: Path
     second.start_run(finished)
     assert (await second.event(finished, RunExited)).exit.code == 3
     assert (second.supervisor.sandbox_path(finished.assignment.id) / "work" / "runs").read_text() == "ran\n"
-
-
-async def test_many_ended_attempts_start_pruning_early(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervisor, "PRUNE_AFTER_ATTEMPTS", 2)
-    monkeypatch.setattr(sandboxes, "KEPT_FRACTION_OF_DISK", 0)
-    orders = [an_order("true"), an_order("true")]
-    for order in orders:
-        await run_and_discard(daemon, order)
-    with trio.fail_after(supervisor.HOUSEKEEPING_FIRST_SECONDS / 2):
-        await until(lambda: not any(daemon.supervisor.sandbox_path(order.assignment.id).exists() for order in orders))
 
 
 async def test_an_old_sandbox_is_discarded_without_a_walk_through_proc(

@@ -1,7 +1,9 @@
-"""The cache of setups has one builder per key, and stays within its bounds."""
+"""The cache of setups has one builder per key, and gives up only the builds that nobody uses."""
 
+import os
 import time
 
+from gpulayer.core.disk.budget import expired, removable
 from gpulayer.runtime.storage.setup_cache import KEPT_SECONDS, SetupCache
 
 
@@ -21,18 +23,31 @@ def test_a_build_is_awaited_while_it_runs_and_never_continued_after_its_builder_
     assert killed != build == SetupCache(tmp_path).claim("key", third, 1, lambda *_: True)
 
 
-def test_pruning_removes_failed_surplus_and_expired_builds_unless_they_are_in_use(tmp_path):
+def test_failed_and_expired_builds_go_and_the_others_when_room_is_short_unless_they_are_in_use(tmp_path):
     cache, users = SetupCache(tmp_path), sandboxes(tmp_path, 3)
     builds = [cache.claim(f"key{index}", each, 1, lambda *_: False) for index, each in enumerate(users)]
     for each in users[1:]:
         cache.finish(each)
 
-    def kept(live, seconds, **limits):
-        cache.prune(live, now_utc=time.time() + seconds, **limits)
+    def kept(live, seconds, is_short=False):
+        items = cache.items(live, now := time.time() + seconds)
+        for item in removable(items) if is_short else [each.item for each in expired(items, now)]:
+            cache.remove(item)
         return [each.exists() for each in builds]
 
-    assert kept([], 0, kept_count=0) == [True, True, True]
+    assert kept([], 0, is_short=True) == [True, True, True]
     assert kept([], 3600) == [False, True, True]
-    assert kept([users[1]], 3600, kept_count=0) == [False, True, False]
+    assert kept([users[1]], 3600, is_short=True) == [False, True, False]
     assert kept([], KEPT_SECONDS + 1) == [False, False, False]
     assert not list((tmp_path / "setups").iterdir())
+
+
+def test_a_build_that_is_claimed_after_the_survey_stays(tmp_path):
+    cache, (first, second) = SetupCache(tmp_path), sandboxes(tmp_path, 2)
+    build = cache.claim("key", first, 1, lambda *_: False)
+    cache.finish(first)
+    os.utime(build, (1, 1))
+    (item,) = removable(cache.items([], time.time()))
+    assert cache.claim("key", second, 1, lambda *_: False) == build
+    cache.remove(item)
+    assert build.exists()

@@ -1,0 +1,21 @@
+"""Describe what uses a node's disk, for node status and doctor."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from gpulayer.model.units import format_size
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.node_types import DiskJson
+
+
+def disk_summary(disk: DiskJson) -> str:
+    freeable_mib = sum(part["freeable_mib"] for part in disk["parts"])
+    name = "disk" if disk["name"] == "data" else f"disk of {disk['name']}/"
+    free, total = format_size(disk["free_mib"]), format_size(disk["total_mib"])
+    return f"{name}: {free} of {total} free, and {format_size(freeable_mib)} can be freed"
+
+
+def disk_parts(disk: DiskJson) -> str:
+    return ", ".join(f"{part['name']} {format_size(part['used_mib'])}" for part in disk["parts"])

@@ -1,0 +1,159 @@
+"""Decide what a node removes from its disk. Pure.
+
+There is one rule for sandboxes, weights, setups and bundles:
+
+1. While there is room, only what has outlived its retention goes.
+2. When room is short, items go in the order of their `Cost`, and the least recently used first.
+3. Results go last, each from the owner who holds most. A sandbox that is still growing counts towards its owner, so a
+   job that writes without end takes nothing from those who hold less.
+4. No result goes unless that ends the shortage.
+
+Every function takes time in proportion to the number of items, apart from sorting them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from gpulayer.core.disk.items import Cost, Item, Kind, Unit
+from gpulayer.model.fair_share import eviction_order
+from gpulayer.model.retention import RemovalCause
+
+
+class Shortage(Struct, frozen=True, kw_only=True):
+    cause: RemovalCause
+    unit: Unit
+    amount: int
+    among: tuple[Kind, ...] = ()
+    """If set, only these kinds count, as for storage.weights_max."""
+    least: int | None = None
+    """If `amount` is out of reach, results still go for this much, which the node needs in order to work at all."""
+    deferred: int = 0
+    """The part of `amount` that is needed only later, or perhaps never. No result goes for it yet."""
+
+
+class Victim(NamedTuple):
+    item: Item
+    cause: RemovalCause
+    keeps_logs: bool = False
+
+
+class Choice(NamedTuple):
+    victims: list[Victim]
+    is_enough: bool
+
+
+def expired(items: Iterable[Item], now_utc: float) -> list[Victim]:
+    removable = (each for each in items if each.cost <= Cost.RESULT)
+    return [Victim(each, "expired") for each in removable if each.expires_at_utc and each.expires_at_utc <= now_utc]
+
+
+def choose(items: Sequence[Item], shortages: Iterable[Shortage], up_to: Cost = Cost.RESULT) -> Choice:
+    """Return what to remove, of at most the cost `up_to`. What goes for one shortage counts towards the next."""
+    victims, is_enough = list[Victim](), True
+    for shortage in shortages:
+        gone = {(each.item.kind, each.item.name) for each in victims}
+        freed = sum(_freed(each, shortage.unit) for each in victims if _counts(each.item, shortage))
+        left = [each for each in items if _counts(each, shortage) and (each.kind, each.name) not in gone]
+        choice = _for_shortage(left, shortage, freed, up_to)
+        victims += choice.victims
+        is_enough = is_enough and choice.is_enough
+    return Choice(victims, is_enough)
+
+
+def removable(items: Sequence[Item], unit: Unit = "bytes") -> list[Item]:
+    """Return all that could go, in the order in which it would."""
+    return [*_caches(items, Cost.SPARE), *_results(items, unit)]
+
+
+def _counts(item: Item, shortage: Shortage) -> bool:
+    return not shortage.among or item.kind in shortage.among
+
+
+def _freed(victim: Victim, unit: Unit) -> int:
+    return victim.item.size.of(unit) - (victim.item.logs.of(unit) if victim.keeps_logs else 0)
+
+
+def _for_shortage(items: Sequence[Item], shortage: Shortage, freed: int, up_to: Cost) -> Choice:
+    unit = shortage.unit
+    caches = _first(_caches(items, up_to), unit, shortage.amount - freed)
+    freed += _total(caches, unit)
+    victims = [Victim(each, shortage.cause) for each in caches]
+    if freed >= shortage.amount or up_to < Cost.RESULT:
+        return Choice(victims, is_enough=freed >= shortage.amount)
+
+    results = _results(items, unit)
+    reachable = freed + _total(results, unit)
+    if reachable >= shortage.amount:
+        goal = shortage.amount - shortage.deferred
+    elif shortage.least is not None and reachable >= shortage.least:
+        goal = shortage.least
+    else:
+        goal = 0  # removing results would not help
+    victims += _sparing(_first(results, unit, goal - freed), shortage, goal - freed)
+    return Choice(victims, is_enough=reachable >= shortage.amount)
+
+
+def _caches(items: Iterable[Item], up_to: Cost) -> list[Item]:
+    most = min(up_to, Cost.SPARE)
+    return sorted((each for each in items if each.cost <= most), key=lambda each: (each.cost, *age_of(each)))
+
+
+def _results(items: Sequence[Item], unit: Unit) -> list[Item]:
+    forgotten = sorted((each for each in items if each.cost is Cost.FORGOTTEN), key=age_of)
+    results = sorted((each for each in items if each.cost is Cost.RESULT), key=age_of)
+    growing: Counter[str] = Counter()
+    for each in items if unit != "count" else ():
+        if size := each.growing.of(unit):
+            growing[each.owner] += size
+
+    # An owner's growing sandboxes come after their results, as None. If it is their turn, every other owner holds less,
+    # and nothing more may go. The disk guard then stops the writer.
+    held: list[tuple[Item | None, str, int]] = [(each, each.owner, each.size.of(unit)) for each in results]
+    held += [(None, owner, size) for owner, size in sorted(growing.items())]
+    in_turn = takewhile(lambda each: each is not None, eviction_order(held))
+    return [*forgotten, *(each for each in in_turn if each is not None)]
+
+
+def _sparing(chosen: list[Item], shortage: Shortage, needed: int) -> list[Victim]:
+    """Spare what the last and perhaps very large result has made unnecessary: its owner's older ones, and logs."""
+    if not chosen:
+        return []
+    unit, last = shortage.unit, chosen[-1]
+    surplus = _total(chosen, unit) - needed
+    victims = []
+    for item in reversed(chosen):
+        # The other owners held more when their turn came, and forgotten results are cheaper.
+        is_peer_of_last = item.owner == last.owner and item.cost == last.cost
+        size, logs = item.size.of(unit), item.logs.of(unit)
+        if is_peer_of_last and size <= surplus:
+            surplus -= size
+            continue
+        keeps_logs = is_peer_of_last and item.cost is Cost.RESULT and 0 < logs < size and logs <= surplus
+        surplus -= logs if keeps_logs else 0
+        victims.append(Victim(item, shortage.cause, keeps_logs))
+    return victims[::-1]
+
+
+def _first(ordered: Iterable[Item], unit: Unit, amount: int) -> list[Item]:
+    """Return the shortest beginning that frees `amount`, or everything."""
+    chosen = []
+    for item in ordered:
+        if amount <= 0:
+            break
+        chosen.append(item)
+        amount -= item.size.of(unit)
+    return chosen
+
+
+def _total(items: Iterable[Item], unit: Unit) -> int:
+    return sum(each.size.of(unit) for each in items)
+
+
+def age_of(item: Item) -> tuple[float, str]:
+    return item.used_at_utc, item.name

@@ -1,0 +1,132 @@
+"""Decide what the sandboxes of a node are worth, from what the leader knows of their jobs. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+
+from msgspec import Struct
+
+from gpulayer.core.disk.budget import Shortage
+from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.ids import JobId
+from gpulayer.model.owner_limits import LIFTED
+from gpulayer.model.retention import KEPT_SHARE, RETENTION_SECONDS
+from gpulayer.model.units import Instant, format_bytes
+
+# The tasks of the largest array. This bounds the daemon's start time and memory on a large disk.
+SANDBOXES_MAX = 100_000
+# A running sandbox counts as growing for this long after it has gained this share.
+GROWING_SECONDS, GROWTH_SHARE = 1800.0, 0.01
+
+
+class Standing(Struct, frozen=True, omit_defaults=True):
+    """What the leader knows of a job that has a sandbox on the asking node."""
+
+    owner: str = ""
+    may_expire: bool = False
+    """Its sandboxes expire one by one, as those of a live service. Any other job's stay while the cluster lists it."""
+    kept_at_utc: float | None = None
+    kept_mib_max: float | None = None
+    """For a kept job: the owner's --max-kept, as in ClusterPolicy.kept_mib."""
+
+
+class Standings(Struct, frozen=True):
+    jobs: Mapping[JobId, Standing] = {}
+    """Lacks the jobs that the cluster has forgotten."""
+
+
+class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
+    name: str
+    job: JobId
+    job_name: str
+    user: str
+    """The owner, if the job had the role `user`. A leader of an earlier release names no owners."""
+    ended_at_utc: float
+    size: Size
+    logs: Size
+    """The part of `size` that gpulayer has written."""
+
+
+def standing_of(state: ClusterState, job: Job) -> Standing:
+    is_released_lately = state.time_utc < job.retention.released_at_utc + RETENTION_SECONDS
+    return Standing(
+        owner=job.owner,
+        may_expire=job.is_live and job.spec.kind == "service" and not is_released_lately,
+        kept_at_utc=job.retention.kept_at_utc,
+        kept_mib_max=state.policy.kept_mib(job.owner) if job.is_kept else None,
+    )
+
+
+def result_of(sandbox: EndedSandbox, standings: Standings | None) -> Item:
+    """Without `standings`, the node has not reached a leader, and any job may be kept."""
+    standing = None if standings is None else standings.jobs.get(sandbox.job)
+    if standings is None:
+        cost = Cost.IN_USE
+    elif standing is None:
+        cost = Cost.FORGOTTEN
+    else:
+        cost = Cost.RESULT if standing.kept_at_utc is None else Cost.KEPT
+    may_expire = standing is None or standing.may_expire
+    return Item(
+        kind="results",
+        name=sandbox.name,
+        cost=cost,
+        size=sandbox.size,
+        logs=sandbox.logs,
+        used_at_utc=sandbox.ended_at_utc,
+        expires_at_utc=sandbox.ended_at_utc + RETENTION_SECONDS if may_expire else None,
+        owner=(standing and standing.owner) or sandbox.user,
+    )
+
+
+def too_many(sandboxes: Collection[EndedSandbox]) -> list[Shortage]:
+    surplus = len(sandboxes) - SANDBOXES_MAX
+    return [Shortage(cause="count", unit="count", amount=surplus, among=("results",))] if surplus > 0 else []
+
+
+def over_limit(sandboxes: Iterable[EndedSandbox], standings: Standings, disk_bytes: int) -> dict[JobId, str]:
+    """Return the kept jobs whose results do not fit into their owner's limit on this node, each with the figures.
+
+    A job may be kept before it has written anything. The results that were kept and complete first have precedence.
+    """
+    sizes: Counter[JobId] = Counter()
+    since: dict[JobId, float] = {}
+    for sandbox in sandboxes:
+        standing = standings.jobs.get(sandbox.job)
+        if standing is not None and standing.kept_at_utc is not None:
+            sizes[sandbox.job] += sandbox.size.bytes
+            since[sandbox.job] = max(since.get(sandbox.job, standing.kept_at_utc), sandbox.ended_at_utc)
+
+    found: dict[JobId, str] = {}
+    held: Counter[str] = Counter()
+    for job in sorted(sizes, key=lambda each: (since[each], each)):
+        standing = standings.jobs[job]
+        owner, limit_mib = standing.owner, standing.kept_mib_max
+        limit = int(disk_bytes * KEPT_SHARE if limit_mib is None else limit_mib * 2**20)
+        if limit_mib == LIFTED or held[owner] + sizes[job] <= limit:
+            held[owner] += sizes[job]
+        else:
+            size, before, most = (format_bytes(each) for each in (sizes[job], held[owner], limit))
+            found[job] = f"they take {size}, {owner or 'the owner'} keeps {before} there, and the limit is {most}"
+    return found
+
+
+class Growth:
+    """Tell the running sandboxes that are still growing from those that are merely large."""
+
+    def __init__(self) -> None:
+        self._grown: dict[str, tuple[Size, Instant]] = {}
+        """The size of each sandbox at its latest gain, and the time."""
+
+    def growing(self, sizes: Mapping[str, Size], now: Instant) -> set[str]:
+        """Take the sizes of all running sandboxes. One that is new to this daemon counts as growing."""
+        before, self._grown = self._grown, {}
+        for name, size in sizes.items():
+            known = before.get(name)
+            has_grown = known is None or any(
+                new > old * (1 + GROWTH_SHARE) for new, old in zip(size, known[0], strict=True)
+            )
+            self._grown[name] = (size, now) if known is None or has_grown else known
+        return {name for name, (_, at) in self._grown.items() if now - at < GROWING_SECONDS}

@@ -1,0 +1,225 @@
+"""Apply the disk budget (core/disk) to this node's stores.
+
+Reading the free space is cheap, and happens every second. A survey lists every item, so it runs in a thread, and only
+when core/disk/schedule.py says so, or when a store asks for room.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
+from typing import NamedTuple, TypeVar
+
+import structlog
+import trio
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.remote.retention import standings_of
+from gpulayer.core.disk import budget
+from gpulayer.core.disk.budget import Shortage, Victim
+from gpulayer.core.disk.levels import Space
+from gpulayer.core.disk.report import Report, report_of
+from gpulayer.core.disk.results import EndedSandbox, Standing, Standings, over_limit, too_many
+from gpulayer.core.disk.schedule import Schedule
+from gpulayer.model.ids import AttemptId, JobId
+from gpulayer.model.retention import REMOVALS_MAX
+from gpulayer.node.disk import records
+from gpulayer.node.disk.stores import FileSystem, Stores
+from gpulayer.node.worker.node_events import NodeEvents
+from gpulayer.runtime.drive import now
+from gpulayer.runtime.storage.room import Demand, fits, space_of
+from gpulayer.runtime.ticks import next_tick
+
+T = TypeVar("T")
+log = structlog.get_logger()
+
+POLL_SECONDS, FAST_POLL_SECONDS = 1.0, 0.2
+# Results go for this much of a transfer at once, and for the rest as it arrives. The transfer may be cancelled.
+AHEAD_BYTES = 4 * 2**30
+
+
+class _Survey(NamedTuple):
+    ended: list[EndedSandbox]
+    standings: Standings | None
+    file_systems: dict[int, FileSystem]
+
+
+class DiskKeeper:
+    def __init__(
+        self,
+        stores: Stores,
+        node: Callable[[], NodeFacade],
+        own_events: NodeEvents,
+        *,
+        free_min_bytes: int,
+        on_report: Callable[[Sequence[Report]], None],
+    ) -> None:
+        self.reports: tuple[Report, ...] = ()
+        self._stores, self._node, self._own_events = stores, node, own_events
+        self._free_min_bytes, self._on_report = free_min_bytes, on_report
+        self._paths = stores.paths()
+        self._lock = trio.Lock()
+        self._is_requested = False
+        self._token = trio.lowlevel.current_trio_token()
+
+    @property
+    def freeable_bytes(self) -> int:
+        """How much the node could remove for a replica that goes on writing."""
+        own = self._of_sandboxes()
+        return 0 if own is None else own.freeable_now
+
+    @property
+    def is_full_of_kept(self) -> bool:
+        own = self._of_sandboxes()
+        return own is not None and own.is_full_of_kept
+
+    def _of_sandboxes(self) -> Report | None:
+        by_name = {each.name: each for each in self.reports}
+        return by_name.get("sandboxes") or by_name.get("data")
+
+    def survey_soon(self) -> None:
+        self._is_requested = True
+
+    # --- in the background ------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        schedule = Schedule()
+        while True:
+            await next_tick(FAST_POLL_SECONDS if schedule.is_filling else POLL_SECONDS)
+            changes, is_requested = self._changes(), self._is_requested
+            if not schedule.is_due(self._spaces(), changes, now()) and not is_requested:
+                continue
+            began, self._is_requested = time.process_time(), False
+            async with self._lock:
+                await self._round()
+            schedule.surveyed(self._spaces(), changes, now(), work_seconds=time.process_time() - began)
+
+    def _changes(self) -> tuple[object, ...]:
+        """Return a value that changes when the reports are likely to be out of date."""
+        node = self._node()
+        attempts, sets = node.replicas.supervisor.attempts_changed, len(self._stores.weights.sets)
+        return attempts, sets, node.cluster.leader
+
+    def _spaces(self) -> dict[str, Space]:
+        found = {}
+        for name, path in self._paths.items():
+            with suppress(OSError):
+                found[name] = space_of(path, self._free_min_bytes)
+        return found
+
+    async def _round(self) -> None:
+        survey = await self._survey()
+        for choose in (_expired, self._for_shortages):
+            if victims := await _in_thread(choose, survey):
+                await self._remove(victims, survey)
+                survey = await self._survey()
+        await self._report(survey)
+        if survey.standings is not None and survey.ended:
+            with suppress(OSError):
+                disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
+                for job, figures in (await _in_thread(over_limit, survey.ended, survey.standings, disk_bytes)).items():
+                    await records.release(self._node(), job, figures)
+
+    def _for_shortages(self, survey: _Survey) -> list[Victim]:
+        victims = []
+        for each in survey.file_systems.values():
+            with suppress(OSError):
+                shortages = space_of(each.path, self._free_min_bytes).shortages()
+                victims += budget.choose(each.items, [*shortages, *too_many(survey.ended)]).victims
+        return victims
+
+    # --- on request -------------------------------------------------------------------------------------------------
+
+    async def make_room(self, demand: Demand) -> bool:
+        """Free room for something that a store is about to write, and return whether it will fit. Raises OSError."""
+        if fits(demand):
+            return True
+        async with self._lock:
+            survey = await self._survey()
+            lacking = demand.size_bytes + demand.reserve_bytes - space_of(demand.path).free_bytes
+            deferred = max(0, demand.size_bytes - AHEAD_BYTES)
+            shortages = [*demand.limits, Shortage(cause="space", unit="bytes", amount=lacking, deferred=deferred)]
+            file_system = survey.file_systems.get(os.stat(demand.path).st_dev)
+            items = [] if file_system is None else file_system.items
+            choice = await _in_thread(budget.choose, items, shortages, demand.up_to)
+            if not choice.is_enough or demand.is_trial:
+                return choice.is_enough
+            self.survey_soon()
+            return await self._remove(choice.victims, survey)
+
+    def make_room_in_thread(self, demand: Demand) -> bool:
+        if fits(demand):
+            return True
+        try:
+            return trio.from_thread.run(self.make_room, demand, trio_token=self._token)
+        except (trio.Cancelled, trio.RunFinishedError):
+            return False  # the daemon is stopping
+
+    async def obstacle_to_keep(self, job: JobId, standing: Standing) -> str:
+        """Return by how much a job's results here would exceed their owner's limit. Raises GpulayerError."""
+        node = self._node()
+        if not await _in_thread(self._stores.sandboxes.attempts_of, {job}):
+            return ""
+        async with self._lock:
+            ended, _ = await _in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
+        known = await standings_of(node, {each.job for each in ended})
+        disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
+        found = await _in_thread(over_limit, ended, Standings({**known.jobs, job: standing}), disk_bytes)
+        self.survey_soon()
+        return found.get(job, "")
+
+    # --- the steps --------------------------------------------------------------------------------------------------
+
+    async def _survey(self) -> _Survey:
+        node = self._node()
+        live = node.replicas.supervisor.live
+        ended, others = await _in_thread(self._stores.survey_sandboxes, live)
+        jobs = await _in_thread(lambda: {each.job for each in ended} | {each.replica.job for each in others})
+        needs = await records.needs_of(node, jobs)
+        orders = node.replicas.orders()
+        reserved_mib = {id: orders[id].assignment.disk_mib if id in orders else 0 for id in others if id in live}
+        file_systems = await _in_thread(self._stores.survey, ended, others, reserved_mib, needs, now())
+        self._paths = {each.name: each.path for each in file_systems.values()}
+        return _Survey(ended, needs.standings, file_systems)
+
+    async def _remove(self, victims: list[Victim], survey: _Survey) -> bool:
+        """Remove the caches, and then the results that the leader allows. Return whether that was all of them."""
+        node = self._node()
+        live = node.replicas.supervisor.live
+        if caches := [each for each in victims if not each.item.cost.is_result]:
+            log.info("disk.freed", items=len(caches), bytes=sum(each.item.size.bytes for each in caches))
+            await self._remove_in_thread(caches, live)
+        results = (each for each in victims if each.item.cost.is_result)
+        groups = await _in_thread(records.grouped, results, survey.ended, self._stores.weights.sets)
+        for start in range(0, len(groups), REMOVALS_MAX):
+            batch = groups[start : start + REMOVALS_MAX]
+            if not await records.record(node, self._own_events, tuple(removal for removal, _ in batch)):
+                return False
+            await self._remove_in_thread([victim for _, group in batch for victim in group], live)
+        return True
+
+    async def _remove_in_thread(self, victims: list[Victim], live: Container[AttemptId]) -> None:
+        sets = self._stores.weights.sets
+        await _in_thread(self._stores.remove, victims, live)
+        if self._stores.weights.sets is not sets:
+            self._on_report(self.reports)  # the node's record lists its weights
+
+    async def _report(self, survey: _Survey) -> None:
+        def reports() -> tuple[Report, ...]:
+            spaces = self._spaces()
+            known = (each for each in survey.file_systems.values() if each.name in spaces)
+            return tuple(report_of(each.name, spaces[each.name], each.items) for each in known)
+
+        self.reports = await _in_thread(reports)
+        self._on_report(self.reports)
+
+
+def _expired(survey: _Survey) -> list[Victim]:
+    return budget.expired((item for each in survey.file_systems.values() for item in each.items), time.time())
+
+
+async def _in_thread(work: Callable[..., T], *args: object) -> T:
+    # A daemon that is stopping does not wait for a walk of the disk.
+    return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True)

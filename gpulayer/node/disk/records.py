@@ -1,0 +1,119 @@
+"""Ask the leader what this node's items are worth, and record each removal of results before it happens."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from typing import TypeVar
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.remote.retention import Query, standings_of, to_leader
+from gpulayer.api.remote.weight_sets import needed_by
+from gpulayer.api.routes.bundles import NEEDED_PATH
+from gpulayer.core.bundle_holders import needed_bundles
+from gpulayer.core.cluster.commands import KeepResults, RemoveResults
+from gpulayer.core.cluster.retention import describe_removal
+from gpulayer.core.disk.budget import Victim
+from gpulayer.core.disk.results import EndedSandbox
+from gpulayer.core.weights.eviction import Needed
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.ids import JobId
+from gpulayer.model.retention import Removal
+from gpulayer.model.weights import key_of, parse_reference
+from gpulayer.node.disk.stores import Needs
+from gpulayer.node.worker.node_events import NodeEvents
+from gpulayer.runtime.weights.store import Stored
+from gpulayer.wire.peer.messages import RequestHead
+
+T = TypeVar("T")
+log = structlog.get_logger()
+
+# Longer than an election.
+LEADER_SECONDS_MAX = 5.0
+DIGEST_CHARS_SHOWN = 12
+
+
+async def needs_of(node: NodeFacade, jobs: Collection[JobId]) -> Needs:
+    """Ask only about the stores that have something."""
+    standings = await _unless_leaderless(lambda: standings_of(node, jobs))
+    if standings is None:
+        return Needs(None, None, None)
+    has_weights, has_chunks = node.weights.store.root.exists(), node.bundles.store.root.exists()
+    weights = await _unless_leaderless(lambda: _needed_weights(node)) if has_weights else None
+    bundles = await _unless_leaderless(lambda: _needed_bundles(node)) if has_chunks else None
+    return Needs(standings, weights, bundles)
+
+
+async def _needed_weights(node: NodeFacade) -> Needed:
+    needed = await needed_by(node, node.node_id)
+    # An instance that the leader has given up may still be running here.
+    assigned = {key_of(each) for order in node.replicas.orders().values() for each in order.spec.requirements.weights}
+    return replace(needed, required=needed.required | assigned)
+
+
+async def _needed_bundles(node: NodeFacade) -> list[str]:
+    if node.cluster.leads:
+        await node.cluster.read()
+        return needed_bundles(node.cluster.state)
+    head = RequestHead(method="GET", path=NEEDED_PATH, query="", headers=(), role="node")
+    return list(json.loads(await ask_leader(node, head))["bundles"])
+
+
+def grouped(
+    victims: Iterable[Victim], sandboxes: Iterable[EndedSandbox], sets: Mapping[str, Stored]
+) -> list[tuple[Removal, list[Victim]]]:
+    """Return one removal for each job and for each upload, with its victims."""
+    by_name = {each.name: each for each in sandboxes}
+    groups: dict[tuple[str, str], list[Victim]] = {}
+    for victim in victims:
+        item = victim.item
+        groups.setdefault((by_name[item.name].job if item.kind == "results" else item.name, victim.cause), []).append(
+            victim
+        )
+
+    found = []
+    for group in groups.values():
+        first = group[0].item
+        size = sum(each.item.size.bytes - (each.item.logs.bytes if each.keeps_logs else 0) for each in group)
+        removal = Removal(cause=group[0].cause, size_bytes=size, owner=first.owner)
+        if first.kind == "results":
+            sandbox, with_files = by_name[first.name], sum(each.item.size != each.item.logs for each in group)
+            found.append((replace(removal, job=sandbox.job, name=sandbox.job_name, sandboxes=with_files), group))
+        elif first.name in sets:
+            # The name of the directory is private to its owner.
+            digest = parse_reference(sets[first.name].manifest.reference).revision
+            found.append((replace(removal, name=digest[:DIGEST_CHARS_SHOWN]), group))
+    return found
+
+
+async def record(node: NodeFacade, own_events: NodeEvents, removals: tuple[Removal, ...]) -> bool:
+    """Return whether the node may remove these results."""
+    query = Query(removal=RemoveResults(node=node.node_id, removals=removals))
+    if (answer := await _unless_leaderless(lambda: to_leader(node, query))) is None:
+        return False
+    for removal in removals:
+        kind, text = describe_removal(removal, node.node_name)
+        log.info(kind, text=text)
+        if not answer.is_recorded:
+            own_events.report_removal(kind, text, removal.job or "")
+    return True
+
+
+async def release(node: NodeFacade, job: JobId, figures: str) -> None:
+    """Stop keeping a job whose results have outgrown their owner's limit."""
+    query = Query(release=KeepResults(job=job, kept=False, over_limit=f"on {node.node_name}, {figures}"))
+    await _unless_leaderless(lambda: to_leader(node, query))
+
+
+async def _unless_leaderless(request: Callable[[], Awaitable[T]]) -> T | None:
+    try:
+        with trio.move_on_after(LEADER_SECONDS_MAX):
+            return await request()
+    except GpulayerError as error:
+        log.info("disk.no_answer", reason=error.message)
+    return None

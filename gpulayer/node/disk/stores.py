@@ -1,0 +1,156 @@
+"""List and remove the items of all the node's stores. Blocks; one thread at a time may call the methods."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from gpulayer.core.disk.budget import Victim
+from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.results import EndedSandbox, Growth, Standings, result_of
+from gpulayer.core.weights.eviction import Needed
+from gpulayer.model.ids import AttemptId
+from gpulayer.model.units import Instant
+from gpulayer.runtime.checkpoints.store import CheckpointStore
+from gpulayer.runtime.process.sandbox_usage import SandboxUsage
+from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
+from gpulayer.runtime.storage.chunk_store import ChunkStore
+from gpulayer.runtime.storage.removal import usage_below
+from gpulayer.runtime.weights import usage as weight_usage
+from gpulayer.runtime.weights.store import WeightStore
+
+
+class Needs(NamedTuple):
+    """What the leader has said. None stands for a request that it has not answered."""
+
+    standings: Standings | None
+    weights: Needed | None
+    bundles: list[str] | None
+
+
+@dataclass(slots=True)
+class FileSystem:
+    name: str
+    path: Path
+    items: list[Item] = field(default_factory=list)
+
+
+class _Protected:
+    """The attempts whose sandboxes are no results yet."""
+
+    def __init__(self, live: Container[AttemptId], with_checkpoint: Container[AttemptId]) -> None:
+        self._live, self._with_checkpoint = live, with_checkpoint
+
+    def __contains__(self, attempt: object) -> bool:
+        return attempt in self._live or attempt in self._with_checkpoint
+
+
+class Stores:
+    def __init__(
+        self,
+        data_dir: Path,
+        sandboxes: Sandboxes,
+        checkpoints: CheckpointStore,
+        weights: WeightStore,
+        chunks: ChunkStore,
+    ) -> None:
+        self.data_dir, self.sandboxes, self.weights, self.chunks = data_dir, sandboxes, weights, chunks
+        self._checkpoints, self._usage, self._growth = checkpoints, SandboxUsage(sandboxes), Growth()
+
+    def paths(self) -> dict[str, Path]:
+        """Return a directory on each file system that the stores use, by the name of the first store there."""
+        return {each.name: each.path for each in self._grouped({}).values()}
+
+    def survey_sandboxes(self, live: Container[AttemptId]) -> tuple[list[EndedSandbox], list[AttemptId]]:
+        """Return the sandboxes that are results, and the attempts of the others."""
+        # One listing costs less than a lookup for each of 100,000 sandboxes.
+        with_checkpoint = {each.attempt for each in self._checkpoints.names() if not each.serial}
+        return self._usage.survey(_Protected(live, with_checkpoint))
+
+    def survey(
+        self,
+        ended: Iterable[EndedSandbox],
+        others: Iterable[AttemptId],
+        reserved_mib: Mapping[AttemptId, int],
+        needs: Needs,
+        now: Instant,
+    ) -> dict[int, FileSystem]:
+        """Return all items by the number of their device. `reserved_mib` has every live attempt."""
+        now_utc, setups = time.time(), self.sandboxes.setups
+        in_sandboxes = [result_of(each, needs.standings) for each in ended]
+        in_sandboxes += self._in_use(others, reserved_mib, needs.standings, now)
+        in_sandboxes += setups.items([self.sandboxes.path(each) for each in reserved_mib], now_utc)
+        copies = Size(*usage_below([self._checkpoints.root])) if self._checkpoints.is_in_use() else Size()
+        return self._grouped(
+            {
+                "sandboxes": in_sandboxes,
+                "checkpoints": [Item(kind="checkpoints", name="copies", cost=Cost.IN_USE, size=copies)],
+                "weights": weight_usage.items(self.weights, needs.weights, now_utc),
+                "chunks": self.chunks.items(needs.bundles, now_utc),
+            }
+        )
+
+    def _in_use(
+        self,
+        attempts: Iterable[AttemptId],
+        reserved_mib: Mapping[AttemptId, int],
+        standings: Standings | None,
+        now: Instant,
+    ) -> list[Item]:
+        sizes = {each: self._usage.size_of(each) for each in attempts}
+        growing = self._growth.growing({str(id): size for id, size in sizes.items() if id in reserved_mib}, now)
+        items = []
+        for attempt, size in sizes.items():
+            standing = None if standings is None else standings.jobs.get(attempt.replica.job)
+            unreserved = Size(max(0, size.bytes - reserved_mib.get(attempt, 0) * 2**20), size.inodes)
+            item = Item(
+                kind="running" if attempt in reserved_mib else "checkpoints",
+                name=str(attempt),
+                cost=Cost.IN_USE,
+                size=size,
+                owner=(standing and standing.owner)
+                or str((self.sandboxes.read_attempt(attempt) or {}).get("user", "")),
+                growing=unreserved if str(attempt) in growing else Size(),
+            )
+            items.append(item)
+        return items
+
+    def _grouped(self, items: Mapping[str, list[Item]]) -> dict[int, FileSystem]:
+        roots = {
+            "data": self.data_dir,
+            "sandboxes": self.sandboxes.root,
+            "checkpoints": self._checkpoints.root,
+            "weights": self.weights.root,
+            "chunks": self.chunks.root,
+        }
+        found: dict[int, FileSystem] = {}
+        for name, path in roots.items():
+            try:
+                device = os.stat(path).st_dev
+            except OSError:
+                continue  # nothing has been stored there yet
+            found.setdefault(device, FileSystem(name, path)).items += items.get(name, ())
+        return found
+
+    def remove(self, victims: Iterable[Victim], live: Container[AttemptId]) -> None:
+        """Remove the victims, except those that have come into use since the survey."""
+        has_removed_sandbox = False
+        for item, _, keeps_logs in victims:
+            match item.kind:
+                case "results":
+                    attempt = attempt_id(item.name)
+                    if attempt is not None and attempt not in live and attempt not in self._checkpoints:
+                        self._usage.remove(attempt, keeps_logs=keeps_logs)
+                        has_removed_sandbox = True
+                case "weights" | "uploads":
+                    weight_usage.remove(self.weights, item)
+                case "setups":
+                    self.sandboxes.setups.remove(item)
+                case "bundles":
+                    self.chunks.remove(item)
+        if has_removed_sandbox:
+            self._usage.remove_unowned()

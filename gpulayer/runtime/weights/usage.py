@@ -1,0 +1,80 @@
+"""List and remove a node's weights, for its disk budget. Blocks."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from urllib.parse import unquote
+
+import structlog
+
+from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
+from gpulayer.model.weights import parse_reference
+from gpulayer.runtime.storage.removal import remove_tree, usage_below
+from gpulayer.runtime.weights.store import WeightStore
+
+log = structlog.get_logger()
+
+# What an interrupted transfer has left is kept this long, so that the transfer can continue.
+LEFTOVER_SECONDS = 86400.0
+# An installed engine has about one file for each of this many bytes. Counting them would take seconds.
+_BYTES_PER_FILE_OF_ENVIRONMENT = 2**17
+
+
+def items(store: WeightStore, needed: Needed | None, now_utc: float) -> list[Item]:
+    sets = store.sets
+    links = Counter(file.digest for each in sets.values() for file in each.manifest.files)
+    stored = []
+    for key, each in sets.items():
+        blobs = {digest: _freed_by(store, digest, links[digest]) for digest in each.manifest.blobs}
+        environment = Size(each.environment_bytes, each.environment_bytes // _BYTES_PER_FILE_OF_ENVIRONMENT)
+        reference = parse_reference(each.manifest.reference)
+        uploader = unquote(reference.name.partition("/")[0]) if reference.scheme == "upload" else None
+        stored.append(StoredSet(key, uploader, blobs or {key: environment}, store.used_at_utc(key)))
+    return [*items_of(stored, needed, store.arriving_blobs(), now_utc), *_leftovers(store, needed)]
+
+
+def _freed_by(store: WeightStore, digest: str, links_of_sets: int) -> Size:
+    with suppress(OSError):
+        found = store.blob(digest).stat()
+        # A file that the hub's cache or a local run also has stays on the disk. It still counts towards a limit.
+        is_shared = found.st_nlink > 1 + links_of_sets and not store.has_limit
+        return Size() if is_shared else Size(found.st_size, 1)
+    return Size()
+
+
+def _leftovers(store: WeightStore, needed: Needed | None) -> Iterator[Item]:
+    """Yield the files that belong to no complete set. Those of a transfer in progress are in use."""
+    complete = {*store.sets, *(digest for each in store.sets.values() for digest in each.manifest.blobs)}
+    for directory in ("blobs", "partial", "sets"):
+        for path in (store.root / directory).glob("*"):
+            key = path.name.partition(".")[0]
+            if key in complete and directory != "partial":
+                continue
+            with suppress(OSError):
+                found = path.lstat()
+                is_in_use = needed is None or key in needed.required or store.is_in_use(key)
+                yield Item(
+                    kind="weights",
+                    name=f"{directory}/{path.name}",
+                    cost=Cost.IN_USE if is_in_use else Cost.LEFTOVER,
+                    size=Size(*usage_below([path])) if stat.S_ISDIR(found.st_mode) else Size(found.st_size, 1),
+                    used_at_utc=found.st_ctime,
+                    expires_at_utc=found.st_ctime + LEFTOVER_SECONDS,
+                )
+
+
+def remove(store: WeightStore, item: Item) -> None:
+    """Remove an item, unless it has been used since it was listed."""
+    with store.lock, suppress(OSError):
+        if item.cost is Cost.LEFTOVER:
+            path = store.root / item.name
+            if not store.is_in_use(path.name.partition(".")[0]):
+                remove_tree(path) if path.is_dir() else os.unlink(path)
+        elif item.name in store.sets and store.used_at_utc(item.name) == item.used_at_utc:
+            log.info("weights.evicted", weights=store.sets[item.name].manifest.reference)
+            store.remove(item.name)

@@ -1,0 +1,124 @@
+"""The rule for a node's disk."""
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.disk import results
+from gpulayer.core.disk.budget import Shortage, choose, expired
+from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.levels import Space
+from gpulayer.core.disk.report import report_of
+from gpulayer.core.disk.results import EndedSandbox, Growth, Standing, Standings, over_limit, result_of, standing_of
+from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
+from gpulayer.model.owner_limits import LIFTED
+from gpulayer.model.retention import RETENTION_SECONDS
+from tests.core.cluster.states import batch, service
+from tests.core.placement.test_owners import Shared
+from tests.sim import disk
+from tests.suite import simulator_seeds
+
+MIB = 2**20
+
+
+def item(name, size, cost=Cost.RESULT, at=0, **more):
+    kind = "results" if cost >= Cost.FORGOTTEN else "weights"
+    return Item(kind=kind, name=name, cost=cost, size=Size(size, 1), used_at_utc=at, owner=name[:3], **more)
+
+
+def gone(items, amount, **more):
+    victims = choose(items, [Shortage(cause="space", unit="bytes", amount=amount, **more)]).victims
+    return [each.item.name + " but its logs" * each.keeps_logs for each in victims]
+
+
+def sandbox(job, size=MIB, at=0.0):
+    return EndedSandbox(name=job, job=job, job_name=job, user="", ended_at_utc=at, size=Size(size, 1), logs=Size())
+
+
+@pytest.mark.randomized
+def test_no_result_goes_while_anything_cheaper_remains_also_in_a_flood():
+    seen = sum((disk.run(seed) for seed in simulator_seeds(gate=4, full=60)), Counter())
+    happened = ("result for space", "result for inodes", "upload for space", "model for space", "expired", "over_limit")
+    assert all(seen[each] for each in happened), seen
+
+
+def test_a_large_result_stays_on_a_disk_with_room():
+    space = Space(total_bytes=1000 * MIB, free_bytes=120 * MIB, free_min_bytes=64 * MIB)
+    assert choose([item("ann", 800 * MIB)], space.shortages()).victims == []
+
+
+def test_items_go_in_the_order_of_their_cost():
+    items = [item(cost.name, 10, cost, at=-cost) for cost in Cost]
+    assert gone(items, 50) == ["LEFTOVER", "UNUSED", "SPARE", "FORGOTTEN", "RESULT"]
+    assert gone(items, 51) == ["LEFTOVER", "UNUSED", "SPARE"], "the results would not suffice"
+    assert gone(items, 51, least=35) == ["LEFTOVER", "UNUSED", "SPARE", "FORGOTTEN"]
+
+
+def test_the_owner_who_holds_most_loses_the_oldest():
+    items = [item("ann-1", 30, at=1), item("bob-2", 20, at=2), item("bob-3", 20, at=3), item("bob-4", 20, at=4)]
+    assert (gone(items, 40), gone(items, 70)) == (["bob-2", "bob-3"], ["bob-2", "bob-3", "ann-1"])
+
+
+def test_one_large_result_does_not_take_the_older_ones_or_its_own_logs_with_it():
+    items = [item("ann-1", 1, at=1), item("ann-2", 2, at=2), item("ann-3", 100, at=3, logs=Size(5, 0))]
+    assert (gone(items, 50), gone(items, 102)) == (["ann-3 but its logs"], ["ann-2", "ann-3"])
+
+
+def test_a_growing_sandbox_displaces_only_its_owner_and_those_who_hold_more():
+    running = item("eve-running", 50, Cost.IN_USE, growing=Size(50, 1))
+    items = [running, item("eve-1", 5), item("ann-1", 40), item("bob-1", 30, at=1), item("bob-2", 30, at=2)]
+    assert (gone(items, 35), gone(items, 36)) == (["bob-1", "eve-1"], [])
+    assert gone([replace(running, growing=Size()), *items[1:]], 36) == ["bob-1", "ann-1"]
+
+
+def test_a_sandbox_stops_counting_as_growing():
+    growth = Growth()
+    sizes = ((0, 1000), (1000, 1005), (2000, 1009), (3000, 1011))
+    assert [bool(growth.growing({"a": Size(size, 1)}, at)) for at, size in sizes] == [True, True, False, True]
+
+
+def test_no_result_goes_for_the_part_of_a_transfer_that_may_never_arrive():
+    items = [item("old", 10, Cost.UNUSED), *(item(f"ann-{each}", 10, at=each) for each in range(9))]
+    assert gone(items, 100, deferred=80) == ["old", "ann-0"]
+
+
+def test_a_shared_blob_counts_towards_the_set_that_goes_last():
+    shared = {"shared": Size(100, 1)}
+    sets = [StoredSet("old", None, {**shared, "own": Size(1, 1)}, 1.0), StoredSet("new", None, shared, 2.0)]
+    assert gone(items_of(sets, Needed(), (), 9.0), 50) == ["old", "new"]
+    assert gone(items_of(sets, Needed(wanted=frozenset({"old"})), (), 9.0), 50) == ["new", "old"]
+    assert not choose(items_of(sets, Needed(), {"shared"}, 9.0), [Shortage(cause="space", unit="bytes", amount=2)])[1]
+
+
+def test_the_number_of_sandboxes_is_bounded_at_the_cost_of_the_owner_who_has_most(monkeypatch):
+    monkeypatch.setattr(results, "SANDBOXES_MAX", 2)
+    items = [item("cache", 1, Cost.UNUSED), item("ann-1", 99), item("bob-2", 1, at=2), item("bob-3", 1, at=3)]
+    assert [each.item.name for each in choose(items, results.too_many("abc")).victims] == ["bob-2"]
+
+
+def test_early_tasks_stay_as_long_as_their_job_but_a_service_sheds_its_old_sandboxes():
+    cluster = Shared(1)
+    cluster.start("ann", batch("sweep", completions=9), service("web"))
+    state = replace(cluster.state, time_utc=2 * RETENTION_SECONDS)
+    standings = Standings({job.id: standing_of(state, job) for job in state.jobs.values()})
+    sandboxes = [sandbox(job, at=1.0) for job in ("j-sweep", "j-web", "j-forgotten")]
+    items = [result_of(each, standings) for each in sandboxes]
+    assert [each.item.name for each in expired(items, state.time_utc)] == ["j-web", "j-forgotten"]
+    assert not expired(items, RETENTION_SECONDS)
+    assert not expired([result_of(each, None) for each in sandboxes], state.time_utc), "any of them may be kept"
+
+
+@pytest.mark.parametrize(("limit_mib", "over"), [(None, ["late"]), (LIFTED, []), (1, ["first", "late"])])
+def test_results_that_grow_after_they_were_kept_displace_none_that_were_complete(limit_mib, over):
+    kept_at = {"late": 1.0, "first": 2.0, "small": 9.0}
+    standings = Standings({job: Standing("ann", False, at, limit_mib) for job, at in kept_at.items()})
+    sandboxes = [sandbox("late", 20 * MIB, at=5.0), sandbox("first", 20 * MIB), sandbox("small", MIB)]
+    assert sorted(over_limit(sandboxes, standings, 100 * MIB)) == over
+
+
+@pytest.mark.parametrize(("kept_mib", "result_mib", "is_closed"), [(50, 0, True), (50, 30, False), (1, 0, False)])
+def test_a_node_is_full_of_kept_results_only_if_they_are_the_cause(kept_mib, result_mib, is_closed):
+    space = Space(total_bytes=1000 * MIB, free_bytes=90 * MIB, free_min_bytes=64 * MIB)
+    items = [item("ann", kept_mib * MIB, Cost.KEPT), item("bob", result_mib * MIB)]
+    assert report_of("data", space, items).is_full_of_kept == is_closed
