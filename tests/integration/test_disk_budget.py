@@ -127,7 +127,7 @@ def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disk
     leave_free(node, 18)
     wait_for(lambda: node.client().node("n1")["conditions"] == ["disk_low"])
     # The leader reads its own node's conditions once a second.
-    waiting = node.cli_json("submit", "--begin", "2s", "--", "true")["id"]
+    waiting = node.cli("submit", "--detach", "--begin", "+2s", "--", "true").stdout.strip()
     node.wait_job(waiting, lambda job: "results that their owners keep" in (job["reason"] or {}).get("text", ""))
     assert (has_files(node, model), has_files(node, large), parts(node)["kept"]) == (True, False, (30, 0))
     assert "job keep JOB --release" in node.cli("node", "status", "n1").stdout
