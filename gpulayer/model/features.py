@@ -247,6 +247,7 @@ FEATURES: tuple[Feature, ...] = (
         name="resuming an ended job",
         formats=("SubmitJob.resumes", "SubmitJob.without_copies", "Job.resumes", "Saved.job", "Tasks.checkpoints"),
     ),
+    Feature(level=3, name="bound route targets", formats=("ModelRoute.bindings",)),
     # Add new features above this line.
 )
 

@@ -201,9 +201,9 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
             change = cmd.SetPolicy(
                 half_life_seconds=policy.half_life_seconds, idle_timeout_seconds=policy.idle_timeout_seconds
             )
-            return [change, _limits(EVERYONE, policy.limits.get(EVERYONE, {}))]
+            return [change, _limits(state, EVERYONE, policy.limits.get(EVERYONE, {}))]
         case "limits", _:
-            return [_limits(id, value if isinstance(value, Mapping) else {})]
+            return [_limits(state, id, value if isinstance(value, Mapping) else {})]
         case "quotas", int() | None:
             return [cmd.SetQuota(owner=id, gpus_milli=value)]
         case _, Destination():
@@ -228,8 +228,10 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
     return [cmd.RemoveRoute(name=id)]
 
 
-def _limits(owner: str, limits: Mapping[str, float]) -> cmd.SetOwnerLimits:
-    return cmd.SetOwnerLimits(owner=owner, changes={key: limits.get(key) for key in LIMITS})
+def _limits(state: ClusterState, owner: str, limits: Mapping[str, float]) -> cmd.SetOwnerLimits:
+    """Name only the limits that are or were set, because a cluster of a lower feature level knows fewer."""
+    named = (key for key in LIMITS if key in limits or key in state.policy.limits.get(owner, {}))
+    return cmd.SetOwnerLimits(owner=owner, changes={key: limits.get(key) for key in named})
 
 
 def _restarts(before: ClusterState, after: ClusterState, wanted: Wanted) -> int:

@@ -84,7 +84,8 @@ class Stores:
         in_sandboxes = [result_of(each, needs.standings) for each in ended]
         in_sandboxes += self._in_use(others, reserved_mib, needs.standings, now)
         in_sandboxes += setups.items([self.sandboxes.path(each) for each in reserved_mib], now_utc)
-        copies = Size(*usage_below([self._checkpoints.root])) if self._checkpoints.is_in_use() else Size()
+        # The working directories below running/ count towards their sandboxes.
+        copies = Size(*usage_below([self._checkpoints.root], without=("running",)))
         return self._grouped(
             {
                 "sandboxes": in_sandboxes,

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.results import EndedSandbox
 from gpulayer.model.ids import AttemptId
+from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process.reused_directories import link_in
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.storage.removal import remove_tree, usage_below
@@ -45,6 +46,9 @@ class SandboxUsage:
                 others.append(attempt)
                 continue
             found = known.get(name)
+            if found is None and moved_work(self._sandboxes.root / name) is not None:
+                others.append(attempt)  # its files are about to move back
+                continue
             if found is not None and found.at < stale_before and budget:
                 found, budget = None, budget - 1
             if found is not None and found.has_link and not (self._sandboxes.root / name / "work").is_symlink():

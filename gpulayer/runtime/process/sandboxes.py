@@ -29,6 +29,7 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.replica import SandboxState
 from gpulayer.model.retention import RETENTION_SECONDS
+from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
 from gpulayer.runtime.process.sandbox_account import account_in, hand_over
 from gpulayer.runtime.storage.removal import usage_below
@@ -199,6 +200,8 @@ class Sandboxes:
         with suppress(OSError):
             if (link := link_in(found[0])) is not None:
                 found.append(link.directory)
+            elif (moved := moved_work(found[0])) is not None:
+                found.append(moved)
         return found
 
     def sizes(self, attempts: Iterable[AttemptId]) -> dict[AttemptId, int]:

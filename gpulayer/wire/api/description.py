@@ -66,7 +66,7 @@ class DestinationRequestBody(Struct, frozen=True):
     )
     events: Annotated[
         Annotated[tuple[Literal[KINDS], ...], Meta(min_length=0, max_length=50)] | None,  # type: ignore[valid-type]
-        doc("The kinds to send from the whole cluster. Default: all but job.succeeded and job.cancelled."),
+        doc("The kinds to send from the whole cluster. Default: those that mean trouble."),
     ] = None
 
     def named(self, name: str, owner: str) -> Destination:

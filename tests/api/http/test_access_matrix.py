@@ -70,6 +70,7 @@ EXPECTED = {
     "update": change(OWNERS, 202, {"changes": {"env": {"A": "1"}}}),
     "rollback": change(OWNERS, 202, {"to": 1}, before="update"),
     "rerun": change(OWNERS, 201, before="cancel"),
+    "keep": change(OWNERS, 200, {}),
     "prune": change(OWNERS, 200, {"jobs": ["{job}"]}, before="cancel"),
     # An allowed caller learns that the replica is not running.
     **dict.fromkeys(("restart", "hold", "release", "forward_port", "attach_to_terminal"), Row(OWNERS, 409, {})),
