@@ -18,6 +18,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.routes.checkpoints import REPLICAS_MAX, Query, ask_about
 from gpulayer.core.replica.checkpoint_fate import Standing, is_place
 from gpulayer.core.replica.checkpoint_files import QUIET_SECONDS_MIN, Entry, quiet_seconds
+from gpulayer.core.replica.unfinished_saves import Settled
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.replica import Saved
@@ -100,7 +101,7 @@ class CheckpointUpkeep:
             with closing(await self._when_quiet(id, interval)) as tree:
                 if has_copy and (tree.entries == sent or not tree.entries):
                     return sent
-                await self._copy(id, tree, standing, is_final=False)
+                await self._copy(id, tree, Settled(tuple(tree.entries)), standing, is_final=False)
                 return tree.entries
 
     async def _when_quiet(self, id: AttemptId, interval: float) -> Tree:
@@ -126,7 +127,7 @@ class CheckpointUpkeep:
             await trio.sleep(max(QUIET_SECONDS_MIN, needed / 2))
         raise _NotCopied("its files keep changing, or one of them is incomplete or stays open for writing")
 
-    async def _copy(self, id: AttemptId, tree: Tree, standing: Standing, *, is_final: bool) -> None:
+    async def _copy(self, id: AttemptId, tree: Tree, settled: Settled, standing: Standing, *, is_final: bool) -> None:
         """Store the tree on another node, and commit that."""
         last, at_utc = standing.checkpoints[-1], time.time()
         name = Name(id, max(last.serial + 1, int(at_utc * 1000)))
@@ -136,7 +137,7 @@ class CheckpointUpkeep:
         for target in standing.targets:
             try:
                 async with self._restorer.links.to(target) as link:
-                    problem = await link.run(partial(transfer.push, link, tree, name, keep))
+                    problem = await link.run(partial(transfer.push, link, tree, settled, name, keep))
             except (GpulayerError, LinkBroken):
                 problem = "the node is unreachable"
             except Changed:
@@ -165,7 +166,7 @@ class CheckpointUpkeep:
                     if not name.serial and last.serial and last.writer == sandbox.writer and settled.is_wanting:
                         await self._confirm(id, standing)
                     else:
-                        await self._copy(id, tree, standing, is_final=last.is_final or not name.serial)
+                        await self._copy(id, tree, settled, standing, is_final=last.is_final or not name.serial)
         except (_NotCopied, GpulayerError, OSError, Changed) as error:
             if isinstance(error, Damaged):
                 self._store.mark_damaged(name)

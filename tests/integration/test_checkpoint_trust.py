@@ -179,6 +179,20 @@ def test_a_file_that_was_overwritten_half_way_is_replaced_by_the_copy(hosts, tmp
     assert wait_line(hosts[1], job, "has") == "has old"
 
 
+@pytest.mark.full
+def test_a_restore_from_a_final_copy_warns_of_a_save_that_has_no_replacement(hosts):
+    daemon = hosts[1]
+    daemon.wait_ready(blocker := daemon.batch(SLEEP, gpus=1, node="n2"))
+    script = "test -e ckpt/n || printf 'PK\\003\\004 cut' > ckpt/last.ckpt; echo 1 > ckpt/n; echo has ckpt/*; sleep 300"
+    job = daemon.batch(["sh", "-c", script], checkpoint="ckpt", gpus=1)
+    wait_line(daemon, job, "has")
+    assert daemon.cli("node", "drain", "n1", "--wait").returncode == 0
+    daemon.cancel(blocker)
+    wait_for(lambda: "has ckpt/n" in daemon.output(job))
+    daemon.call("POST", "/v1/nodes/n1/uncordon", {})
+    assert "checkpoint: warning: there is no earlier save of 'last.ckpt', and no copy" in notes(daemon, job)
+
+
 def test_the_unfinished_tasks_of_an_array_resume_with_their_own_checkpoints(hosts):
     daemon, script = hosts[1], f"test $GPULAYER_INDEX = 1 && exit; {SECOND_TIME}"
     job = daemon.batch(["sh", "-c", script], checkpoint="ckpt", completions=3, parallelism=3)

@@ -20,6 +20,7 @@ from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.core.replica.checkpoint_files import Entry, written
 from gpulayer.core.replica.unfinished_saves import SETTLE_SECONDS, FileState, Settled, settle
@@ -66,7 +67,7 @@ class _Restored(Struct, frozen=True):
 
 
 class _Sums(Struct, frozen=True):
-    entries: tuple[Entry, ...]
+    settled: Settled
     digests: dict[bytes, bytes]
 
 
@@ -178,7 +179,7 @@ class CheckpointStore:
         try:
             with suppress(FileNotFoundError):
                 sums = _read(self.root / f"{name}{SUMS}", _Sums)
-                if _layout(tree.entries) != _layout(sums.entries):
+                if _layout(tree.entries) != _layout(sums.settled.entries):
                     raise Damaged
                 tree.digests = dict(sums.digests)
         except OSError:
@@ -195,7 +196,10 @@ class CheckpointStore:
     def settle(self, name: Name, tree: Tree) -> Settled:
         """Remove the unfinished saves from the entries of an open checkpoint. Raises Changed."""
         if name.serial:
-            return Settled(tuple(tree.entries))  # they were left out when it was made
+            # They were left out when the copy was made, and its restore reports them.
+            with suppress(FileNotFoundError):
+                return replace(_read(self.root / f"{name}{SUMS}", _Sums).settled, entries=tuple(tree.entries))
+            return Settled(tuple(tree.entries))
         inherited, end = set(self._record(name.attempt).inherited), self._end_of(name.attempt)
         files = [each for each in tree.entries if each.is_saved_state and each not in inherited]
         states: dict[bytes, FileState] = {}
@@ -237,10 +241,10 @@ class CheckpointStore:
         self.root.mkdir(mode=0o700, exist_ok=True)
         return NewTree(self.root / f"{INCOMING}{name}")
 
-    def commit_copy(self, tree: NewTree, name: Name, entries: tuple[Entry, ...]) -> None:
+    def commit_copy(self, tree: NewTree, name: Name, settled: Settled) -> None:
         if self.has(name):
             raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
-        atomic_write(self.root / f"{name}{SUMS}", msgspec.msgpack.encode(_Sums(entries, tree.digests)))
+        atomic_write(self.root / f"{name}{SUMS}", msgspec.msgpack.encode(_Sums(settled, tree.digests)))
         fd = os.open(self.root, _DIRECTORY)
         try:
             tree.move_to(fd, str(name).encode())

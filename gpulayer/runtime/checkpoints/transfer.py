@@ -90,6 +90,17 @@ def describe(error: OSError, entries: Sequence[Entry] = ()) -> str:
     return error.strerror or str(error)
 
 
+def _offer(tree: Tree, settled: Settled) -> Offer:
+    return Offer(
+        settled.entries,
+        skipped=tuple(tree.skipped[:NAMES_MAX]),
+        left_out=settled.left_out[:NAMES_MAX],
+        unreplaced=settled.unreplaced[:NAMES_MAX],
+        doubtful=settled.doubtful[:NAMES_MAX],
+        has_digests=True,
+    )
+
+
 def offer_of(store: CheckpointStore, name: Name) -> tuple[Offer, Tree | None]:
     """Open one of this node's checkpoints. The caller closes the tree."""
     tree = None
@@ -97,15 +108,7 @@ def offer_of(store: CheckpointStore, name: Name) -> tuple[Offer, Tree | None]:
         tree = store.open(name)
         settled = store.settle(name, tree)
         tree.hold()
-        offer = Offer(
-            settled.entries,
-            skipped=tuple(tree.skipped[:NAMES_MAX]),
-            left_out=settled.left_out[:NAMES_MAX],
-            unreplaced=settled.unreplaced[:NAMES_MAX],
-            doubtful=settled.doubtful[:NAMES_MAX],
-            has_digests=True,
-        )
-        return offer, tree
+        return _offer(tree, settled), tree
     except (OSError, Changed) as error:
         if tree is not None:
             tree.close()
@@ -143,11 +146,11 @@ def receive_files(link: BlobLink, offer: Offer, tree: NewTree, files: Sequence[E
     list(link.pieces(1))
 
 
-def push(link: BlobLink, tree: Tree, name: Name, keep: Name | None) -> str:
+def push(link: BlobLink, tree: Tree, settled: Settled, name: Name, keep: Name | None) -> str:
     """Store a copy on the peer. Return why it refused, or "" once the copy is durable. Raises Changed."""
     link.begin_checkpoint()
     send(link, Request("store", str(name), str(keep or "")))
-    send(link, Offer(tuple(tree.entries), has_digests=True))
+    send(link, _offer(tree, settled))
     return send_files(link, tree) or receive(link, Wanted).problem
 
 
@@ -187,7 +190,7 @@ def _store(store: CheckpointStore, link: BlobLink, name: Name, keep: Name | None
     try:
         with closing(store.new_copy(name)) as tree:
             receive_files(link, offer, tree, tree.begin(offer.entries, alike, store.reserve_bytes))
-            store.commit_copy(tree, name, offer.entries)
+            store.commit_copy(tree, name, Settled(offer.entries, offer.left_out, offer.unreplaced, offer.doubtful))
     finally:
         if previous is not None:
             previous.close()

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from gpulayer.files.atomic import sync_directory
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.shim import mounts
 
@@ -73,6 +74,7 @@ def move_out(sandbox: Path, key: str, is_live: Callable[[str], bool]) -> Path | 
         sandbox.parent.mkdir(mode=0o700, exist_ok=True)
         for directory in (work.parent.parent, work.parent, sandbox, sandbox / "work"):
             directory.mkdir(mode=0o700, exist_ok=True)
+        sync_directory(sandbox.parent)
         owner.symlink_to(sandbox)
         (sandbox / "work").rename(work)
         (sandbox / "work").symlink_to(work)
