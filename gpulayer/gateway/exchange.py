@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
-from gpulayer.core.gateway.engine_paths import normal_path
+from gpulayer.core.gateway.engine_paths import PLAIN_PATHS, normal_path
 from gpulayer.core.gateway.form import Form, is_form
 from gpulayer.core.gateway.json_members import Steps
 from gpulayer.core.gateway.large_body import LargeBody
@@ -51,6 +51,8 @@ from gpulayer.model.gateway import MODEL_BYTES_MAX
 SMALL_BYTES = 2**20
 # A whole batch of such bodies can be decoded without a noticeable delay, whatever their shape.
 TINY_BYTES = 2048
+# A key's limits are checked before a longer body is read. That refusal closes the connection.
+UNCHECKED_BYTES = 64 * 1024
 # How much of a body is read to find its model, or the id of a stored response.
 READ_BYTES_MAX = 64 * 2**20
 SIGN_IN_BYTES_MAX = 16 * 1024
@@ -125,7 +127,7 @@ class Exchange(Call):
             client.keep(data)
         try:
             routed = client.clients.router.route(request, self._grant)
-            if not 0 <= request.length <= SMALL_BODY_BYTES and not isinstance(routed, Reply | Listing):
+            if not 0 <= request.length <= UNCHECKED_BYTES and not isinstance(routed, Reply | Listing):
                 self._check_limits(routed)
         except Refusal as refusal:
             return self.refuse(refusal)
@@ -200,8 +202,8 @@ class Exchange(Call):
         request, destination, client = self._request, self._destination, self._client
         if self._body is None and not self.awaits_body:
             self._read_body()
-        if self._reading is not None:
-            return None
+            if self._body is None:
+                return None
         try:
             if destination is None:
                 found = self._route_by_body()
@@ -210,9 +212,11 @@ class Exchange(Call):
                 destination = found
             elif self.awaits_body and 0 < request.length <= SMALL_BYTES:
                 return None
-            path = normal_path(destination.target)
-            if self._body is None and destination.service.spec.has_models and is_responses_path(path):
-                return self._check_size("the id of a stored response", "send fewer or smaller files")
+            path = None
+            if destination.target not in PLAIN_PATHS and destination.service.spec.has_models:
+                path = normal_path(destination.target)
+                if self._body is None and is_responses_path(path):
+                    return self._check_size("the id of a stored response", "send fewer or smaller files")
             plan = Plan(request, destination, path, self._body, self._form_model)
             plan.admit(client.clients.router.metering, self._grant, client.loop.now)
         except Refusal as refusal:
@@ -551,8 +555,8 @@ class Exchange(Call):
             self._frames = Frames(), Frames()
             self.from_client(self._client.take_backlog())
         else:
-            if response.length and (sealer := self._plan.sealer(upstream.pool)) is not None:
-                self._sealer = sealer  # which changes the length
+            if self._plan.engine_ids is not None and response.length:
+                self._sealer = self._plan.sealer(upstream.pool)  # which changes the length
                 response.fields = {name: text for name, text in response.fields.items() if name != b"content-length"}
             if response.length < 0 or self._sealer is not None:
                 self._response_chunks = ChunkedBody() if response.length == CHUNKED else None

@@ -40,14 +40,22 @@ UPLOAD_BYTES_PER_TOKEN = 1024
 
 class Plan:
     __slots__ = (
-        *("_engine_ids", "_fields", "_form_model", "_is_sticky", "_key", "_may_ask_usage", "_meter", "_normal_path"),
+        *("engine_ids", "_fields", "_form_model", "_is_sticky", "_key", "_may_ask_usage", "_meter", "_normal_path"),
         *("_others", "_path", "_request", "body", "destination", "inference"),
     )
 
     def __init__(
-        self, request: RequestHead, first: Destination, normal_path: bytes, body: Body | None, form_model: slice | None
+        self,
+        request: RequestHead,
+        first: Destination,
+        normal_path: bytes | None,
+        body: Body | None,
+        form_model: slice | None,
     ) -> None:
-        """`body` is None if it is still arriving. `form_model` is where a form has named the model."""
+        """`body` is None if it is still arriving. `form_model` is where a form has named the model.
+
+        `normal_path` is None if the path needs no check: it is a plain one, or its service has no models.
+        """
         self._request, self._path, self._normal_path = request, first.target.partition(b"?")[0], normal_path
         self.body, self._form_model = body, form_model
         self._fields = NO_FIELDS if body is None else body.fields
@@ -55,16 +63,17 @@ class Plan:
         self._key: GatewayKey | None = None
         self._meter: Meter | None = None
         self._may_ask_usage, self._is_sticky = True, False
-        self._engine_ids: dict[str, object] | None = None
+        self.engine_ids: dict[str, object] | None = None
         """For a request about stored responses: the fields whose ids the engine knows by other names."""
         self.inference: Inference | None = None
 
     def admit(self, metering: Metering, grant: Grant, now: float) -> None:
         """Raise Refusal unless the request's keys allow it, within their limits. Otherwise, `end` must follow."""
         spec = self.destination.service.spec
-        if self.lacks_management_key(grant, spec):
+        path = self._normal_path
+        if path is not None and self.lacks_management_key(grant, spec):
             raise grant.management_refusal(spec, self._path)
-        if spec.has_models and (self._fields.previous_response_id or is_responses_path(self._normal_path)):
+        if (self._fields.previous_response_id and spec.has_models) or (path is not None and is_responses_path(path)):
             self._open_ids(grant)
             spec = self.destination.service.spec
         if (key := grant.key_for(spec)) is not None:
@@ -74,9 +83,9 @@ class Plan:
             self._key, self._meter = key, metering.admit(key, now, uses_tokens=uses_tokens)
 
     def lacks_management_key(self, grant: Grant, spec: ExposedService) -> bool:
-        """Every request for a service passes this check, by whichever URL it came."""
+        """This is asked for every service that a request reaches, by whichever URL it came."""
         return (
-            spec.has_models
+            self._normal_path is not None
             and needs_management_key(self._request.method, self._normal_path, spec.has_built_in_engine)
             and not grant.manages(spec)
         )
@@ -88,8 +97,8 @@ class Plan:
             # An engine may read what the gateway cannot, and find an id there.
             problem = (body and body.excess) or "the body is not an uncompressed JSON object in UTF-8"
             raise Refusal(400, "invalid_request", problem)
-        self._engine_ids = {}
-        if (id := id_in(self._normal_path)) is not None:
+        self.engine_ids = {}
+        if (id := id_in(self._normal_path or b"")) is not None:
             stored = stored_response(id, grant)
             first = replace(at_replica(stored, first), target=first.target.replace(id, stored.id, 1))
             if not first.service.pools:
@@ -97,12 +106,12 @@ class Plan:
         if previous := fields.previous_response_id:
             stored = stored_response(previous.encode() if isinstance(previous, str) else b"", grant)
             first = at_replica(stored, first)
-            self._engine_ids["previous_response_id"] = stored.id.decode()
+            self.engine_ids["previous_response_id"] = stored.id.decode()
         if self.lacks_management_key(grant, first.service.spec):
             raise grant.management_refusal(first.service.spec, self._path)
         if fields.request_id is not None:
             key = grant.key_for(first.service.spec)
-            self._engine_ids["request_id"] = own_request_id(fields.request_id, "" if key is None else key.digest)
+            self.engine_ids["request_id"] = own_request_id(fields.request_id, "" if key is None else key.digest)
         self.destination, self._others = first, first.others
         # The ids in a compressed response could not be sealed.
         self._request.passed = _ACCEPT_ENCODING.sub(b"", self._request.passed)
@@ -120,7 +129,7 @@ class Plan:
         if destination.preferred is not None:
             call.preferred, self._is_sticky = destination.preferred, False
         parts: Parts | None = None if body is None else (body.data,)
-        changes = self._engine_ids or {}
+        changes = self.engine_ids or {}
         if model is not None and model != fields.model:
             if fields.model is not None:
                 changes = changes | {"model": model}
@@ -203,10 +212,8 @@ class Plan:
             response.passed += limit_headers(self._meter, now)
         return self.inference.begin_response(response) if self.inference is not None and response.status < 300 else None
 
-    def sealer(self, pool: Pool) -> Sealer | None:
-        """Return what hides the engine's ids in the response, if it may have any."""
-        if self._engine_ids is None:
-            return None
+    def sealer(self, pool: Pool) -> Sealer:
+        """Return what hides the engine's ids in the response."""
         digest = "" if self._key is None else self._key.digest
         return Sealer(self.destination.service.spec.job, pool.target.replica, digest)
 

@@ -24,6 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from gpulayer.core.gateway.request_body import SMALL_BODY_BYTES
 from gpulayer.model.model_route import ModelRoute
 from tests.bench.proxies import PATH, TOKEN_STREAM, Processes, Proxy
 from tests.gateway.harness import KEY, Gateway, route
@@ -90,7 +91,7 @@ SHAPES = {
     ),
     "chunks": Shape(lambda: chat(b'"messages":[', b"[],", b"[]]"), chunk_bytes=8),
     "64-clients": Shape(lambda: chat(b'"messages":[', b"[],", b"NaN]", SIZE // 64), clients=64),
-    "500-clients": Shape(lambda: chat(b'"messages":[', b"[],", b"NaN]", SIZE // 500), clients=500),
+    "256-clients": Shape(lambda: chat(b'"messages":[', b"[],", b"NaN]", SMALL_BODY_BYTES - 100), clients=256),
     "1000-small": Shape(lambda: chat(b'"messages":[', b"[],", b"NaN]", 65_000), clients=1000),
 }
 

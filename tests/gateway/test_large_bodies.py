@@ -32,7 +32,7 @@ def test_a_body_of_many_small_values_is_never_decoded(make_gateway, make_replica
 
 
 def test_a_body_with_too_many_fields_is_refused_only_where_its_model_is_needed(gateway, web):
-    body = {f"field {number}": number for number in range(10_000)} | {"model": "m"}
+    body = {f"field {number}": number for number in range(30_000)} | {"model": "m"}
     assert gateway.request("POST", CHAT, body).code == "too_large"
     assert gateway.request("POST", f"/s/web{CHAT}", body).json["size"] == len(json.dumps(body))
 

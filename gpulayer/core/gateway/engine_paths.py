@@ -67,8 +67,8 @@ def _pattern(paths: bytes) -> re.Pattern[bytes]:
     return re.compile(b"|".join(choices), re.IGNORECASE)
 
 
-# Most requests are for one of these, which are open and in their normal form.
-_USUAL: Final = frozenset(path for path in _INFERENCE.split() if b"*" not in path)
+PLAIN_PATHS: Final = frozenset(path for path in _INFERENCE.split() if b"/responses" not in path)
+"""These are open, in their normal form and not about stored responses, so most requests need no other check."""
 _IS_INFERENCE: Final = _pattern(_INFERENCE).fullmatch
 _IS_INFORMATION: Final = _pattern(_INFORMATION).fullmatch
 _IS_MANAGEMENT: Final = _pattern(b" ".join(_MANAGEMENT_BY_ENGINE.values())).fullmatch
@@ -88,8 +88,6 @@ _CLIMBING: Final = b"/.."
 
 def normal_path(target: bytes) -> bytes:
     """Return the route that the most lenient server could take a path for. Only decisions use it, never a replica."""
-    if target in _USUAL:
-        return target
     path = target.partition(b"?")[0]
     for _ in range(2):  # a proxy within the job may decode it too
         path = _ESCAPE.sub(lambda escape: bytes([int(escape[1], 16)]), path)
@@ -105,8 +103,6 @@ def normal_path(target: bytes) -> bytes:
 
 def needs_management_key(method: bytes, normal: bytes, has_built_in_engine: bool) -> bool:
     """`normal` is a result of `normal_path`."""
-    if normal in _USUAL:
-        return False
     only_reads = method in (b"GET", b"HEAD", b"OPTIONS")
     if _IS_INFERENCE(normal) or (only_reads and _IS_INFORMATION(normal)):
         return False

@@ -35,6 +35,8 @@ from gpulayer.core.gateway.request_body import (
 from gpulayer.core.gateway.tally import BYTES_PER_TOKEN
 from gpulayer.model.gateway import Policy
 
+# Of a field that the gateway decodes, such as `stream_options`.
+FIELD_BYTES_MAX: Final = 64 * 1024
 # A prompt beyond either limit is hashed as it was sent, because decoded JSON can take 25 times the memory of its text.
 NORMALIZED_BYTES_MAX: Final = 1 << 20
 NORMALIZED_VALUES_MAX: Final = 50_000
@@ -67,8 +69,8 @@ class LargeBody(Body):
         if members is None:
             return
         for name in Fields.__struct_fields__:
-            if name in members and _size(members[name]) > SMALL_BODY_BYTES:
-                self.excess = f"the field {name} exceeds {SMALL_BODY_BYTES // 1024} KiB"
+            if name in members and _size(members[name]) > FIELD_BYTES_MAX:
+                self.excess = f"the field {name} exceeds {FIELD_BYTES_MAX // 1024} KiB"
                 return
         self._members = members
         self.fields = fields_of(self._object_of(Fields.__struct_fields__))
@@ -81,7 +83,7 @@ class LargeBody(Body):
         """Return a JSON object with the small ones of these members."""
         places = [(name.encode(), self._members[name]) for name in names if name in self._members]
         members = [
-            b'"%b":%b' % (name, bytes(self.data[place])) for name, place in places if _size(place) <= SMALL_BODY_BYTES
+            b'"%b":%b' % (name, bytes(self.data[place])) for name, place in places if _size(place) <= FIELD_BYTES_MAX
         ]
         return b"{%b}" % b",".join(members)
 

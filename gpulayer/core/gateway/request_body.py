@@ -24,8 +24,8 @@ from gpulayer.core.gateway.prefixes import BLOCK_ENDS
 from gpulayer.core.gateway.tally import BYTES_PER_TOKEN
 from gpulayer.model.gateway import Policy
 
-SMALL_BODY_BYTES: Final = 64 * 1024
-"""Decoding this much takes milliseconds, whatever its shape. large_body.py reads a longer body."""
+SMALL_BODY_BYTES: Final = 256 * 1024
+"""Decoding this much takes under 0.1 s, whatever its shape. large_body.py reads a longer body, at twice the cost."""
 MEDIA_BYTES: Final = 4096
 """An inline image, sound or file counts as this much text, whatever its size."""
 MEDIA_STARTS: Final = (rb";base64,", rb'"data": ?"')

@@ -12,7 +12,7 @@ from gpulayer.core.gateway.balancer import NO_HINTS
 from gpulayer.core.gateway.form import Form
 from gpulayer.core.gateway.large_body import routing_hints
 from gpulayer.core.gateway.prefixes import BLOCK_ENDS
-from gpulayer.core.gateway.request_body import fields_of
+from gpulayer.core.gateway.request_body import NO_FIELDS, SMALL_BODY_BYTES, Body, fields_of
 
 FORM = b"multipart/form-data; boundary=xyz"
 
@@ -68,6 +68,14 @@ def test_inline_media_count_as_a_thousand_tokens_and_differ_by_content(shape):
     one, other = (prefix(messages=[json.loads(shape % data)]) for data in media)
     assert 1000 < one.tokens < 1100
     assert one.blocks[-1] != other.blocks[-1]
+
+
+@pytest.mark.parametrize("media_bytes", [0, 90_000, 131_072 - 20, 3_000_000])
+def test_a_large_body_has_the_blocks_of_a_small_one(media_bytes):
+    images = [{"url": "data:image/png;base64," + letter * media_bytes} for letter in "AB"]
+    body = json.dumps({"messages": [*images, {"role": "user", "content": text(1, 3000)}]}).encode()
+    padded = body[:-1] + b" " * SMALL_BODY_BYTES + b"}"
+    assert routing_hints("prefix", padded, None) == Body(body, NO_FIELDS).hints("prefix", None) != NO_HINTS
 
 
 def test_the_session_is_the_header_then_the_cache_key_then_the_user():
