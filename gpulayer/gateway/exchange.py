@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
-from gpulayer.core.gateway.engine_paths import PLAIN_PATHS, normal_path
+from gpulayer.core.gateway.engine_paths import PLAIN_PATHS, normal_path, why_engines_misread
 from gpulayer.core.gateway.form import Form, is_form
 from gpulayer.core.gateway.json_members import Steps
 from gpulayer.core.gateway.large_body import LargeBody
@@ -360,6 +360,9 @@ class Exchange(Call):
         else:
             framing, parts = rewrite.CHUNKED_HEADER, (b"%x\r\n" % size, *parts, b"\r\n") if size else ()
         head = rewrite.request_head(request, self._destination.target, self._stripped, client.address, client.is_secure)
+        if self._destination.service.spec.has_models and (problem := why_engines_misread(head)):
+            self.refuse(Refusal(400, "invalid_request", f"the head of this request for a model {problem}"))
+            return
         if size <= SMALL_BODY_BYTES:
             upstream.write(b"".join((head, framing, b"\r\n", *parts)))
         else:

@@ -4,7 +4,7 @@ import pytest
 
 from gpulayer.model.model_route import ModelRoute
 from tests.gateway.harness import AUTHORIZED, key_of, request, route
-from tests.gateway.sockets import head, read_all, read_until, send
+from tests.gateway.sockets import head, read_all, read_response, read_until, send
 from tests.gateway.spellings import ask
 from tests.own_ports import free_port
 
@@ -50,6 +50,27 @@ def test_no_spelling_opens_a_management_path(gateway, engine):
     )
     for path in (*spellings.split(), "/s/llm/sleep", "/v1%2Fload_lora_adapter", "/slots/%2e%2e", "/api\\pull"):
         assert outcome(ask(gateway.port, "POST", f"/s/llm{path}")) == REFUSED, path
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        head("PROPFIND", "/s/llm/tokenize"),
+        head("POST", "/s/llm/tokenize#"),
+        head("POST", "/s/llm/tokenize?" + "a" * 9000),
+        head("POST", "/s/llm/tokenize", "X: " + "a" * 9000),
+        head("POST", "/s/llm/tokenize", "Cookie: " + "a;" * 3000),
+        head("POST", "/s/llm/tokenize", *["X: a"] * 100),
+    ],
+    ids=["method", "fragment", "long path", "long header", "cookies that grow", "many headers"],
+)
+def test_a_head_after_which_llama_cpp_would_take_the_body_for_a_request_is_refused(gateway, engine, start):
+    gateway.set_routes(route("llm", engine.port, models=("m",)))
+    assert gateway.get("/s/llm/health").status == 200  # leaves a connection to reuse
+    for _ in range(2):
+        with send(gateway, start) as sock:
+            assert outcome(read_response(sock)) == (400, "invalid_request")
+    assert engine.paths == ["/health"]
 
 
 def test_a_built_in_engine_has_only_the_listed_paths_and_another_server_all_others(gateway, engine):

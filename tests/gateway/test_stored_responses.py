@@ -59,8 +59,11 @@ def test_an_id_goes_only_to_the_replica_that_made_it(gateway, engines):
     for _ in range(6):
         first = create(gateway).json
         assert gateway.get(f"/v1/responses/{first['id']}").json["replica"] == first["replica"]
-        second = create(gateway, model="chat", previous_response_id=first["id"]).json
-        assert (second["replica"], second["previous_response_id"]) == (first["replica"], first["id"])
+        second = create(gateway, model="chat", previous_response_id=first["id"])
+        assert [second.json.get(name) for name in ("replica", "previous_response_id")] == [
+            first["replica"],
+            first["id"],
+        ]
         assert create(gateway, model="x", previous_response_id=first["id"]).status == 404
         assert gateway.get(f"/s/x/v1/responses/{first['id']}").status == 404
     assert not engines[3].paths + engines[3].bodies

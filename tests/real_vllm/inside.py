@@ -208,7 +208,6 @@ def routes(words, variables, is_everything):
     from typing import get_args
 
     from vllm.entrypoints.launchers.app import build_app
-    from vllm.entrypoints.scale_out.factories import DISABLED_ROUTE_TAG
     from vllm.tasks import SupportedTask
 
     options = parsed(words)
@@ -219,7 +218,7 @@ def routes(words, variables, is_everything):
     for name in variables:
         del os.environ[name]
     # A disabled route only answers 403.
-    enabled = [each for each in app.routes if DISABLED_ROUTE_TAG not in getattr(each, "tags", ())]
+    enabled = [each for each in app.routes if each.name != "disabled_scale_out"]
     return sorted({(method, each.path) for each in enabled for method in getattr(each, "methods", None) or ["GET"]})
 
 

@@ -85,6 +85,11 @@ _PREFIXES: Final = re.compile(rb"(?:/s/[^/]+)+")
 _CLIMBING: Final = b"/.."
 """The normal form of every path with a `..` segment. Servers disagree on where such a path leads."""
 
+# llama.cpp's HTTP library takes 100 headers of 8,192 bytes. The framing adds up to two.
+HEAD_LINES_MAX: Final = 96
+LINE_BYTES_MAX: Final = 8000
+_REQUEST_LINE: Final = re.compile(rb'(?:POST|GET|HEAD|PUT|PATCH|DELETE|OPTIONS) [!"$-~]+ ').match
+
 
 def normal_path(target: bytes) -> bytes:
     """Return the route that the most lenient server could take a path for. Only decisions use it, never a replica."""
@@ -110,3 +115,18 @@ def needs_management_key(method: bytes, normal: bytes, has_built_in_engine: bool
         return True
     is_static_file = only_reads and normal.endswith(_STATIC_FILES)
     return has_built_in_engine and not is_static_file
+
+
+def why_engines_misread(head: bytes) -> str:
+    """Return why a request's head must not go to an engine, or "".
+
+    llama.cpp gives up on such a head, but keeps the connection. It then takes the rest for another request, whose path
+    the gateway has not checked.
+    """
+    if not _REQUEST_LINE(head):
+        return "has an unusual method, or a # or a character outside ASCII in its path"
+    if head.count(b"\n") > HEAD_LINES_MAX:
+        return f"has more than {HEAD_LINES_MAX} lines"
+    if len(head) > LINE_BYTES_MAX and max(map(len, head.split(b"\n"))) > LINE_BYTES_MAX:
+        return f"has a line of more than {LINE_BYTES_MAX} bytes"
+    return ""
