@@ -172,7 +172,7 @@ class Daemon:
             bytes_max=None if config.weights_max_mib is None else config.weights_max_mib * 2**20,
             reserve_bytes=2 * reserve_bytes,  # clear of the level at which the node reports a low disk
         )
-        saved = CheckpointStore(path, 2 * reserve_bytes)
+        saved = CheckpointStore(path, 2 * reserve_bytes, lambda demand: self._disk.make_room_in_thread(demand))
         saved.remove_incomplete()
         self._blobs = BlobLinks(self._context.open_blob_stream, self._chunks, store, partial(transfer.serve, saved))
         self._checkpoints = Restorer(saved, self._blobs, self._node, self._name_of, self._is_up)

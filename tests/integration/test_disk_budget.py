@@ -95,7 +95,7 @@ def test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most(small_
         )
 
         leave_free(node, 19)
-        wait_for(lambda: shutil.disk_usage(node.data_dir).free > 21 * MIB)
+        wait_for(lambda: shutil.disk_usage(node.data_dir).free > 20 * MIB)
         assert ([has_files(node, each) for each in (oldest, first, second)], receiver.tried) == ([True] * 3, [])
 
         leave_free(node, 2)

@@ -570,4 +570,108 @@ SERVICES = (
     ),
 )
 
-MUTANTS = {mutant.name: mutant for mutant in (*GUARDS, *JOBS, *SERVICES)}
+TRUST = "integration/test_checkpoint_trust.py::"
+DISK = "integration/test_disk_budget.py::"
+DATA = (
+    Mutant(
+        name="damaged-copy-is-restored",
+        file="runtime/checkpoints/store.py",
+        old="tree.digests = dict(sums.digests)",
+        new="tree.digests = {}",
+        test=f"{TRUST}test_a_damaged_final_copy_is_noticed_and_the_sandbox_is_used",
+        fails_at="it is damaged",
+    ),
+    Mutant(
+        name="copy-is-stored-unverified",
+        file="runtime/checkpoints/transfer.py",
+        old="!= tree.digests[each.path]",
+        new='== b""',
+        test="runtime/test_checkpoint_copies.py::test_a_copy_that_differs_from_its_senders_checksum_is_not_stored",
+        fails_at="pytest.raises(LinkBroken",
+    ),
+    Mutant(
+        name="superseded-checkpoint-stays",
+        file="core/replica/checkpoint_fate.py",
+        old="if attempt < latest or is_duplicate",
+        new="if is_duplicate",
+        test="core/replica/test_checkpoint_fate.py::test_a_sandbox_loses_its_checkpoint_only_to_a_recorded_successor",
+        fails_at="== fates",
+    ),
+    Mutant(
+        name="only-copy-goes-with-its-job",
+        file="node/checkpoint_sweep.py",
+        old="if is_replaced:",
+        new="if True:",
+        test=f"{TRUST}test_the_only_copy_of_an_ended_job_stays_and_is_verified_when_another_node_fetches_it",
+        fails_at="== [copy]",
+    ),
+    Mutant(
+        name="checkpoint-path-changes",
+        file="runtime/process/run_work_path.py",
+        old='key = f"{order.job_name}.',
+        new='key = f"{context.id}.',
+        test=f"{TRUST}test_paths_stay_valid_under_a_daemon_that_may_not_mount",
+        fails_at='== "start 2 same"',
+    ),
+    Mutant(
+        name="another-owner-resumes",
+        file="core/cluster/resumption.py",
+        old="!= (job.owner, job.spec.requirements.user)",
+        new="!= (earlier.owner, job.spec.requirements.user)",
+        test="core/cluster/test_resumption.py::test_another_owner_or_account_cannot_take_a_checkpoint",
+        fails_at='"another owner" in',
+    ),
+    Mutant(
+        name="results-go-before-caches",
+        file="core/disk/budget.py",
+        old="most = min(up_to, Cost.SPARE)",
+        new="most = Cost.LEFTOVER",
+        test=f"{DISK}test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most",
+        fails_at="receiver.tried) ==",
+    ),
+    Mutant(
+        name="results-go-without-their-owners",
+        file="core/disk/results.py",
+        old="owner=(standing and standing.owner) or sandbox.user,",
+        new='owner="",',
+        test=f"{DISK}test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most",
+        fails_at="not has_files(node, first)",
+        times_out=True,
+    ),
+    Mutant(
+        name="results-go-silently",
+        file="api/remote/retention.py",
+        old="await node.cluster.propose(command)",
+        new="pass",
+        test=f"{DISK}test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most",
+        fails_at="removed the results of first",
+        times_out=True,
+    ),
+    Mutant(
+        name="kept-results-have-no-limit",
+        file="core/disk/results.py",
+        old="if limit_mib == LIFTED or",
+        new="if limit_mib != LIFTED or",
+        test=f"{DISK}test_kept_results_stay_and_close_the_node_until_they_are_released",
+        fails_at="pytest.raises(gl.Refused",
+    ),
+    Mutant(
+        name="a-removal-overtakes-a-keep",
+        file="core/cluster/retention.py",
+        old="if job is not None and job.is_kept:",
+        new="if False:",
+        test="core/cluster/test_retention.py::test_a_removal_never_overtakes_a_keep",
+        fails_at="Rejected",
+    ),
+    Mutant(
+        name="a-full-disk-fails-the-service",
+        file="core/orders/reports.py",
+        old="filled_disk=filled_disk,",
+        new="",
+        test=f"{DISK}test_a_replica_that_fills_the_disk_moves_and_takes_no_smaller_owners_result",
+        fails_at='{("n1", "ready")}',
+        times_out=True,
+    ),
+)
+
+MUTANTS = {mutant.name: mutant for mutant in (*GUARDS, *JOBS, *SERVICES, *DATA)}

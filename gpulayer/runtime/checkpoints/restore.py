@@ -286,7 +286,7 @@ class Restorer:
         self, tree: NewTree, entries: Sequence[Entry], alike: Tree | None, get: Callable[[NewTree, list[Entry]], None]
     ) -> None:
         try:
-            get(tree, tree.begin(entries, alike, self.store.reserve_bytes))
+            get(tree, tree.begin(entries, alike, self.store.has_room_to_restore))
         except (LinkBroken, Changed, Damaged):
             tree.clear()
             raise

@@ -32,6 +32,7 @@ from gpulayer.runtime.checkpoints.work_path import TEMPORARY, moved_work
 from gpulayer.runtime.process.adoption import exit_of
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
 from gpulayer.runtime.storage.removal import remove_tree
+from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits
 from gpulayer.shim import linux
 
 T = TypeVar("T")
@@ -79,9 +80,17 @@ class _End(NamedTuple):
 class CheckpointStore:
     """The methods raise OSError."""
 
-    def __init__(self, data_dir: Path, reserve_bytes: int = 0) -> None:
-        self.root, self.reserve_bytes = data_dir.absolute() / "checkpoints", reserve_bytes
+    def __init__(self, data_dir: Path, reserve_bytes: int = 0, make_room: MakeRoomInThread = fits) -> None:
+        self.root = data_dir.absolute() / "checkpoints"
+        self._reserve_bytes, self._make_room = reserve_bytes, make_room
         self._sandboxes = Sandboxes(data_dir.absolute())
+
+    def has_room_for_copy(self, size_bytes: int) -> bool:
+        return self._make_room(Demand(path=self.root, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes))
+
+    def has_room_to_restore(self, size_bytes: int) -> bool:
+        path = self._sandboxes.root
+        return self._make_room(Demand(path=path, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes))
 
     def names(self) -> list[Name]:
         with suppress(FileNotFoundError):

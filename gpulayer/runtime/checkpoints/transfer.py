@@ -189,7 +189,7 @@ def _store(store: CheckpointStore, link: BlobLink, name: Name, keep: Name | None
     alike = previous if previous is not None and previous.digests else None
     try:
         with closing(store.new_copy(name)) as tree:
-            receive_files(link, offer, tree, tree.begin(offer.entries, alike, store.reserve_bytes))
+            receive_files(link, offer, tree, tree.begin(offer.entries, alike, store.has_room_for_copy))
             store.commit_copy(tree, name, Settled(offer.entries, offer.left_out, offer.unreplaced, offer.doubtful))
     finally:
         if previous is not None:

@@ -11,7 +11,7 @@ import hashlib
 import os
 import signal
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -220,7 +220,7 @@ class NewTree:
         self.digests = {}
         os.close(old)
 
-    def begin(self, entries: Sequence[Entry], alike: Tree | None, reserve_bytes: int) -> list[Entry]:
+    def begin(self, entries: Sequence[Entry], alike: Tree | None, has_room: Callable[[int], bool]) -> list[Entry]:
         """Create the directories and links, link the files that `alike` has too, and return the other files.
 
         The entries must be valid (core/replica/checkpoint_files.py).
@@ -238,8 +238,8 @@ class NewTree:
             elif each.path in alike.digests:
                 self.digests[each.path] = alike.digests[each.path]
             self._give(each.path)
-        disk, size = os.statvfs(self._fd), sum(each.size for each in wanted)
-        if size and size > disk.f_bavail * disk.f_frsize - reserve_bytes:
+        size = sum(each.size for each in wanted)
+        if size and not has_room(size):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return wanted
 
