@@ -23,8 +23,10 @@ CONFIG = '[storage]\nfree_min = "12MiB"\n'
 def small_disks(tmp_path):
     """Return a function that starts a cluster whose last node has a disk of 200 MiB."""
 
-    def start(count=1, options="size=200m", config=CONFIG):
-        hosts = Hosts(tmp_path, count, config=config)
+    def start(count=1, options="size=200m", command=None):
+        hosts = Hosts(tmp_path, count, config=CONFIG)
+        for each in hosts.all if command else ():
+            each.command = list(command)
         disk = hosts[count].data_dir
         disk.mkdir(parents=True)
         if (

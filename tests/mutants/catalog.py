@@ -436,6 +436,9 @@ JOBS = (
     ),
 )
 
+MANAGEMENT = "gateway/test_management.py::"
+STORED = "gateway/test_stored_responses.py::"
+BODIES = "gateway/test_large_bodies.py::"
 SERVICES = (
     Mutant(
         name="autoscaler-gets-no-load",
@@ -573,7 +576,7 @@ SERVICES = (
         file="gateway/keys.py",
         old="key.rules.manages and covers(key, service)",
         new="covers(key, service)",
-        test=M + "test_no_spelling_opens_a_management_path",
+        test=MANAGEMENT + "test_no_spelling_opens_a_management_path",
         fails_at="== REFUSED",
     ),
     Mutant(
@@ -581,7 +584,7 @@ SERVICES = (
         file="gateway/keys.py",
         old="key.rules.manages and covers(key, service)",
         new="key.rules.manages",
-        test=M + "test_a_management_key_opens_only_its_own_services_and_not_from_a_cookie",
+        test=MANAGEMENT + "test_a_management_key_opens_only_its_own_services_and_not_from_a_cookie",
         fails_at="== REFUSED",
     ),
     Mutant(
@@ -597,7 +600,7 @@ SERVICES = (
         file="core/gateway/engine_paths.py",
         old="return has_built_in_engine and not is_static_file",
         new="return False",
-        test=M + "test_a_built_in_engine_has_only_the_listed_paths_and_another_server_all_others",
+        test=MANAGEMENT + "test_a_built_in_engine_has_only_the_listed_paths_and_another_server_all_others",
         fails_at='"/predict"',
     ),
     Mutant(
@@ -605,7 +608,7 @@ SERVICES = (
         file="gateway/worker.py",
         old="elif service.spec.has_models:",
         new="elif False:",
-        test=M + "test_the_exposed_port_of_a_model_needs_a_key_only_for_management",
+        test=MANAGEMENT + "test_the_exposed_port_of_a_model_needs_a_key_only_for_management",
         fails_at="== REFUSED",
     ),
     Mutant(
@@ -613,7 +616,7 @@ SERVICES = (
         file="gateway/plan.py",
         old='digest = "" if self._key is None else self._key.digest',
         new='digest = ""',
-        test=S + "test_only_the_key_that_made_a_response_reaches_it_at_any_gateway",
+        test=STORED + "test_only_the_key_that_made_a_response_reaches_it_at_any_gateway",
         fails_at="== {404}",
     ),
     Mutant(
@@ -621,7 +624,7 @@ SERVICES = (
         file="gateway/stored_responses.py",
         old="if each.service.spec.job == stored.job:",
         new="if True:",
-        test=S + "test_an_id_goes_only_to_the_replica_that_made_it",
+        test=STORED + "test_an_id_goes_only_to_the_replica_that_made_it",
         fails_at="assert",
     ),
     Mutant(
@@ -629,7 +632,7 @@ SERVICES = (
         file="gateway/exchange.py",
         old="if len(data) <= SMALL_BODY_BYTES:",
         new="if True:",
-        test=L + "test_a_body_of_many_small_values_is_never_decoded",
+        test=BODIES + "test_a_body_of_many_small_values_is_never_decoded",
         fails_at="refused",
     ),
 )

@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import structlog
+
 from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.results import EndedSandbox
 from gpulayer.model.ids import AttemptId
@@ -16,6 +18,8 @@ from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process.reused_directories import link_in
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.storage.removal import remove_tree, usage_below
+
+log = structlog.get_logger()
 
 # An ended sandbox rarely changes, so it is measured again only after this long, and only this many in one call.
 MEASURE_AGAIN_SECONDS = 3600.0
@@ -36,6 +40,8 @@ class SandboxUsage:
     def __init__(self, sandboxes: Sandboxes) -> None:
         self._sandboxes = sandboxes
         self._known: dict[str, _Measured] = {}
+        self._irremovable: set[str] = set()
+        """Left out of the surveys. The node would otherwise announce their removal again and again."""
 
     def survey(self, in_use: Container[AttemptId]) -> tuple[list[EndedSandbox], list[AttemptId]]:
         """Return the ended sandboxes, and the attempts of the others."""
@@ -44,6 +50,8 @@ class SandboxUsage:
         for name, attempt in self._sandboxes.listed():
             if attempt in in_use:
                 others.append(attempt)
+                continue
+            if name in self._irremovable:
                 continue
             found = known.get(name)
             if found is None and moved_work(self._sandboxes.root / name) is not None:
@@ -82,6 +90,9 @@ class SandboxUsage:
         if not keeps_logs:
             remove_tree(path)
             self._sandboxes.states.pop(attempt, None)
+            if path.exists():
+                log.warning("sandbox.not_removed", path=str(path), hint="remove what is left of it as root")
+                self._irremovable.add(str(attempt))
             return
         for name in _OF_THE_JOB:
             _remove_at_once(path / name)

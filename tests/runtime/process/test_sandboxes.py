@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -129,3 +130,16 @@ def test_a_link_in_a_sandbox_is_not_followed(tmp_path: Path) -> None:
     (sandboxes.work(attempt) / "link").symlink_to(precious)
     assert remove_ended(sandboxes) == [attempt]
     assert (precious / "file").read_text() == "keep"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
+def test_a_sandbox_that_cannot_be_removed_is_not_offered_again(tmp_path: Path) -> None:
+    usage = SandboxUsage(sandboxes := Sandboxes(tmp_path))
+    attempt = ended(sandboxes, 1, at_utc=NOW)
+    if subprocess.run(["mount", "-t", "tmpfs", "tmpfs", sandboxes.work(attempt)], check=False).returncode:
+        pytest.skip("cannot mount a file system")
+    try:
+        usage.remove(attempt, keeps_logs=False)
+        assert (sandboxes.path(attempt).exists(), usage.survey(())) == (True, ([], []))
+    finally:
+        subprocess.run(["umount", sandboxes.work(attempt)], check=True)
