@@ -22,11 +22,12 @@ from gpulayer.core.cluster.instances import (
     without_copy,
 )
 from gpulayer.core.cluster.termination import finish
+from gpulayer.core.cluster.updates import failure_of_update
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
 from gpulayer.model.features import level_of
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.replica import Reason
+from gpulayer.model.replica import Assignment, Reason
 
 _LEVEL = level_of("RemoveResults")
 # By the number of recent moves.
@@ -38,7 +39,7 @@ def moved_off(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     if not command.filled_disk or state.feature_level < _LEVEL:
         return None
     found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
-    if found is None or not _may_run_again(state, found[0], found[1]):
+    if found is None or not _may_run_again(state, *found):
         return None
 
     job, replica, copy = found
@@ -63,11 +64,12 @@ def moved_off(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     return finish(state, job, events)
 
 
-def _may_run_again(state: ClusterState, job: Job, replica: Replica) -> bool:
-    """Any other batch replica fails, because it must not be executed twice (P4). Its --retries still apply."""
-    if job.spec.kind == "service":
-        return True
+def _may_run_again(state: ClusterState, job: Job, replica: Replica, copy: Assignment) -> bool:
     has_moves_left = len(replica.failed_nodes(state.time_utc)) < MOVES_MAX
+    if job.spec.kind == "service":
+        # A new revision that fills one disk after another is rolled back.
+        return has_moves_left or not failure_of_update(job, copy)
+    # Any other batch replica fails, because it must not be executed twice (P4). Its --retries still apply.
     return has_moves_left and (_expects_interruptions(job) or replica.losses < job.spec.retry_max_attempts)
 
 

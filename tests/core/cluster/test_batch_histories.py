@@ -20,6 +20,8 @@ LOST = Reason(code="node_lost", text="no response")
 STOPPED = Outcome(result="cancelled", reason=CANCELLED)
 NOT_EXECUTED = Outcome(result="failed", reason=Reason(code="spawn_failed"))
 
+KILLED = Outcome(result="failed", reason=Reason(code="sandbox_full"))
+
 
 class History(Cluster):
     def __init__(self, seed):
@@ -44,7 +46,7 @@ class History(Cluster):
     def report(self, copy, outcome, *, released=True):
         """Return a node's report. An attempt keeps the first outcome that it reported."""
         outcome = self.outcomes.setdefault(copy.id, outcome)
-        return cmd.ReplicaEnded(**named(copy), outcome=outcome, released=released)
+        return cmd.ReplicaEnded(**named(copy), outcome=outcome, released=released, filled_disk=outcome is KILLED)
 
     def by_user(self):
         random, jobs = self.random, self.state.jobs
@@ -71,7 +73,8 @@ class History(Cluster):
     def about_attempt(self, copy):
         random = self.random
         if random.random() < 0.75 or copy.id in self.outcomes:
-            outcome = random.choice((succeeded(), succeeded(), failed(), STOPPED if copy.withdrawn else NOT_EXECUTED))
+            failure = random.choice((failed(), failed(), KILLED))
+            outcome = random.choice((succeeded(), succeeded(), failure, STOPPED if copy.withdrawn else NOT_EXECUTED))
             return self.report(copy, outcome, released=random.random() < 0.6)
         return random.choice(
             (

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import EndBackoff, ReplicaEnded
+from gpulayer.core.cluster.commands import EndBackoff, ReplaceReplicas, ReplicaEnded, UpdateJob
 from gpulayer.core.cluster.instances import MOVES_MAX
 from gpulayer.model.replica import Exit, Outcome, Reason
 from tests.core.cluster.states import batch, service
@@ -74,3 +74,20 @@ def test_the_end_stands_otherwise(spec, level, filled_disk):
     cluster.start("ann", spec)
     kill(cluster, filled_disk=filled_disk)
     assert cluster.job("j-a").outcome.result == "failed"
+
+
+def test_an_update_that_fills_every_disk_is_rolled_back():
+    cluster = Shared(2, 2)
+    cluster.start("ann", spec := service("a", gpus=1))
+    cluster.do(UpdateJob(job="j-a", spec=replace(spec, argv=("fill",)), revision=1))
+    cluster.do(ReplaceReplicas(job="j-a", revision=2, replicas=(0,)))
+    for _ in range(MOVES_MAX + 1):
+        assert cluster.job("j-a").revision == 2
+        cluster.release_stopped()
+        cluster.do(EndBackoff(job="j-a", until_utc=cluster.state.time_utc + 3600))
+        cluster.plan()
+        (new,) = (each for each in cluster.of("ann") if each.revision == 2)
+        cluster.do(
+            ReplicaEnded(job="j-a", replica=0, attempt=new.attempt, outcome=KILLED, released=True, filled_disk=True)
+        )
+    assert cluster.job("j-a").spec.argv == spec.argv
