@@ -70,9 +70,10 @@ class Grant:
         )
 
     def management_refusal(self, service: ExposedService, path: bytes) -> Refusal:
-        text = f"the path {shown(path)} of {service.name} needs a management key in a header"
+        text = f"the path {shown(path)} is not an inference path of {service.name}, and needs a management key"
         hint = (
-            f"its owner or an admin creates one with gpulayer token create --role invoke --job {service.name} --manage"
+            "check the path; to manage the engine, its owner or an admin runs gpulayer token create --role invoke "
+            f"--job {service.name} --manage, and sends that key in a header"
         )
         return Refusal(403, "management_key_required", text, hint)
 

@@ -25,4 +25,4 @@ class DiskUse(Struct, frozen=True, kw_only=True):
     """It is short of room, and would not be without the kept results."""
 
 
-FULL_OF_KEPT = "its disk is full of results that their owners keep"
+FULL_OF_KEPT = "its disk is nearly full, and only kept results could be removed"

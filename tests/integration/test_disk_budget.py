@@ -91,7 +91,7 @@ def test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most(small_
         first, second = (result(bob, name, 25, node="n2") for name in ("first", "second"))
         age((node.data_dir / "chunks").iterdir())
         wait_for(lambda: parts(node).get("results") == (84, 84), what=lambda: parts(node))
-        assert "results: kept until 20" in leader.cli("job", "status", "first").stdout
+        assert "results: expire at 20" in leader.cli("job", "status", "first").stdout
         assert (
             'gpulayer_disk_freeable_bytes{disk="data",use="results"} 8' in node.request("GET", "/metrics")[1].decode()
         )
@@ -118,7 +118,7 @@ def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disk
     node = small_disks()[1]
     ann = client_of(node, "ann")
     model, large = result(ann, "model", 30), result(ann, "large", 30)
-    assert "kept until released" in node.cli("job", "keep", "model").stderr
+    assert "kept until you run" in node.cli("job", "keep", "model").stderr
     with pytest.raises(gl.Refused, match=r"they take 30.* MiB, ann keeps 30.* MiB there, and the limit is 50"):
         large.keep()
     assert [each["name"] for each in node.client().prune()] == ["large"]
@@ -130,8 +130,9 @@ def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disk
     wait_for(lambda: node.client().node("n1")["conditions"] == ["disk_low"])
     # The leader reads its own node's conditions once a second.
     waiting = node.cli("submit", "--detach", "--begin", "+2s", "--", "true").stdout.strip()
-    node.wait_job(waiting, lambda job: "results that their owners keep" in (job["reason"] or {}).get("text", ""))
+    node.wait_job(waiting, lambda job: "only kept results" in (job["reason"] or {}).get("text", ""))
     assert (has_files(node, model), has_files(node, large), parts(node)["kept"]) == (True, False, (30, 0))
+    assert [each["name"] for each in node.cli_json("job", "list", "--kept")] == ["model"]
     assert "job keep JOB --release" in node.cli("node", "status", "n1").stdout
     assert "kept 30" in node.cli("doctor").stdout
 

@@ -35,7 +35,7 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
     # Also a release asks the nodes, so that they survey their disks again.
     obstacles = await obstacles_to_keep(node, job)
     if obstacles and body.kept and not job.is_kept:
-        hint = "copy them with gpulayer job cp, release another job, or ask for gpulayer policy set --max-kept"
+        hint = "copy them with gpulayer job cp, or ask an admin to raise the limit with gpulayer policy set --max-kept"
         raise Refused(f"the results of {job.name} are too large to keep: {obstacles[0]}", hint=hint)
     await node.cluster.propose(command)
     job = node.cluster.state.jobs.get(job.id, job)

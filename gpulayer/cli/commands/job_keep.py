@@ -22,22 +22,27 @@ def job_keep(job: JobName, /, *, release: bool = False, json: Json = False, conn
     Parameters
     ----------
     release
-        Stop keeping them. The 7 days begin again.
+        Stop keeping them. They then stay for another 7 days, but only while there is room.
     """
     response = connection.client().job(whole_job(job, "keep")).keep(not release)
     if json:
         print_json(response)
         return
-    for line in list(results_lines(response["results"], response["name"])) or ["results: no longer kept"]:
+    for line in results_lines(response["results"], response["name"]):
         note(line)
+    if release:
+        note(f"released {response['name']}; a node that is short of room may now remove its results at once")
 
 
 def results_lines(results: ResultsJson, name: str) -> Iterator[str]:
+    subject = "results"
+    if count := results["removed_sandboxes"]:
+        sandboxes, when = counted(count, "sandbox", "sandboxes"), ago(results["removed_at_utc"])
+        node = results["removed_from"]
+        yield f"removed for lack of room: the files of {sandboxes}, most recently on {node}, {when} ago"
+        subject = "remaining logs and files"
     if results["kept"]:
-        yield f"results: kept until released with: gpulayer job keep {name} --release"
+        yield f"{subject}: kept until you run: gpulayer job keep {name} --release"
     elif results["until_utc"] is not None:
         until = utc(results["until_utc"])
-        yield f"results: kept until {until} while there is room; for longer: gpulayer job keep {name}"
-    if count := results["removed_sandboxes"]:
-        last = f"{ago(results['removed_at_utc'])} ago on {results['removed_from']}"
-        yield f"removed for lack of room: the files of {counted(count, 'sandbox', 'sandboxes')}, last {last}"
+        yield f"{subject}: expire at {until}, or earlier if a disk runs short; to keep them: gpulayer job keep {name}"

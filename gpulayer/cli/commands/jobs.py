@@ -77,6 +77,7 @@ def job_list(
     all: bool = False,
     mine: bool = False,
     owner: str | None = None,
+    kept: bool = False,
     stale: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
@@ -95,10 +96,14 @@ def job_list(
         Only your own jobs.
     owner
         Only the jobs of this owner.
+    kept
+        Only the jobs whose results are kept, whether or not they have ended.
     stale
         Read the node's own log replica, which also works without a leader.
     """
-    found = connection.client().jobs("all" if all else state, stale, mine=mine, owner=owner)
+    found = connection.client().jobs("all" if all or kept else state, stale, mine=mine, owner=owner)
+    if kept:
+        found = [job for job in found if "results" in job and job["results"]["kept"]]  # absent before 0.4.0
     if json:
         print_json(found)
         return

@@ -40,8 +40,8 @@ def route_set(
     name
         The model that clients ask for. It may be a name that is served already.
     target
-        A model, a service or another route. Give several with weights, as in llm=95 llm-new=5. NAME@OWNER says whose
-        is meant. A target that the route already has keeps its owner.
+        A model, a service or another route. Give several with weights, as in llm=95 llm-new=5. NAME@OWNER selects that
+        owner's, as in llm@alice=5. A target that the route already has keeps its owner.
     fallback
         Try this when the targets have no ready replica, or fail before their first byte. Repeat it for more.
     """

@@ -37,6 +37,8 @@ def bound(state: ClusterState, wanted: ModelRoute) -> ModelRoute | Rejected:
             found = _lost(resolver, old, target) or found
         else:
             found = _first_binding(resolver, target, known_owners)
+            if isinstance(found, Binding) and found.name == target:
+                found = _changes_hands(wanted.name, found, kept.values()) or found
         if isinstance(found, Rejected):
             return found
         if found is not None:
@@ -93,6 +95,18 @@ def _first_binding(resolver: Resolver, target: str, known_owners: Collection[str
             hint=f"write {target}@{service.owner} or {target}@{model.owner}",
         )
     return _binding(target, target, found[0]) if found else None
+
+
+def _changes_hands(route: str, new: Binding, earlier: Collection[Binding]) -> Rejected | None:
+    """Return a rejection if the route had this name as NAME@OWNER, and the bare name now means another owner."""
+    owners = sorted({each.owner for each in earlier if each.name == new.name})
+    if not owners or new.owner in owners:
+        return None
+    return Rejected(
+        code="refused",
+        message=f"route {route} leads to {new.name} of {owners[0]}, but that name now belongs to {new.owner}",
+        hint=f"write {new.name}@{new.owner} to change the owner",
+    )
 
 
 def _lost(resolver: Resolver, route: ModelRoute, target: str) -> Rejected | None:

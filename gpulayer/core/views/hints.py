@@ -158,6 +158,9 @@ def with_hint(reason: Reason, job_name: str, *, task: int | None = None, is_arra
     return replace(reason, text=text, hint=hint[:TEXT_CHARS_MAX])
 
 
+_RESUMABLE = ("cancelled", "exit_nonzero", "signal", "out_of_memory", "sandbox_full")
+
+
 def with_job_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:
     """Like `with_hint`, and fit the hint to the job's state and options. `index` is the replica that it is about."""
     if job.stopping is not None and job.outcome is None and reason.code == "cancelled":
@@ -168,6 +171,10 @@ def with_job_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:
     elif job.spec.nodes is not None and "--spread any" in reason.hint:
         fewer = ", or lower the number of groups with `gpulayer job scale JOB N`" if job.spec.has_groups else ""
         reason = replace(reason, hint=f"add nodes, because each rank needs its own{fewer}")
+    elif reason.code in _RESUMABLE and job.outcome is not None and job.spec.checkpoint is not None:
+        resume = "`gpulayer job rerun JOB --resume` continues from its checkpoint"
+        hint = resume if reason.code == "cancelled" else f"{reason.hint or hint_for(reason.code)}; {resume}"
+        reason = replace(reason, hint=hint)
     is_array = job.tasks is not None
     return with_hint(reason, job.name, task=index if is_array else None, is_array=is_array)
 

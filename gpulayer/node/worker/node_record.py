@@ -209,7 +209,7 @@ class OwnRecord:
         self.publish()
 
     def disk_warnings(self) -> list[str]:
-        hint = "copy some with gpulayer job cp, and release them with gpulayer job keep JOB --release"
+        hint = "free other space, or see gpulayer job list --kept and run gpulayer job keep JOB --release"
         return [f"{FULL_OF_KEPT}; {hint}"] if any(each.is_full_of_kept for each in self._disks) else []
 
     def _marked(self) -> tuple[MarkedNode, ...]:

@@ -60,9 +60,9 @@ function summary(job, address) {
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
       Results: job.results?.kept
         ? "kept until released"
-        : job.results?.until_utc && `kept until ${date(job.results.until_utc)}, while there is room`,
+        : job.results?.until_utc && `expire ${date(job.results.until_utc)}, or earlier if a disk runs short`,
       "Removed for lack of room": job.results?.removed_sandboxes > 0 && [
-        `the files of ${number(job.results.removed_sandboxes)} of its sandboxes, last on ${job.results.removed_from} `,
+        `the files of ${number(job.results.removed_sandboxes)} of its sandboxes, on ${job.results.removed_from} `,
         muted(ago(job.results.removed_at_utc)),
       ],
       Autoscaling:

@@ -96,7 +96,9 @@ class DescribedDestination(DestinationRequestBody, frozen=True):
 
 
 class TargetBody(Struct, frozen=True):
-    name: Annotated[ModelName, doc("A route, a served model, or a service that has models. NAME@OWNER says whose.")]
+    name: Annotated[
+        ModelName, doc("A route, a served model, or a service that has models. NAME@OWNER selects by owner.")
+    ]
     weight: Annotated[int, Meta(ge=0, le=WEIGHT_MAX), hint("use a whole number from 0 on, such as a percentage")] = 1
 
 

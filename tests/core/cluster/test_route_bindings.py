@@ -203,3 +203,15 @@ def test_no_history_sends_a_targets_requests_to_an_owner_whom_no_admin_meant(see
                 checked += 1
         meant = now
     assert checked > 100
+
+
+def test_a_target_keeps_its_owner_when_it_is_written_again_without_the_owner():
+    site = Site()
+    site.serve("ann", "llm")
+    site.set(route("chat", **{"llm@ann": 1}))
+    assert (site.set(route("chat", llm=2)).__class__, site.reached()) == (Accepted, ["llm@ann"])
+    site.set(route("chat", **{"llm@ann": 1}))
+    site.cancel("llm")
+    site.serve("eve", "llm")
+    assert "write llm@eve" in site.set(route("chat", llm=3)).hint
+    assert site.reached() == []
