@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
-from typing import BinaryIO, Literal
+from typing import BinaryIO, Literal, NamedTuple
 
 from gpulayer.files.environments import is_environment
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, StorageFailed
@@ -26,8 +26,22 @@ DEPTH_MAX = 200
 SKIPPED_LISTED_MAX = 100
 
 
-def inside(root: str, path: str) -> str:
+class Alias(NamedTuple):
+    """The other path under which a job has seen its working directory."""
+
+    seen_as: str
+    root: str
+    temporary: str
+    """The job's $TMPDIR, which is no part of its results."""
+
+    def resolved(self, path: str) -> str:
+        is_below = path == self.seen_as or path.startswith(f"{self.seen_as}/")
+        return self.root + path.removeprefix(self.seen_as) if is_below else path
+
+
+def inside(root: str, path: str, alias: Alias | None = None) -> str:
     """Return `path`, resolved against `root` and through its links. Raises InvalidRequest if that leaves `root`."""
+    path = path if alias is None else alias.resolved(path)
     if "\0" not in path:
         root = os.path.realpath(root)
         resolved = os.path.realpath(os.path.join(root, path))
@@ -45,7 +59,9 @@ def name_of(path: str) -> str:
     return "." if name in ("", "..") else name
 
 
-def frames_of(source: str, name: str, *, may_grow: bool, exclude: Sequence[str] = ()) -> Generator[Frame, None, None]:
+def frames_of(
+    source: str, name: str, *, may_grow: bool, exclude: Sequence[str] = (), alias: Alias | None = None
+) -> Generator[Frame, None, None]:
     """Yield a tree. With `may_grow`, a file that is being appended to is sent up to its initial size.
 
     Below the top, it skips virtual environments, entries that have vanished, and names or paths that match `exclude`.
@@ -55,6 +71,8 @@ def frames_of(source: str, name: str, *, may_grow: bool, exclude: Sequence[str] 
         pending = [(source, name)]
         while pending:
             path, sent_as = pending.pop()
+            if alias is not None and path == alias.temporary != source:
+                continue
             names = (os.path.basename(path), sent_as.partition("/")[2])
             is_excluded = any(fnmatchcase(each, pattern.rstrip("/")) for each in names for pattern in exclude)
             if path != source and (is_excluded or is_environment(path)):
@@ -66,11 +84,11 @@ def frames_of(source: str, name: str, *, may_grow: bool, exclude: Sequence[str] 
                     pending += [(f"{path}/{each}", f"{sent_as}/{each}") for each in sorted(os.listdir(path))[::-1]]
                     yield _entry(sent_as, "directory", found)
                 elif stat.S_ISLNK(found.st_mode):
-                    yield _entry(sent_as, "link", found, _portable_target(source, path, sent_as))
+                    yield _entry(sent_as, "link", found, _portable_target(source, path, sent_as, alias))
                 else:
                     yield from _file_frames(path, sent_as, may_grow)
             except FileNotFoundError:
-                if path == source:
+                if not os.path.lexists(source):  # a part of a removed tree must not pass for the whole
                     raise
                 yield _skipped(sent_as)
     yield Frame(Kind.EOF)
@@ -80,10 +98,11 @@ def _skipped(path: str) -> Frame:
     return _entry(path, "skipped", os.stat_result((0,) * 10, {"st_mtime_ns": 0}))
 
 
-def _portable_target(root: str, path: str, shown: str) -> str:
+def _portable_target(root: str, path: str, shown: str, alias: Alias | None) -> str:
     """Return a link's target, made relative if it is an absolute path within the tree."""
     target = os.readlink(path)
     if target.startswith("/"):
+        target = target if alias is None else alias.resolved(target)
         target = os.path.relpath(os.path.realpath(target), os.path.dirname(path))
     _check_link(root, path, shown, target)
     return target
@@ -119,9 +138,10 @@ def _check_regular(found: os.stat_result, path: str) -> None:
 def _check_link(root: str, path: str, shown: str, target: str) -> None:
     # The text matters too: a link that leaves the tree and comes back by its name would break in the copy.
     climbs_out = os.path.normpath(os.path.join(os.path.relpath(os.path.dirname(path), root), target)).split("/")[0]
-    if target.startswith("/") or climbs_out == ".." or os.path.commonpath((root, os.path.realpath(path))) != root:
+    resolved = os.path.realpath(os.path.join(os.path.dirname(path), target))
+    if target.startswith("/") or climbs_out == ".." or os.path.commonpath((root, resolved)) != root:
         raise Refused(
-            f"the link {shown!r} leads to {os.path.realpath(path)!r}, which is outside the copied directory",
+            f"the link {shown!r} leads to {resolved!r}, which is outside the copied directory",
             hint="skip it with --exclude NAME",
         )
 

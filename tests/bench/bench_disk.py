@@ -39,7 +39,7 @@ def decision(count):
     samples = []
     for _ in range(5):
         began = time.process_time()
-        victims = choose([result_of(each, standings) for each in sandboxes], [shortage]).victims
+        victims = choose([result_of(each, standings, 1e6) for each in sandboxes], [shortage]).victims
         samples.append(time.process_time() - began)
     seconds = sorted(samples)[2]
     print(f"{count} sandboxes: {len(victims)} chosen in {seconds * 1000:.0f} ms, {seconds / count * 1e6:.1f} µs each")

@@ -187,3 +187,14 @@ def test_a_directory_does_not_replace_a_local_edit(source, into, protect, age, i
     with pytest.raises(Refused, match="sub/big") if is_kept else nullcontext():
         download(source, into, ".", protect=protect)
     assert (edited.read_bytes() == b"edit") == is_kept
+
+
+def test_a_tree_that_is_removed_during_the_copy_does_not_pass_for_complete(tmp_path):
+    (source := tmp_path / "out").mkdir()
+    for name in "ab":
+        (source / name).write_text(name)
+    frames = frames_of(str(source), "out", may_grow=True)
+    next(frames)
+    source.rename(tmp_path / "removed")
+    with pytest.raises(NotFound):
+        list(frames)

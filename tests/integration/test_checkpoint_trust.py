@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -222,3 +223,15 @@ def test_a_job_whose_checkpoint_is_gone_or_never_existed_is_not_resumed(hosts):
     assert refused.value.code == "checkpoint_lost"
     with pytest.raises(Answered, match="without --checkpoint"):
         resume(daemon, without)
+
+
+def test_a_copy_of_the_results_follows_the_paths_that_the_job_has_seen(daemon, tmp_path):
+    listen = "import os, socket; socket.socket(socket.AF_UNIX).bind(os.environ.get('TMPDIR', '') + '/s')"
+    script = 'echo 1 > ck/step-1; ln -s "$GPULAYER_CHECKPOINT/step-1" ck/last; echo "$PWD"'
+    script += f'; [ "$TMPDIR" != "$PWD/.tmp" ] || {sys.executable} -c "{listen}"'
+    job = daemon.batch(["sh", "-c", script], checkpoint="ck")
+    assert daemon.wait_ended(job)["state"] == "succeeded"
+    for source, name in ((f"{job}:.", "all"), (f"{job}:{daemon.output(job)[0]}/ck", "one"), (f"{job}.*:ck", "each")):
+        done = daemon.cli("job", "cp", source, str(tmp_path / name))
+        assert done.returncode == 0, done.stderr
+    assert [(tmp_path / each / "last").read_text() for each in ("all/ck", "one", "each/0/ck")] == ["1\n"] * 3

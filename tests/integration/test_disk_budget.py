@@ -9,13 +9,14 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 import gpulayer as gl
+from gpulayer.runtime.process.reused_directories import kept_in_place
 from tests.client.peers import port_of
 from tests.fakes.webhook import Receiver
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 
 MIB = 2**20
-# On 200 MiB, room is short below 21 MiB, and the disk guard's floor is 14 MiB.
+# On 200 MiB, room is short below 21 MiB, a shortage is urgent below 15 MiB, and the floor is 14 MiB.
 CONFIG = '[storage]\nfree_min = "12MiB"\n'
 
 
@@ -126,7 +127,7 @@ def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disk
 
     leave_free(node, 18)
     wait_for(lambda: shutil.disk_usage(node.data_dir).free > 47 * MIB)
-    leave_free(node, 18)
+    leave_free(node, 14)
     wait_for(lambda: node.client().node("n1")["conditions"] == ["disk_low"])
     # The leader reads its own node's conditions once a second.
     waiting = node.cli("submit", "--detach", "--begin", "+2s", "--", "true").stdout.strip()
@@ -185,7 +186,7 @@ def test_a_shortage_of_inodes_takes_the_results_with_the_most_files(small_disks)
     large = result(client_of(node, "ann"), "large", 100)
     many = client_of(node, "bob").submit(gl.batch(["sh", "-c", "seq 5000 | xargs touch"]))
     many.wait()
-    for number in range(os.statvfs(node.data_dir).f_favail - 200):
+    for number in range(os.statvfs(node.data_dir).f_favail - 100):
         (node.data_dir / f"foreign-{number}").touch()
     wait_for(lambda: not has_files(node, many))
     assert has_files(node, large)
@@ -243,3 +244,45 @@ def test_the_sandboxes_of_a_forgotten_job_expire_with_an_event(daemon):
     daemon.start()
     wait_for(lambda: not sandbox.exists())
     assert "the results of old" in events(daemon, "results.expired")[0]["text"]
+
+
+@pytest.mark.full
+def test_a_fresh_result_stays_until_the_shortage_is_urgent_and_an_input_goes_last(small_disks):
+    node = small_disks()[1]
+    ann = client_of(node, "ann")
+    needed, scratch = result(ann, "prepare", 20), result(ann, "scratch", 20)
+    ann.submit_document(gl.batch(["true"], after="prepare:model", labels={"nowhere": "1"}))
+    leave_free(node, 17)
+    wait_for(lambda: [each["free_mib"] for each in node.client().node("n1")["disks"]] == [17])
+    assert has_files(node, scratch)
+    leave_free(node, 13)
+    wait_for(lambda: not has_files(node, scratch))
+    assert has_files(node, needed)
+
+
+@pytest.mark.full
+def test_a_result_stays_while_it_is_being_copied_or_if_its_removal_would_free_nothing(small_disks):
+    node = small_disks()[1]
+    ann = client_of(node, "ann")
+    copied, linked, emptied, last = (result(ann, name, 20) for name in ("copied", "linked", "emptied", "last"))
+    wait_for(lambda: parts(node).get("results") == (80, 80))
+    work = {each: node.data_dir / "sandboxes" / f"{each.id}.0.1" / "work" for each in (copied, linked, emptied)}
+    os.link(work[linked] / "model", node.data_dir / "elsewhere")
+    (work[emptied] / "model").unlink()
+    with kept_in_place(work[copied]):
+        leave_free(node, 13)
+        wait_for(lambda: not has_files(node, last))
+    assert [has_files(node, each) for each in (copied, linked, emptied)] == [True] * 3
+
+
+@pytest.mark.full
+def test_a_checkpoints_copy_takes_no_result_of_an_owner_who_holds_less(small_disks):
+    leader, node = small_disks(2).all
+    small = result(client_of(leader, "ann"), "small", 25, node="n2")
+    leave_free(node, 50)
+    script = f"head -c {45 * MIB} /dev/zero > ck/state; sleep 300"
+    job = client_of(leader, "bob").submit(
+        gl.batch(["sh", "-c", script], node="n1", checkpoint="ck", checkpoint_every_seconds=1)
+    )
+    wait_for(lambda: any("has not been copied" in each["text"] for each in leader.log_lines(job.id)))
+    assert has_files(node, small)

@@ -120,7 +120,7 @@ class Disk:
             EndedSandbox(name=name, job=name, job_name=name, user="", ended_at_utc=e.at, size=e.size, logs=e.logs)
             for name, e in of("result").items()
         ]
-        items = [result_of(each, Standings(jobs) if has_leader else None) for each in ended]
+        items = [result_of(each, Standings(jobs) if has_leader else None, self.now) for each in ended]
         sets = [
             StoredSet(name, each.owner if each.kind == "upload" else None, {name: each.size}, each.at - HOUR)
             for name, each in of("model", "upload").items()
@@ -182,6 +182,8 @@ class Disk:
             if thing.is_removable_result:
                 is_short = before.free_bytes < before.room_bytes or before.free_inodes < before.room_inodes
                 assert is_short, "a result went while there was room"
+                is_fresh = thing.kind == "result" and not thing.is_forgotten and self.now - thing.at < 24 * HOUR
+                assert not is_fresh or is_urgent(before), "a fresh result went although the node could work"
                 assert not any(each.is_cache for each in self.things.values()), "a result went before a cache"
             if thing.is_removable_result and not thing.is_forgotten:
                 assert not any(each.is_forgotten for each in self.things.values()), (
@@ -199,12 +201,18 @@ class Disk:
             assert all(held_before[owner] >= most_left for owner in losers), "an owner lost while another held more"
 
     def check_nothing_more_helps(self):
-        """A node stays short only if its results would not suffice, or a growing sandbox holds them back."""
+        """A node stays short only if its results would not suffice, or are fresh, or a growing sandbox shields them."""
         space = self.space()
         if space.free_bytes < space.room_bytes:
             assert not any(each.is_cache for each in self.things.values())
             results = sum(each.size.bytes for each in self.things.values() if each.is_removable_result)
-            assert self.growing or space.free_bytes + results < space.room_bytes, "the node stays short needlessly"
+            has_fresh = any(each.kind == "result" and self.now - each.at < 24 * HOUR for each in self.things.values())
+            is_held_back = self.growing or (has_fresh and not is_urgent(space))
+            assert is_held_back or space.free_bytes + results < space.room_bytes, "the node stays short needlessly"
+
+
+def is_urgent(space):
+    return space.free_bytes < max(space.floor_bytes, 80 * MIB) or space.free_inodes <= 1.25 * space.inodes_min
 
 
 def run(seed, steps=600):

@@ -13,9 +13,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from gpulayer.files.tree_copy import frames_of, inside, name_of
+from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.session import Frame, task_frame
+from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.process.sandbox_account import account_in, enter_sandbox
 
@@ -33,7 +34,7 @@ def main(request: dict[str, Any]) -> None:
                 problem = "the directory has expired, was removed for lack of room, or --reuse has passed it on"
                 _write(task_frame(index, problem=problem, code="expired"))
                 continue
-            arguments = index, job, workdir or str(sandbox / "work"), request
+            arguments = index, job, workdir or str(sandbox / "work"), alias_of(sandbox), request
             if not has_account:
                 _send(*arguments)
                 continue
@@ -45,7 +46,7 @@ def main(request: dict[str, Any]) -> None:
     sys.stdout.buffer.flush()
 
 
-def _send_as(sandbox: Path, index: str, job: str, root: str, request: dict[str, Any]) -> None:
+def _send_as(sandbox: Path, index: str, job: str, root: str, alias: Alias | None, request: dict[str, Any]) -> None:
     code = 1
     try:
         try:
@@ -53,18 +54,19 @@ def _send_as(sandbox: Path, index: str, job: str, root: str, request: dict[str, 
         except (OSError, ValueError) as error:
             _write(task_frame(index, problem=f"cannot switch to the job's account: {error}"))
         else:
-            _send(index, job, root, request)
+            _send(index, job, root, alias, request)
         sys.stdout.buffer.flush()
         code = 0
     finally:
         os._exit(code)
 
 
-def _send(index: str, job: str, root: str, request: dict[str, Any]) -> None:
+def _send(index: str, job: str, root: str, alias: Alias | None, request: dict[str, Any]) -> None:
     path = request["path"]
     _write(task_frame(index, job=job))
     try:
-        for frame in frames_of(inside(root, path), name_of(path), may_grow=True, exclude=request["exclude"]):
+        source = inside(root, path, alias)
+        for frame in frames_of(source, name_of(path), may_grow=True, exclude=request["exclude"], alias=alias):
             _write(frame)
     except NotFound:
         _write(task_frame(index, problem=f"{path!r} does not exist", code="no_path"))

@@ -14,7 +14,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.weight_sets import ask
 from gpulayer.core.cluster.commands import KeepResults, RemoveResults
-from gpulayer.core.disk.results import Standing, Standings, standing_of
+from gpulayer.core.disk.results import Standing, Standings, awaited_jobs, standing_of
 from gpulayer.model.cluster import Job
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.features import level_of
@@ -79,7 +79,8 @@ async def answer(node: NodeFacade, query: Query) -> Answer:
     await node.cluster.read()
     state = node.cluster.state
     listed = (state.jobs[id] for id in query.jobs[:JOBS_MAX] if id in state.jobs)
-    return Answer(standings=Standings({job.id: standing_of(state, job) for job in listed}))
+    awaited = awaited_jobs(state)
+    return Answer(standings=Standings({job.id: standing_of(state, job, awaited) for job in listed}))
 
 
 async def obstacles_to_keep(node: NodeFacade, job: Job) -> list[str]:

@@ -33,6 +33,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, program_name
 from gpulayer.model.job import STRING_BYTES_MAX
 from gpulayer.model.session import MEDIA_TYPE
+from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.process.sandbox_account import account_in
 from gpulayer.runtime.process.session_command import Surroundings
@@ -313,17 +314,18 @@ async def _prepare_copy(
     if account is not None:
         return partial(_copy, partial(work.copy_as, str(sandbox), exclude, root, path), kept)
     copy = work.upload if exclude is None else partial(work.download, exclude)
-    return partial(_copy, partial(copy, root, path), kept)
+    alias = await trio.to_thread.run_sync(alias_of, sandbox, abandon_on_cancel=True)
+    return partial(_copy, partial(copy, root, path, alias), kept)
 
 
 async def _copy(copy: Callable[[Duplex], Awaitable[Json]], root: str, duplex: Duplex) -> Json:
-    """Copy files while no other replica can take over the directory."""
+    """Copy files while the directory can be neither removed nor taken over by another replica."""
     with ExitStack() as stack:
         try:
             await trio.to_thread.run_sync(stack.enter_context, kept_in_place(Path(root)))
         except OSError as error:
             message = f"cannot open the replica's directory: {error.strerror}"
-            raise NotFound(message, hint="a later replica with --reuse may have taken it over") from error
+            raise NotFound(message, hint="it is being removed, or --reuse has passed it on") from error
         return await copy(duplex)
 
 

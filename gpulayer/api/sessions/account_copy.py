@@ -14,17 +14,19 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from gpulayer.files.tree_copy import TreeReceiver, frames_of, inside, name_of
+from gpulayer.files.tree_copy import Alias, TreeReceiver, frames_of, inside, name_of
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind, malformed
+from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.process.sandbox_account import enter_sandbox
 
 
 def main(request: dict[str, Any]) -> None:
     try:
+        alias = alias_of(Path(request["sandbox"]))
         _become(request)
-        path = inside(request["root"], request["path"])
-        result = _receive(path, request) if request["exclude"] is None else _send(path, request)
+        path = inside(request["root"], request["path"], alias)
+        result = _receive(path, request) if request["exclude"] is None else _send(path, alias, request)
     except GpulayerError as error:
         result = {"error": {"kind": error.default_code, "code": error.code, "text": error.message, "hint": error.hint}}
     sys.stdout.buffer.write(Frame.of(Kind.END, result).encoded())
@@ -39,8 +41,8 @@ def _become(request: dict[str, Any]) -> None:
         raise Refused(text, hint="run gpulayer doctor on the replica's node") from error
 
 
-def _send(source: str, request: dict[str, Any]) -> dict[str, Any]:
-    for frame in frames_of(source, name_of(request["path"]), may_grow=True, exclude=request["exclude"]):
+def _send(source: str, alias: Alias | None, request: dict[str, Any]) -> dict[str, Any]:
+    for frame in frames_of(source, name_of(request["path"]), may_grow=True, exclude=request["exclude"], alias=alias):
         sys.stdout.buffer.write(frame.encoded())
     return {}
 

@@ -14,7 +14,7 @@ import trio
 from trio.abc import ReceiveStream, SendStream
 
 from gpulayer.api.sessions.duplex import Duplex
-from gpulayer.files.tree_copy import TreeReceiver, frames_of, inside, name_of
+from gpulayer.files.tree_copy import Alias, TreeReceiver, frames_of, inside, name_of
 from gpulayer.model.errors import BY_CODE, Refused, Unreachable
 from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind
 from gpulayer.runtime.process.child_env import without_users_modules
@@ -83,16 +83,16 @@ async def forward(hosts: Sequence[str], port: int, duplex: Duplex) -> Json:
     return {}
 
 
-async def download(exclude: Sequence[str], root: str, path: str, duplex: Duplex) -> Json:
-    source = await trio.to_thread.run_sync(inside, root, path, limiter=_threads)
-    with closing(frames_of(source, name_of(path), may_grow=True, exclude=exclude)) as frames:
+async def download(exclude: Sequence[str], root: str, path: str, alias: Alias | None, duplex: Duplex) -> Json:
+    source = await trio.to_thread.run_sync(inside, root, path, alias, limiter=_threads)
+    with closing(frames_of(source, name_of(path), may_grow=True, exclude=exclude, alias=alias)) as frames:
         while batch := await trio.to_thread.run_sync(_next_batch, frames, limiter=_threads):
             await duplex.send(*batch)
     return {}
 
 
-async def upload(root: str, path: str, duplex: Duplex) -> Json:
-    destination = await trio.to_thread.run_sync(inside, root, path, limiter=_threads)
+async def upload(root: str, path: str, alias: Alias | None, duplex: Duplex) -> Json:
+    destination = await trio.to_thread.run_sync(inside, root, path, alias, limiter=_threads)
     create = partial(TreeReceiver, destination, must_be_directory=path.endswith("/"))
     receiver = await trio.to_thread.run_sync(create, limiter=_threads)
     try:

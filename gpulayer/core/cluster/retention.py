@@ -35,6 +35,9 @@ def keep_results(state: ClusterState, command: KeepResults) -> Applied:
     accepted = Accepted(job=job.id, name=job.name)
     if job.is_kept == command.kept:
         return Applied(state=state, result=accepted)
+    if command.kept and job.spec.reuse is not None:
+        message = f"{job.name} cannot be kept, because --reuse passes its directory on to the next job with that key"
+        return rejected(state, "refused", message, "copy its results with gpulayer job cp")
     if command.kept and len(kept_jobs(state, job.owner)) >= KEPT_JOBS_MAX:
         message = f"{job.owner or 'its owner'} already keeps {KEPT_JOBS_MAX} jobs, which is the limit"
         return rejected(state, "refused", message, "release one with gpulayer job keep JOB --release")

@@ -6,7 +6,7 @@ There is one rule for sandboxes, weights, setups and bundles:
 2. When room is short, items go in the order of their `Cost`, and the least recently used first.
 3. Results go last, each from the owner who holds most. A sandbox that is still growing counts towards its owner, so a
    job that writes without end takes nothing from those who hold less.
-4. No result goes unless that ends the shortage.
+4. No result goes unless that ends the shortage. One that is fresh or awaited goes only if the shortage is urgent.
 
 Every function takes time in proportion to the number of items, apart from sorting them.
 """
@@ -32,9 +32,12 @@ class Shortage(Struct, frozen=True, kw_only=True):
     among: tuple[Kind, ...] = ()
     """If set, only these kinds count, as for storage.weights_max."""
     least: int | None = None
-    """If `amount` is out of reach, results still go for this much, which the node needs in order to work at all."""
+    """What the node needs in order to work at all. If `amount` is out of reach, results still go for this much."""
     deferred: int = 0
     """The part of `amount` that is needed only later, or perhaps never. No result goes for it yet."""
+
+    def is_urgent(self, freed: int) -> bool:
+        return self.least is None or freed < self.least
 
 
 class Victim(NamedTuple):
@@ -68,7 +71,7 @@ def choose(items: Sequence[Item], shortages: Iterable[Shortage], up_to: Cost = C
 
 def removable(items: Sequence[Item], unit: Unit = "bytes") -> list[Item]:
     """Return all that could go, in the order in which it would."""
-    return [*_caches(items, Cost.SPARE), *_results(items, unit)]
+    return [*_caches(items, Cost.SPARE), *_results(items, unit, is_urgent=True)]
 
 
 def _counts(item: Item, shortage: Shortage) -> bool:
@@ -87,7 +90,7 @@ def _for_shortage(items: Sequence[Item], shortage: Shortage, freed: int, up_to: 
     if freed >= shortage.amount or up_to < Cost.RESULT:
         return Choice(victims, is_enough=freed >= shortage.amount)
 
-    results = _results(items, unit)
+    results = _results(items, unit, is_urgent=shortage.is_urgent(freed))
     reachable = freed + _total(results, unit)
     if reachable >= shortage.amount:
         goal = shortage.amount - shortage.deferred
@@ -104,17 +107,22 @@ def _caches(items: Iterable[Item], up_to: Cost) -> list[Item]:
     return sorted((each for each in items if each.cost <= most), key=lambda each: (each.cost, *age_of(each)))
 
 
-def _results(items: Sequence[Item], unit: Unit) -> list[Item]:
+def _results(items: Sequence[Item], unit: Unit, *, is_urgent: bool) -> list[Item]:
     forgotten = sorted((each for each in items if each.cost is Cost.FORGOTTEN), key=age_of)
-    results = sorted((each for each in items if each.cost is Cost.RESULT), key=age_of)
+    results = sorted(
+        (each for each in items if each.cost is Cost.RESULT), key=lambda each: (each.is_awaited, *age_of(each))
+    )
     growing: Counter[str] = Counter()
     for each in items if unit != "count" else ():
         if size := each.growing.of(unit):
             growing[each.owner] += size
 
-    # An owner's growing sandboxes come after their results, as None. If it is their turn, every other owner holds less,
-    # and nothing more may go. The disk guard then stops the writer.
-    held: list[tuple[Item | None, str, int]] = [(each, each.owner, each.size.of(unit)) for each in results]
+    # None stands for what must stay: an owner's growing sandboxes, and results that may not go yet. If it is their
+    # turn, every other owner holds less, and nothing more may go. The disk guard then stops a replica that goes on.
+    held: list[tuple[Item | None, str, int]] = []
+    for each in results:
+        may_go = is_urgent or not (each.is_fresh or each.is_awaited)
+        held.append((each if may_go else None, each.owner, each.size.of(unit)))
     held += [(None, owner, size) for owner, size in sorted(growing.items())]
     in_turn = takewhile(lambda each: each is not None, eviction_order(held))
     return [*forgotten, *(each for each in in_turn if each is not None)]

@@ -55,6 +55,10 @@ class Item(Struct, frozen=True, kw_only=True, gc=False):
     expires_at_utc: float | None = None
     """The end of its retention, after which it goes even if there is room."""
     owner: str = ""
+    is_fresh: bool = False
+    """For a result: its owner has had no time to collect or keep it."""
+    is_awaited: bool = False
+    """For a result: a live job takes it as an input."""
     logs: Size = Size()
     """For a sandbox: the part of `size` that stays if only the job's files go."""
     growing: Size = Size()

@@ -3,7 +3,8 @@
     free space:  0 ──── storage.free_min ──── floor ──── room ──── the whole disk
 
     below storage.free_min   the node takes no new replicas
-    below the floor          the disk guard stops the replica that is filling the disk (core/agent/sandbox_guard.py)
+    below the floor          the disk guard stops the replica that is filling the disk (core/agent/sandbox_guard.py),
+                             and a shortage is urgent
     below room               the node removes what it can (budget.py)
 
 The levels are low on purpose. The data directory often shares a nearly full disk with other programs, and results must
@@ -67,7 +68,7 @@ class Space(Struct, frozen=True, kw_only=True):
         found = []
         lacking_bytes, lacking_inodes = self.room_bytes - self.free_bytes, self.room_inodes - self.free_inodes
         if lacking_bytes > 0:
-            least = int(self.free_min_bytes * HYSTERESIS) - self.free_bytes
+            least = max(self.floor_bytes, int(self.free_min_bytes * HYSTERESIS)) - self.free_bytes
             found.append(Shortage(cause="space", unit="bytes", amount=lacking_bytes, least=least))
         if lacking_inodes > 0:
             least = int(self.inodes_min * HYSTERESIS) + 1 - self.free_inodes

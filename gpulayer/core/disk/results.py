@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 
 from msgspec import Struct
 
@@ -17,6 +17,8 @@ from gpulayer.model.units import Instant, format_bytes
 
 # The tasks of the largest array. This bounds the daemon's start time and memory on a large disk.
 SANDBOXES_MAX = 100_000
+# A job may legitimately leave the disk short. Its owner then has this long to collect or keep its results.
+FRESH_SECONDS = 86400.0
 # A running sandbox counts as growing for this long after it has gained this share.
 GROWING_SECONDS, GROWTH_SHARE = 1800.0, 0.01
 
@@ -30,6 +32,8 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     kept_at_utc: float | None = None
     kept_mib_max: float | None = None
     """For a kept job: the owner's --max-kept, as in ClusterPolicy.kept_mib."""
+    is_awaited: bool = False
+    """A live job takes inputs from it."""
 
 
 class Standings(Struct, frozen=True):
@@ -47,27 +51,33 @@ class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
     size: Size
     logs: Size
     """The part of `size` that gpulayer has written."""
+    is_being_read: bool = False
 
 
-def standing_of(state: ClusterState, job: Job) -> Standing:
+def awaited_jobs(state: ClusterState) -> set[JobId]:
+    return {each.job for job in state.live_jobs() for each in job.spec.inputs}
+
+
+def standing_of(state: ClusterState, job: Job, awaited: Container[JobId] = ()) -> Standing:
     is_released_lately = state.time_utc < job.retention.released_at_utc + RETENTION_SECONDS
     return Standing(
         owner=job.owner,
         may_expire=job.is_live and job.spec.kind == "service" and not is_released_lately,
         kept_at_utc=job.retention.kept_at_utc,
         kept_mib_max=state.policy.kept_mib(job.owner) if job.is_kept else None,
+        is_awaited=job.id in awaited,
     )
 
 
-def result_of(sandbox: EndedSandbox, standings: Standings | None) -> Item:
+def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float) -> Item:
     """Without `standings`, the node has not reached a leader, and any job may be kept."""
     standing = None if standings is None else standings.jobs.get(sandbox.job)
-    if standings is None:
+    if standing is not None and standing.kept_at_utc is not None:
+        cost = Cost.KEPT
+    elif standings is None or sandbox.is_being_read:
         cost = Cost.IN_USE
-    elif standing is None:
-        cost = Cost.FORGOTTEN
     else:
-        cost = Cost.RESULT if standing.kept_at_utc is None else Cost.KEPT
+        cost = Cost.FORGOTTEN if standing is None else Cost.RESULT
     may_expire = standing is None or standing.may_expire
     return Item(
         kind="results",
@@ -78,6 +88,9 @@ def result_of(sandbox: EndedSandbox, standings: Standings | None) -> Item:
         used_at_utc=sandbox.ended_at_utc,
         expires_at_utc=sandbox.ended_at_utc + RETENTION_SECONDS if may_expire else None,
         owner=(standing and standing.owner) or sandbox.user,
+        # What a live service has left behind is nothing that its owner waits for.
+        is_fresh=not may_expire and now_utc - sandbox.ended_at_utc < FRESH_SECONDS,
+        is_awaited=standing is not None and standing.is_awaited,
     )
 
 

@@ -14,11 +14,13 @@ from typing import NamedTuple, TypeVar
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.remote.retention import standings_of
 from gpulayer.core.disk import budget
 from gpulayer.core.disk.budget import Shortage, Victim
+from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.report import Report, report_of
 from gpulayer.core.disk.results import EndedSandbox, Standing, Standings, over_limit, too_many
@@ -36,6 +38,8 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 POLL_SECONDS, FAST_POLL_SECONDS = 1.0, 0.2
+# How often the node chooses again when it finds that a victim has changed since the survey.
+CHOICES_MAX = 3
 # Results go for this much of a transfer at once, and for the rest as it arrives. The transfer may be cancelled.
 AHEAD_BYTES = 4 * 2**30
 
@@ -112,9 +116,15 @@ class DiskKeeper:
     async def _round(self) -> None:
         survey = await self._survey()
         for choose in (_expired, self._for_shortages):
-            if victims := await _in_thread(choose, survey):
-                await self._remove(victims, survey)
+            for _ in range(CHOICES_MAX):
+                if not (victims := await _in_thread(choose, survey)):
+                    break
+                is_confirmed = await _in_thread(self._stores.are_as_surveyed, victims)
+                if is_confirmed:
+                    await self._remove(victims, survey)
                 survey = await self._survey()
+                if is_confirmed:
+                    break
         await self._report(survey)
         if survey.standings is not None and survey.ended:
             with suppress(OSError):
@@ -137,17 +147,15 @@ class DiskKeeper:
         if fits(demand):
             return True
         async with self._lock:
-            survey = await self._survey()
-            lacking = demand.size_bytes + demand.reserve_bytes - space_of(demand.path).free_bytes
-            deferred = max(0, demand.size_bytes - AHEAD_BYTES)
-            shortages = [*demand.limits, Shortage(cause="space", unit="bytes", amount=lacking, deferred=deferred)]
-            file_system = survey.file_systems.get(os.stat(demand.path).st_dev)
-            items = [] if file_system is None else file_system.items
-            choice = await _in_thread(budget.choose, items, shortages, demand.up_to)
-            if not choice.is_enough or demand.is_trial:
-                return choice.is_enough
-            self.survey_soon()
-            return await self._remove(choice.victims, survey)
+            for _ in range(CHOICES_MAX):
+                survey = await self._survey(also=demand.spare_of)
+                choice = await _in_thread(_for_demand, survey, demand)
+                if not choice.is_enough or demand.is_trial:
+                    return choice.is_enough
+                if await _in_thread(self._stores.are_as_surveyed, choice.victims):
+                    self.survey_soon()
+                    return await self._remove(choice.victims, survey)
+        return False
 
     def make_room_in_thread(self, demand: Demand) -> bool:
         if fits(demand):
@@ -172,12 +180,12 @@ class DiskKeeper:
 
     # --- the steps --------------------------------------------------------------------------------------------------
 
-    async def _survey(self) -> _Survey:
+    async def _survey(self, also: JobId | None = None) -> _Survey:
         node = self._node()
         live = node.replicas.supervisor.live
         ended, others = await _in_thread(self._stores.survey_sandboxes, live)
         jobs = await _in_thread(lambda: {each.job for each in ended} | {each.replica.job for each in others})
-        needs = await records.needs_of(node, jobs)
+        needs = await records.needs_of(node, jobs if also is None else jobs | {also})
         orders = node.replicas.orders()
         reserved_mib = {id: orders[id].assignment.disk_mib if id in orders else 0 for id in others if id in live}
         file_systems = await _in_thread(self._stores.survey, ended, others, reserved_mib, needs, now())
@@ -218,6 +226,21 @@ class DiskKeeper:
 
 def _expired(survey: _Survey) -> list[Victim]:
     return budget.expired((item for each in survey.file_systems.values() for item in each.items), time.time())
+
+
+def _for_demand(survey: _Survey, demand: Demand) -> budget.Choice:
+    """Raises OSError."""
+    lacking = demand.size_bytes + demand.reserve_bytes - space_of(demand.path).free_bytes
+    deferred = max(0, demand.size_bytes - AHEAD_BYTES)
+    shortage = Shortage(cause="space", unit="bytes", amount=lacking, deferred=deferred)
+    file_system = survey.file_systems.get(os.stat(demand.path).st_dev)
+    items = [] if file_system is None else file_system.items
+    if demand.spare_of is not None:
+        standing = survey.standings.jobs.get(demand.spare_of) if survey.standings is not None else None
+        size, owner = Size(demand.size_bytes), "" if standing is None else standing.owner
+        items = [*items, Item(kind="running", name="arriving", cost=Cost.IN_USE, size=size, growing=size, owner=owner)]
+        shortage = replace(shortage, least=0)  # never urgent
+    return budget.choose(items, [*demand.limits, shortage], demand.up_to)
 
 
 async def _in_thread(work: Callable[..., T], *args: object) -> T:

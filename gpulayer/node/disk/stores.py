@@ -81,7 +81,7 @@ class Stores:
     ) -> dict[int, FileSystem]:
         """Return all items by the number of their device. `reserved_mib` has every live attempt."""
         now_utc, setups = time.time(), self.sandboxes.setups
-        in_sandboxes = [result_of(each, needs.standings) for each in ended]
+        in_sandboxes = [result_of(each, needs.standings, now_utc) for each in ended]
         in_sandboxes += self._in_use(others, reserved_mib, needs.standings, now)
         in_sandboxes += setups.items([self.sandboxes.path(each) for each in reserved_mib], now_utc)
         # The working directories below running/ count towards their sandboxes.
@@ -136,6 +136,12 @@ class Stores:
                 continue  # nothing has been stored there yet
             found.setdefault(device, FileSystem(name, path)).items += items.get(name, ())
         return found
+
+    def are_as_surveyed(self, victims: Iterable[Victim]) -> bool:
+        """Measure the results among the victims again. They may have been changed by hand, or be being copied."""
+        attempts = (attempt_id(each.item.name) for each in victims if each.item.kind == "results")
+        changed = [each for each in attempts if each is not None and not self._usage.is_as_surveyed(each)]
+        return not changed
 
     def remove(self, victims: Iterable[Victim], live: Container[AttemptId]) -> None:
         """Remove the victims, except those that have come into use since the survey."""

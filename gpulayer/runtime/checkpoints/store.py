@@ -31,7 +31,7 @@ from gpulayer.runtime.checkpoints.tree import Damaged, NewTree, Tree, open_below
 from gpulayer.runtime.checkpoints.work_path import TEMPORARY, moved_work
 from gpulayer.runtime.process.adoption import exit_of
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
-from gpulayer.runtime.storage.removal import remove_tree
+from gpulayer.runtime.storage.removal import make_writable, remove_tree
 from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits
 from gpulayer.shim import linux
 
@@ -85,8 +85,11 @@ class CheckpointStore:
         self._reserve_bytes, self._make_room = reserve_bytes, make_room
         self._sandboxes = Sandboxes(data_dir.absolute())
 
-    def has_room_for_copy(self, size_bytes: int) -> bool:
-        return self._make_room(Demand(path=self.root, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes))
+    def has_room_for_copy(self, name: Name, size_bytes: int) -> bool:
+        job = name.attempt.replica.job
+        return self._make_room(
+            Demand(path=self.root, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes, spare_of=job)
+        )
 
     def has_room_to_restore(self, size_bytes: int) -> bool:
         path = self._sandboxes.root
@@ -137,6 +140,7 @@ class CheckpointStore:
         try:
             remove_tree(removed)
             with suppress(FileNotFoundError, PermissionError):
+                make_writable(Path(os.fsdecode(last)), fd)  # a directory that moves gets another `..`
                 os.rename(last, removed, src_dir_fd=fd)
         finally:
             os.close(fd)

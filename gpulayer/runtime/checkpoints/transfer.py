@@ -14,6 +14,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from functools import partial
 from typing import Literal, TypeVar
 
 import msgspec
@@ -189,7 +190,7 @@ def _store(store: CheckpointStore, link: BlobLink, name: Name, keep: Name | None
     alike = previous if previous is not None and previous.digests else None
     try:
         with closing(store.new_copy(name)) as tree:
-            receive_files(link, offer, tree, tree.begin(offer.entries, alike, store.has_room_for_copy))
+            receive_files(link, offer, tree, tree.begin(offer.entries, alike, partial(store.has_room_for_copy, name)))
             store.commit_copy(tree, name, Settled(offer.entries, offer.left_out, offer.unreplaced, offer.doubtful))
     finally:
         if previous is not None:

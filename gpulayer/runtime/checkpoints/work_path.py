@@ -14,6 +14,7 @@ of the data directory:
 from __future__ import annotations
 
 import functools
+import json
 import os
 import threading
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from gpulayer.files.atomic import sync_directory
+from gpulayer.files.tree_copy import Alias
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.shim import mounts
 
@@ -56,6 +58,17 @@ def moved_work(sandbox: Path) -> Path | None:
         if target.parent == _running(sandbox.parent.parent):
             return target
     return None
+
+
+def alias_of(sandbox: Path) -> Alias | None:
+    """Return how a copy of the sandbox's files translates the paths that its job has seen."""
+    try:
+        seen_as = json.loads((sandbox / "attempt.json").read_bytes()).get("work_path")
+    except (OSError, ValueError, AttributeError, RecursionError):
+        return None
+    root = os.path.realpath(sandbox / "work")
+    temporary = f"{root}/{TEMPORARY}" if seen_as == MOUNTED else ""
+    return Alias(seen_as, root, temporary) if isinstance(seen_as, str) else None
 
 
 def move_out(sandbox: Path, key: str, is_live: Callable[[str], bool]) -> Path | None:

@@ -120,17 +120,29 @@ def link_in(sandbox: Path) -> Link | None:
 
 @contextmanager
 def kept_in_place(work: Path) -> Iterator[None]:
-    """Keep other sandboxes from taking the directory that `work` links to. Does nothing for an ordinary directory.
+    """Keep a sandbox's working directory from being removed, or taken by another sandbox, while it is being copied.
 
-    Raises OSError if another sandbox is taking it.
+    Does nothing for a --workdir. Raises OSError if the directory has just been removed or taken.
     """
-    link = link_in(work.parent) if work.name == "work" else None
-    if link is None:
+    if (work.name, work.parent.parent.name) != ("work", "sandboxes"):
         yield
         return
-    with _locked(link.directory, fcntl.LOCK_SH):
-        os.readlink(work)  # it may have been taken before the lock
+    with _locked(_guard_of(work.parent), fcntl.LOCK_SH):
+        os.lstat(work)  # it may have gone before the lock
         yield
+
+
+@contextmanager
+def without_readers(sandbox: Path) -> Iterator[None]:
+    """Keep copies out of a sandbox. Raises BlockingIOError while one is in progress."""
+    with _locked(_guard_of(sandbox), fcntl.LOCK_EX):
+        yield
+
+
+def _guard_of(sandbox: Path) -> Path:
+    """Return the directory whose lock guards the sandbox's working directory."""
+    link = link_in(sandbox)
+    return sandbox if link is None else link.directory
 
 
 def _take(link: Link, sandbox: Path) -> bool:
@@ -147,7 +159,8 @@ def _take(link: Link, sandbox: Path) -> bool:
 def _locked(directory: Path, mode: int) -> Iterator[None]:
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        fcntl.flock(fd, mode | fcntl.LOCK_NB)
+        # An exclusive lock is held only for a rename, so a reader can wait for it.
+        fcntl.flock(fd, mode if mode == fcntl.LOCK_SH else mode | fcntl.LOCK_NB)
         yield
     finally:
         os.close(fd)

@@ -10,22 +10,24 @@ from pathlib import Path
 from typing import NamedTuple
 
 import structlog
+from msgspec.structs import replace
 
 from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.results import EndedSandbox
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.checkpoints.work_path import moved_work
-from gpulayer.runtime.process.reused_directories import link_in
+from gpulayer.runtime.process.reused_directories import without_readers
 from gpulayer.runtime.process.sandboxes import Sandboxes
-from gpulayer.runtime.storage.removal import remove_tree, usage_below
+from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree, usage_below
 
 log = structlog.get_logger()
 
 # An ended sandbox rarely changes, so it is measured again only after this long, and only this many in one call.
 MEASURE_AGAIN_SECONDS = 3600.0
 MEASURED_AGAIN_MAX = 5000
-# What a job can write to. Everything else in a sandbox is small, or has a limit of its own.
-_OF_THE_JOB = ("work", "tmp")
+_WORK, _REMOVED = "work", "work.removed"
+# What a job has written. Everything else in a sandbox is small, or has a limit of its own.
+_OF_THE_JOB = (_WORK, _REMOVED, "tmp", "checkpoint.new", "checkpoint.old")
 
 
 class _Measured(NamedTuple):
@@ -59,21 +61,30 @@ class SandboxUsage:
                 continue
             if found is not None and found.at < stale_before and budget:
                 found, budget = None, budget - 1
-            if found is not None and found.has_link and not (self._sandboxes.root / name / "work").is_symlink():
+            if found is not None and found.has_link and not (self._sandboxes.root / name / _WORK).is_symlink():
                 found = None  # a later sandbox has taken its directory
-            self._known[name] = found or self._measure(name, attempt)
+            if found is not None and found.sandbox.is_being_read and not self._is_being_read(attempt):
+                found = None
+            self._known[name] = found or self._measure(attempt)
         return [each.sandbox for each in self._known.values()], others
 
     def size_of(self, attempt: AttemptId) -> Size:
         return Size(*usage_below(self._sandboxes.directories(attempt)))
 
-    def _measure(self, name: str, attempt: AttemptId) -> _Measured:
+    def is_as_surveyed(self, attempt: AttemptId) -> bool:
+        """Measure a sandbox that is about to go. If it has changed, the next survey has the new figures."""
+        before, now = self._known.get(str(attempt)), self._measure(attempt)
+        now = now._replace(sandbox=replace(now.sandbox, is_being_read=self._is_being_read(attempt)))
+        self._known[str(attempt)] = now
+        return before is not None and before.sandbox == now.sandbox
+
+    def _measure(self, attempt: AttemptId) -> _Measured:
         path, content = self._sandboxes.path(attempt), self._sandboxes.read_attempt(attempt) or {}
         _, *outside = self._sandboxes.directories(attempt)
         inside = [path / each for each in _OF_THE_JOB if os.path.lexists(path / each)]
-        files, logs = usage_below([*inside, *outside]), usage_below([path], without=_OF_THE_JOB)
+        files, logs = freed_by_removing([*inside, *outside]), freed_by_removing([path], without=_OF_THE_JOB)
         sandbox = EndedSandbox(
-            name=name,
+            name=str(attempt),
             job=attempt.replica.job,
             job_name=str(content.get("job_name") or attempt.replica.job),
             user=str(content.get("user") or ""),
@@ -81,21 +92,35 @@ class SandboxUsage:
             size=Size(files[0] + logs[0], files[1] + logs[1]),
             logs=Size(*logs),
         )
-        return _Measured(sandbox, time.monotonic(), has_link=(path / "work").is_symlink())
+        return _Measured(sandbox, time.monotonic(), has_link=(path / _WORK).is_symlink())
+
+    def _is_being_read(self, attempt: AttemptId) -> bool:
+        try:
+            with without_readers(self._sandboxes.path(attempt)):
+                return False
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
 
     def remove(self, attempt: AttemptId, *, keeps_logs: bool) -> None:
-        """Remove a sandbox, or only its job's files. Call `remove_unowned` after the last one."""
+        """Remove a sandbox, or only its job's files, unless a copy has just begun. Then call `remove_unowned`."""
         path = self._sandboxes.path(attempt)
         self._known.pop(str(attempt), None)
-        if not keeps_logs:
-            remove_tree(path)
-            self._sandboxes.states.pop(attempt, None)
-            if path.exists():
-                log.warning("sandbox.not_removed", path=str(path), hint="remove what is left of it as root")
-                self._irremovable.add(str(attempt))
+        remove_tree(path / _REMOVED)  # what a crash has left
+        try:
+            with without_readers(path):
+                _detach_work(path)
+        except BlockingIOError:
             return
-        for name in _OF_THE_JOB:
-            _remove_at_once(path / name)
+        except OSError:
+            pass  # it has no working directory any more, or one that cannot be moved
+        targets = [path / name for name in _OF_THE_JOB] if keeps_logs else [path]
+        for target in targets:
+            remove_tree(target)
+        if not keeps_logs:
+            self._sandboxes.states.pop(attempt, None)
+        if any(os.path.lexists(each) for each in targets):
+            log.warning("sandbox.not_removed", path=str(path), hint="remove what is left of it as root")
+            self._irremovable.add(str(attempt))
 
     def remove_unowned(self) -> None:
         """Remove the reused directories of the sandboxes that are gone."""
@@ -103,10 +128,10 @@ class SandboxUsage:
             self._sandboxes.reused.remove_unowned()
 
 
-def _remove_at_once(path: Path) -> None:
-    """A reader must find the whole directory or none, also after a crash."""
-    with suppress(OSError):
-        if link_in(path.parent) is not None and path.is_symlink():
-            path.unlink()
-        else:
-            remove_tree(path.rename(path.with_name(f"{path.name}.removed")))
+def _detach_work(sandbox: Path) -> None:
+    """A later reader must find the whole working directory or none, also after a crash. Raises OSError."""
+    if (sandbox / _WORK).is_symlink():
+        (sandbox / _WORK).unlink()
+        return
+    with suppress(FileNotFoundError):
+        (sandbox / _WORK).rename(sandbox / _REMOVED)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -40,6 +41,22 @@ def usage_below(roots: Iterable[Path], *, without: Collection[str] = ()) -> tupl
                     if (found.st_dev, found.st_ino) in linked:
                         continue
                     linked.add((found.st_dev, found.st_ino))
+                size, files = size + found.st_blocks * 512, files + 1
+    return size, files
+
+
+def freed_by_removing(roots: Iterable[Path], *, without: Collection[str] = ()) -> tuple[int, int]:
+    """Like `usage_below`, but leave out the files that also have a hard link elsewhere, and would stay on the disk."""
+    size = files = 0
+    links_seen: Counter[tuple[int, int]] = Counter()
+    for root in roots:
+        files += 1
+        with suppress(OSError):
+            for _, _, found in _entries(root, unlocks=False, without=without):
+                if found.st_nlink > 1 and not stat.S_ISDIR(found.st_mode):
+                    links_seen[found.st_dev, found.st_ino] += 1
+                    if links_seen[found.st_dev, found.st_ino] != found.st_nlink:
+                        continue
                 size, files = size + found.st_blocks * 512, files + 1
     return size, files
 

@@ -12,6 +12,7 @@ from msgspec import Struct
 from gpulayer.core.disk.budget import Shortage
 from gpulayer.core.disk.items import Cost
 from gpulayer.core.disk.levels import Space
+from gpulayer.model.ids import JobId
 
 
 class Demand(Struct, frozen=True, kw_only=True):
@@ -25,6 +26,8 @@ class Demand(Struct, frozen=True, kw_only=True):
     limits: tuple[Shortage, ...] = ()
     """What it lacks within the store's own limits."""
     up_to: Cost = Cost.RESULT
+    spare_of: JobId | None = None
+    """It is a spare copy for this job, and so displaces no results of owners who hold less than the job's owner."""
     is_trial: bool = False
     """Only find out whether it would fit."""
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.model.setup_cache import LOCK_FILE
-from gpulayer.runtime.storage.removal import remove_tree, usage_below
+from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree
 
 KEPT_SECONDS = 7 * 86400.0
 # A build that was claimed this recently may have a user that a survey does not know yet.
@@ -71,7 +71,7 @@ class SetupCache:
         for build in builds:
             with suppress(OSError):
                 used_at_utc, is_finished = build.stat().st_mtime, is_done(build)
-                size = known.get(build) or Size(*usage_below([build]))
+                size = known.get(build) or Size(*freed_by_removing([build]))
                 if is_finished:
                     self._sizes[build] = size
                 if build in in_use or now_utc - used_at_utc < RECENT_SECONDS:

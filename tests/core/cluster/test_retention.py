@@ -61,6 +61,12 @@ def test_an_owner_keeps_a_bounded_number_of_jobs(monkeypatch):
     assert [isinstance(each, Rejected) for each in results] == [False, False, True, False]
 
 
+def test_a_job_whose_directory_passes_to_the_next_one_cannot_be_kept():
+    cluster = Shared(1)
+    cluster.start("ann", batch("a", reuse="key"))
+    assert "--reuse" in cluster.do(KEEP).result.message
+
+
 def test_a_removal_never_overtakes_a_keep():
     cluster = with_ended("a", "b")
     assert isinstance(cluster.do(KEEP, removal("b", "a")).result, Rejected)

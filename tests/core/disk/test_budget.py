@@ -72,6 +72,16 @@ def test_a_growing_sandbox_displaces_only_its_owner_and_those_who_hold_more():
     assert gone([replace(running, growing=Size()), *items[1:]], 36) == ["bob-1", "ann-1"]
 
 
+def test_a_fresh_or_awaited_result_goes_only_in_an_urgent_shortage_and_shields_smaller_owners():
+    items = [item("ann-1", 30, at=1, is_awaited=True), item("ann-2", 30, at=2, is_fresh=True), item("bob-1", 20)]
+    assert (gone(items, 10, least=0), gone(items, 10, least=1), gone(items, 40, least=1)) == (
+        [],
+        ["ann-2"],
+        ["ann-2", "ann-1"],
+    )
+    assert gone([*items, item("ann-0", 30)], 10, least=0) == ["ann-0"]
+
+
 def test_a_sandbox_stops_counting_as_growing():
     growth = Growth()
     sizes = ((0, 1000), (1000, 1005), (2000, 1009), (3000, 1011))
@@ -103,10 +113,12 @@ def test_early_tasks_stay_as_long_as_their_job_but_a_service_sheds_its_old_sandb
     state = replace(cluster.state, time_utc=2 * RETENTION_SECONDS)
     standings = Standings({job.id: standing_of(state, job) for job in state.jobs.values()})
     sandboxes = [sandbox(job, at=1.0) for job in ("j-sweep", "j-web", "j-forgotten")]
-    items = [result_of(each, standings) for each in sandboxes]
+    items = [result_of(each, standings, state.time_utc) for each in sandboxes]
     assert [each.item.name for each in expired(items, state.time_utc)] == ["j-web", "j-forgotten"]
     assert not expired(items, RETENTION_SECONDS)
-    assert not expired([result_of(each, None) for each in sandboxes], state.time_utc), "any of them may be kept"
+    assert not expired([result_of(each, None, state.time_utc) for each in sandboxes], state.time_utc), (
+        "any of them may be kept"
+    )
 
 
 @pytest.mark.parametrize(("limit_mib", "over"), [(None, ["late"]), (LIFTED, []), (1, ["first", "late"])])
