@@ -2,7 +2,6 @@
 
 Each shape gets a new worker. A line has the response's status, the worker's CPU time beyond that of the streams, the
 longest delay of any stream's event, and the worker's growth in memory as a multiple of the bytes that were in flight.
-Targets: no stream is lost or delayed by more than 250 ms, and the memory is at most 3.
 """
 
 from __future__ import annotations
