@@ -63,8 +63,13 @@ class DiskKeeper:
         self.reports: tuple[Report, ...] = ()
         self._stores, self._node, self._own_events = stores, node, own_events
         self._free_min_bytes, self._on_report = free_min_bytes, on_report
-        self._paths = stores.paths()
+        self._paths = {"data": stores.data_dir}
+        """A directory on each file system, as of the latest survey."""
         self._lock = trio.Lock()
+        self._one_thread = trio.CapacityLimiter(1)
+        """Not the shared limiter, whose threads may all be waiting for room. An abandoned thread keeps its turn."""
+        self._quick_threads = trio.CapacityLimiter(1)
+        """For reading the free space, which must not wait behind a survey."""
         self._is_requested = False
         self._token = trio.lowlevel.current_trio_token()
 
@@ -93,18 +98,25 @@ class DiskKeeper:
         while True:
             await next_tick(FAST_POLL_SECONDS if schedule.is_filling else POLL_SECONDS)
             changes, is_requested = self._changes(), self._is_requested
-            if not schedule.is_due(self._spaces(), changes, now()) and not is_requested:
+            if not schedule.is_due(await self._read_spaces(), changes, now()) and not is_requested:
                 continue
             began, self._is_requested = time.process_time(), False
-            async with self._lock:
-                await self._round()
-            schedule.surveyed(self._spaces(), changes, now(), work_seconds=time.process_time() - began)
+            try:
+                async with self._lock:
+                    await self._round()
+            except OSError as error:  # a failing disk must not end the daemon (P10)
+                log.warning("disk.not_surveyed", reason=error.strerror, path=str(error.filename))
+            schedule.surveyed(await self._read_spaces(), changes, now(), work_seconds=time.process_time() - began)
 
     def _changes(self) -> tuple[object, ...]:
         """Return a value that changes when the reports are likely to be out of date."""
         node = self._node()
         attempts, sets = node.replicas.supervisor.attempts_changed, len(self._stores.weights.sets)
         return attempts, sets, node.cluster.leader
+
+    async def _read_spaces(self) -> dict[str, Space]:
+        # Another disk may be on a network, and hang. For the data directory alone, a thread would cost more than this.
+        return self._spaces() if len(self._paths) == 1 else await self._in_thread(self._spaces)
 
     def _spaces(self) -> dict[str, Space]:
         found = {}
@@ -117,9 +129,9 @@ class DiskKeeper:
         survey = await self._survey()
         for choose in (_expired, self._for_shortages):
             for _ in range(CHOICES_MAX):
-                if not (victims := await _in_thread(choose, survey)):
+                if not (victims := await self._in_thread(choose, survey)):
                     break
-                is_confirmed = await _in_thread(self._stores.are_as_surveyed, victims)
+                is_confirmed = await self._in_thread(self._stores.are_as_surveyed, victims)
                 if is_confirmed:
                     await self._remove(victims, survey)
                 survey = await self._survey()
@@ -129,7 +141,9 @@ class DiskKeeper:
         if survey.standings is not None and survey.ended:
             with suppress(OSError):
                 disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
-                for job, figures in (await _in_thread(over_limit, survey.ended, survey.standings, disk_bytes)).items():
+                for job, figures in (
+                    await self._in_thread(over_limit, survey.ended, survey.standings, disk_bytes)
+                ).items():
                     await records.release(self._node(), job, figures)
 
     def _for_shortages(self, survey: _Survey) -> list[Victim]:
@@ -144,15 +158,15 @@ class DiskKeeper:
 
     async def make_room(self, demand: Demand) -> bool:
         """Free room for something that a store is about to write, and return whether it will fit. Raises OSError."""
-        if fits(demand):
+        if await trio.to_thread.run_sync(fits, demand, abandon_on_cancel=True, limiter=self._quick_threads):
             return True
         async with self._lock:
             for _ in range(CHOICES_MAX):
                 survey = await self._survey(also=demand.spare_of)
-                choice = await _in_thread(_for_demand, survey, demand)
+                choice = await self._in_thread(_for_demand, survey, demand)
                 if not choice.is_enough or demand.is_trial:
                     return choice.is_enough
-                if await _in_thread(self._stores.are_as_surveyed, choice.victims):
+                if await self._in_thread(self._stores.are_as_surveyed, choice.victims):
                     self.survey_soon()
                     return await self._remove(choice.victims, survey)
         return False
@@ -168,27 +182,34 @@ class DiskKeeper:
     async def obstacle_to_keep(self, job: JobId, standing: Standing) -> str:
         """Return by how much a job's results here would exceed their owner's limit. Raises GpulayerError."""
         node = self._node()
-        if not await _in_thread(self._stores.sandboxes.attempts_of, {job}):
+        if not await self._in_thread(self._stores.sandboxes.attempts_of, {job}):
             return ""
         async with self._lock:
-            ended, _ = await _in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
+            ended, _ = await self._in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
         known = await standings_of(node, {each.job for each in ended})
         disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
-        found = await _in_thread(over_limit, ended, Standings({**known.jobs, job: standing}), disk_bytes)
+        found = await self._in_thread(over_limit, ended, Standings({**known.jobs, job: standing}), disk_bytes)
         self.survey_soon()
         return found.get(job, "")
 
     # --- the steps --------------------------------------------------------------------------------------------------
 
+    async def _in_thread(self, work: Callable[..., T], *args: object) -> T:
+        # A daemon that is stopping does not wait for a walk of the disk.
+        return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True, limiter=self._one_thread)
+
     async def _survey(self, also: JobId | None = None) -> _Survey:
         node = self._node()
         live = node.replicas.supervisor.live
-        ended, others = await _in_thread(self._stores.survey_sandboxes, live)
-        jobs = await _in_thread(lambda: {each.job for each in ended} | {each.replica.job for each in others})
-        needs = await records.needs_of(node, jobs if also is None else jobs | {also})
+        ended, others = await self._in_thread(self._stores.survey_sandboxes, live)
+        jobs = await self._in_thread(lambda: {each.job for each in ended} | {each.replica.job for each in others})
+        has_weights, has_chunks = await self._in_thread(self._stores.has_weights_and_chunks)
+        needs = await records.needs_of(
+            node, jobs if also is None else jobs | {also}, has_weights=has_weights, has_chunks=has_chunks
+        )
         orders = node.replicas.orders()
         reserved_mib = {id: orders[id].assignment.disk_mib if id in orders else 0 for id in others if id in live}
-        file_systems = await _in_thread(self._stores.survey, ended, others, reserved_mib, needs, now())
+        file_systems = await self._in_thread(self._stores.survey, ended, others, reserved_mib, needs, now())
         self._paths = {each.name: each.path for each in file_systems.values()}
         return _Survey(ended, needs.standings, file_systems)
 
@@ -200,7 +221,7 @@ class DiskKeeper:
             log.info("disk.freed", items=len(caches), bytes=sum(each.item.size.bytes for each in caches))
             await self._remove_in_thread(caches, live)
         results = (each for each in victims if each.item.cost.is_result)
-        groups = await _in_thread(records.grouped, results, survey.ended, self._stores.weights.sets)
+        groups = await self._in_thread(records.grouped, results, survey.ended, self._stores.weights.sets)
         for start in range(0, len(groups), REMOVALS_MAX):
             batch = groups[start : start + REMOVALS_MAX]
             if not await records.record(node, self._own_events, tuple(removal for removal, _ in batch)):
@@ -210,7 +231,7 @@ class DiskKeeper:
 
     async def _remove_in_thread(self, victims: list[Victim], live: Container[AttemptId]) -> None:
         sets = self._stores.weights.sets
-        await _in_thread(self._stores.remove, victims, live)
+        await self._in_thread(self._stores.remove, victims, live)
         if self._stores.weights.sets is not sets:
             self._on_report(self.reports)  # the node's record lists its weights
 
@@ -220,7 +241,7 @@ class DiskKeeper:
             known = (each for each in survey.file_systems.values() if each.name in spaces)
             return tuple(report_of(each.name, spaces[each.name], each.items) for each in known)
 
-        self.reports = await _in_thread(reports)
+        self.reports = await self._in_thread(reports)
         self._on_report(self.reports)
 
 
@@ -241,8 +262,3 @@ def _for_demand(survey: _Survey, demand: Demand) -> budget.Choice:
         items = [*items, Item(kind="running", name="arriving", cost=Cost.IN_USE, size=size, growing=size, owner=owner)]
         shortage = replace(shortage, least=0)  # never urgent
     return budget.choose(items, [*demand.limits, shortage], demand.up_to)
-
-
-async def _in_thread(work: Callable[..., T], *args: object) -> T:
-    # A daemon that is stopping does not wait for a walk of the disk.
-    return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True)

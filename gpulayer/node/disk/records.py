@@ -38,12 +38,11 @@ LEADER_SECONDS_MAX = 5.0
 DIGEST_CHARS_SHOWN = 12
 
 
-async def needs_of(node: NodeFacade, jobs: Collection[JobId]) -> Needs:
+async def needs_of(node: NodeFacade, jobs: Collection[JobId], *, has_weights: bool, has_chunks: bool) -> Needs:
     """Ask only about the stores that have something."""
     standings = await _unless_leaderless(lambda: standings_of(node, jobs))
     if standings is None:
         return Needs(None, None, None)
-    has_weights, has_chunks = node.weights.store.root.exists(), node.bundles.store.root.exists()
     weights = await _unless_leaderless(lambda: _needed_weights(node)) if has_weights else None
     bundles = await _unless_leaderless(lambda: _needed_bundles(node)) if has_chunks else None
     return Needs(standings, weights, bundles)

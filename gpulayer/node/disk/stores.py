@@ -61,9 +61,8 @@ class Stores:
         self.data_dir, self.sandboxes, self.weights, self.chunks = data_dir, sandboxes, weights, chunks
         self._checkpoints, self._usage, self._growth = checkpoints, SandboxUsage(sandboxes), Growth()
 
-    def paths(self) -> dict[str, Path]:
-        """Return a directory on each file system that the stores use, by the name of the first store there."""
-        return {each.name: each.path for each in self._grouped({}).values()}
+    def has_weights_and_chunks(self) -> tuple[bool, bool]:
+        return self.weights.root.exists(), self.chunks.root.exists()
 
     def survey_sandboxes(self, live: Container[AttemptId]) -> tuple[list[EndedSandbox], list[AttemptId]]:
         """Return the sandboxes that are results, and the attempts of the others."""
