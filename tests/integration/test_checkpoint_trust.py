@@ -151,11 +151,13 @@ def test_the_only_copy_of_an_ended_job_stays_and_is_verified_when_another_node_f
     job = daemon.batch(["sh", "-c", COUNTER], checkpoint="ckpt", checkpoint_every_seconds=1, node="n1")
     copy = wait_for_copy(hosts, job)
     sandbox = directory_of(daemon, job).parent.resolve()
-    daemon.wait_ready(witness := daemon.batch(["sh", "-c", COUNTER], checkpoint="ckpt", checkpoint_every_seconds=1))
+    # Its copy is on the same node, which checks it after that of the job.
+    witness = daemon.batch(["sh", "-c", COUNTER], checkpoint="ckpt", checkpoint_every_seconds=1, node="n1")
     wait_for_copy(hosts, witness)
     shutil.rmtree(sandbox / "ckpt")
     for each in (job, witness):
         daemon.cancel(each)
+        daemon.wait_ended(each)
     wait_for(lambda: not any(copies(each, witness) for each in hosts.all))  # its sandbox replaces its copy
     assert copies(hosts[2], job) == [copy]
 

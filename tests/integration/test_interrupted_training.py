@@ -145,6 +145,17 @@ def wait_for_step(daemon, job, attempt, step):
     wait_for(has_reached, START_SECONDS, what=lambda: daemon.job(job))
 
 
+def wait_for_start(daemon, job, first):
+    """Return the attempt that trains, from `first` on. A node without room for the checkpoint refuses an attempt."""
+
+    def training():
+        assert daemon.job(job)["state"] not in ENDED, "\n".join(each["text"] for each in daemon.log_lines(job)[-40:])
+        attempt = daemon.replica(job)["attempt"]
+        return attempt >= first and lines_of(daemon, job, attempt) and attempt
+
+    return wait_for(training, START_SECONDS, what=lambda: daemon.job(job))
+
+
 def fill_until_it_ends(hosts, job, free_bytes):
     """Keep less room on the small disk than one save needs."""
     path = hosts[2].data_dir.parent / "filler"
@@ -203,7 +214,7 @@ def test_training_that_is_stopped_at_random_ends_with_the_weights_and_the_best_m
         counts[how] += 1
         counts["in mid-save"] += lines_of(daemon, job, attempt)[-1:] == ["saving"]
         job, attempt = (resume(daemon, job), 1) if daemon.job(job)["state"] in ENDED else (job, attempt + 1)
-        wait_for_step(daemon, job, attempt, 1)
+        attempt = wait_for_start(daemon, job, attempt)
         counts["started over"] += lines_of(daemon, job, attempt)[0] == "step 1"
 
     (tmp_path / "finish").touch()

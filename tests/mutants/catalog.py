@@ -694,7 +694,8 @@ DATA = (
         old="most = min(up_to, Cost.SPARE)",
         new="most = Cost.LEFTOVER",
         test=f"{DISK}test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most",
-        fails_at="receiver.tried) ==",
+        fails_at="free > 20 * MIB",
+        times_out=True,
     ),
     Mutant(
         name="results-go-without-their-owners",
