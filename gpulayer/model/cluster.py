@@ -220,6 +220,18 @@ class Claim(Struct, frozen=True, kw_only=True):
     """Whether a rank left this room only because its group restarts."""
 
 
+class Reservation(Struct, frozen=True, kw_only=True):
+    """The place that is kept for a waiting job until it starts (core/placement/reservations.py)."""
+
+    rooms: tuple[Claim, ...]
+    """One for each rank. Empty while the job waits for room in its owner's limits, which is then all that is kept."""
+    since_utc: float
+    start_by_utc: float | None = None
+    """The latest time at which the job is placed. None if work without a time limit is in the way."""
+    is_announced: bool = False
+    """Whether the jobs concerned have been told that it leaves GPUs idle."""
+
+
 def without_claims(claims: Iterable[Claim], nodes: Iterable[NodeId]) -> tuple[Claim, ...]:
     """Return the claims that remain after one replica was placed on each of these nodes."""
     left = list(claims)
@@ -278,6 +290,10 @@ class Job(Struct, frozen=True, kw_only=True):
     resumes: JobId | None = None
     """The ended job whose checkpoints it started with (core/cluster/resumption.py)."""
     retention: Retention = Retention()
+    reservation: Reservation | None = None
+    """It counts only while the job has waiting replicas."""
+    turn_at_utc: float = 0.0
+    """When one of its replicas was last placed or preempted. The wait of the others begins again then."""
 
     @property
     def is_kept(self) -> bool:

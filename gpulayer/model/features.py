@@ -248,6 +248,7 @@ FEATURES: tuple[Feature, ...] = (
         formats=("SubmitJob.resumes", "SubmitJob.without_copies", "Job.resumes", "Saved.job", "Tasks.checkpoints"),
     ),
     Feature(level=3, name="bound route targets", formats=("ModelRoute.bindings",)),
+    Feature(level=3, name="reservations", formats=("Job.reservation", "Job.turn_at_utc")),
     # Add new features above this line.
 )
 

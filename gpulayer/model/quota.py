@@ -8,9 +8,28 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import Literal, TypeAlias
 
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.replica import Assignment
+
+Limited: TypeAlias = Literal["gpus_milli", "cpus_milli", "memory_mib"]
+LIMITED: tuple[Limited, ...] = ("gpus_milli", "cpus_milli", "memory_mib")
+"""The resources of which an owner's instances may hold only so much together, by their names in `Requirements`."""
+
+
+def limits_of(state: ClusterState, owner: str) -> dict[Limited, int]:
+    """Return the limits that apply to an owner. A resource without a limit is left out."""
+    found: dict[Limited, int | None] = {
+        "gpus_milli": state.quotas.get(owner),
+        "cpus_milli": state.policy.quota(owner, "cpus_milli"),
+        "memory_mib": state.policy.quota(owner, "memory_mib"),
+    }
+    return {resource: most for resource, most in found.items() if most is not None}
+
+
+def amount_of(copy: Assignment, resource: Limited) -> int:
+    return milli_of(copy) if resource == "gpus_milli" else int(getattr(copy, resource))
 
 
 def milli_of(copy: Assignment) -> int:

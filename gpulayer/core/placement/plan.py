@@ -44,6 +44,7 @@ from gpulayer.model.cluster import Claim, ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.node import Node
+from gpulayer.model.outlook import Outlook
 from gpulayer.model.policy import RESOURCES
 from gpulayer.model.replica import Assignment, DeviceShare, Reason
 from gpulayer.model.units import counted, format_gpus
@@ -183,6 +184,21 @@ class Planner:
         with Draft(self.index, placeable, why_of=()) as draft:
             draft.claims.release(job)
             return expected_start(self.index, job, draft.closed) if draft.shares.room(job, 1) else None
+
+    def outlook(self, state: ClusterState, job: Job, placeable: Mapping[NodeId, str]) -> Outlook | None:
+        """Return when a job's next replica starts, or None if it has none in the queue.
+
+        A job that is not in the state is treated as just submitted, and a service at zero as just woken.
+        """
+        self.index.follow(state)
+        jobs = self.index.queue.jobs
+        if job.id not in jobs:
+            return None
+        at_utc = self.expected_start(state, job.id, placeable)
+        position = sum(self.index.queue.position(id) <= self.index.queue.position(job.id) for id in jobs)
+        return Outlook(
+            position=position, waiting=len(jobs), start="known" if at_utc else "unknown", start_by_utc=at_utc
+        )
 
     def waiting_reasons(self, state: ClusterState, placeable: Mapping[NodeId, str]) -> Mapping[ReplicaKey, Reason]:
         """Return the user-facing reason of each waiting replica."""
