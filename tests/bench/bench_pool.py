@@ -2,38 +2,38 @@
 
 waits [TRACE ...]   the mean wait with more models than GPUs, beside LRU. A trace is zipf, flat, drifting, ServeGen's
                     rates (.gz), or a CSV file with the columns time, model and seconds. Each model needs one GPU.
-queue               GPU time that is idle while batch work waits, beside the rules of 0.2.0 (feature level 1)
-plan                the CPU time of a plan on a large, full cluster, beside release 0.2.0
+queue               GPU time that is idle while batch work waits, without and with gangs
+day                 a day on 8 GPUs: 6 models of 0.5 to 4 GPUs, and a sweep of one-hour tasks without checkpoints
+plan                the CPU time of a plan on a large, full cluster
 cold                real daemons: a request for which an idle model must yield
 mixed               real daemons: 12 models and a sweep on 4 GPUs
 
-The first two drive the product's cores through tests/sim/pool.py.
+The first three drive the product's cores through tests/sim/pool.py. The first four run the latest release and the
+present source. `queue` and `day` print means over `--samples` seeds, from `--seed` on.
 """
 
 import argparse
 import heapq
 import os
 import statistics
-import subprocess
 import sys
 import tempfile
 import threading
 import time
 from collections import Counter, defaultdict, deque
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 from random import Random
 
-from tests.bench import pool_traces
+from tests.bench import beside, pool_runs, pool_traces
 from tests.bench.bench_wake import own_start_seconds
-from tests.compat.release import extract
-from tests.core.cluster.states import batch
+from tests.bench.pool_runs import DAY_MODELS, STOP_SECONDS, TASK_SECONDS
 from tests.gateway.harness import request
 from tests.integration.local_cluster import Hosts
 from tests.integration.traffic import SERVER, gateway_port
-from tests.sim.pool import World, model
 
-STOP_SECONDS = 2.0
+FIRST_READY_HOURS = 4
 FROM_ZERO = {"gpus": 1, "expose": True, "public": True, "min_replicas": 0, "max_replicas": 1}
 
 
@@ -69,73 +69,77 @@ def lru_wait(rows, gpus):
     return statistics.mean(waits)
 
 
-def replay(rows, gpus, *, keep_warm):
-    world = World(*[4] * (gpus // 4), *[1] * (gpus % 4), stop_seconds=STOP_SECONDS, tick_seconds=60, checks=False)
-    names = {name: f"m{number}" for number, name in enumerate(sorted({name for _, name, _ in rows}))}
-    for name, job in names.items():
-        world.submit(model(job, keep_warm=keep_warm, hold_timeout_seconds=36000), pool_traces.start_seconds(name))
-        world.run(200)
-    for at, name, seconds in rows:
-        world.after(at, world.request, names[name], seconds)
-    world.run(rows[-1][0] + 3600)
-    return world.requests
+def seeds(given):
+    return range(given.seed, given.seed + given.samples)
+
+
+def means(source, run, given, *arguments):
+    """Return the mean of each of a run's figures over the seeds."""
+    runs = [source.call(run, seed, *arguments) for seed in seeds(given)]
+    return {key: statistics.mean(each[key] for each in runs) for key in runs[0]}
 
 
 def waits(given):
-    print("trace        GPUs  mean wait  LRU's    ratio  p99 wait  not served")
-    for name in given.traces or ["zipf"]:
-        rows = pool_traces.load(name, given.seed)
-        for gpus in given.gpus:
-            requests = replay(rows, gpus, keep_warm=not given.cold)
-            found = sorted(each.wait for each in requests if each.result == "served")
-            mean, lru = statistics.mean(found), lru_wait(rows, gpus)
-            figures = f"{mean:8.1f} s {lru:6.1f} s {mean / lru:6.2f} {found[int(len(found) * 0.99)]:7.0f} s"
-            print(f"{Path(name).name[:12]:12} {gpus:4} {figures} {len(requests) - len(found):11}", flush=True)
-
-
-def run_queue(seed, level):
-    """Return the GPU-hours that were idle while a job waited, and the mean wait of the large and the other jobs."""
-    random, world = Random(seed), World(8, 8, 8, 8, level=level, checks=False)
-    at, arrivals, idle = 0.0, {}, Counter()
-    for number in range(600):
-        gpus = random.choices((1, 2, 4, 8), (60, 20, 10, 10))[0]
-        seconds = min(random.lognormvariate(7, 1.2), 8 * 3600)
-        # Users state a limit well above the run time.
-        spec = batch(f"b{number}", gpus=gpus, timeout_seconds=60 * (seconds * random.uniform(1.1, 3) // 60 + 1))
-        at += random.expovariate(1 / 165)
-        arrivals[f"j-b{number}"] = at, gpus
-        world.after(at, world.submit, spec, seconds, random.choice(("ann", "bob", "eve", "joe")))
-
-    def account():
-        idle["seconds"] += idle["gpus"] * (world.now - idle["since"])
-        held = sum(len(each.copy.devices) for each in world.instances.values())
-        is_waiting = len(world.state.jobs) > len(world.placed)
-        idle["since"], idle["gpus"] = world.now, (32 - held) * is_waiting
-
-    world.on_state = account
-    while len(world.placed) < len(arrivals):
-        world.run(3600)
-    by_size = defaultdict(list)
-    for placed_at, copy in world.placed:
-        arrived_at, gpus = arrivals[copy.replica.job]
-        by_size[gpus == 8].append(placed_at - arrived_at)
-    return idle["seconds"] / 3600, statistics.mean(by_size[True]) / 60, statistics.mean(by_size[False]) / 60
+    print("trace        GPUs source  mean wait    LRU's  ratio  p99 wait  not served")
+    with beside.sources(given.only) as sources:
+        for name, gpus in product(given.traces or ["zipf"], given.gpus):
+            lru = lru_wait(pool_traces.load(name, given.seed), gpus)
+            for source in sources:
+                found = source.call(pool_runs.waits, name, given.seed, gpus, not given.cold)
+                mean = found["mean_wait"]
+                figures = f"{mean:8.2f} s {lru:6.1f} s {mean / lru:6.2f} {found['p99_wait']:7.0f} s"
+                print(f"{Path(name).name[:12]:12} {gpus:4} {source.label:6} {figures} {found['unserved']:11}")
 
 
 def queue(given):
-    print("rules  idle GPU-hours  mean wait in minutes: 8 GPUs  others")
-    for label, level in (("0.2.0", 1), ("now", 2)):
-        runs = [run_queue(seed, level) for seed in range(given.seed, given.seed + given.samples)]
-        idle, large, others = map(statistics.mean, zip(*runs, strict=True))
-        print(f"{label:6} {idle:14.1f} {large:29.1f} {others:7.1f}", flush=True)
+    print("gangs source  idle GPU-hours  mean wait in minutes: gangs  8 GPUs  others")
+    row = "{idle_hours:15.1f} {gang_minutes:28.1f} {large_minutes:7.1f} {small_minutes:7.1f}"
+    with beside.sources(given.only) as sources:
+        for share, source in product(given.gangs, sources):
+            print(
+                f"{share:5.0%} {source.label:6}",
+                row.format_map(means(source, pool_runs.queue, given, share, given.jobs)),
+            )
+
+
+def day(given):
+    with beside.sources(given.only) as sources:
+        if priorities := {
+            sweep: priority for sweep, priority in (("lower", 10), ("equal", 50)) if sweep in given.sweeps
+        }:
+            preemptible_sweeps(given, sources, priorities)
+        if "firm" in given.sweeps:
+            firm_sweep(given, sources)
+
+
+def preemptible_sweeps(given, sources, priorities):
+    print("priority source  GPU-hours: lost  finished  preemptions  yields  mean wait  unserved")
+    row = (
+        "{lost_hours:16.1f} {finished_hours:9.1f} {preemptions:12.0f} {yields:7.0f} {mean_wait:8.1f} s "
+        "{unserved:9.1f} of {requests:.0f}"
+    )
+    for (sweep, priority), source in product(priorities.items(), sources):
+        found = means(source, pool_runs.day, given, given.keep_warm, priority, given.sessions)
+        print(f"{sweep:8} {source.label:6}", row.format_map(found))
+
+
+def firm_sweep(given, sources):
+    print("\nBeside a sweep that is not preemptible, the first waiting model is ready after (seconds, for each seed):")
+    print("GPUs  task + start  source")
+    one_of_each_size = {gpus: (name, start_seconds) for name, (gpus, start_seconds) in DAY_MODELS.items()}
+    for (gpus, (name, start_seconds)), source in product(one_of_each_size.items(), sources):
+        runs = (
+            source.call(pool_runs.first_ready, seed, name, given.sessions, FIRST_READY_HOURS) for seed in seeds(given)
+        )
+        shown = (f">{FIRST_READY_HOURS}h" if run["seconds"] is None else f"{run['seconds']:.0f}" for run in runs)
+        print(f"{gpus:4} {TASK_SECONDS + start_seconds:13}  {source.label:6}", *(f"{each:>6}" for each in shown))
 
 
 def plan(given):
-    script = str(Path(__file__).with_name("pool_plan.py"))
-    with tempfile.TemporaryDirectory() as directory:
-        for label, source in (("0.2.0", extract("0.2.0", Path(directory)).directory), ("now", Path.cwd())) * 2:
-            print(label, flush=True)
-            subprocess.run([sys.executable, script], env=os.environ | {"PYTHONPATH": str(source)}, check=True)
+    with beside.sources(given.only) as sources:
+        for source in sources * 2:
+            print(source.label)
+            source.python("-m", "tests.bench.pool_plan")
 
 
 @contextmanager
@@ -207,15 +211,24 @@ def mixed(given):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    modes = {mode.__name__: mode for mode in (waits, queue, plan, cold, mixed)}
+    modes = {mode.__name__: mode for mode in (waits, queue, day, plan, cold, mixed)}
     parser.add_argument("mode", choices=modes)
     parser.add_argument("traces", nargs="*")
     parser.add_argument("--gpus", type=int, nargs="+", default=[4, 8, 16])
-    parser.add_argument("--cold", action="store_true", help="without --keep-warm, so that unused models stop")
+    parser.add_argument("--cold", action="store_true", help="waits: without --keep-warm, so that unused models stop")
+    parser.add_argument("--gangs", type=float, nargs="+", default=[0, 0.05], help="queue: the shares of gangs")
+    parser.add_argument("--jobs", type=int, default=300, help="queue: how many jobs arrive")
+    sweeps = ("lower", "equal", "firm")
+    about = "day: preemptible with a lower priority than the models or an equal one, or not preemptible"
+    parser.add_argument("--sweeps", nargs="+", choices=sweeps, default=sweeps, help=about)
+    parser.add_argument("--keep-warm", action="store_true", help="day: the models beside a preemptible sweep have it")
+    parser.add_argument("--sessions", type=float, default=12, help="day: the mean number of sessions in an hour")
+    beside.add_option(parser)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--samples", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=600)
     given = parser.parse_args()
+    sys.stdout.reconfigure(line_buffering=True)
     modes[given.mode](given)
 
 

@@ -51,6 +51,16 @@ def _generated(popularity, random):
     return rows
 
 
+def working_day(models, sessions_per_hour, random):
+    """Return a day of chat sessions, with nine times as many at noon as at midnight, and Zipf's popularity."""
+    by_popularity, rows, at = random.sample(models, len(models)), [], 0.0
+    weights = [1 / (rank + 1) for rank in range(len(models))]
+    while (at := at + random.expovariate(1.8 * sessions_per_hour / 3600)) < DAY:
+        if random.uniform(0, 1.8) < 1 - 0.8 * math.cos(2 * math.pi * at / DAY):
+            rows += _session(random, random.choices(by_popularity, weights)[0], at, 4, 30)
+    return rows
+
+
 def _from_rates(path, random):
     """Treat 40 clients as models. Sessions follow the square root of a client's rate in each window of one day."""
     windows = defaultdict(list)
