@@ -1,0 +1,112 @@
+"""Decide by exhaustive search whether a need fits beside some instances. It shares no code with the planner."""
+
+from collections import Counter
+from itertools import combinations, product
+
+WHOLE = 1000
+RESOURCES = ("gpus_milli", "cpus_milli", "memory_mib")
+
+
+def amount(copy, resource):
+    return sum(share.milli for share in copy.devices) if resource == "gpus_milli" else getattr(copy, resource)
+
+
+def open_nodes(state):
+    return [node for node in state.nodes.values() if not node.marks and node.lost_at_utc is None]
+
+
+def has_room(node, needs, copies, devices=None):
+    """Return whether one rank fits on a node beside these instances, if given on exactly these devices."""
+    here = [copy for copy in copies if copy.node == node.id]
+    for resource in ("cpus_milli", "memory_mib"):
+        free = getattr(node.capabilities, resource) - sum(getattr(copy, resource) for copy in here)
+        if getattr(needs, resource) > max(0, free):
+            return False
+    used = Counter()
+    for copy in here:
+        for share in copy.devices:
+            used[share.uuid] += share.milli
+    if devices is not None:
+        return all(used[share.uuid] + share.milli <= WHOLE for share in devices)
+    free = [WHOLE - used[gpu.uuid] for gpu in node.capabilities.accelerators]
+    if needs.gpus_milli >= WHOLE:
+        return free.count(WHOLE) >= needs.gpus_milli // WHOLE
+    return not needs.gpus_milli or max(free) >= needs.gpus_milli
+
+
+def nodes_with_room(state, job, copies):
+    taken = set()
+    if not job.spec.shares_nodes:
+        taken = {copy.node for copy in copies if copy.replica.job == job.id and not copy.leaving}
+    allowed = (node for node in open_nodes(state) if node.id not in taken and job.spec.node in (None, node.name))
+    return [node for node in allowed if has_room(node, job.spec.requirements, copies)]
+
+
+def limits(state, owner):
+    found = {
+        "gpus_milli": state.quotas.get(owner),
+        "cpus_milli": state.policy.quota(owner, "cpus_milli"),
+        "memory_mib": state.policy.quota(owner, "memory_mib"),
+    }
+    return {resource: most for resource, most in found.items() if most is not None}
+
+
+def is_within_limits(state, job, copies):
+    for resource, most in limits(state, job.owner).items():
+        needed = getattr(job.spec.requirements, resource) * job.at_once
+        held = sum(amount(copy, resource) for copy in copies if state.jobs[copy.replica.job].owner == job.owner)
+        if needed and held + needed > most:
+            return False
+    return True
+
+
+def fits_nodes(state, job, copies, rooms=None):
+    """Return whether all ranks of the job's next start fit: anywhere, or in the given rooms."""
+    if not rooms:
+        return len(nodes_with_room(state, job, copies)) >= job.at_once
+    usable = {node.id for node in open_nodes(state)}
+    return all(
+        room.node in usable and has_room(state.nodes[room.node], job.spec.requirements, copies, room.devices)
+        for room in rooms
+    )
+
+
+def fits(state, job, copies, rooms=None):
+    return is_within_limits(state, job, copies) and fits_nodes(state, job, copies, rooms)
+
+
+def remainders(fixed, choices):
+    """Yield each set of instances that may be left.
+
+    `choices` has, for each service that keeps a minimum, its replicas and how many of them stay.
+    """
+    for staying in product(*(combinations(replicas, count) for replicas, count in choices)):
+        yield [*fixed, *(copy for replicas in staying for replica in replicas for copy in replica)]
+
+
+def fits_after_moves(state, job, copies, movable, nodes=None):
+    """Return whether the job may fit, on these nodes or any, if the `movable` ones of the instances go elsewhere.
+
+    Each mover is tried alone, so this errs towards yes.
+    """
+    fixed = [copy for copy in copies if copy not in movable]
+    candidates = [node for node in nodes_with_room(state, job, fixed) if nodes is None or node.id in nodes]
+    for place in combinations(candidates, job.at_once):
+        crowded = [node for node in place if not has_room(node, job.spec.requirements, copies)]
+        if all(_can_be_cleared(state, job, node, place, copies, fixed) for node in crowded):
+            return True
+    return False
+
+
+def _can_be_cleared(state, job, node, place, copies, fixed):
+    def has_destination(copy):
+        needs = state.jobs[copy.replica.job].spec.requirements
+        for other in open_nodes(state):
+            free_milli = WHOLE * len(other.capabilities.accelerators) - job.spec.requirements.gpus_milli
+            is_left_room = other not in place or needs.gpus_milli <= free_milli
+            if other.id != node.id and is_left_room and has_room(other, needs, fixed):
+                return True
+        return False
+
+    staying = [copy for copy in copies if copy.node == node.id and (copy in fixed or not has_destination(copy))]
+    return has_room(node, job.spec.requirements, staying)

@@ -1,0 +1,481 @@
+"""Check the scheduler's five properties while a life runs.
+
+    no waste   No GPU is idle while a need that fits it waits, unless it is kept for a need that can start there.
+    progress   A kept place stays kept, and its need starts once its instances have ended or can be released.
+               The need at the head of the queue gets a place, and starts.
+    priority   Lower-priority work starts on kept room only if it is gone in time, also within an owner's limits.
+    no churn   An instance is stopped only for a need that then fits and starts. Needs do not just stop each other.
+    truth      "Never" is said if, and only if, nothing that runs can make room. An expected start is met.
+
+The only excuses are a host's fault, a change of leader, a user's command and a need of higher priority. The oracle
+reads the replicated state and the true traffic. It asks the planner only for the statements that it judges.
+"""
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+
+from gpulayer.core.cluster import commands
+from gpulayer.model.pool import max_wait_seconds
+from gpulayer.model.replica import DeviceShare
+from tests.sim.life import fit
+from tests.sim.life.releases import (
+    Horizon,
+    Scene,
+    is_preemptible_batch,
+    is_stopping,
+    is_woken,
+    kept_rooms,
+    minimum,
+    outranks,
+)
+from tests.sim.life.story import REQUEST_SECONDS_MAX, START_SECONDS_MAX
+from tests.sim.pool import EPOCH_UTC
+
+PROPERTIES = ("no waste", "progress", "priority", "no churn", "truth")
+
+# The constants of the rule, repeated here so that a change to the planner's own does not go unnoticed.
+OVERDUE_SECONDS = 300.0
+RESERVING_MAX = 16
+SHORT_JOB_SECONDS = 600.0
+
+POLL_SECONDS = 5.0
+OUTLOOK_SECONDS = 60.0
+# The time that the leader gets to react to anything.
+REACTION_SECONDS = 15.0
+# The time to commit a plan after the stated moment.
+PROMISE_MARGIN_SECONDS = 2.0
+# A replica that was just placed starts, serves for one start time, and finishes its requests.
+YIELD_SECONDS = 2 * START_SECONDS_MAX + REQUEST_SECONDS_MAX
+
+# Submitting and cancelling excuse nothing: the first is later work, and the second only frees room.
+EXCUSING = (
+    commands.MarkLost,
+    commands.Reconcile,
+    commands.DrainNode,
+    commands.StopDrained,
+    commands.UncordonNode,
+    commands.UpdateJob,
+    commands.SetQuota,
+    commands.SetOwnerLimits,
+)
+
+
+@dataclass(frozen=True)
+class Breach:
+    property: str
+    check: str
+    at: float
+    since: float
+    """When the situation began."""
+    job: str
+    text: str
+    state: object
+
+
+@dataclass
+class Place:
+    """A reservation, as the oracle has seen it."""
+
+    rooms: tuple
+    since: float
+    later: list = field(default_factory=list)
+    """The instances that have started since, and that need not be gone in time."""
+
+
+@dataclass
+class Turn:
+    """The time from when a need was at the head of the queue."""
+
+    since: float
+    earlier: set
+    """The batch instances that were running then, and have not ended."""
+    ends_by: float
+    """The latest time limit among them. Room may be lent until then."""
+    lower: list = field(default_factory=list)
+    """The instances of lower priority that have started since, and that need not be gone in time."""
+
+
+@dataclass
+class Wait:
+    """What is known about one need, until it is placed or leaves the queue."""
+
+    since: float
+    place: Place | None = None
+    turn: Turn | None = None
+    promise: tuple | None = None
+    """The earliest stated start, and when it was stated."""
+    never_at: float | None = None
+    stopped_at: float | None = None
+    """When an instance was first stopped for it."""
+    asked_at: float = -math.inf
+    lasting: dict = field(default_factory=dict)
+    """By check: since when its condition has held at every poll."""
+
+
+class Oracle:
+    """`infers_reservations` is for a planner that keeps its reservations out of the replicated state."""
+
+    def __init__(self, world, *, infers_reservations=False):
+        self.breaches, self.exercised = [], Counter()
+        self._world, self._infers_reservations = world, infers_reservations
+        self._scene = Scene(world.state)
+        self._waits, self._turn_at, self._stops = {}, {}, {}
+        world.on_entry = self._on_entry
+        world.after(POLL_SECONDS, self._poll)
+
+    def excuse(self):
+        """Start every observation again, after a fault, an election or a user's command."""
+        self.exercised["excuse: fault, election or command"] += 1
+        self._waits = {id: Wait(since=self._world.now) for id in self._waits}
+
+    def _breach(self, property, check, job, since, text):
+        if all((each.check, each.job) != (check, job.name) for each in self.breaches):
+            self.breaches.append(Breach(property, check, self._world.now, since, job.name, text, self._world.state))
+
+    def _has_lasted(self, wait, check, holds, seconds):
+        """Return whether a condition has held at every poll for this long."""
+        if not holds:
+            wait.lasting.pop(check, None)
+            return False
+        return self._world.now - wait.lasting.setdefault(check, self._world.now) > seconds
+
+    def _may_stop_others(self, job):
+        """A woken service stops nothing unless a request is held. Nor does one whose clients have left."""
+        return not is_woken(job) or self._world.held_since(job.id) is not None
+
+    # --- after every log entry ---
+
+    def _on_entry(self, before, command, events):
+        state = self._world.state
+        if isinstance(command, commands.Autoscale) and command.decision is None:
+            return
+        earlier, self._scene = self._scene, Scene(state)
+        if isinstance(command, EXCUSING):
+            self.excuse()
+        if isinstance(command, commands.StopJob):
+            for wait in self._waits.values():
+                wait.never_at = None
+        known = {copy.id for copy in earlier.instances}
+        placed = [copy for copy in self._scene.instances if copy.id not in known]
+        for id in dict.fromkeys(copy.replica.job for copy in placed):
+            self._started(before.jobs[id])
+        waiting = {job.id for job in self._scene.needs}
+        self._waits = {id: self._waits.get(id) or Wait(since=self._world.now) for id in sorted(waiting)}
+        for job in self._scene.needs:
+            wait = self._waits[job.id]
+            self._excuse_by_priority(job, wait, placed)
+            for copy in placed:
+                self._check_later_work(before, job, wait, copy)
+            self._follow_reservation(job, wait)
+        for event in events:
+            if event.kind in ("replica.yielded", "replica.preempted"):
+                data = dict(event.data)
+                self._check_stop(state.jobs[event.job], state.jobs[data.get("to") or data["by"]])
+
+    def _started(self, job):
+        now, wait = self._world.now, self._waits.pop(job.id, None)
+        self._turn_at[job.id] = now
+        if wait is None:
+            return
+        if wait.promise is not None:
+            self._check_promise(job, wait)
+        if wait.promise is not None:
+            self.exercised["truth: an expected start was met"] += now - wait.promise[1] > REACTION_SECONDS
+        if wait.never_at is not None:
+            self._breach("truth", "started after never", job, wait.never_at, "it was told never, and has started")
+        self.exercised["progress: a kept place was taken"] += wait.place is not None and now - wait.place.since > 1
+        self.exercised["progress: the head of the queue started"] += wait.turn is not None
+        self.exercised["no churn: a need started after a stop"] += wait.stopped_at is not None
+
+    def _excuse_by_priority(self, job, wait, placed):
+        """Forget what a need of higher priority may have spoiled."""
+        state = self._scene.state
+        higher = [(each, kept_rooms(each) or ()) for each in self._scene.needs if outranks(each, job)]
+        higher = [(each, rooms) for each, rooms in higher if self._scene.can_start(each, Horizon.ALLOWED)]
+        higher += [(state.jobs[copy.replica.job], (copy,)) for copy in placed if self._was_higher(copy, job)]
+        if not higher:
+            return
+        wait.turn = None
+        own_nodes = {room.node for room in wait.place.rooms} if wait.place else set()
+        has_limits = bool(fit.limits(state, job.owner))
+        for other, rooms in higher:
+            is_rival = any(room.node in own_nodes for room in rooms) or (has_limits and other.owner == job.owner)
+            if is_rival or not own_nodes:
+                self.exercised["excuse: higher priority"] += wait.place is not None or wait.promise is not None
+                wait.place = wait.promise = None
+                wait.lasting.pop("kept place unused", None)
+
+    def _was_higher(self, copy, job):
+        other = self._scene.state.jobs[copy.replica.job]
+        if other.spec.priority == job.spec.priority:
+            return other.spec.min_replicas == 0 and other.size == 1 and is_preemptible_batch(job)
+        return other.spec.priority > job.spec.priority
+
+    def _follow_reservation(self, job, wait):
+        reservation, now = job.reservation, self._world.now
+        if reservation is None or job.claims:
+            return
+        rooms = tuple((room.node, room.devices) for room in reservation.rooms)
+        if wait.place is None or rooms != tuple((room.node, room.devices) for room in wait.place.rooms):
+            wait.place = Place(reservation.rooms, now)
+            wait.lasting.pop("kept place unused", None)
+        if reservation.start_by_utc is not None:
+            self._note_promise(job, wait, reservation.start_by_utc - EPOCH_UTC)
+
+    # --- priority ---
+
+    def _check_later_work(self, before, job, wait, copy):
+        """Judge an instance that was placed while a need waited."""
+        scene, other = self._scene, self._scene.state.jobs[copy.replica.job]
+        if other.id == job.id or self._was_higher(copy, job):
+            return
+        is_lower = other.spec.priority < job.spec.priority
+        present = set(scene.instances)
+        is_stoppable = self._can_be_stopped(other, copy, job)
+        # Room that was being freed for the other job is firm, and the cluster's own moves may exceed a limit.
+        claims = before.jobs[other.id].claims
+        claimed_at = min((claim.since_utc - EPOCH_UTC for claim in claims), default=math.inf)
+        is_replacement = other.spec.kind == "service" and bool(claims) and other.size <= minimum(other)
+        if wait.turn is not None and is_lower and not (is_stoppable or claims or other.spec.timeout_seconds):
+            turn = wait.turn
+            turn.lower = [each for each in (*turn.lower, copy) if each in present]
+            self.exercised["priority: lower work started beside the head"] += 1
+            if scene.can_start(job, Horizon.SURE) and not scene.can_start(job, Horizon.SURE, beside=turn.lower):
+                text = f"{other.name}, of lower priority and without a time limit, has taken its last possible place"
+                self._breach("priority", "head overtaken", job, turn.since, text)
+        place = wait.place
+        if place is None or job.reservation is None or job.claims or job.reservation.rooms != place.rooms:
+            return
+        if claimed_at <= place.since or is_replacement:
+            return
+        place.later = [each for each in place.later if each in present]
+        if not scene.can_start(job, Horizon.SURE, place.rooms, place.later):
+            return
+        if scene.can_start(job, Horizon.SURE, place.rooms, [*place.later, copy]):
+            if not is_stoppable and not self._ends_in_time(other, job):
+                place.later.append(copy)
+                self.exercised["priority: later work kept clear of a kept place"] += 1
+        elif is_stoppable or self._ends_in_time(other, job):
+            self.exercised["priority: kept room was lent"] += 1
+        else:
+            text = f"{other.name}.{copy.replica.index} started on its kept room, and need not be gone in time"
+            self._breach("priority" if is_lower else "progress", "kept room taken", job, place.since, text)
+
+    def _can_be_stopped(self, other, copy, job):
+        if other.spec.kind == "batch":
+            return other.spec.preemptible and (copy.borrowed_from == job.id or outranks(job, other))
+        is_above_minimum = other.size > minimum(other)
+        return is_above_minimum and (copy.borrowed_from == job.id or other.spec.priority < job.spec.priority)
+
+    def _ends_in_time(self, other, job):
+        limit, start_by_utc = other.spec.timeout_seconds, job.reservation.start_by_utc
+        if limit is None:
+            return False
+        if start_by_utc is None:
+            return limit <= SHORT_JOB_SECONDS
+        return self._world.now_utc + limit + other.spec.stop_seconds <= start_by_utc + PROMISE_MARGIN_SECONDS
+
+    # --- no churn ---
+
+    def _check_stop(self, victim, job):
+        state, now = self._scene.state, self._world.now
+        self.exercised["no churn: an instance was stopped"] += 1
+        self._turn_at[victim.id] = now
+        staying = [
+            copy
+            for copy in self._scene.instances
+            if not is_stopping(state.jobs[copy.replica.job], copy) and copy.makes_room_for is None
+        ]
+        is_replacement = any(copy.replica.job == job.id and copy.leaving for copy in staying)
+        is_allowed = is_replacement or fit.is_within_limits(state, job, staying)
+        if not is_allowed or not fit.fits_nodes(state, job, staying):
+            self._breach("no churn", "useless stop", job, now, f"{victim.name} was stopped, but it still does not fit")
+        if (wait := self._waits.get(job.id)) is not None and wait.stopped_at is None:
+            wait.stopped_at = now
+        if (reverse_at := self._stops.get((victim.id, job.id))) is not None:
+            self.exercised["no churn: two needs stopped each other"] += 1
+            held_since = self._world.held_since(victim.id)
+            has_served = self._world.served_at.get(victim.id, -math.inf) >= reverse_at
+            if held_since is not None and not has_served and not outranks(job, victim):
+                text = f"it stopped {victim.name}, which had stopped it and has not yet served its waiting requests"
+                self._breach("no churn", "mutual stops", job, reverse_at, text)
+        self._stops[job.id, victim.id] = now
+
+    # --- at every poll ---
+
+    def _poll(self):
+        self._world.after(POLL_SECONDS, self._poll)
+        if self._scene.state is not self._world.state:
+            self._scene = Scene(self._world.state)
+        if len(self._scene.needs) > RESERVING_MAX:
+            self.excuse()
+            return
+        for job in self._scene.needs:
+            wait = self._waits[job.id]
+            self._check_waste(job, wait)
+            self._check_kept_place(job, wait)
+            self._check_head(job, wait)
+            self._check_start_after_stop(job, wait)
+            self._check_statements(job, wait)
+
+    def _check_start_after_stop(self, job, wait):
+        bound = YIELD_SECONDS + self._world.stop_seconds + REACTION_SECONDS
+        if wait.stopped_at is not None and self._world.now - wait.stopped_at > bound:
+            text = f"an instance was stopped for it, but it has not started within {bound:.0f} s"
+            self._breach("no churn", "stop without a start", job, wait.stopped_at, text)
+
+    # --- no waste ---
+
+    def _check_waste(self, job, wait):
+        scene = self._scene
+        fits_now = fit.fits(scene.state, job, scene.instances)
+        is_wasted = fits_now and self._fits_beside_kept_room(job)
+        self.exercised["no waste: a need waited without room"] += not fits_now
+        self.exercised["no waste: idle room was kept for another need"] += fits_now and not is_wasted
+        if self._has_lasted(wait, "idle room", is_wasted, REACTION_SECONDS):
+            text = "it fits on idle room that is not kept for any need that can start there"
+            self._breach("no waste", "idle room", job, wait.lasting["idle room"], text)
+
+    def _fits_beside_kept_room(self, job):
+        scene, state = self._scene, self._scene.state
+        on_nodes, in_limits = list(scene.instances), list(scene.instances)
+        for other in state.live_jobs():
+            rooms = kept_rooms(other) if other.id != job.id else None
+            if rooms is None or not (other.claims or scene.can_start(other, Horizon.ALLOWED, rooms)):
+                continue
+            on_nodes += (other.assignment_on(room.node, room.devices) for room in rooms)
+            in_limits += [_stand_in(other)] * max(len(rooms), other.at_once)
+        usable = fit.nodes_with_room(state, job, on_nodes)
+        if self._infers_reservations:
+            others = [each for each in scene.needs if each.id != job.id and each.spec.priority >= job.spec.priority]
+            usable = [node for node in usable if not any(self._could_keep(each, node) for each in others)]
+        return len(usable) >= job.at_once and fit.is_within_limits(state, job, in_limits)
+
+    def _could_keep(self, job, node):
+        scene = self._scene
+        return scene.can_start(job, Horizon.ALLOWED) and scene.could_use(job, node)
+
+    # --- progress ---
+
+    def _release_bound(self, job, wait, rooms):
+        """Return how long a need may take to start, from when everything in its way can be released."""
+        scene, now = self._scene, self._world.now
+        bound = self._world.stop_seconds + REACTION_SECONDS
+        replicas = [copy for copy in scene.instances if scene.state.jobs[copy.replica.job].spec.kind == "service"]
+        if rooms and fit.fits(scene.state, job, replicas, rooms):
+            return bound
+        if is_woken(job):
+            patience_ends = (self._world.held_since(job.id) or now) + max_wait_seconds(job)
+        else:
+            patience_ends = max(wait.since, self._turn_at.get(job.id, 0.0)) + OVERDUE_SECONDS
+        return math.inf if now < patience_ends else bound + YIELD_SECONDS
+
+    def _check_kept_place(self, job, wait):
+        scene, place = self._scene, wait.place
+        if place is None:
+            return
+        is_possible = scene.can_start(job, Horizon.SURE, place.rooms)
+        if kept_rooms(job) is None and not is_possible:
+            wait.place = None
+            return
+        if self._has_lasted(wait, "kept place dropped", kept_rooms(job) is None, REACTION_SECONDS):
+            self._breach("progress", "kept place dropped", job, place.since, "its place is no longer kept")
+            wait.place = None
+            return
+        # Room in an owner's limits is no place yet.
+        is_clear = bool(place.rooms) and scene.can_start(job, Horizon.PROMPT, place.rooms)
+        bound = self._release_bound(job, wait, place.rooms) if is_clear else math.inf
+        if self._has_lasted(wait, "kept place unused", bound < math.inf and self._may_stop_others(job), bound):
+            text = f"everything in its kept place could have been released, but it has not started in {bound:.0f} s"
+            self._breach("progress", "kept place unused", job, wait.lasting["kept place unused"], text)
+
+    def _check_head(self, job, wait):
+        """Check the need that no other one may go before. This needs no reservation in the state."""
+        scene, now = self._scene, self._world.now
+        has_instances = any(replica.copies for replica in job.replicas)
+        if has_instances or not scene.can_start(job, Horizon.SURE) or not self._may_stop_others(job):
+            wait.turn = None
+        elif wait.turn is None and self._is_head(job, wait):
+            batches = [(copy, scene.state.jobs[copy.replica.job].spec) for copy in scene.instances]
+            batches = [(copy, spec) for copy, spec in batches if spec.kind == "batch"]
+            limits = [copy.placed_at_utc + spec.timeout_seconds for copy, spec in batches if spec.timeout_seconds]
+            wait.turn = Turn(now, {copy.id for copy, _ in batches}, max(limits, default=0.0) - EPOCH_UTC)
+        turn = wait.turn
+        is_placeless = turn is not None and kept_rooms(job) is None and not self._infers_reservations
+        if self._has_lasted(wait, "head without a place", is_placeless, REACTION_SECONDS):
+            self._breach("progress", "head without a place", job, turn.since, "it is first, but nothing is kept for it")
+        if turn is not None:
+            turn.earlier &= {copy.id for copy in scene.instances}
+        is_due = turn is not None and not turn.earlier and self._release_bound(job, wait, None) < math.inf
+        if self._has_lasted(wait, "head starves", is_due, 0):
+            lent_until = max(turn.ends_by, wait.lasting["head starves"] + SHORT_JOB_SECONDS)
+            if now > lent_until + self._release_bound(job, wait, None):
+                text = "all batch work has ended that ran when it became first, and later work keeps it out"
+                self._breach("progress", "head starves", job, turn.since, text)
+
+    def _is_head(self, job, wait):
+        scene = self._scene
+        is_overdue = self._world.now - wait.since >= OVERDUE_SECONDS and not self._was_served_later(job)
+        for other in scene.needs:
+            if other.id == job.id or outranks(job, other) and not other.claims:
+                continue
+            if not scene.can_start(other, Horizon.ALLOWED):
+                continue
+            if outranks(other, job) or kept_rooms(other) is not None:
+                return False
+            other_since = max(other.submitted_at_utc - EPOCH_UTC, self._turn_at.get(other.id, 0.0))
+            may_be_overdue = self._world.now - other_since >= OVERDUE_SECONDS - REACTION_SECONDS
+            if is_overdue:
+                goes_first = other_since <= wait.since
+            else:
+                goes_first = not is_woken(job) or may_be_overdue or other.spec.kind == "service"
+            if goes_first:
+                return False
+        return True
+
+    def _was_served_later(self, job):
+        """Return whether the owner runs batch work that started after the job was submitted."""
+        jobs = self._scene.state.jobs
+        later = (jobs[copy.replica.job] for copy in self._scene.instances if copy.placed_at_utc >= job.submitted_at_utc)
+        return any(each.owner == job.owner and each.spec.kind == "batch" for each in later)
+
+    # --- truth ---
+
+    def _note_promise(self, job, wait, start_by):
+        if self._may_stop_others(job) and (wait.promise is None or start_by < wait.promise[0]):
+            wait.promise = max(start_by, self._world.now), self._world.now
+
+    def _check_promise(self, job, wait):
+        start_by, stated_at = wait.promise
+        if self._world.now > start_by + PROMISE_MARGIN_SECONDS:
+            text = f"at {stated_at:.0f} s it was expected to start by {start_by:.0f} s"
+            self._breach("truth", "expected start missed", job, stated_at, text)
+            wait.promise = None
+
+    def _check_statements(self, job, wait):
+        scene, now = self._scene, self._world.now
+        if not self._may_stop_others(job):
+            wait.promise = None
+        if wait.promise is not None:
+            self._check_promise(job, wait)
+        if now - wait.asked_at < OUTLOOK_SECONDS or (outlook := self._world.outlook(job)) is None:
+            return
+        wait.asked_at = now
+        if outlook.start in ("now", "known"):
+            self._note_promise(job, wait, now if outlook.start == "now" else outlook.start_by_utc - EPOCH_UTC)
+            self._excuse_by_priority(job, wait, ())
+        if outlook.start == "never":
+            self.exercised["truth: never was said"] += 1
+            wait.never_at = now
+            if scene.can_start(job, Horizon.SURE):
+                self._breach("truth", "false never", job, now, "it was told never, but running work can make room")
+        elif not scene.can_start(job, Horizon.EVER):
+            text = f"nothing that runs can make room for it, but its start is {outlook.start!r}"
+            self._breach("truth", "never not said", job, now, text)
+
+
+def _stand_in(job):
+    """Return an instance that holds as much of its owner's limits as one rank of the job."""
+    share = DeviceShare(uuid="", milli=job.spec.requirements.gpus_milli)
+    return job.assignment_on("", (share,))

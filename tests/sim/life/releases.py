@@ -1,0 +1,151 @@
+"""The oracle's own table of who gives up room for whom, and what follows from it for one state.
+
+The rule leaves the planner some freedom, so each question is asked at one of four horizons. A property demands only
+what the narrower reading grants, and forbids only what the wider one excludes.
+"""
+
+from enum import IntEnum
+
+from tests.sim.life import fit
+
+
+class Horizon(IntEnum):
+    PROMPT = 0
+    """Instances that are stopping, or that the need must stop: there is no time limit that it could wait for."""
+    SURE = 1
+    """Also all batch work, which ends by itself."""
+    ALLOWED = 2
+    """Also what the rule permits but does not promise: moves, and replicas in the middle of a change."""
+    EVER = 3
+    """Also replicas above their minimum of any priority, which stop when their traffic ends."""
+
+
+def is_woken(job):
+    """Return whether a service has no replica, and is only waiting because of a request."""
+    return job.spec.kind == "service" and job.spec.min_replicas == 0 and not _has_replica(job) and job.is_waking
+
+
+def _has_replica(job):
+    return any(replica.assignment is not None for replica in job.replicas)
+
+
+def is_preemptible_batch(job):
+    return job.spec.kind == "batch" and job.spec.preemptible
+
+
+def outranks(job, other):
+    if job.spec.priority != other.spec.priority:
+        return job.spec.priority > other.spec.priority
+    return is_woken(job) and is_preemptible_batch(other)
+
+
+def minimum(job):
+    if not job.spec.is_autoscaled:
+        return job.size
+    return 1 if job.spec.min_replicas is None else job.spec.min_replicas
+
+
+def is_stopping(job, copy):
+    return copy.withdrawn is not None or job.stopping is not None or job.replica(copy.replica.index).outcome is not None
+
+
+def kept_rooms(job):
+    """Return the rooms that the state keeps for a job: () if only room in its owner's limits, None if nothing."""
+    if job.claims:
+        return job.claims
+    return job.reservation.rooms if job.reservation is not None and job.waiting_replicas() else None
+
+
+class Scene:
+    """Answers questions about one replicated state."""
+
+    def __init__(self, state):
+        self.state = state
+        self.instances = state.instances()
+        self.needs = [job for job in state.live_jobs() if job.waiting_replicas()]
+        self._running = [job for job in state.job_table.active.values() if any(each.copies for each in job.replicas)]
+        self._answers = {}
+
+    def can_start(self, job, horizon, rooms=None, beside=()):
+        """Return whether a need fits once the instances are gone that release their room within the horizon.
+
+        The instances in `beside` stay in any case.
+        """
+        key = job.id, horizon, rooms, tuple(copy.id for copy in beside)
+        if key not in self._answers:
+            fixed, choices = self._staying(job, horizon)
+            left = fit.remainders([*fixed, *(copy for copy in beside if copy not in fixed)], choices)
+            self._answers[key] = any(self._fits(job, copies, horizon, rooms) for copies in left)
+        return self._answers[key]
+
+    def could_use(self, job, node):
+        """Return whether the rule allows one rank of a need to get room on this node."""
+        for copies in fit.remainders(*self._staying(job, Horizon.ALLOWED)):
+            fixed = [copy for copy in copies if not self._may_move(copy, job)]
+            if node in fit.nodes_with_room(self.state, job, fixed):
+                return True
+        return False
+
+    def _fits(self, job, copies, horizon, rooms):
+        if horizon <= Horizon.SURE:
+            return fit.fits(self.state, job, copies, rooms)
+        # A replacement that the cluster forces may exceed its owner's limits.
+        is_replacement = any(copy.replica.job == job.id and copy.leaving for copy in self.instances)
+        is_restart = any(claim.is_restart for claim in job.claims)
+        if not (is_replacement or is_restart or fit.is_within_limits(self.state, job, copies)):
+            return False
+        movable = [copy for copy in copies if self._may_move(copy, job)]
+        nodes = {room.node for room in rooms} if rooms else None
+        return fit.fits_after_moves(self.state, job, copies, movable, nodes)
+
+    def _may_move(self, copy, need):
+        spec = self.state.jobs[copy.replica.job].spec
+        return copy.replica.job != need.id and spec.move and not spec.node and not spec.nodes
+
+    def _staying(self, need, horizon):
+        """Return the instances that stay, and the services of which only some replicas stay."""
+        fixed, choices = [], []
+        for job in self._running:
+            copies = [copy for each in job.replicas for copy in each.copies if not is_stopping(job, copy)]
+            if job.spec.kind == "batch":
+                fixed += (copy for copy in copies if not _batch_releases(job, copy, need, horizon))
+                continue
+            if horizon >= Horizon.ALLOWED:
+                copies = [copy for copy in copies if not copy.leaving]
+            by_replica = {}
+            for copy in copies:
+                by_replica.setdefault((job.head_of(copy.replica.index), copy.attempt), []).append(copy)
+            replicas = list(by_replica.values())
+            yielding = _yielding(job, replicas, need, horizon)
+            if yielding < len(replicas):
+                choices.append((replicas, len(replicas) - yielding))
+        return fixed, choices
+
+
+def _batch_releases(job, copy, need, horizon):
+    if horizon > Horizon.PROMPT:
+        return True
+    may_preempt = job.spec.preemptible and job.id != need.id and (outranks(need, job) or copy.borrowed_from == need.id)
+    return may_preempt and job.spec.timeout_seconds is None
+
+
+def _yielding(job, replicas, need, horizon):
+    """Return how many of a service's replicas release their room."""
+    above_minimum = max(0, len(replicas) - minimum(job))
+    if horizon == Horizon.EVER:
+        return above_minimum
+    if job.id == need.id:
+        return 0
+    is_changing = job.rollout is not None or any(copy.leaving for replica in replicas for copy in replica)
+    if is_changing and horizon <= Horizon.SURE:
+        return 0
+    if job.spec.priority < need.spec.priority:
+        return above_minimum
+    if job.spec.priority == need.spec.priority:
+        # These needs take a replica of their own priority only while it is unused.
+        is_modest = is_preemptible_batch(need) or (need.spec.kind == "service" and _has_replica(need))
+        if horizon == Horizon.ALLOWED or not is_modest:
+            return above_minimum
+    borrowed = sum(replica[0].borrowed_from == need.id for replica in replicas)
+    # A spare replica may be needed again at any moment, so nothing is promised for it.
+    return min(above_minimum, borrowed + (job.spare if horizon == Horizon.ALLOWED else 0))
