@@ -418,7 +418,7 @@ class Oracle:
         scene = self._scene
         is_overdue = self._world.now - wait.since >= OVERDUE_SECONDS and not self._was_served_later(job)
         for other in scene.needs:
-            if other.id == job.id or outranks(job, other) and not other.claims:
+            if other.id == job.id or (outranks(job, other) and not other.claims):
                 continue
             if not scene.can_start(other, Horizon.ALLOWED):
                 continue
