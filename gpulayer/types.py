@@ -59,9 +59,11 @@ from gpulayer.wire.api.node_types import (
     NodeReplica,
     NodeStatusJson,
     NumaNode,
+    ReservedShare,
     ResourcesJson,
     VersionGroup,
 )
+from gpulayer.wire.api.outlook import InTheWayJson, OtherJob, OutlookJson
 from gpulayer.wire.api.overview import GpuUseJson, Overview, OverviewJobJson, OverviewNodeJson, RequestRateJson
 from gpulayer.wire.api.responses.access import (
     CallerJson,
@@ -191,6 +193,7 @@ __all__ = [
     "HeldJson",
     "HistoryStep",
     "Holder",
+    "InTheWayJson",
     "JobFields",
     "JobGateway",
     "JobGit",
@@ -229,6 +232,8 @@ __all__ = [
     "NodeStatusJson",
     "NodeUrl",
     "NumaNode",
+    "OtherJob",
+    "OutlookJson",
     "Overview",
     "OverviewJobJson",
     "OverviewNodeJson",
@@ -248,6 +253,7 @@ __all__ = [
     "ReplicaJson",
     "RequestRateJson",
     "RerunJobJson",
+    "ReservedShare",
     "ResourcesJson",
     "RestartedJson",
     "ResultsJson",

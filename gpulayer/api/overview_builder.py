@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from gpulayer.api.http.request_context import ClusterView
 from gpulayer.api.http.to_leader import why_no_leader
-from gpulayer.core.placement.capacity import Holder, holdings_of, node_capacity
+from gpulayer.core.placement.capacity import Holder, holdings_of, node_capacity, rooms_by_node
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.model.activity import Activity, ServiceRate
 from gpulayer.model.cluster import ClusterState, Job
@@ -81,12 +81,14 @@ class OverviewBuilder:
         """Return the rows with their inputs, and the jobs on the nodes that changed."""
         rows: dict[NodeId, tuple[object, OverviewNodeJson]] = {}
         touched: set[JobId] = set()
+        rooms_on = rooms_by_node(current.reserved_rooms)
         for seen, node, holders in holdings_of(current.table, current.state if current.node.cluster.leads else None):
             warnings = current.node.lifecycle.warnings if seen.is_self else seen.facts.warnings if seen.facts else ()
-            inputs, known = (_inputs_of(seen, node, holders), warnings), self._nodes.get(node.id)
+            rooms = rooms_on.get(node.id, [])
+            inputs, known = (_inputs_of(seen, node, holders), warnings, rooms), self._nodes.get(node.id)
             if known is None or known[0] != inputs:
-                row = node_fields(node_capacity(seen, node, holders))
-                fingerprint = _fingerprint((seen.state, node.marks, *seen.replicas.values(), *holders))
+                row = node_fields(node_capacity(seen, node, holders, rooms))
+                fingerprint = _fingerprint((seen.state, node.marks, *seen.replicas.values(), *holders, *rooms))
                 known = inputs, {**row, "warnings": list(warnings), "fingerprint": fingerprint}
                 touched.update(holder.assignment.replica.job for holder in holders)
                 await self._row_built()
@@ -128,7 +130,7 @@ def _job_document(current: ClusterView, job: Job) -> OverviewJobJson:
         **job_summary(view, job.spec),
         "gateway": gateway_to_json(job.spec),
         "node_names": names,
-        "fingerprint": _fingerprint(view),
+        "fingerprint": _fingerprint((view, job.reservation)),
     }
 
 

@@ -7,6 +7,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final
 
+from gpulayer.cli.outlook import OutlookNews
 from gpulayer.cli.render import note, reason_sentence, terminal_width
 from gpulayer.model import ranges
 from gpulayer.model.units import format_duration
@@ -39,6 +40,7 @@ class ArrayProgress:
         self._tasks: TasksJson | None = None
         self._printed = ""
         self._reason_code = ""
+        self._outlook = OutlookNews("gpulayer: ")
         self._failed: set[int] = set()
         self._lock = threading.Lock()
         self._has_ended = threading.Event()
@@ -70,6 +72,8 @@ class ArrayProgress:
             self._note(f"gpulayer: waiting: {reason_sentence(reason)}")
             if reason["hint"]:
                 self._note(f"hint: {reason['hint']}")
+        for line in self._outlook.lines(status):
+            self._note(line)
 
     def _report_failure(self, task: ReplicaJson) -> None:
         if task["index"] not in self._failed and len(self._failed) < _FAILURES_SHOWN_MAX:

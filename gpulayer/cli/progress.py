@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from gpulayer.cli.outlook import OutlookNews
 from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, reason_code, reason_sentence
 from gpulayer.client.logs import LogLine
@@ -91,6 +92,7 @@ class _Progress(ABC):
         self._latest: JobStatusJson | None = None
         self._news_at = time.monotonic()
         self._is_late = False
+        self._outlook = OutlookNews(self.prefix)
         self._bar = ProgressBar()
         self._lock = threading.Lock()
         self._has_ended = threading.Event()
@@ -129,6 +131,8 @@ class _Progress(ABC):
             self._reported[replica["index"]] = _news_key(replica, line)
         for line, indexes in news.items():
             self._print_news(indexes, line)
+        for text in self._outlook.lines(status):
+            note(text)
         for replica in status["replicas"]:
             warning = replica["warning"]
             if warning and warning["code"] in _GPU_WARNINGS and warning["text"] not in self._warnings:

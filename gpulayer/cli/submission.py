@@ -152,8 +152,7 @@ def submit_request(
     job = Job(client, response["id"], response["name"])
     if request.spec.interactive and not detach:
         return _follow_in_terminal(client, job, wait_seconds)
-    # The reason of a waiting rank does not tell that its gang or group lacks nodes, and so would wait forever.
-    if not detach and request.spec.nodes and (warning := response.get("warning")) and warning["code"] == "no_capacity":
+    if not detach and (warning := response.get("warning")) and not _is_shown_while_waiting(warning, request.spec):
         _print_warning(warning)
     if follow_start is not None and not detach:
         follow_start(client, job)
@@ -283,10 +282,18 @@ def _restarts_forever(request: JobRequest) -> bool:
     return request.spec.max_restarts is None and request.spec.restart == "always"
 
 
+def _is_shown_while_waiting(warning: "ReasonJson", spec: JobSpec) -> bool:
+    """Return whether following the job shows this warning anyway."""
+    if warning["code"] == "blocked":
+        return not spec.dependencies  # a job has an outlook only once it is in the queue
+    # The reason of a waiting rank does not tell that its gang or group lacks nodes, and so would wait forever.
+    return not (spec.nodes and warning["code"] == "no_capacity")
+
+
 def _print_warning(reason: "ReasonJson | None") -> None:
     """Print why the job cannot start until a user intervenes, if there is such a reason."""
     if reason:
-        waits = "" if reason["code"] == "never_fits" else "the job is waiting: "
+        waits = "" if reason["code"] in ("never_fits", "blocked") else "the job is waiting: "
         note(f"warning: {waits}{reason['text']}")
         note(f"hint: {reason['hint']}")
 
@@ -319,7 +326,13 @@ def _print_dry_run(found: "DryRunJson", *, json: bool) -> int:
         for line in refusal_lines(first["refusals"]):
             print_line(f"  {line}")
     print_line(found["summary"])
-    if warning := found.get("warning"):
+    outlook = found.get("outlook")  # absent before 0.4.0
+    if outlook is not None and outlook["start"] != "now":
+        from gpulayer.cli.outlook import outlook_lines
+
+        for line in outlook_lines(outlook):
+            print_line(line)
+    if (warning := found.get("warning")) and not (outlook and outlook["hint"]):
         note(f"hint: {warning['hint']}")
     return 0 if found["fits"] else 1
 

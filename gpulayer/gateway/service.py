@@ -27,7 +27,7 @@ from gpulayer.core.gateway.load import LoadMeter
 from gpulayer.core.gateway.traffic import TrafficMeter
 from gpulayer.gateway.chooser_link import ChooserLink, Dialer
 from gpulayer.gateway.loop import Loop
-from gpulayer.gateway.replies import Refusal
+from gpulayer.gateway.replies import RETRY_AFTER_SECONDS, Refusal
 from gpulayer.gateway.upstream import Pool, probe
 from gpulayer.model.address import Address
 from gpulayer.model.autoscaling import TARGET_CONCURRENCY
@@ -47,6 +47,9 @@ SILENT_SECONDS = 5.0
 LEADERLESS_SECONDS = 30.0
 # Without a leader, a request waits this long for an ejected replica, which is two probes.
 RESTORE_SECONDS = 8.0
+# While a service waits for room for an unknown time. The leader keeps it awake for 30 s after a refusal, so a client
+# that retries after this long still counts as waiting.
+UNKNOWN_WAIT_RETRY_SECONDS = 25
 # After a second key has used a model at this worker. By then, the catalog says the same.
 SHARED_SECONDS = 600.0
 _LOCAL_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
@@ -440,17 +443,37 @@ class Service:
         self.held.add(call)
         if self.held.size > HELD_MAX:
             text = f"{HELD_MAX} requests are already waiting for a replica of {self.spec.name}"
-            self.held.surplus().refuse(Refusal(429, "queue_full", text, "try again later", self._expected_wait()))
+            retry_seconds = self._expected_wait() or RETRY_AFTER_SECONDS
+            self.held.surplus().refuse(Refusal(429, "queue_full", text, "try again later", retry_seconds))
 
     def _refuse(self, call: Call, refusal: Refusal) -> None:
         if call.is_counted and refusal.code == "no_ready_replica":
             self.meter.refused()
         call.refuse(refusal)
 
-    def _expected_wait(self) -> int:
-        """Return the seconds until a replica should be ready; 0 if that is unknown."""
+    def _expected_wait(self) -> int | None:
+        """Return the seconds until a replica should be ready; None if that is unknown."""
         left = math.ceil(self.spec.ready_at_utc - time.time())
-        return left if left > 0 else 0 if self.route.is_starting else self.spec.start_seconds
+        return left if left > 0 else None
+
+    def _retry_seconds(self) -> int:
+        if (expected := self._expected_wait()) is not None:
+            return expected
+        # A service at zero gets an estimate once this request has woken it, and one that is starting may be ready soon.
+        has_news_soon = self.spec.is_idle or self.route.is_starting or self.spec.ready_at_utc > 0
+        waits_for_room = self.spec.is_autoscaled and not has_news_soon
+        return UNKNOWN_WAIT_RETRY_SECONDS if waits_for_room else RETRY_AFTER_SECONDS
+
+    def _timed_out(self, waited: float, hint: str) -> Refusal:
+        spec, expected = self.spec, self._expected_wait()
+        text = f"no replica of {spec.name} became ready within {format_duration(min(waited, spec.hold_seconds))}"
+        if spec.failed_start:
+            text += f"; its last start failed: {spec.failed_start}"
+        elif expected is not None:
+            text += f"; the expected wait is {format_duration(expected)}"
+        else:
+            text += "; the expected wait is unknown"
+        return Refusal(503, "no_ready_replica", text, hint, self._retry_seconds())
 
     def _why_not_hold(self, call: Call, has_replica: bool = False) -> Refusal | None:
         name = self.spec.name
@@ -474,9 +497,7 @@ class Service:
             text = f"{name} has no ready replica, and this node {cause}"
             return Refusal(503, "no_leader", text, "see gpulayer status, or use another node")
         if waited >= self.spec.hold_seconds or (self.spec.is_idle and not call.is_counted):
-            text = f"no replica of {name} became ready within {format_duration(min(waited, self.spec.hold_seconds))}"
-            text += f"; its last start failed: {self.spec.failed_start}" if self.spec.failed_start else ""
-            return Refusal(503, "no_ready_replica", text, status, self._expected_wait())
+            return self._timed_out(waited, status)
         return None
 
     def _wake(self) -> None:

@@ -24,19 +24,25 @@ class _Indexed(Protocol):
     def is_live(self) -> bool: ...
     @property
     def is_active(self) -> bool: ...
+    @property
+    def claims(self) -> tuple[object, ...]: ...
+    @property
+    def reservation(self) -> object | None: ...
 
 
 Job = TypeVar("Job", bound=_Indexed)
 
 
 class JobTable(SharedMap[JobId, Job]):
-    __slots__ = ("_suffixes", "active", "live_names")
+    __slots__ = ("_suffixes", "active", "live_names", "reserving")
 
     def __init__(self, jobs: Mapping[JobId, Job] | None = None) -> None:
         super().__init__(jobs)
         self.live_names: SharedMap[str, tuple[JobId, ...]] = SharedMap()
         """Several owners may use one name."""
         self.active: SharedMap[JobId, Job] = SharedMap()
+        self.reserving: SharedMap[JobId, Job] = SharedMap()
+        """The live jobs that have a claim or a reservation."""
         self._suffixes: SharedMap[str, int] = SharedMap()
         """Bit n is set if a live job is named KEY-n."""
         self._index((None, job) for job in self.values())
@@ -57,12 +63,14 @@ class JobTable(SharedMap[JobId, Job]):
             return self
         made = self.changed(changes)
         made.live_names, made.active, made._suffixes = self.live_names, self.active, self._suffixes
+        made.reserving = self.reserving
         made._index((self.get(id), job) for id, job in changes.items())
         return made
 
     def _index(self, changes: Iterable[tuple[Job | None, Job | None]]) -> None:
         names: dict[str, tuple[JobId, ...] | None] = {}
         active: dict[JobId, Job | None] = {}
+        reserving: dict[JobId, Job | None] = {}
         for old, new in changes:
             was_live, is_live = old is not None and old.is_live, new is not None and new.is_live
             if was_live != is_live and (job := new or old) is not None:
@@ -72,6 +80,11 @@ class JobTable(SharedMap[JobId, Job]):
                 active[new.id] = new
             elif old is not None and old.id in self.active:
                 active[old.id] = None
+            if new is not None and is_live and (new.claims or new.reservation is not None):
+                reserving[new.id] = new
+            elif old is not None and old.id in self.reserving:
+                reserving[old.id] = None
+        self.reserving = self.reserving.changed(reserving)
         suffixes: dict[str, int] = {}
         for name, ids in names.items():
             stem, _, digits = name.rpartition("-")

@@ -18,7 +18,7 @@ TROUBLE = (
     *("node.lost", "gpu.failed", "key.budget_spent", "backup.failed"),
 )
 # A stored destination has TROUBLE as its default, which a release cannot change. The default also includes these.
-LATER_TROUBLE = ("results.removed", "results.over_limit")
+LATER_TROUBLE = ("results.removed", "results.over_limit", "job.waiting_long", "job.in_the_way")
 KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired")
 TEST = "notification.test"
 

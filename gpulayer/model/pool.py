@@ -10,6 +10,7 @@ import re
 
 from gpulayer.model.autoscaling import START_SECONDS, Use, replica_range
 from gpulayer.model.cluster import Job, Replica
+from gpulayer.model.outlook import Outlook
 from gpulayer.model.policy import ClusterPolicy
 from gpulayer.model.replica import Assignment
 
@@ -82,25 +83,38 @@ def backoff_ends_utc(job: Job) -> float:
     return failed.at_utc + min(BACKOFF_SECONDS * math.exp2(min(failed.count - 1, 16)), BACKOFF_SECONDS_MAX)
 
 
+def _placed_at_utc(job: Job) -> float | None:
+    """Return when a service's first replica was placed, or will be at the latest; None if that is unknown."""
+    own = (each.assignment for each in job.wanted if each.assignment is not None)
+    if placed := [each.placed_at_utc for each in own if each.withdrawn is None]:
+        return min(placed)
+    if job.claims:  # the instances in its way are already stopping
+        return min(claim.since_utc for claim in job.claims)
+    return None if job.reservation is None else job.reservation.start_by_utc
+
+
 def ready_at_utc(job: Job) -> float | None:
-    """Return when a service that has no ready replica should have one, if its start time is known."""
-    if (start := measured_start(job)) is None or job.autoscaling is None or not job.size:
+    """Return when a service that has no ready replica should have one; None if that is unknown."""
+    start, placed_at_utc = measured_start(job), _placed_at_utc(job)
+    if start is None or placed_at_utc is None or not job.size or job.failed_start is not None:
         return None
-    placed = [each.assignment.placed_at_utc for each in job.wanted if each.assignment is not None]
-    if placed or job.claims:
-        return min(placed or [claim.since_utc for claim in job.claims]) + start
-    evicts_at_utc = max(job.autoscaling.decided_at_utc + max_wait_seconds(job), backoff_ends_utc(job))
-    return evicts_at_utc + start if job.is_waking else None
+    return placed_at_utc + start
 
 
-def expected_wait_seconds(job: Job, now_utc: float) -> float | None:
-    """Return how long a request waits at a service that has no ready replica; None if that cannot be estimated."""
-    if job.is_parked or job.failed_start is not None:
+def expected_wait_seconds(job: Job, now_utc: float, outlook: Outlook | None = None) -> float | None:
+    """Return how long a request waits at a service that has no ready replica; None if that is unknown.
+
+    The outlook is used if the job has neither a place nor a reservation, as at zero.
+    """
+    if (start := measured_start(job)) is None or job.is_parked or job.failed_start is not None:
         return None
-    if job.is_idle:
-        return measured_start(job)
-    at_utc = ready_at_utc(job)
-    return None if at_utc is None or at_utc <= now_utc else at_utc - now_utc
+    if (at_utc := ready_at_utc(job)) is not None:
+        return at_utc - now_utc if at_utc > now_utc else None
+    if outlook is not None and outlook.start == "now":
+        return start
+    if outlook is not None and outlook.start_by_utc is not None:
+        return max(0.0, outlook.start_by_utc - now_utc) + start
+    return None
 
 
 def surplus(job: Job) -> int:

@@ -15,6 +15,7 @@ REASON_CODES: tuple[str, ...] = (
     "queued",
     "no_capacity",
     "never_fits",
+    "blocked",
     "quota",
     "no_account",
     "starting",

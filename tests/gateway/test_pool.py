@@ -59,11 +59,16 @@ def test_slots_do_not_limit_a_service_that_gets_no_further_replica(gateway, make
 def test_a_refusal_has_the_expected_wait_and_the_last_failure(gateway):
     gateway.set_routes(scaled(hold_seconds=0, start_seconds=90, failed_start="exit code 3"))
     refused = gateway.get("/s/web/")
-    assert (refused.status, refused.headers["Retry-After"]) == (503, "90")
+    assert (refused.status, refused.headers["Retry-After"]) == (503, "25"), "the start time alone promises nothing"
     assert refused.json["message"].endswith("its last start failed: exit code 3")
     wait_for(lambda: any(load.refused for status in gateway.statuses for load in status.loads))
     gateway.set_routes(scaled(hold_seconds=0, start_seconds=90, ready_at_utc=int(time.time()) + 1000))
-    assert 900 < int(gateway.get("/s/web/").headers["Retry-After"]) <= 1000
+    refused = gateway.get("/s/web/")
+    assert 900 < int(refused.headers["Retry-After"]) <= 1000
+    assert "the expected wait is 1" in refused.json["message"]
+    gateway.set_routes(scaled(hold_seconds=0, start_seconds=90, is_idle=True))
+    refused = gateway.get("/s/web/")
+    assert (refused.headers["Retry-After"], refused.json["message"].endswith("wait is unknown")) == ("5", True)
 
 
 def test_the_checks_path_neither_wakes_nor_keeps_a_service(gateway, make_replica):

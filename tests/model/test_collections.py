@@ -60,14 +60,16 @@ class Job(NamedTuple):
     name: str
     is_live: bool
     is_active: bool
+    claims: tuple = ()
+    reservation: object = None
 
 
 names = st.sampled_from(["a", "a-1", "a-2", "a-3", "a-4", "a-02", "a-2-2"])
 
 
-@given(st.lists(st.lists(st.tuples(st.integers(0, 7), names, st.sampled_from("wwaaef")), max_size=3)))
+@given(st.lists(st.lists(st.tuples(st.integers(0, 7), names, st.sampled_from("wwaarcef")), max_size=3)))
 def test_the_indexes_of_a_job_table_match_its_jobs(steps):
-    """A job waits, is active, ends or is forgotten. It keeps its name, which no other live job has."""
+    """A job waits, is active, keeps room, ends or is forgotten. It keeps its name, which no other live job has."""
     table, plain = JobTable(), {}
     for step in steps:
         changed = {}
@@ -76,10 +78,13 @@ def test_the_indexes_of_a_job_table_match_its_jobs(steps):
             if what == "f" and old and not old.is_live and id not in changed:
                 table = table.without([plain.pop(id).id])
             elif old.is_live if old else all(job.name != name for job in plain.values() if job.is_live):
-                changed[id] = plain[id] = Job(id, old.name if old else name, what != "e", what == "a")
+                room = {"r": {"reservation": 1}, "c": {"claims": (1,)}, "e": {"claims": (1,)}}.get(what, {})
+                changed[id] = plain[id] = Job(id, old.name if old else name, what != "e", what == "a", **room)
         table = table.with_jobs(changed.values())
         live = {job.name: (id,) for id, job in plain.items() if job.is_live}
         for each in (table, JobTable(plain)):
             assert (dict(each), dict(each.live_names)) == (plain, live)
             assert dict(each.active) == {id: job for id, job in plain.items() if job.is_active}
+            reserving = {id: job for id, job in plain.items() if job.is_live and (job.claims or job.reservation)}
+            assert dict(each.reserving) == reserving
             assert each.lowest_suffix("a") == next(number for number in count(2) if f"a-{number}" not in live)

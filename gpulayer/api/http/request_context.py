@@ -15,6 +15,7 @@ from starlette.responses import Response
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.outlooks import Outlooks
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.remote.endpoint_probe import EndpointProber
 from gpulayer.api.remote.replica_owner import ReplicaOwners
@@ -23,7 +24,9 @@ from gpulayer.core.views.job_status import JobView, job_view, with_hints_for_use
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node_view import Table
+from gpulayer.model.outlook import Outlook
 from gpulayer.model.replica import Reason, ReplicaStatus
+from gpulayer.model.reserved_rooms import ReservedRoom, reserved_rooms
 from gpulayer.wire.api.fields import dump
 from gpulayer.wire.api.node_types import NodeJson
 from gpulayer.wire.api.nodes import node_to_json
@@ -45,7 +48,14 @@ RECENT_SECONDS = 0.05
 class ClusterView:
     """A consistent view of the replicated state and the replica statuses."""
 
-    def __init__(self, node: NodeFacade, owners: ReplicaOwners, waiting: WaitingReasons) -> None:
+    def __init__(
+        self,
+        node: NodeFacade,
+        owners: ReplicaOwners,
+        waiting: WaitingReasons,
+        outlooks: Outlooks,
+        rooms_of_leader: Sequence[ReservedRoom] = (),
+    ) -> None:
         self.node = node
         self.owners = owners
         self.version = node.changes.version
@@ -53,7 +63,9 @@ class ClusterView:
         self.statuses: Mapping[AttemptId, ReplicaStatus] = node.peers.statuses()
         self.now_utc = time.time()
         self.node_names: dict[NodeId, str] = {known.id: known.name for known in self.state.nodes.values()}
+        self.rooms_of_leader = rooms_of_leader
         self._waiting = waiting
+        self._outlooks = outlooks
 
     @cached_property
     def table(self) -> Table:
@@ -62,7 +74,11 @@ class ClusterView:
     @cached_property
     def usage(self) -> Sequence[NodeUsage]:
         """Every node's capacity, by name: from the replicated state on the leader, and from gossip elsewhere."""
-        return capacities_of(self.table, self.state if self.node.cluster.leads else None)
+        return capacities_of(self.table, self.state if self.node.cluster.leads else None, self.reserved_rooms)
+
+    @cached_property
+    def reserved_rooms(self) -> Sequence[ReservedRoom]:
+        return reserved_rooms(self.state) if self.node.cluster.has_log else self.rooms_of_leader
 
     @cached_property
     def node_documents(self) -> list[NodeJson]:
@@ -94,6 +110,13 @@ class ClusterView:
         """Return `view` with what the caller may know, and with hints that the caller can follow."""
         view = self.view(job, suggest_explain=suggest_explain, also=also, is_public=not caller.may_enter(job))
         return view if caller.user is None else with_hints_for_user(view, is_owner=caller.may_enter(job))
+
+    def outlook(self, job: Job, *, may_lag: bool = False) -> Outlook | None:
+        """Return the outlook of a job in the queue or of a service at zero. It costs a plan, so lists go without."""
+        is_at_zero = job.is_idle and not job.is_parked and job.stopping is None
+        if not is_at_zero and not job.waiting_replicas():
+            return None
+        return self._outlooks.of(self.state, job, may_lag=may_lag)
 
     def reason_to_move(self, job: Job, index: int) -> Reason | None:
         """Return why a replica on a draining node has not been moved yet."""
@@ -148,17 +171,21 @@ class ViewFactory:
         self.made_at = perf_counter()
         self._recent: tuple[float, ClusterView] | None = None
         self._waiting = WaitingReasons(node)
+        self._outlooks = Outlooks(node)
 
-    def now(self) -> ClusterView:
-        return ClusterView(self.node, self.owners, self._waiting)
+    def now(self, rooms_of_leader: Sequence[ReservedRoom] = ()) -> ClusterView:
+        return ClusterView(self.node, self.owners, self._waiting, self._outlooks, rooms_of_leader)
 
-    def recent(self) -> ClusterView:
+    def recent(self, rooms_of_leader: Sequence[ReservedRoom] = ()) -> ClusterView:
         """Return a view that may be RECENT_SECONDS old, if nothing has changed since."""
-        made = self._recent
         now = trio.current_time()
-        if made is None or now - made[0] > RECENT_SECONDS or made[1].version != self.node.changes.version:
-            made = self._recent = now, self.now()
-        return made[1]
+        if self._recent is not None:
+            made_at, view = self._recent
+            is_unchanged = view.version == self.node.changes.version and view.rooms_of_leader == rooms_of_leader
+            if is_unchanged and now - made_at <= RECENT_SECONDS:
+                return view
+        self._recent = now, self.now(rooms_of_leader)
+        return self._recent[1]
 
 
 def views_of(request: Request) -> ViewFactory:

@@ -24,12 +24,12 @@ def write_cluster(out: Exposition, current: ClusterView, census: JobCensus) -> N
     out.counters("replica_restarts_total", text, (), {(): restarts})
 
     stock = gpu_capacity(current.usage)
-    for which in ("all", "free"):
+    for which in ("all", "free", "reserved"):
         counts = {(each["model"],): each[which] for each in stock}
         out.gauges(f"gpus_{which}", f"GPUs by model ({which}); shares count as fractions.", ("model",), counts)
     # As in `gpulayer resources`, an unhealthy GPU counts as unhealthy even while it is in use.
     gpus: Counter[Labels] = Counter()
     for usage in resources_to_json(current.usage)["models"]:
-        for state in ("idle", "held", "foreign", "unhealthy", "blocked", "away"):
+        for state in ("idle", "held", "reserved", "foreign", "unhealthy", "blocked", "away"):
             gpus[usage["model"], state] += cast(Json, usage)[state]
     out.gauges("gpus", "GPUs by model and state; each counts once.", ("model", "state"), gpus)

@@ -29,6 +29,7 @@ from gpulayer.model.job import REPLICAS_MAX, TOGETHER_MAX, JobSpec
 from gpulayer.model.units import MILLI, counted
 from gpulayer.wire.api.job_spec import parse_submit
 from gpulayer.wire.api.jobs import devices_to_json, reason_to_json
+from gpulayer.wire.api.outlook import outlook_to_json
 from gpulayer.wire.api.responses.explain import (
     Alternative,
     DryRunJson,
@@ -125,6 +126,8 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
         refused = [each for each in refused if not isinstance(each, Preempting)]
         why = summary(refused) if refused or not state.nodes else "earlier jobs are still being placed"
         verdict_text = f"{job.size - starting // spec.ranks} of {job.size} would wait: {why}"
+    # With `after`, the queue will be another one by the time that the job joins it.
+    outlook = None if fits or job.awaited else node.planner.outlook(state, job, node.placeable.now())
     if job.awaited:
         ended = [name for id, name in job.awaited if not state.jobs[id].is_live]
         waits = f"wait for {job.awaited[0][1]} to {'succeed' if job.awaited[0][0] in spec.after else 'end'}"
@@ -143,6 +146,7 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
         ],
         "summary": verdict_text,
         "warning": reason_to_json(node.planner.obstacle(node.cluster.observed_state, spec, owner)),
+        "outlook": outlook_to_json(state, job, outlook),
     }
 
 
@@ -156,6 +160,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     explained = {
         each.replica: each for each in current.node.planner.explain(current.state, job, current.node.placeable.now())
     }
+    outlook = current.outlook(job)
     chosen = [replica for replica in view.replicas if index in (None, replica.index)]
     placed = {
         AttemptId(ReplicaId(job.id, replica.index), replica.attempt): replica
@@ -190,6 +195,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
         "name": job.name,
         "state": view.state,
         "reason": reason_to_json(view.reason),
+        "outlook": outlook_to_json(current.state, job, outlook),
         "replicas": replicas,
     }
 

@@ -1,4 +1,4 @@
-"""Operations that only other nodes may call: token validation, and the logs and history of local replicas.
+"""Operations that only other nodes may call: token validation, reserved room, and local replicas' logs and history.
 
 They are not part of the public API. File reads run in a bounded number of threads, so a hung disk cannot block the
 daemon.
@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
 import trio
 from starlette.requests import Request
 
@@ -21,10 +22,12 @@ from gpulayer.api.logs.reader_cache import ReaderCache, ReaderPosition
 from gpulayer.api.logs.remote import ExactnessJson, exactness
 from gpulayer.api.logs.tail import last_outputs
 from gpulayer.api.remote.replica_owner import ATTEMPTS_PATH, KEPT_PATH, LOGS_PATH, revisions_kept
+from gpulayer.api.remote.reserved_rooms import RESERVED_PATH
 from gpulayer.model.check import status_to_json
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.job import REPLICAS_MAX as JOB_REPLICAS_MAX
+from gpulayer.model.reserved_rooms import reserved_rooms
 from gpulayer.runtime.process.replica_logs import Cursor, LogReader, newest_end, tail_cursor
 from gpulayer.runtime.process.sandboxes import attempt_id
 from gpulayer.wire.api.fields import Json, parse_json
@@ -43,6 +46,12 @@ async def peer_token(request: Request) -> Json:
     head: RequestHead = request.scope[PEER_REQUEST]
     caller = caller_of(head.token_digest, node_of(request))
     return {"id": caller.token, "role": caller.role, "name": caller.name, "expires_at_utc": caller.expires_at_utc}
+
+
+@operation("GET", RESERVED_PATH, role="peer", served_by="any_node")
+async def peer_reserved_rooms(request: Request) -> Json:
+    """List the room that is reserved for waiting jobs."""
+    return {"rooms": msgspec.to_builtins(reserved_rooms(node_of(request).cluster.state))}
 
 
 @operation("POST", ATTEMPTS_PATH, role="peer", served_by="any_node", raw_body="internal")

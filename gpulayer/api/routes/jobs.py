@@ -43,7 +43,7 @@ from gpulayer.core.views.job_status import JobView, ReplicaView
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
 from gpulayer.model import ids
 from gpulayer.model.batch import COMPLETIONS_MAX
-from gpulayer.model.cluster import Job
+from gpulayer.model.cluster import ClusterState, Job, Reservation
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.features import level_of
 from gpulayer.model.git import GIT_HEADER, GIT_PATTERN
@@ -51,6 +51,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.owners import OWNER_PATTERN
 from gpulayer.model.replica import Reason
+from gpulayer.model.reserved_rooms import rooms_held_by
 from gpulayer.wire.api.description import Utc
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.job_spec import IDEMPOTENCY_KEY, checked_idempotency_key, parse_submit, spec_to_json
@@ -64,6 +65,7 @@ from gpulayer.wire.api.jobs import (
     with_check_output,
     without_private,
 )
+from gpulayer.wire.api.outlook import jobs_of_rooms, outlook_to_json
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.explain import DryRunJson
 from gpulayer.wire.api.responses.job_actions import (
@@ -234,8 +236,19 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
 
 def warning_of(node: NodeFacade, spec: JobSpec, name: str, owner: str) -> ReasonJson | None:
     """Return the reason why the job can never be placed without a user's action, if there is one."""
-    reason = node.planner.obstacle(node.cluster.observed_state, spec, owner)
-    return reason_to_json(with_hint(reason, name) if reason is not None else None)
+    state = node.cluster.observed_state
+    reason = node.planner.obstacle(state, spec, owner)
+    if reason is None or (reason.code == "blocked" and _has_its_room(state, name, owner)):
+        return None
+    return reason_to_json(with_hint(reason, name))
+
+
+def _has_its_room(state: ClusterState, name: str, owner: str) -> bool:
+    """Return whether the job is already placed. `obstacle` judges a new job, so it would find it in its own way."""
+    job = next((each for each in state.live_jobs_named(name) if each.owner == owner), None)
+    if job is None or not any(replica.copies for replica in job.replicas):
+        return False
+    return job.spec.kind == "batch" or job.rollout is not None or not job.waiting_replicas()
 
 
 def _idempotency_key(request: Request) -> str:
@@ -294,7 +307,7 @@ async def watch(request: Request) -> Response:
 
 
 async def _statuses(views: ViewFactory, job_id: JobId, caller: Caller) -> AsyncIterator[Sequence[Item]]:
-    shown_last: JobView | None = None
+    shown_last: tuple[JobView, Reservation | None] | None = None
     keepalive = KeepaliveTimer()
     while True:
         began = perf_counter()
@@ -302,10 +315,10 @@ async def _statuses(views: ViewFactory, job_id: JobId, caller: Caller) -> AsyncI
         job = current.state.jobs.get(job_id)
         if job is None:
             return  # the job ended and was evicted
-        view = _without_countdown(current.view_for(caller, job))
-        is_news, took_seconds = view != shown_last, perf_counter() - began
+        facts = _without_countdown(current.view_for(caller, job)), job.reservation
+        is_news, took_seconds = facts != shown_last, perf_counter() - began
         if is_news:
-            shown_last = view
+            shown_last = facts
             keepalive.reset()
             yield [Item.of(await _status(current, job, caller))]
         if job.outcome is not None:
@@ -331,9 +344,9 @@ async def _status(
     current: ClusterView, job: Job, caller: Caller, *, is_latest_wanted: bool = False, also: Sequence[int] = ()
 ) -> JobStatusJson:
     view, node = current.view_for(caller, job, also=also), current.node
-    expected_start_utc = None
-    if node.cluster.leads and job.waiting_replicas():
-        expected_start_utc = node.planner.expected_start(node.cluster.state, job.id, node.placeable.now())
+    # Most jobs are placed at once, and the watch that follows their submission must not delay that with a plan.
+    is_wanted = is_latest_wanted or not _is_about_to_be_placed(current, job, view)
+    outlook = current.outlook(job, may_lag=not is_latest_wanted) if is_wanted else None
     placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt and replica.node_id}
     owners = {attempt: replica.node_id or current.node.node_id for attempt, replica in placed.items()}
     wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)]
@@ -354,13 +367,23 @@ async def _status(
             view, replicas=tuple(replace(each, check=latest.get(each.index, each.check)) for each in view.replicas)
         ),
         job.spec,
-        autoscaling=autoscaling_to_json(job, node.metrics.load_of(job.id), ready=view.ready, now_utc=current.now_utc),
-        expected_start_utc=expected_start_utc,
+        autoscaling=autoscaling_to_json(
+            job, node.metrics.load_of(job.id), ready=view.ready, now_utc=current.now_utc, outlook=outlook
+        ),
+        outlook=outlook_to_json(current.state, job, outlook),
+        reserved_for=jobs_of_rooms(rooms_held_by(job, current.reserved_rooms)),
         sandboxes={attempt.replica.index: path for attempt, path in sandboxes.items() if path is not None},
         sandbox_states={attempt.replica.index: each.sandbox_state for attempt, each in details.items()},
         last_lines={each.replica.index: list(details[each].lines) or _missing(details[each]) for each in wanted},
     )
     return with_check_output(status) if caller.may_enter(job) else without_private(status)
+
+
+def _is_about_to_be_placed(current: ClusterView, job: Job, view: JobView) -> bool:
+    # Only the replicas in the view are asked for, because their reasons are already computed.
+    first = next((each for each in view.replicas if each.state == "waiting"), None)
+    reason = None if first is None else current.waiting_reasons.get((job.id, first.index))
+    return reason is not None and reason.code == "queued"
 
 
 def _missing(details: AttemptDetails) -> list[str]:

@@ -12,6 +12,7 @@ from gpulayer import __version__
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, views_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
+from gpulayer.api.remote.reserved_rooms import rooms_of_leader
 from gpulayer.core.views.addresses import gateway_of, serving_nodes
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.resolve import resolve_node
@@ -34,7 +35,7 @@ LEADER_SECONDS_MAX = 1.0
 @operation("GET", PATH, role="read", users="all", served_by="any_node")
 async def status(request: Request) -> StatusJson:
     """Summarize the nodes, GPUs, jobs and warnings of the cluster."""
-    current = views_of(request).recent()
+    current = await _capacity_view(request)
     node, usage = current.node, current.usage
     if node.cluster.leads:
         jobs = _jobs_of_log(current)
@@ -58,7 +59,12 @@ async def status(request: Request) -> StatusJson:
 @operation("GET", "/v1/resources", role="read", users="all", served_by="any_node")
 async def resources(request: Request) -> ResourcesJson:
     """Show the total and idle capacity, by GPU model and by node."""
-    return resources_to_json(views_of(request).recent().usage)
+    return resources_to_json((await _capacity_view(request)).usage)
+
+
+async def _capacity_view(request: Request) -> ClusterView:
+    views = views_of(request)
+    return views.recent(() if views.node.cluster.has_log else await rooms_of_leader(views.node))
 
 
 def _jobs_of_log(current: ClusterView) -> JobCounts:
@@ -134,12 +140,12 @@ def _jobs_of_records(current: ClusterView) -> dict[str, int]:
 @operation("GET", "/v1/nodes", role="read", users="all", served_by="any_node")
 async def nodes(request: Request) -> list[NodeJson]:
     """List the nodes by name, with their devices and free capacity."""
-    return views_of(request).recent().node_documents
+    return (await _capacity_view(request)).node_documents
 
 
 @operation("GET", "/v1/nodes/{node}", role="read", users="all", served_by="any_node", errors=(404,))
 async def node(request: Request) -> NodeStatusJson:
     """Show one node, with the replicas that it reports."""
-    usage = {each.node.id: each for each in views_of(request).recent().usage}
+    usage = {each.node.id: each for each in (await _capacity_view(request)).usage}
     names = {each.node.id: each.node.name for each in usage.values()}
     return node_status(usage[resolve_node(names, request.path_params["node"])])

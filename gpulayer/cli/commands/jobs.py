@@ -16,6 +16,7 @@ from gpulayer.cli.commands.routes import print_routes
 from gpulayer.cli.commands.status import print_events
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, whole_job
+from gpulayer.cli.outlook import job_names, outlook_lines, start_by_text
 from gpulayer.cli.render import (
     Row,
     ago,
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
         TaskIndicesJson,
         TasksJson,
     )
+    from gpulayer.wire.api.outlook import OutlookJson
     from gpulayer.wire.api.responses.endpoints import ReadyEndpoint
     from gpulayer.wire.api.responses.explain import ExplainedReplica
 
@@ -204,9 +206,12 @@ def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()
         print_line(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
     if scaling := found.get("autoscaling"):  # absent from a 0.1.0 daemon's response
         _print_autoscaling(scaling)
-    if (at_utc := found.get("expected_start_utc")) and at_utc > time.time():
-        left = format_duration(math.ceil(at_utc - time.time()))
-        print_line(f"expected start: by {utc(at_utc)} (in {left}), judging by the time limits of other jobs")
+    if "outlook" in found:
+        _print_outlook(found["outlook"], found["state"])
+    elif at_utc := found.get("expected_start_utc"):  # all that release 0.3.0 reports
+        print_line(f"expected start: {start_by_text(at_utc)}")
+    if waiting := found.get("reserved_for"):
+        print_line(f"waiting for its GPUs: {job_names(waiting)}")
     if (tasks := found.get("tasks")) and (indices := found["task_indices"]):
         _print_array(found, tasks, indices)
         return
@@ -216,6 +221,16 @@ def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()
         _print_reason(job_reason, "")
     for alike in _grouped(found["replicas"]):
         _print_replica(alike[0], job_reason, last=alike[-1]["index"])
+
+
+def _print_outlook(outlook: OutlookJson | None, state: str) -> None:
+    if outlook is None or outlook["start"] == "now":
+        return
+    is_at_zero = state == "idle"
+    if is_at_zero:
+        print_line("if a request came now:")
+    for line in outlook_lines(outlook):
+        print_line(f"  {line}" if is_at_zero else line)
 
 
 def _print_array(found: JobStatusJson, tasks: TasksJson, indices: TaskIndicesJson) -> None:
@@ -260,6 +275,8 @@ def _print_autoscaling(scaling: AutoscalingJson) -> None:
         )
     if wait := scaling.get("expected_wait_seconds"):
         print_line(f"  expected wait for a request: {format_duration(math.ceil(wait))}")
+    elif wait is None and "expected_wait_seconds" in scaling:
+        print_line("  expected wait for a request: unknown")
     if last := scaling["last_decision"]:
         print_line(f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {last['text']}")
 
@@ -385,7 +402,7 @@ def job_events(
 def job_explain(
     job: JobOrReplica, /, *, then: bool = False, json: Json = False, connection: Connection = LOCAL
 ) -> None:
-    """Explain each replica's placement and history, and why other nodes refuse it.
+    """Explain when a waiting job starts, each replica's placement and history, and why other nodes refuse it.
 
     Parameters
     ----------
@@ -401,6 +418,7 @@ def job_explain(
         print_json(found)
         return
     print_wrapped(pairs(job=found["name"], id=found["id"], state=found["state"]), indent="  ", first="")
+    _print_outlook(found.get("outlook"), found["state"])  # absent before 0.4.0
     job_reason = None
     if len(found["replicas"]) != 1 or not _is_same(found["reason"], found["replicas"][0]["reason"]):
         job_reason = found["reason"]

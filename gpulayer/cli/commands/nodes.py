@@ -254,6 +254,7 @@ def _device_row(node: NodeFields, name: str, device: NodeDevice) -> Row:
         f"{holder['name']}.{holder['replica']}" + ("" if holder["share"] == 1 else f" {holder['share']:g}")
         for holder in device["held_by"]
     ]
+    held += [f"reserved for {name}" for name in reserved_names(device)]
     held += ["others"] if device["foreign"] else []
     held[:0] = ["blocked"] if device["blocked"] else []
     held[:0] = ["unhealthy"] if device["unhealthy"] else []
@@ -263,6 +264,11 @@ def _device_row(node: NodeFields, name: str, device: NodeDevice) -> Row:
     return Row(
         (node["name"], name, device["model"], format_size(device["memory_mib"]), free, ", ".join(held) or "-"), notes
     )
+
+
+def reserved_names(device: NodeDevice) -> list[str]:
+    """Return the names of the waiting jobs that get a GPU next."""
+    return list(dict.fromkeys(each["name"] for each in device.get("reserved_for", ())))  # absent before 0.4.0
 
 
 def away_sentences(away: Sequence[AwayNodeJson]) -> list[str]:

@@ -23,7 +23,7 @@ from gpulayer.cli.render import (
 )
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import REPLICAS_MAX
-from gpulayer.model.units import MILLI, format_size
+from gpulayer.model.units import MILLI, counted, format_size
 
 if TYPE_CHECKING:
     from gpulayer.node.config import Config
@@ -399,7 +399,7 @@ def _print_fits(keys: Mapping[str, Any], file: str | None, connection: Connectio
 
 def _model_row(model: ModelCapacity) -> Row:
     """Return a model's row, with a note about the GPUs that are not idle."""
-    taken = [f"{model[use]} {label}" for use, label in _USES.items() if model[use]]
+    taken = [f"{model[use]} {label}" for use, label in _USES.items() if model.get(use)]
     taken += [f"{model['share_open']:g} available as shares"] if model["share_open"] else []
     cells = (
         model["model"],
@@ -412,8 +412,9 @@ def _model_row(model: ModelCapacity) -> Row:
     return Row(cells, [", ".join(taken)] if taken else [])
 
 
-_USES: Mapping[Literal["held", "foreign", "blocked", "unhealthy", "away"], str] = {
+_USES: Mapping[Literal["held", "reserved", "foreign", "blocked", "unhealthy", "away"], str] = {
     "held": "held",
+    "reserved": "reserved for waiting jobs",
     "foreign": "used by others",
     "blocked": "blocked or cordoned",
     "unhealthy": "unhealthy",
@@ -437,4 +438,6 @@ def _node_row(node: NodeCapacity) -> Row:
     # Detection notes are irrelevant on a node without GPUs.
     reasons = [] if node["gpu_detect"] == "none" else node["undetected"]
     notes = [f"volumes: {', '.join(node['volumes'])}"] if node["volumes"] else []
+    if reserved := node.get("gpus_reserved"):  # absent before 0.4.0
+        notes.append(f"{counted(reserved, 'GPU')} reserved for waiting jobs")
     return Row(cells, [*notes, *(f"not detected: {reason}" for reason in reasons)])

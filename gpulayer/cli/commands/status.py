@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Literal
 
 from gpulayer.cli.commands.nodes import NODE_HEADERS, is_troubled, node_cells, print_devices, troubles
 from gpulayer.cli.connection import LOCAL, Connection
@@ -24,6 +24,7 @@ from gpulayer.cli.render import (
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
+    from gpulayer.wire.api.node_types import GpuCount
     from gpulayer.wire.api.responses.cluster import EventJson, StatusJson
 
 # Larger clusters list only the nodes that have a problem.
@@ -65,12 +66,7 @@ def print_cluster(found: StatusJson) -> None:
     _print_nodes(found, is_folded=is_folded)
     if found["gpus"]:
         print_line()
-        headers, has_away = ["MODEL", "FREE", "ALL"], any(gpu["away"] for gpu in found["gpus"])
-        usage = [
-            Row((gpu["model"], f"{gpu['free']:g}", f"{gpu['all']:g}", *([f"{gpu['away']:g}"] if has_away else [])))
-            for gpu in found["gpus"]
-        ]
-        print_table(headers + (["AWAY"] if has_away else []), usage, names=("MODEL",))
+        _print_gpu_counts(found["gpus"])
         if not is_folded:
             print_line()
             print_devices(found["nodes"])
@@ -95,6 +91,16 @@ def print_cluster(found: StatusJson) -> None:
             why = reason_text(job["reason"])
             ready = f"{job['ready']} of {job['replicas']} ready"
             _print_job(f"{job['name']} is {job_state(job)}, {ready}{why and ': ' + why}")
+
+
+def _print_gpu_counts(gpus: Sequence[GpuCount]) -> None:
+    columns: list[Literal["free", "all", "reserved", "away"]] = ["free", "all"]
+    if any(gpu.get("reserved") for gpu in gpus):  # absent before 0.4.0
+        columns.append("reserved")
+    if any(gpu["away"] for gpu in gpus):
+        columns.append("away")
+    rows = [Row((gpu["model"], *(f"{gpu[column]:g}" for column in columns))) for gpu in gpus]
+    print_table(["MODEL", *map(str.upper, columns)], rows, names=("MODEL",))
 
 
 def _print_nodes(found: StatusJson, *, is_folded: bool) -> None:

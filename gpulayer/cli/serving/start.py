@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from gpulayer.cli.outlook import OutlookNews
 from gpulayer.cli.render import reason_code, reason_sentence
 from gpulayer.cli.serving.progress import pending_instance, step_of, transfers_of
 from gpulayer.cli.serving.steps import Step, Steps
@@ -65,6 +66,7 @@ class ModelStart:
         self._earlier_exits = {_exit_of(each) for each in before["replicas"]} if before else set()
         self._status: JobStatusJson | None = None
         self._advised: set[str] = set()
+        self._outlook = OutlookNews()
 
     def until_ready(self, wait_seconds: float | None) -> JobStatusJson:
         """Raises StartFailed, JobEnded or WaitTimeout."""
@@ -103,7 +105,7 @@ class ModelStart:
                 self._advised.add(reason["code"])
                 lines += [f"{'warning' if reason['code'] == 'never_fits' else 'note'}: {reason['text']}"]
                 lines += [f"hint: {reason['hint']}"]
-        return lines
+        return [*lines, *self._outlook.lines(status)]
 
     def _check(self, status: JobStatusJson) -> None:
         """Raise the error that ends the wait, if there is one."""

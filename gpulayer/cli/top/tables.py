@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
-from gpulayer.cli.commands.nodes import gpus_of, is_troubled, short_names, state_of, troubles
+from gpulayer.cli.commands.nodes import gpus_of, is_troubled, reserved_names, short_names, state_of, troubles
 from gpulayer.cli.layout import Cell, Column, Line, Part, Style, Table
 from gpulayer.cli.render import first_of, job_state, reason_sentence
 from gpulayer.cli.top.paint import LEVELS
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 # A shorter pause is normal between requests, or while a model loads.
 IDLE_SECONDS_MIN = 60.0
-LEGEND = f"· free  {LEVELS[0]}-{LEVELS[-1]} use  # held  i idle  f foreign  ! unusable  ? unknown"
+LEGEND = f"· free  {LEVELS[0]}-{LEVELS[-1]} use  # held  r reserved  i idle  f foreign  ! unusable  ? unknown"
 _BAR_WIDTH = 10
 _DIGITS = re.compile(r"([0-9]+)")
 _JOB_STYLES: Mapping[str, Style] = {
@@ -286,6 +286,8 @@ def _gpu_note(node: OverviewNodeJson, gpu: _Gpu) -> Part:
         return f"unhealthy: {device['unhealthy']}", "bad"
     if gpu.idle_seconds:
         return f"idle {_duration(gpu.idle_seconds)}", "warning"
+    if names := reserved_names(device):
+        return f"reserved for {', '.join(names)}", "warning"
     return f"foreign: {device['foreign']}" if device["foreign"] else device["blocked"] or "", "warning"
 
 
@@ -298,6 +300,8 @@ def _symbol(gpu: _Gpu) -> Part:
         return "i", "warning"
     if gpu.held:
         return "#" if gpu.percent is None else LEVELS[min(gpu.percent, 99) * len(LEVELS) // 100], "good"
+    if gpu.device.get("share_reserved"):  # absent before 0.4.0
+        return "r", "warning"
     return ("f", "warning") if gpu.device["foreign"] else ("·", "dim")
 
 

@@ -5,6 +5,7 @@ The replicated state knows of an assignment before its node does. A record may b
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
@@ -15,6 +16,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.replica import Assignment
+from gpulayer.model.reserved_rooms import ReservedRoom
 
 _NOTHING = Capabilities(cpus_milli=0, memory_mib=0)
 
@@ -36,6 +38,9 @@ class NodeUsage(Struct, frozen=True, kw_only=True):
     holders: tuple[Holder, ...]
     idle_milli: Mapping[str, int]
     """The share of each device that a replica could get now; zero unless `is_open`."""
+    rooms: tuple[ReservedRoom, ...]
+    reserved_milli: Mapping[str, int]
+    """The share of each device that would be idle if it were not reserved for a waiting job."""
     is_open: bool
     """Whether the node accepts new replicas: it is alive, healthy and not cordoned."""
 
@@ -65,17 +70,28 @@ class NodeUsage(Struct, frozen=True, kw_only=True):
         return tuple(device for device in self.node.capabilities.accelerators if device.kind != "cpu")
 
 
-def capacities_of(table: Table, state: ClusterState | None) -> list[NodeUsage]:
+def capacities_of(table: Table, state: ClusterState | None, rooms: Iterable[ReservedRoom] = ()) -> list[NodeUsage]:
     """Return the capacity of every known node, sorted by name.
 
     `state` must have the nodes' current capabilities. Without it, the node records are used.
     """
-    found = [node_capacity(*each) for each in holdings_of(table, state)]
+    rooms_on = rooms_by_node(rooms)
+    found = [
+        node_capacity(seen, node, holders, rooms_on.get(node.id, ()))
+        for seen, node, holders in holdings_of(table, state)
+    ]
     return sorted(found, key=lambda usage: (usage.node.name, usage.node.id))
 
 
+def rooms_by_node(rooms: Iterable[ReservedRoom]) -> dict[NodeId, list[ReservedRoom]]:
+    found: dict[NodeId, list[ReservedRoom]] = {}
+    for room in rooms:
+        found.setdefault(room.node, []).append(room)
+    return found
+
+
 def holdings_of(table: Table, state: ClusterState | None) -> list[tuple[NodeView, Node, list[Holder]]]:
-    """Return the arguments of `node_capacity` for every known node."""
+    """Return every known node with its liveness and its holders."""
     if state is None:
         return [(seen, _node_of_record(seen), _holders_of_record(seen)) for seen in table.nodes.values()]
     holders = _holders_of_log(state)
@@ -83,14 +99,29 @@ def holdings_of(table: Table, state: ClusterState | None) -> list[tuple[NodeView
     return [(seen, state.nodes.get(id) or _node_of_record(seen), holders.get(id, [])) for id, seen in seen_of.items()]
 
 
-def node_capacity(seen: NodeView, node: Node, holders: Iterable[Holder]) -> NodeUsage:
-    holders = tuple(holders)
+def node_capacity(
+    seen: NodeView, node: Node, holders: Iterable[Holder], rooms: Iterable[ReservedRoom] = ()
+) -> NodeUsage:
+    holders, rooms = tuple(holders), tuple(rooms)
     free = left_of(node, (holder.assignment for holder in holders))
     idle = idle_milli_of(node, free)
     is_open = seen.state == "alive" and not node.shown_marks and not seen.troubles
     if not is_open:
         idle = dict.fromkeys(idle, 0)
-    return NodeUsage(seen=seen, node=node, free=free, holders=holders, idle_milli=idle, is_open=is_open)
+    wanted = Counter[str]()
+    for share in (share for room in rooms for share in room.devices):
+        wanted[share.uuid] += share.milli
+    reserved = {uuid: min(milli, wanted[uuid]) for uuid, milli in idle.items()}
+    return NodeUsage(
+        seen=seen,
+        node=node,
+        free=free,
+        holders=holders,
+        idle_milli={uuid: milli - reserved[uuid] for uuid, milli in idle.items()},
+        rooms=rooms,
+        reserved_milli=reserved,
+        is_open=is_open,
+    )
 
 
 def _holders_of_log(state: ClusterState) -> dict[NodeId, list[Holder]]:

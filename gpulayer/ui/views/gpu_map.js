@@ -47,21 +47,25 @@ function tile(node, gpu, isDense) {
   const use = useOf(node, gpu);
   const idleSeconds = idleSecondsOf(node, gpu);
   const names = [...new Set(gpu.held_by.map((holder) => holder.name))];
+  const waiting = [...new Set(reservedFor(gpu).map((each) => each.name))];
   const state = stateOf(node, gpu);
-  const isFound = searchMatcher()(node.name, gpu.model, state, ...names, idleSeconds ? "idle" : null);
+  const isFound = searchMatcher()(node.name, gpu.model, state, ...names, ...waiting, idleSeconds ? "idle" : null);
   const memory =
     use.memory_used_mib == null ? size(gpu.memory_mib) : `${size(use.memory_used_mib)} of ${size(gpu.memory_mib)}`;
   const description = [
     `${node.name} GPU ${gpuName(gpu)}: ${gpu.model}`,
     ...gpu.held_by.map(({ name, replica, share }) => `${name}.${replica}${share < 1 ? ` (share ${share})` : ""}`),
-    gpu.unhealthy ?? gpu.blocked ?? gpu.foreign ?? (state !== "held" && state),
+    gpu.unhealthy ?? gpu.blocked ?? gpu.foreign ?? (!["held", "reserved"].includes(state) && state),
+    waiting.length > 0 && `reserved for ${waiting.join(", ")}`,
     use.percent == null ? `use unknown, ${memory}` : `${percent(use.percent)} busy, ${memory}`,
     idleSeconds > 0 && `held but idle for ${duration(idleSeconds)}`,
   ]
     .filter(Boolean)
     .join("\n");
+  const onlyJob =
+    state === "reserved" ? waiting.length === 1 && reservedFor(gpu)[0] : names.length === 1 && gpu.held_by[0];
   const props = {
-    href: names.length === 1 ? pageUrl("jobs", gpu.held_by[0].job) : pageUrl("nodes", node.name),
+    href: onlyJob ? pageUrl("jobs", onlyJob.job) : pageUrl("nodes", node.name),
     class: [state, idleSeconds && "idle", !isFound && "dimmed"].filter(Boolean).join(" "),
     title: description,
     "aria-label": isDense && description,
@@ -70,6 +74,8 @@ function tile(node, gpu, isDense) {
     vars: { job: fillOf(gpu), use: `${use.percent ?? (names.length ? 100 : 0)}%` },
   };
   if (isDense) return h("a.gpu", props);
+  const flag =
+    state === "reserved" ? `for ${waiting.join(", ")}` : idleSeconds > 0 && `idle for ${duration(idleSeconds)}`;
   const bar = (label, fraction, text) =>
     h(
       "span.bar",
@@ -85,9 +91,7 @@ function tile(node, gpu, isDense) {
       h("span.holder", names[0] ?? (state === "foreign" ? "other process" : state)),
       names.length > 1 && `+${names.length - 1}`,
     ),
-    idleSeconds > 0
-      ? h("span.bar.flag", `idle for ${duration(idleSeconds)}`)
-      : bar("use", (use.percent ?? 0) / 100, percent(use.percent)),
+    flag ? h("span.bar.flag", flag) : bar("use", (use.percent ?? 0) / 100, percent(use.percent)),
     bar(
       "mem",
       (use.memory_used_mib ?? 0) / (gpu.memory_mib || 1),
@@ -96,11 +100,15 @@ function tile(node, gpu, isDense) {
   );
 }
 
+// A leader of an earlier release reports no reservations.
+export const reservedFor = (gpu) => gpu.reserved_for ?? [];
+
 export function stateOf(node, gpu) {
   if (gpu.unhealthy) return "unhealthy";
   if (gpu.held_by.length) return "held";
   if (gpu.foreign) return "foreign";
   if (gpu.blocked) return "blocked";
+  if (gpu.share_reserved > 0) return "reserved";
   return gpu.share_free > 0 ? "free" : "unavailable";
 }
 
@@ -119,6 +127,7 @@ function legend(isDense) {
     "div.legend.dense",
     entry("held", isDense ? "held; the height is its use" : "held"),
     entry("held idle", "held but idle"),
+    entry("reserved", "reserved"),
     entry("free", "free"),
     entry("foreign", "other process"),
     entry("unavailable", "unavailable"),

@@ -5,6 +5,7 @@ import { h } from "../dom.js";
 import { number, codeText } from "../format.js";
 import { hasNoLeader } from "../live.js";
 import { badge, card, loaded, moreButton, muted, nodeLink, pager, reason, table } from "../widgets.js";
+import { outlookCard } from "./job_outlook.js";
 
 const POLL_SECONDS = 15;
 const NAMES_MAX = 8;
@@ -27,6 +28,7 @@ export function placementTab({ id }, signal) {
         verdicts(each),
       );
     return loaded(explanation, ({ replicas }) => [
+      outlookCard(job),
       replicas.slice(0, paging.limit).map(replica),
       !replicas.length && h("p.empty", "The job has no replica to place."),
       moreButton(paging, replicas.length),

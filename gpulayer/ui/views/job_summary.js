@@ -4,10 +4,11 @@ import { actionButton, restart } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, commandLine, date, duration, latency, number, percent, size, visibleText } from "../format.js";
-import { gpusOf, idleSecondsOf, live, nowUtc, useOf } from "../live.js";
+import { gpusOf, idleSecondsOf, live, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
 import { pageUrl } from "../router.js";
 import { ago, badge, card, facts, hint, loaded, meter, muted, nodeLink, pager, reason, table } from "../widgets.js";
+import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
 import { routesCard } from "./routes.js";
 import { taskGrid } from "./task_grid.js";
@@ -33,6 +34,7 @@ export function summaryTab({ id }, signal) {
           `Revision ${job.rolled_back.revision} failed and was rolled back: `,
           reason(job.rolled_back.reason),
         ),
+      outlookCard(job),
       h("section.card", summary(job, isExposed ? address.data : null)),
       isExposed && routesCard(routes?.data),
       job.tasks && card("Tasks", taskGrid(job)),
@@ -47,6 +49,7 @@ export function summaryTab({ id }, signal) {
 
 function summary(job, address) {
   const scaling = job.autoscaling;
+  const wait = scaling?.expected_wait_seconds;
   const isLink = /^https?:\/\//.test(address?.url);
   return [
     facts({
@@ -70,8 +73,8 @@ function summary(job, address) {
         `${scaling.min_replicas} to ${scaling.max_replicas} replicas, ${scaling.target_concurrency} requests each`,
       Load: scaling?.load && `${scaling.load.in_flight} in flight, ${scaling.load.held} held`,
       "Kept warm": scaling?.spare_replicas > 0 && `${scaling.spare_replicas} unneeded, until the room is needed`,
-      "Expected wait": scaling?.expected_wait_seconds > 0 && duration(Math.ceil(scaling.expected_wait_seconds)),
-      "Expected start": job.expected_start_utc > nowUtc() && `within ${duration(job.expected_start_utc - nowUtc())}`,
+      "Expected wait": wait === null ? "unknown" : wait > 0 && duration(Math.ceil(wait)),
+      "Waiting for its GPUs": job.reserved_for?.length > 0 && otherJobs(job.reserved_for),
       "Last scaling": scaling?.last_decision && [
         scaling.last_decision.text,
         " ",

@@ -20,7 +20,8 @@ import {
   reason,
   table,
 } from "../widgets.js";
-import { stateOf } from "./gpu_map.js";
+import { reservedFor, stateOf } from "./gpu_map.js";
+import { otherJobs } from "./job_outlook.js";
 import { isOpen, labelsOf } from "./nodes.js";
 
 const POLL_SECONDS = 10;
@@ -127,6 +128,10 @@ function devices(node) {
     ["Model", (gpu) => gpu.model],
     ["State", (gpu) => state(gpu, !gpu.unhealthy && idleSecondsOf(node, gpu))],
     ["Held by", (gpu) => (gpu.held_by.length ? gpu.held_by.map(holder) : NONE)],
+    gpusOf(node).some((gpu) => reservedFor(gpu).length) && [
+      "Reserved for",
+      (gpu) => (reservedFor(gpu).length ? otherJobs(reservedFor(gpu)) : NONE),
+    ],
     [
       "Use",
       (gpu) =>
@@ -137,7 +142,7 @@ function devices(node) {
     ["Memory", (gpu) => memory(gpu, useOf(node, gpu).memory_used_mib)],
     ["Details", (gpu) => [gpu.unhealthy, gpu.blocked, gpu.foreign].filter(Boolean).join("; "), "wide"],
   ];
-  return table(columns, gpusOf(node), { key: (gpu) => gpu.uuid, empty: "This node has no GPUs." });
+  return table(columns.filter(Boolean), gpusOf(node), { key: (gpu) => gpu.uuid, empty: "This node has no GPUs." });
 }
 
 function replicas(rows, remaining, paging) {

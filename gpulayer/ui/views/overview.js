@@ -35,6 +35,8 @@ const sum = (values) => values.reduce((total, value) => total + value, 0);
 function totals(queued) {
   const gpus = live.nodes.flatMap((node) => gpusOf(node).map((gpu) => ({ node, gpu })));
   const held = sum(gpus.flatMap(({ gpu }) => gpu.held_by.map((holder) => holder.share)));
+  const free = sum(gpus.map(({ gpu }) => gpu.share_free));
+  const reserved = sum(gpus.map(({ gpu }) => gpu.share_reserved ?? 0));
   const away = gpus.filter(({ node }) => !isUp(node)).length;
   const uses = gpus.map(({ node, gpu }) => useOf(node, gpu).percent).filter((use) => use != null);
   const idle = gpus.filter(({ node, gpu }) => idleSecondsOf(node, gpu)).length;
@@ -50,7 +52,9 @@ function totals(queued) {
     total(
       "GPUs held",
       `${gpuCount(held)} / ${number(gpus.length)}`,
-      `${gpuCount(sum(gpus.map(({ gpu }) => gpu.share_free)))} free${away ? `, ${number(away)} unreachable` : ""}`,
+      [`${gpuCount(free)} free`, reserved && `${gpuCount(reserved)} reserved`, away && `${number(away)} unreachable`]
+        .filter(Boolean)
+        .join(", "),
     ),
     total(
       "GPU use",

@@ -8,6 +8,7 @@ import { live } from "../live.js";
 import { go, pageUrl } from "../router.js";
 import { hasRole, session } from "../session.js";
 import { card, copyable, errorBox, reason } from "../widgets.js";
+import { outlookFacts } from "./job_outlook.js";
 import { verdicts } from "./job_placement.js";
 
 const PREVIEW_DELAY_SECONDS = 0.4;
@@ -222,7 +223,7 @@ export function submitView() {
   };
 }
 
-function placement({ fits, summary, warning, replicas }) {
+function placement({ fits, summary, warning, outlook, replicas }) {
   const waiting = replicas.filter((replica) => !replica.node);
   const shown = (fits || !waiting.length ? replicas : waiting).slice(0, PREVIEW_REPLICAS_MAX);
   return [
@@ -232,6 +233,7 @@ function placement({ fits, summary, warning, replicas }) {
       sentence(summary),
       warning && reason({ hint: warning.hint, text: "The job cannot run until the cluster or the job changes." }),
     ),
+    outlook && outlook.start !== "now" && outlookFacts(outlook),
     shown.map((replica) => [replicas.length > 1 && h("h3", `Replica ${replica.index}`), verdicts(replica)]),
   ];
 }

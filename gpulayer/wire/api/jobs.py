@@ -21,10 +21,12 @@ from gpulayer.model.check import CheckStage, status_to_json
 from gpulayer.model.cluster import Job
 from gpulayer.model.git import DIRTY
 from gpulayer.model.job import JobSpec
+from gpulayer.model.outlook import Outlook
 from gpulayer.model.pool import expected_wait_seconds, max_wait_seconds
 from gpulayer.model.replica import DeviceShare, Exit, Reason, ReplicaState, SandboxState
 from gpulayer.model.retention import Retention
 from gpulayer.wire.api.job_spec import share
+from gpulayer.wire.api.outlook import OtherJob, OutlookJson
 from gpulayer.wire.api.schema import Count, Kind, Positive, Share, Utc, doc, one_of
 
 JobState: TypeAlias = Annotated[str, one_of(JOB_STATES)]
@@ -259,6 +261,11 @@ class JobStatusJson(JobFields):
     expected_start_utc: Annotated[
         Utc | None, doc("When its next waiting replica should start at the latest, if time limits allow an estimate.")
     ]
+    outlook: Annotated[
+        OutlookJson | None,
+        doc("When its next waiting replica starts. A service at zero is treated as just woken. Otherwise null."),
+    ]
+    reserved_for: Annotated[list[OtherJob], doc("The waiting jobs that have reserved GPUs which this job holds.")]
     command: Annotated[list[str], doc("Empty for a user who does not own the job, like all of its output.")]
     image: Annotated[JobImage | None, doc("null for a job that runs without a container.")]
     git: Annotated[JobGit | None, doc("null unless the bundle came from a Git tree.")]
@@ -365,7 +372,9 @@ def _task_indices(tasks: TasksView) -> TaskIndicesJson:
     return cast(TaskIndicesJson, {state: ranges.formatted(getattr(tasks, state)) for state in states})
 
 
-def autoscaling_to_json(job: Job, load: CurrentLoad | None, *, ready: int, now_utc: float) -> AutoscalingJson | None:
+def autoscaling_to_json(
+    job: Job, load: CurrentLoad | None, *, ready: int, now_utc: float, outlook: Outlook | None
+) -> AutoscalingJson | None:
     if not job.spec.is_autoscaled or job.stopping is not None:
         return None
     record = job.autoscaling or Autoscaling()
@@ -378,7 +387,7 @@ def autoscaling_to_json(job: Job, load: CurrentLoad | None, *, ready: int, now_u
         "keep_warm": job.spec.keep_warm,
         "spare_replicas": job.spare,
         "max_wait_seconds": max_wait_seconds(job),
-        "expected_wait_seconds": 0.0 if ready else expected_wait_seconds(job, now_utc),
+        "expected_wait_seconds": 0.0 if ready else expected_wait_seconds(job, now_utc, outlook),
         "start_seconds": record.measured.start_seconds,
         "throughput": record.measured.throughput,
         "load": None
@@ -409,7 +418,8 @@ def full_status(
     sandboxes: Mapping[int, str],
     last_lines: Mapping[int, Sequence[str]],
     autoscaling: AutoscalingJson | None = None,
-    expected_start_utc: float | None = None,
+    outlook: OutlookJson | None = None,
+    reserved_for: Sequence[OtherJob] = (),
     sandbox_states: Mapping[int, SandboxState | None] | None = None,
 ) -> JobStatusJson:
     """Return a job's full status. `sandboxes` and `last_lines` are by replica index."""
@@ -417,7 +427,9 @@ def full_status(
     return {
         **_job_fields(view, spec),
         "autoscaling": autoscaling,
-        "expected_start_utc": expected_start_utc,
+        "expected_start_utc": None if outlook is None or view.state == "idle" else outlook["start_by_utc"],
+        "outlook": outlook,
+        "reserved_for": list(reserved_for),
         "gateway": gateway_to_json(spec),
         "command": list(spec.argv),
         "image": None if spec.image is None else {"reference": spec.image, "digest": image_digest(spec)},

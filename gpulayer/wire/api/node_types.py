@@ -6,6 +6,7 @@ from gpulayer.model.node import ACCELERATOR_KINDS, GpuDetect
 from gpulayer.model.node_view import NODE_STATES
 from gpulayer.model.replica import ReplicaState
 from gpulayer.wire.api.jobs import HeldDevice, Named, ReasonJson
+from gpulayer.wire.api.outlook import OtherJob
 from gpulayer.wire.api.schema import Count, Mib, Positive, Share, Utc, doc, one_of
 
 Marks: TypeAlias = Annotated[list[str], doc("Restrictions: cordoned, draining, drained, blocked, lost.")]
@@ -37,10 +38,16 @@ class Holder(TypedDict):
     share: Share
 
 
+class ReservedShare(OtherJob):
+    share: Share
+
+
 class NodeDevice(AcceleratorFields):
     blocked: Annotated[str | None, doc("Why it is temporarily excluded from placement.")]
-    share_free: Share
+    share_free: Annotated[Share, doc("Neither held nor reserved.")]
+    share_reserved: Annotated[Share, doc("Not held, but kept for a waiting job.")]
     held_by: list[Holder]
+    reserved_for: Annotated[list[ReservedShare], doc("The waiting jobs that get it next, also while it is held.")]
 
 
 class Block(TypedDict):
@@ -177,6 +184,7 @@ class VersionGroup(TypedDict):
 class GpuCount(TypedDict):
     model: str
     free: Share
+    reserved: Annotated[Share, doc("Not held, but kept for waiting jobs. They are not included in `free`.")]
     all: Share
     away: Share
 
@@ -189,6 +197,7 @@ class ModelCapacity(TypedDict):
     idle: Count
     all: Count
     held: Count
+    reserved: Annotated[Count, doc("GPUs that no replica holds, and that are kept for waiting jobs.")]
     foreign: Count
     unhealthy: Count
     blocked: Count
@@ -205,6 +214,7 @@ class NodeCapacity(NodeFacts):
     volumes: list[str]
     gpus: Count
     gpus_idle: Count
+    gpus_reserved: Count
 
 
 class ResourcesJson(TypedDict):

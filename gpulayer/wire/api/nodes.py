@@ -34,9 +34,11 @@ from gpulayer.wire.api.node_types import (
     NodeJson,
     NodeReplica,
     NodeStatusJson,
+    ReservedShare,
     ResourcesJson,
     VersionGroup,
 )
+from gpulayer.wire.api.outlook import job_of_room
 
 
 def node_to_json(usage: NodeUsage) -> NodeJson:
@@ -46,7 +48,7 @@ def node_to_json(usage: NodeUsage) -> NodeJson:
 def node_fields(usage: NodeUsage) -> NodeFields:
     seen, node = usage.seen, usage.node
     has, facts = node.capabilities, seen.facts
-    held, gateway = _held_by(usage), gateway_of(seen)
+    held, reserved, gateway = _held_by(usage), _reserved_for(usage), gateway_of(seen)
     return {
         "name": node.name,
         "id": node.id,
@@ -91,7 +93,9 @@ def node_fields(usage: NodeUsage) -> NodeFields:
                 **accelerator_to_json(device),
                 "blocked": node.blocked(device) or None,
                 "share_free": share(usage.idle_milli[device.uuid]),
+                "share_reserved": share(usage.reserved_milli[device.uuid]),
                 "held_by": held.get(device.uuid, []),
+                "reserved_for": reserved.get(device.uuid, []),
             }
             for device in has.accelerators
         ],
@@ -213,6 +217,14 @@ def _held_by(usage: NodeUsage) -> dict[str, list[Holder]]:
     return held
 
 
+def _reserved_for(usage: NodeUsage) -> dict[str, list[ReservedShare]]:
+    reserved: dict[str, list[ReservedShare]] = {}
+    for room in usage.rooms:
+        for part in room.devices:
+            reserved.setdefault(part.uuid, []).append({**job_of_room(room), "share": share(part.milli)})
+    return reserved
+
+
 # --- summaries ------------------------------------------------------------------------------------------------------
 
 
@@ -255,19 +267,26 @@ def away_to_json(usages: Iterable[NodeUsage]) -> list[AwayNodeJson]:
 
 
 def gpu_capacity(usages: Iterable[NodeUsage]) -> list[GpuCount]:
-    """Count all, free and unreachable GPUs per model. An unhealthy GPU counts towards `all` but is not free."""
-    found: dict[str, list[int]] = {}
+    """Count the GPUs of each model. An unhealthy GPU counts towards `all` but is not free."""
+    found: dict[str, Counter[str]] = {}
     for usage in _not_left(usages):
         for device in usage.gpus:
-            counts = found.setdefault(device.model, [0, 0, 0])
+            milli = found.setdefault(device.model, Counter())
             if usage.is_alive:
-                counts[0] += usage.idle_milli[device.uuid]
-                counts[1] += MILLI
+                milli["free"] += usage.idle_milli[device.uuid]
+                milli["reserved"] += usage.reserved_milli[device.uuid]
+                milli["all"] += MILLI
             else:
-                counts[2] += MILLI
+                milli["away"] += MILLI
     return [
-        {"model": model, "free": share(idle), "all": share(all_), "away": share(away)}
-        for model, (idle, all_, away) in sorted(found.items())
+        {
+            "model": model,
+            "free": share(milli["free"]),
+            "reserved": share(milli["reserved"]),
+            "all": share(milli["all"]),
+            "away": share(milli["away"]),
+        }
+        for model, milli in sorted(found.items())
     ]
 
 
@@ -292,7 +311,7 @@ def _not_left(usages: Iterable[NodeUsage]) -> list[NodeUsage]:
 
 
 def _capacity_of_model(found: Sequence[tuple[NodeUsage, Accelerator]]) -> ModelCapacity:
-    """Count each reachable device once: as idle, held by replicas, foreign, unhealthy or blocked.
+    """Count each reachable device once: as idle, held by replicas, reserved, foreign, unhealthy or blocked.
 
     `blocked` includes devices on nodes that accept no new replicas. `share_open` is the remainder of partly held
     devices.
@@ -321,6 +340,7 @@ def _capacity_of_model(found: Sequence[tuple[NodeUsage, Accelerator]]) -> ModelC
         "idle": counts["idle"],
         "all": len(found) - counts["away"],
         "held": counts["held"],
+        "reserved": counts["reserved"],
         "foreign": counts["foreign"],
         "unhealthy": counts["unhealthy"],
         "blocked": counts["blocked"],
@@ -336,6 +356,8 @@ def _use_of(usage: NodeUsage, device: Accelerator) -> str:
         return "unhealthy"
     if usage.idle_milli[device.uuid] == MILLI:
         return "idle"
+    if usage.idle_milli[device.uuid] + usage.reserved_milli[device.uuid] == MILLI:
+        return "reserved"
     if (usage.node.blocked(device) or not usage.is_open) and usage.free.gpu_milli[device.uuid] == MILLI:
         return "blocked"
     return "foreign" if device.foreign else "held"
@@ -359,6 +381,7 @@ def _capacity_of_node(usage: NodeUsage) -> NodeCapacity:
         "volumes": [name for name, _ in node.capabilities.volumes],
         "gpus": len(usage.gpus),
         "gpus_idle": sum(usage.idle_milli[device.uuid] == MILLI for device in usage.gpus),
+        "gpus_reserved": sum(_use_of(usage, device) == "reserved" for device in usage.gpus),
         "gpu_detect": node.capabilities.gpu_detect,
         "drivers": dict(node.capabilities.drivers),
         "undetected": list(node.capabilities.undetected),

@@ -20,6 +20,7 @@ def test_whole_devices_are_idle_and_what_is_left_of_others_is_open(daemon: Daemo
             "idle": 1,
             "all": 2,
             "held": 1,
+            "reserved": 0,
             "foreign": 0,
             "unhealthy": 0,
             "blocked": 0,
@@ -75,7 +76,9 @@ def test_a_node_tells_all_of_its_devices_and_of_itself(daemon: Daemon) -> None:
             "foreign_share",
             "blocked",
             "share_free",
+            "share_reserved",
             "held_by",
+            "reserved_for",
         ),
     }
     assert (device["source"], device["index"], device["foreign"], device["foreign_share"]) == (

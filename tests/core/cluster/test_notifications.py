@@ -5,7 +5,7 @@ import json
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import Announce, MarkLost, NoticesDelivered, SetDestination, StopJob
-from gpulayer.model.notification import KINDS, PER_KIND_MAX, Destination, Outbox
+from gpulayer.model.notification import KINDS, PER_KIND_MAX, TROUBLE, Destination, Outbox
 from gpulayer.model.replica import Reason
 from gpulayer.wire.webhook import request_of
 from tests.core.cluster.states import admit, batch, gpu
@@ -62,3 +62,13 @@ def test_a_users_text_mentions_nobody_and_adds_no_line():
     section = message["blocks"][0]["text"]
     assert (section["type"], section["text"].count("\n"), len(section["text"]) < 3000) == ("plain_text", 8, True)
     assert not any(each in message["text"] for each in ("<", "@here", "\nfake"))
+
+
+def test_a_long_wait_reaches_the_default_destinations_and_those_of_the_jobs_concerned():
+    cluster = notified(ops=TROUBLE, anns=(), bobs=())
+    cluster.start("ann", batch("a", notify="anns"))
+    cluster.submit("bob", batch("b", notify="bobs"))
+    cluster.do(Announce(kind="job.waiting_long", text="x", job="j-b"))
+    cluster.do(Announce(kind="job.in_the_way", text="x", job="j-a"))
+    assert [each.owner for each in cluster.state.outboxes["ops"].notices] == ["bob", "ann"]
+    assert (kinds(cluster, "anns"), kinds(cluster, "bobs")) == (["job.in_the_way"], ["job.waiting_long"])

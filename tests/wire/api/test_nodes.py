@@ -75,7 +75,7 @@ def test_what_others_hold_and_what_is_unwell_is_not_idle() -> None:
         "unhealthy": 2,
         "share_open": 0.75,
     }
-    assert gpu_capacity(stock(state)) == [{"model": "A100", "free": 0.75, "all": 4, "away": 0}]
+    assert gpu_capacity(stock(state)) == [{"model": "A100", "free": 0.75, "reserved": 0, "all": 4, "away": 0}]
     (only,) = stock(state)
     told = node_to_json(only)["devices"]
     assert [(each["share_free"], each["foreign_share"]) for each in told] == [(0.75, 0.25), (0, 1), (0, 0), (0, 1)]
@@ -92,7 +92,7 @@ def test_nothing_of_a_node_that_takes_nothing_new_is_idle(closed: dict[str, Any]
     )
     (found,) = models(state)
     assert [found[key] for key in ("idle", "all", "blocked", "foreign", "node")] == [1, 3, 1, 1, "a"]
-    assert gpu_capacity(stock(state)) == [{"model": "A100", "free": 1, "all": 3, "away": 0}]
+    assert gpu_capacity(stock(state)) == [{"model": "A100", "free": 1, "reserved": 0, "all": 3, "away": 0}]
     told = resources_to_json(stock(state))["nodes"][1]
     assert [told[key] for key in ("gpus", "gpus_idle", "cpus_idle", "memory_idle_mib")] == [2, 0, 0, 0]
 

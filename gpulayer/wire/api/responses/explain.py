@@ -4,6 +4,7 @@ from typing import Annotated, TypedDict
 
 from gpulayer.model.replica import ReplicaState
 from gpulayer.wire.api.jobs import HeldDevice, JobState, Named, ReasonJson
+from gpulayer.wire.api.outlook import OutlookJson
 from gpulayer.wire.api.schema import Count, doc
 
 
@@ -25,6 +26,7 @@ class DryRunJson(TypedDict):
     replicas: list[PastPlacement]
     summary: str
     warning: ReasonJson | None
+    outlook: Annotated[OutlookJson | None, doc("When it would start; null if it fits now.")]
 
 
 class HistoryStep(TypedDict):
@@ -57,6 +59,7 @@ class ExplainedReplica(PastPlacement):
 class ExplanationJson(Named):
     state: JobState
     reason: ReasonJson | None
+    outlook: Annotated[OutlookJson | None, doc("As in the job's status.")]
     replicas: list[ExplainedReplica]
 
 
