@@ -360,8 +360,20 @@ def revoke_token(self: object, token_id: str) -> Call[None]:
 
 
 def policy(self: object) -> Call[PolicyJson]:
-    """Return the cluster's policy: `half_life_seconds` and `idle_timeout_seconds`."""
-    return Call(path="/v1/policy", read=document)
+    """Return the cluster's policy: `half_life_seconds`, `idle_timeout_seconds`, `limits`, and limits of `owners`."""
+    return Call(path="/v1/policy", read=_policy)
+
+
+def _policy(response: object) -> PolicyJson:
+    """Put all limits of an owner together."""
+    found: PolicyJson = document(response)
+    for owner, more in found.pop("more_limits", {}).items():
+        if owner:
+            found["owners"][owner] = more | found["owners"].get(owner, {})
+        else:
+            found["limits"] = more | found["limits"]
+    found["owners"] = dict(sorted(found["owners"].items()))
+    return found
 
 
 def set_policy(
@@ -374,11 +386,11 @@ def set_policy(
 ) -> Call[PolicyJson]:
     """Change the settings that are given, and return the policy. 0 turns a setting off.
 
-    `limits`, such as {"max_priority": 50}, are for `owner` or for everyone. None removes one, and
+    `limits`, such as {"max_gpus": 4}, are for `owner` or for everyone. None removes one, and
     "unlimited" exempts `owner`.
     """
     settings = {"half_life_seconds": half_life_seconds, "idle_timeout_seconds": idle_timeout_seconds}
-    return post("/v1/policy", {**settings, "limits": limits, "owner": owner})
+    return Call(method="POST", path="/v1/policy", body={**settings, "limits": limits, "owner": owner}, read=_policy)
 
 
 def quotas(self: object) -> Call[list[QuotaJson]]:

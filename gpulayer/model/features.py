@@ -249,6 +249,7 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(level=3, name="bound route targets", formats=("ModelRoute.bindings",)),
     Feature(level=3, name="reservations", formats=("Job.reservation", "Job.turn_at_utc")),
+    Feature(level=3, name="a GPU limit for everyone", formats=("SetOwnerLimits.changes=max_gpus",)),
     # Add new features above this line.
 )
 

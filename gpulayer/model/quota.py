@@ -1,17 +1,23 @@
-"""What counts against an owner's GPU quota. The planner and apply() share these rules.
+"""An owner's limits on GPUs, CPUs and memory, and what counts against them. The planner and apply() share these rules.
 
 An instance counts from its placement until its release, also while it stops. An instance on a lost node does not count.
-A quota only admits placements: it never stops an instance.
+A limit only admits placements: it never stops an instance.
+
+All limits are stored in `state.policy.limits`, with one exception that the released format dictates: an owner's own
+number of GPUs is in `state.quotas`. An owner has either that number or an exemption in the policy, never both. Read
+limits through this module, which hides the difference.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, TypeAlias
 
 from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.owner_limits import GPUS, LIMITS, command_to_set
 from gpulayer.model.replica import Assignment
+from gpulayer.model.units import MILLI
 
 Limited: TypeAlias = Literal["gpus_milli", "cpus_milli", "memory_mib"]
 LIMITED: tuple[Limited, ...] = ("gpus_milli", "cpus_milli", "memory_mib")
@@ -21,11 +27,43 @@ LIMITED: tuple[Limited, ...] = ("gpus_milli", "cpus_milli", "memory_mib")
 def limits_of(state: ClusterState, owner: str) -> dict[Limited, int]:
     """Return the limits that apply to an owner. A resource without a limit is left out."""
     found: dict[Limited, int | None] = {
-        "gpus_milli": state.quotas.get(owner),
+        "gpus_milli": _gpu_limit(state, owner),
         "cpus_milli": state.policy.quota(owner, "cpus_milli"),
         "memory_mib": state.policy.quota(owner, "memory_mib"),
     }
     return {resource: most for resource, most in found.items() if most is not None}
+
+
+def _gpu_limit(state: ClusterState, owner: str) -> int | None:
+    if owner in state.quotas:
+        return state.quotas[owner]
+    default = state.policy.limit(owner, GPUS)
+    return None if default is None else round(default * MILLI)
+
+
+def limits_set_for(state: ClusterState, owner: str) -> Mapping[str, float]:
+    """Return the limits that were set for one owner or for EVERYONE, by their keys in LIMITS and in that order."""
+    found = dict(state.policy.limits.get(owner, {}))
+    if owner in state.quotas:
+        found[GPUS] = state.quotas[owner] / MILLI
+    return {key: found[key] for key in LIMITS if key in found}
+
+
+def has_limits(state: ClusterState) -> bool:
+    """Return whether any limit is set at all, so that a caller can skip counting what the owners hold."""
+    return bool(state.policy.limits or state.quotas)
+
+
+def owners_with_limits(state: ClusterState) -> set[str]:
+    """Return the owners for whom any limit was set, which may include EVERYONE."""
+    return {*state.policy.limits, *state.quotas}
+
+
+def command_to_allow(owner: str, resource: Limited, amount: int) -> str:
+    """Return the command that lets an owner hold this much, in the unit of `Requirements`."""
+    if resource == "memory_mib":
+        return command_to_set(owner, "max_memory_mib", amount)
+    return command_to_set(owner, GPUS if resource == "gpus_milli" else "max_cpus", amount / MILLI)
 
 
 def amount_of(copy: Assignment, resource: Limited) -> int:

@@ -68,7 +68,7 @@ def violations(current: Description, directory: Path = DIRECTORY) -> list[str]:
     declared = {entry.key for entry in current["levels"]}
     known = {entry.key for entry in current["cbor"]} | {entry.needs_level for entry in current["gossip"]}
     known.add("JobSpec.has_groups")  # a combination of two released fields
-    known.add("SetOwnerLimits.changes=max_kept_mib")  # a key of a mapping
+    known |= {"SetOwnerLimits.changes=max_kept_mib", "SetOwnerLimits.changes=max_gpus"}  # keys of a mapping
     found = [f"levels: {name} is in the feature table, but in no format" for name in sorted(declared - known)]
     found += [
         f"levels: {entry.key} is new, but level {entry.value} is released; use level {RELEASED_LEVEL + 1}"

@@ -202,6 +202,8 @@ def visit_nodes_and_cluster(page, node):
     follow(page, "Cluster")
     expect(region(page, "Voters and standbys").get_by_text("voter", exact=True)).to_have_count(2)
     expect(region(page, "Versions")).to_contain_text("n1 n2 n3")
+    node.client().set_policy(limits={"max_gpus": 12, "max_memory_mib": 2**20}, owner="constructor")
+    expect(region(page, "Limits of owners")).to_contain_text(re.compile(r"constructor\s*12\s*1\s*TiB"))
 
 
 def serve_model(page, hub):

@@ -25,6 +25,7 @@ from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.model.outlook import Outlook
+from gpulayer.model.quota import limits_of
 from gpulayer.model.replica import Reason, ReplicaStatus
 from gpulayer.model.reserved_rooms import ReservedRoom, reserved_rooms
 from gpulayer.wire.api.fields import dump
@@ -100,7 +101,7 @@ class ClusterView:
             also=also,
         )
         # A running array shows no waiting task. Its owner would see free GPUs, and no reason why they stay unused.
-        if job.tasks is not None and view.reason is None and job.owner in self.state.quotas:
+        if job.tasks is not None and view.reason is None and limits_of(self.state, job.owner):
             reason = next(map(self._reason_to_wait(job.id), job.waiting_replicas()), None)
             if reason is not None and reason.code == "quota":
                 return replace(view, reason=reason)

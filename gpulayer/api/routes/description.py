@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from typing import Annotated, Any, cast
 
 import trio
@@ -17,9 +18,10 @@ from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.routes.description_reader import DescriptionReader, at_path
 from gpulayer.api.routes.jobs import warning_of
+from gpulayer.api.routes.queue_limit import after_next_plan, propose_submit
 from gpulayer.api.routes.user_jobs import check_bundle
 from gpulayer.core.cluster.applied import Rejected, error_of
-from gpulayer.core.cluster.commands import RecordSet
+from gpulayer.core.cluster.commands import RecordSet, SubmitJob
 from gpulayer.core.cluster.description import (
     Change,
     Kind,
@@ -76,7 +78,7 @@ async def apply(request: Request, body: ApplyBody) -> AppliedJson:
     reader = DescriptionReader(request, name, is_dry_run=body.dry_run)
     state, wanted = reader.state, await reader.read(body.description)
     stale, found, stored = leftovers(state, name, wanted), list[Change](), set[str]()
-    for change in changes(state, [*wanted, *stale] if body.prune else wanted):
+    for change in changes(state, [*wanted, *stale] if body.prune else wanted, partial(after_next_plan, node)):
         await trio.lowlevel.checkpoint()
         if change is not None:
             with at_path(change.wanted.path):
@@ -134,7 +136,10 @@ async def _committed(node: NodeFacade, record: RecordSet, found: list[Change]) -
         try:
             with at_path(change.wanted.path):
                 for command in change.commands:
-                    await node.cluster.propose(command)
+                    if isinstance(command, SubmitJob):
+                        await propose_submit(node, command)
+                    else:
+                        await node.cluster.propose(command)
         except GpulayerError as error:
             error.hint = f"at least {count} of {len(found)} changes were made; apply again to make the rest"
             raise

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 import trio
@@ -24,7 +24,7 @@ from gpulayer.model.applied_set import SetMember
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.job import JobSpec
-from gpulayer.model.owner_limits import EVERYONE, LIFTED, LIMITS
+from gpulayer.model.owner_limits import EVERYONE, GPUS, LIFTED, LIMITS
 from gpulayer.model.owners import OWNER_PATTERN, QUOTA_GPUS_MAX
 from gpulayer.model.policy import ClusterPolicy
 from gpulayer.model.units import DURATION_MAX, MILLI
@@ -43,6 +43,8 @@ from gpulayer.wire.api.fields import Fields, Json, invalid
 from gpulayer.wire.api.job_spec import spec_from_json
 from gpulayer.wire.api.request_structs import from_document
 
+# As the declaration of a quota: it was written in the owner's table of limits.
+_IN_LIMITS = "limits"
 _NO_MEMBER = SetMember(id="", is_created=False)
 _SETTINGS = ("half_life_seconds", "idle_timeout_seconds")
 
@@ -80,7 +82,28 @@ class DescriptionReader:
                         raise InvalidRequest(f"{first} has the same name", hint="rename or remove one of them")
                 found.append(wanted)
                 await trio.lowlevel.checkpoint()
-        return found
+        return self._with_quotas_apart(found)
+
+    def _with_quotas_apart(self, found: list[Wanted]) -> list[Wanted]:
+        """Turn each `max_gpus` of `limits.OWNER` into `quotas.OWNER`, so that both are the same object of a set."""
+        with_quota, result = {each.id for each in found if each.kind == "quotas"}, []
+        for each in found:
+            if each.kind != "limits":
+                result.append(each)
+                continue
+            limits = dict(each.value) if isinstance(each.value, Mapping) else {}
+            if GPUS in limits and each.id in with_quota:
+                message = f"quotas.{each.id} sets the same limit as max-gpus"
+                raise InvalidRequest(message, hint="remove one of them", field=each.path)
+            # An exemption is not a quota, and stays with the other limits.
+            gpus = None if limits.get(GPUS) == LIFTED else limits.pop(GPUS, None)
+            result.append(each._replace(value=limits or None))
+            # A table that does not name GPUs leaves the quota alone, unless this table had set it.
+            had_gpus = self._members.get(f"quotas.{each.id}", _NO_MEMBER).declaration == _IN_LIMITS
+            if gpus is not None or (had_gpus and each.id not in with_quota):
+                milli = None if gpus is None else round(gpus * MILLI)
+                result.append(Wanted("quotas", each.label, each.id, milli, declaration=_IN_LIMITS))
+        return result
 
     async def _wanted(self, section: str, label: str, entry: object) -> Wanted:
         if section in ("limits", "quotas") and not OWNER_PATTERN.fullmatch(label):

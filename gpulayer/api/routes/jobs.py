@@ -31,6 +31,7 @@ from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.remote.weight_sets import with_pinned_weights
 from gpulayer.api.routes.explain import dry_run, resolved
+from gpulayer.api.routes.queue_limit import propose_submit
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.applied import Rejected, error_of, name_in_use
@@ -221,7 +222,7 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
     if command.spec.bundle is not None:
         require_level(node, command.spec, node.cluster.state.feature_level)
         await require_stored(node, command.spec.bundle)
-    accepted = await node.cluster.propose(command)
+    accepted = await propose_submit(node, command)
     assert accepted.job is not None
     job = node.cluster.state.jobs.get(accepted.job)
     return {

@@ -7,16 +7,20 @@ from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
-from gpulayer.core.cluster.commands import SetOwnerLimits, SetPolicy
+from gpulayer.core.cluster.commands import SetPolicy
+from gpulayer.core.cluster.owner_limits import commands_to_change
+from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.owner_limits import EVERYONE, LIMITS
-from gpulayer.model.policy import ClusterPolicy
+from gpulayer.model.owner_limits import EVERYONE, GPUS, LIMITS
+from gpulayer.model.quota import limits_set_for, owners_with_limits
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.description import Owner, limits_from_json, limits_to_json
 from gpulayer.wire.api.responses.access import PolicyJson
 from gpulayer.wire.api.schema import doc
 
 _Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=DURATION_MAX)]
+# `policy show` of 0.3.0 fails on a key of `limits` or `owners` that it does not know.
+_SENT_APART = (GPUS, "max_kept_mib")
 
 
 class PolicyRequestBody(Struct, frozen=True):
@@ -33,7 +37,7 @@ class PolicyRequestBody(Struct, frozen=True):
 @operation("GET", "/v1/policy", role="read", users="all")
 async def policy(request: Request) -> PolicyJson:
     """Return the cluster's policy."""
-    return _document(node_of(request).cluster.state.policy)
+    return _document(node_of(request).cluster.state)
 
 
 @operation("POST", "/v1/policy", role="admin", errors=(409, 507))
@@ -44,18 +48,24 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     if is_global and body.owner is not None:
         raise InvalidRequest("the half-life and the idle timeout are the same for all owners", hint="remove the owner")
     if changes := limits_from_json(body.limits or {}):
-        await cluster.propose(SetOwnerLimits(owner=body.owner or EVERYONE, changes=changes))
+        for command in commands_to_change(cluster.state, body.owner or EVERYONE, changes):
+            await cluster.propose(command)
     if is_global:
         change = SetPolicy(half_life_seconds=body.half_life_seconds, idle_timeout_seconds=body.idle_timeout_seconds)
         await cluster.propose(change)
-    return _document(cluster.state.policy)
+    return _document(cluster.state)
 
 
-def _document(found: ClusterPolicy) -> PolicyJson:
-    owners = {owner: limits_to_json(each) for owner, each in sorted(found.limits.items())}
+def _document(state: ClusterState) -> PolicyJson:
+    owners: dict[str, dict[str, Any]] = {}
+    apart: dict[str, dict[str, Any]] = {}
+    for owner in sorted(owners_with_limits(state)):
+        for key, value in limits_to_json(limits_set_for(state, owner)).items():
+            (apart if key in _SENT_APART else owners).setdefault(owner, {})[key] = value
     return {
-        "half_life_seconds": found.half_life_seconds,
-        "idle_timeout_seconds": found.idle_timeout_seconds,
+        "half_life_seconds": state.policy.half_life_seconds,
+        "idle_timeout_seconds": state.policy.idle_timeout_seconds,
         "limits": owners.pop(EVERYONE, {}),
         "owners": owners,
+        "more_limits": apart,
     }

@@ -13,9 +13,10 @@ from gpulayer.api.http.request_context import node_of
 from gpulayer.core.cluster.commands import SetQuota
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import NotFound
+from gpulayer.model.owner_limits import EVERYONE, GPUS
 from gpulayer.model.owners import OWNER_PATTERN, QUOTA_GPUS_MAX
 from gpulayer.model.policy import UNITS_PER_MILLI
-from gpulayer.model.quota import held_by_owner
+from gpulayer.model.quota import held_by_owner, limits_of, limits_set_for, owners_with_limits
 from gpulayer.model.units import MILLI
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.job_spec import share
@@ -30,7 +31,9 @@ class QuotaRequestBody(Struct, frozen=True):
 
 
 def quota_of(state: ClusterState, owner: str) -> float | None:
-    return share(state.quotas[owner]) if owner in state.quotas else None
+    """Return the GPU limit that applies to an owner: their own, or that of everyone."""
+    milli = limits_of(state, owner).get("gpus_milli")
+    return None if milli is None else share(milli)
 
 
 @operation("GET", "/v1/quotas", role="read", users="all")
@@ -38,10 +41,9 @@ async def quotas(request: Request) -> QuotasJson:
     """List the owners who have a quota, hold GPUs, or have held some lately."""
     node = node_of(request)
     state, held = node.cluster.state, held_by_owner(node.cluster.state)
-    found = (_document(node, owner, held) for owner in sorted({*state.quotas, *+held, *state.past_use} - {""}))
-    return {
-        "quotas": [each for each in found if each["max_gpus"] is not None or each["held_gpus"] or each["past_gpus"]]
-    }
+    with_own = {owner for owner in owners_with_limits(state) if GPUS in limits_set_for(state, owner)}
+    found = (_document(node, owner, held) for owner in sorted({*with_own, *+held, *state.past_use} - {EVERYONE}))
+    return {"quotas": [each for each in found if each["owner"] in with_own or each["held_gpus"] or each["past_gpus"]]}
 
 
 @operation("POST", "/v1/quotas/{owner}", role="admin", errors=(404, 409, 507))
@@ -54,7 +56,7 @@ async def set_quota(request: Request, body: QuotaRequestBody) -> QuotaJson:
 
 @operation("DELETE", "/v1/quotas/{owner}", role="admin", responses={204: Content()}, errors=(404, 409, 507))
 async def remove_quota(request: Request) -> Response:
-    """Remove an owner's quota."""
+    """Remove an owner's own quota. The GPU limit of everyone then applies, if there is one."""
     await node_of(request).cluster.propose(SetQuota(owner=_owner(request), gpus_milli=None))
     return Response(status_code=204)
 

@@ -25,6 +25,7 @@ def policy_set(
     *,
     half_life: str | None = None,
     idle_timeout: str | None = None,
+    max_gpus: str | None = None,
     max_priority: str | None = None,
     max_timeout: str | None = None,
     max_stop_grace: str | None = None,
@@ -48,6 +49,8 @@ def policy_set(
     idle_timeout
         End jobs whose GPUs have been unused for this long, such as 2h, including those that are running. Services with
         --model or --max-replicas are exempt. 0 turns it off.
+    max_gpus
+        The GPUs that an owner's jobs hold together, such as 4 or 0.5. Further work waits.
     max_priority
         The highest priority of a job.
     max_timeout
@@ -67,11 +70,20 @@ def policy_set(
     owner
         Set the limits of this user only.
     """
-    values = (max_priority, max_timeout, max_stop_grace, max_cpus, max_memory, max_queued_jobs, max_sandbox, max_kept)
-    given = zip(KEY_OF_OPTION.items(), values, strict=True)
-    limits = {key: limit_of(option, value) for (option, key), value in given if value is not None}
+    given = {
+        "max-gpus": max_gpus,
+        "max-priority": max_priority,
+        "max-timeout": max_timeout,
+        "max-stop-grace": max_stop_grace,
+        "max-cpus": max_cpus,
+        "max-memory": max_memory,
+        "max-queued-jobs": max_queued_jobs,
+        "max-sandbox": max_sandbox,
+        "max-kept": max_kept,
+    }
+    limits = {KEY_OF_OPTION[option]: limit_of(option, value) for option, value in given.items() if value is not None}
     if half_life is None and idle_timeout is None and not limits:
-        raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-cpus")
+        raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-gpus")
     changed = connection.client().set_policy(
         half_life_seconds=None if half_life is None else parse_duration(half_life, "--half-life"),
         idle_timeout_seconds=None if idle_timeout is None else parse_duration(idle_timeout, "--idle-timeout"),
@@ -92,5 +104,10 @@ def _print(policy: PolicyJson, *, json: bool) -> None:
         **{f"owner {k}": v for k, v in policy["owners"].items()},
     }.items():
         if limits:
-            shown = (f"{LIMITS[key].option} {written_limit(key, value)}" for key, value in limits.items())
+            shown = (_shown(key, value) for key, value in limits.items())
             print_line(f"limits of {owner}: {', '.join(shown)}")
+
+
+def _shown(key: str, value: float | str) -> str:
+    """A newer daemon may have limits that this version does not know."""
+    return f"{LIMITS[key].option} {written_limit(key, value)}" if key in LIMITS else f"{key} {value}"

@@ -26,6 +26,8 @@ def quota_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
 def quota_set(owner: str, /, *, max_gpus: float, json: Json = False, connection: Connection = LOCAL) -> None:
     """Limit the GPUs that an owner's jobs hold together. Further work waits, and nothing that runs is stopped.
 
+    This is the same limit as `gpulayer policy set --owner OWNER --max-gpus`.
+
     Parameters
     ----------
     owner
@@ -53,7 +55,7 @@ def _note_if_unknown(client: Client, owner: str) -> None:
 
 
 def quota_remove(owner: str, /, *, connection: Connection = LOCAL) -> None:
-    """Remove an owner's quota.
+    """Remove an owner's quota. The --max-gpus of everyone then applies, if `policy set` has set one.
 
     Parameters
     ----------

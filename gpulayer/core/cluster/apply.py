@@ -43,7 +43,6 @@ from gpulayer.core.cluster import (
     plans,
     policy,
     preemption,
-    quota_changes,
     registry,
     relocation,
     retention,
@@ -217,7 +216,7 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
         case cmd.RemoveSecret():
             return secrets.remove_secret(state, command)
         case cmd.SetQuota():
-            return quota_changes.set_quota(state, command)
+            return owner_limits.set_quota(state, command)
         case cmd.SetPolicy():
             return policy.set_policy(state, command)
         case cmd.SetLimits():

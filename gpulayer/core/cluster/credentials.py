@@ -23,7 +23,7 @@ from gpulayer.core.cluster.commands import (
 )
 from gpulayer.core.cluster.key_rotation import reaches_removed_node
 from gpulayer.core.cluster.keys import surplus_key, without_expired_keys
-from gpulayer.core.cluster.quota_changes import set_quota
+from gpulayer.core.cluster.owner_limits import set_quota
 from gpulayer.model.cluster import ROLES, ClusterState, Token
 from gpulayer.model.ids import NAME_PATTERN, TokenId
 from gpulayer.model.owners import USER_PATTERN

@@ -5,7 +5,7 @@ Nothing is validated twice: a description is valid if `apply` accepts each of it
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from typing import Literal, NamedTuple, TypeAlias, assert_never, cast
@@ -120,11 +120,16 @@ def members(state: ClusterState, set_name: str, wanted: Sequence[Wanted]) -> dic
     return found
 
 
-def changes(state: ClusterState, wanted: Sequence[Wanted]) -> Iterator[Change | None]:
+def changes(
+    state: ClusterState, wanted: Sequence[Wanted], planned: Callable[[ClusterState], ClusterState] = lambda state: state
+) -> Iterator[Change | None]:
     """Yield the changes in an order that works, and None after other work, so that the caller can pause.
 
     An object that is refused is tried again after the others: a route may need a later one, and a model's name may be
     free only after a removal. Raises the refusal, with the object's path as its `field`, if that does not help.
+
+    An owner's queue may have room only once the earlier services are placed. `planned` returns a state in which they
+    are, or its argument if nothing more can be placed.
     """
     wanted = _with_inner_routes_first(wanted)
     while wanted:
@@ -144,9 +149,11 @@ def changes(state: ClusterState, wanted: Sequence[Wanted]) -> Iterator[Change | 
                 yield Change(each, before, after, commands, _restarts(state, tried, each), redirected)
                 state = tried
         if len(refused) == len(wanted):
-            error = error_of(refused[0][1])
-            error.field = refused[0][0].path
-            raise error
+            if (placed := planned(state)) is state:
+                error = error_of(refused[0][1])
+                error.field = refused[0][0].path
+                raise error
+            state = placed
         wanted = [each for each, _ in refused]
 
 

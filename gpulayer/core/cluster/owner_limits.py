@@ -1,17 +1,21 @@
-"""Change the owners' limits, and hold new specifications to them. The planner enforces those on CPUs and memory."""
+"""Change the owners' limits, and hold new specifications to them. The planner enforces those on resources."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
-from gpulayer.core.cluster.commands import SetOwnerLimits
+from gpulayer.core.cluster.commands import SetOwnerLimits, SetQuota
 from gpulayer.model.cluster import ClusterState
+from gpulayer.model.features import level_of
 from gpulayer.model.job import OPTIONS, JobSpec
-from gpulayer.model.owner_limits import EVERYONE, LIFTED, LIMITS
+from gpulayer.model.owner_limits import EVERYONE, GPUS, LIFTED, LIMITS, command_to_set
 from gpulayer.model.owners import OWNER_PATTERN, QUOTAS_MAX
+from gpulayer.model.quota import limits_set_for
+from gpulayer.model.units import MILLI
 
 # Each option, and its limit.
 _BOUNDED = {
@@ -21,11 +25,28 @@ _BOUNDED = {
     "pre_stop_timeout_seconds": "max_stop_grace_seconds",
     "disk_mib": "max_sandbox_mib",
 }
-_HINT = "gpulayer policy show lists the limits, which an administrator can change"
+_GPUS_LEVEL = level_of("SetOwnerLimits.changes=max_gpus")
+
+
+def commands_to_change(
+    state: ClusterState, owner: str, changes: Mapping[str, float | None]
+) -> list[SetOwnerLimits | SetQuota]:
+    """Return the commands that change limits. At a lower feature level, only SetQuota changes an owner's GPUs."""
+    gpus = changes.get(GPUS)
+    is_quota = GPUS in changes and owner != EVERYONE and gpus != LIFTED
+    if state.feature_level >= _GPUS_LEVEL or not is_quota:
+        return [SetOwnerLimits(owner=owner, changes=changes)]
+    others = {key: value for key, value in changes.items() if key != GPUS}
+    commands: list[SetOwnerLimits | SetQuota] = [SetOwnerLimits(owner=owner, changes=others)] if others else []
+    if gpus is not None:
+        commands.append(SetQuota(owner=owner, gpus_milli=round(gpus * MILLI)))
+    elif GPUS in limits_set_for(state, owner):
+        commands.append(SetQuota(owner=owner, gpus_milli=None))
+    return commands
 
 
 def set_limits(state: ClusterState, command: SetOwnerLimits) -> Applied:
-    owner, old = command.owner, state.policy.limits
+    owner = command.owner
     if owner != EVERYONE and not OWNER_PATTERN.fullmatch(owner):
         return rejected(state, "invalid_request", "limits need an owner's name")
     for key, value in command.changes.items():
@@ -33,15 +54,49 @@ def set_limits(state: ClusterState, command: SetOwnerLimits) -> Applied:
             value is None or value == LIFTED or LIMITS[key].least <= value <= LIMITS[key].most
         ):
             return rejected(state, "invalid_request", f"the limit {key:.40} is unknown or out of range")
-    merged = sorted({**old.get(owner, {}), **command.changes}.items())
-    own = {key: value for key, value in merged if value is not None and not _is_implied(owner, key, value)}
-    limits = {name: each for name, each in {**old, owner: own}.items() if each}
-    if len(limits) > QUOTAS_MAX:
+    after = _with_changes(state, owner, command.changes)
+    if max(len(after.policy.limits), len(after.quotas)) > QUOTAS_MAX:
         return rejected(state, "refused", f"{QUOTAS_MAX} owners have limits, which is the most")
-    shown = ", ".join(f"{LIMITS[key].option} {LIMITS[key].shown(value)}" for key, value in own.items())
+    # Older nodes must produce the same event, and they leave the quota out.
+    own = limits_set_for(after, owner) if state.feature_level >= _GPUS_LEVEL else after.policy.limits.get(owner, {})
+    shown = ", ".join(f"{LIMITS[key].option} {LIMITS[key].shown(value)}" for key, value in sorted(own.items()))
     text = f"limits of {owner or 'everyone'} " + (f"set: {shown}" if own else "removed")
-    after = replace(state, policy=replace(state.policy, limits=limits))
     return Applied(state=after, result=Accepted(), events=(event_of(state, "policy.set", text),))
+
+
+def set_quota(state: ClusterState, command: SetQuota) -> Applied:
+    """Set or remove one owner's GPU limit."""
+    owner, milli = command.owner, command.gpus_milli
+    if not OWNER_PATTERN.fullmatch(owner) or (milli or 0) < 0:
+        return rejected(state, "invalid_request", "a quota needs an owner's name and a number of GPUs")
+    if milli is None and GPUS not in limits_set_for(state, owner):
+        return rejected(state, "not_found", f"{owner} has no quota of their own", "see gpulayer policy show")
+    after = _with_quota(_with_changes(state, owner, {GPUS: None}), owner, milli)
+    if len(after.quotas) > QUOTAS_MAX:
+        hint = "remove unused ones with gpulayer quota remove"
+        return rejected(state, "refused", f"the cluster has {QUOTAS_MAX} quotas, which is the limit", hint)
+    if milli is None:
+        kind, text = "quota.removed", f"quota of {owner} removed"
+    else:
+        kind, text = "quota.set", f"quota of {owner} set to {milli / MILLI:.10g} GPU{'' if milli == MILLI else 's'}"
+    return Applied(state=after, result=Accepted(), events=(event_of(state, kind, text, data=(("owner", owner),)),))
+
+
+def _with_changes(state: ClusterState, owner: str, changes: Mapping[str, float | None]) -> ClusterState:
+    """Store each limit where model/quota.py expects it. None removes one."""
+    if GPUS in changes and owner != EVERYONE:
+        gpus = changes[GPUS]
+        state = _with_quota(state, owner, None if gpus is None or gpus == LIFTED else round(gpus * MILLI))
+        changes = {**changes, GPUS: LIFTED if gpus == LIFTED else None}
+    merged = sorted({**state.policy.limits.get(owner, {}), **changes}.items())
+    own = {key: value for key, value in merged if value is not None and not _is_implied(owner, key, value)}
+    limits = {name: each for name, each in {**state.policy.limits, owner: own}.items() if each}
+    return replace(state, policy=replace(state.policy, limits=limits))
+
+
+def _with_quota(state: ClusterState, owner: str, milli: int | None) -> ClusterState:
+    others = {name: each for name, each in state.quotas.items() if name != owner}
+    return replace(state, quotas=others if milli is None else {**others, owner: milli})
 
 
 def _is_implied(owner: str, key: str, value: float) -> bool:
@@ -67,7 +122,8 @@ def within_limits(state: ClusterState, owner: str, spec: JobSpec, before: JobSpe
         if value != option.default:
             shown = LIMITS[key].shown
             message = f"{option.cli}: {shown(value)} exceeds the limit of {shown(most)} for {owner or 'this job'}"
-            return Rejected(code="refused", message=message, hint=_HINT)
+            hint = f"request less, or ask an administrator to run `{command_to_set(owner, key, value)}`"
+            return Rejected(code="refused", message=message, hint=hint)
         lowered[name] = int(most) if option.kind == "count" else most
     return replace(spec, **lowered) if lowered else spec
 
@@ -80,4 +136,6 @@ def obstacle_to_queue(state: ClusterState, owner: str) -> Rejected | None:
     if queued < most:
         return None
     message = f"the limit of queued jobs for {owner} is {most:.0f}, and {queued} are queued"
-    return Rejected(code="refused", message=message, hint=f"wait, or submit many tasks as one array; {_HINT}")
+    command = command_to_set(owner, "max_queued_jobs", queued + 1)
+    hint = f"wait, submit many tasks as one array, or ask an administrator to run `{command}`"
+    return Rejected(code="refused", message=message, hint=hint)

@@ -26,7 +26,7 @@ from gpulayer.model.features import level_of
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Node, excluded_by
-from gpulayer.model.quota import held_by_owner, is_exempt
+from gpulayer.model.quota import has_limits, held_by_owner, is_exempt, limits_of
 from gpulayer.model.replica import Assignment
 from gpulayer.model.units import MILLI, format_gpus
 
@@ -58,7 +58,7 @@ class _Held:
 
 
 def _held(state: ClusterState, nodes: Container[NodeId]) -> _Held:
-    held = _Held(by_owner=held_by_owner(state) if state.quotas else Counter())
+    held = _Held(by_owner=held_by_owner(state) if has_limits(state) else Counter())
     for copy in state.instances():
         if copy.node in nodes:
             held.add(copy)
@@ -136,14 +136,14 @@ def _are_whole_gangs(job: Job, placed: Collection[int]) -> bool:
 
 
 def _is_within_quota(state: ClusterState, job: Job, replica: Replica, held: _Held, count: int = 1) -> bool:
-    quota, milli = state.quotas.get(job.owner), job.spec.requirements.gpus_milli * count
+    quota, milli = limits_of(state, job.owner).get("gpus_milli"), job.spec.requirements.gpus_milli * count
     return quota is None or not milli or held.by_owner[job.owner] + milli <= quota or is_exempt(state, job, replica)
 
 
 def _waits_for_quota(state: ClusterState, id: JobId, held: _Held, plan: cmd.CommitPlan) -> bool:
     """Return whether room would be of no use to a job, because its quota has shrunk since the plan was made."""
     job = state.jobs.get(id)
-    if job is None or job.owner not in state.quotas:
+    if job is None or "gpus_milli" not in limits_of(state, job.owner):
         return False
     if any(each.job == id for each in plan.claims):
         victims = (each.victim for each in plan.preemptions if each.job == id)

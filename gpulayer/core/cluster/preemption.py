@@ -21,7 +21,7 @@ from gpulayer.model.cluster import Claim, ClusterState, Job
 from gpulayer.model.event import Event
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.pool import is_settled, may_preempt, surplus
-from gpulayer.model.quota import held_by_owner, is_exempt, milli_of, stopping_by_owner
+from gpulayer.model.quota import held_by_owner, is_exempt, limits_of, milli_of, stopping_by_owner
 from gpulayer.model.replica import Assignment, Reason
 from gpulayer.model.units import MILLI, format_duration
 
@@ -110,7 +110,8 @@ def _is_taken(state: ClusterState, claim: Claim, victims: Collection[AttemptId])
 
 def has_quota_after(state: ClusterState, job: Job, victims: Iterable[AttemptId]) -> bool:
     """Return whether the job is within its quota once the victims, and the instances that are stopping, are gone."""
-    quota, milli, waiting = state.quotas.get(job.owner), job.spec.requirements.gpus_milli, job.waiting_replicas()
+    quota = limits_of(state, job.owner).get("gpus_milli")
+    milli, waiting = job.spec.requirements.gpus_milli, job.waiting_replicas()
     if quota is None or not milli or any(is_exempt(state, job, job.replica(index)) for index in waiting):
         return True
     found = filter(None, (running(state, each) for each in victims))

@@ -28,8 +28,7 @@ from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.policy import RESOURCES
-from gpulayer.model.quota import held_by_job, held_by_owner
+from gpulayer.model.quota import amount_of, limits_of
 from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.units import NEVER, Duration, Instant
 
@@ -413,15 +412,12 @@ def _within_quota(state: ClusterState, job: Job) -> Job:
 
 
 def _allowed(state: ClusterState, job: Job) -> Iterator[int]:
-    """Yield how many replicas fit beside the owner's other jobs, for the quota and for each limit."""
-    needs, ranks = job.spec.requirements, job.spec.ranks
-    if (quota := state.quotas.get(job.owner)) is not None and needs.gpus_milli:
-        yield (quota - held_by_owner(state)[job.owner] + held_by_job(job)) // (needs.gpus_milli * ranks)
-    for resource in RESOURCES:
-        if (most := state.policy.quota(job.owner, resource)) is not None and (needed := getattr(needs, resource)):
+    """Yield how many replicas fit beside the owner's other jobs, for each of the owner's limits."""
+    for resource, most in limits_of(state, job.owner).items():
+        if needed := getattr(job.spec.requirements, resource):
             others = (each for each in state.job_table.active.values() if each.owner == job.owner and each.id != job.id)
-            used = sum(getattr(copy, resource) for other in others for each in other.replicas for copy in each.copies)
-            yield (most - used) // (needed * ranks)
+            used = sum(amount_of(copy, resource) for other in others for each in other.replicas for copy in each.copies)
+            yield (most - used) // (needed * job.spec.ranks)
 
 
 def _with_staying(job: Job, indexes: Collection[int]) -> Job:

@@ -17,6 +17,7 @@ from typing import Literal, TypeAlias, assert_never
 from msgspec import Struct
 
 from gpulayer.model.policy import Resource
+from gpulayer.model.quota import command_to_allow
 from gpulayer.model.replica import Reason
 from gpulayer.model.software import parse_software
 from gpulayer.model.units import MILLI, format_gpus, format_size
@@ -530,10 +531,11 @@ def _over_quota(refusals: Iterable[Refusal]) -> OverQuota | None:
 
 def quota_reason(over: OverQuota) -> Reason:
     if over.needed_milli > over.quota_milli:
-        hint = f"request {'less' if over.resource else 'fewer GPUs'}, or ask an administrator to raise the quota"
+        remedy, enough = f"request {'less' if over.resource else 'fewer GPUs'}", over.needed_milli
     else:
-        hint = f"wait for jobs of {over.owner} to end or cancel one, or ask an administrator to raise the quota"
-    return Reason(code="quota", text=explain(over), hint=hint)
+        remedy, enough = f"wait for jobs of {over.owner} to end or cancel one", over.used_milli + over.needed_milli
+    command = command_to_allow(over.owner, over.resource or "gpus_milli", enough)
+    return Reason(code="quota", text=explain(over), hint=f"{remedy}, or ask an administrator to run `{command}`")
 
 
 def _pinned_node(refusals: Iterable[Refusal]) -> str:

@@ -20,7 +20,8 @@ HINTS: dict[str, str] = {
     "no_capacity": "wait for other jobs to end, or request less",
     "never_fits": "request resources that a node has; see `gpulayer resources list`",
     "blocked": "request less, or ask the owners of the jobs in the way to stop them; see `gpulayer job explain JOB`",
-    "quota": "wait for the owner's other jobs to end, or ask an administrator to raise the quota",
+    "quota": "wait for the owner's other jobs to end, or ask an administrator to raise the limit with "
+    "`gpulayer policy set --owner`",
     "no_account": "ask an administrator for a Unix account on the node, or to set supervision.fallback_account",
     "secret_unavailable": "give the node the same secrets_key_file as the other nodes, and restart its daemon",
     "starting": "wait, or check its progress with `gpulayer job logs TASK`",

@@ -5,6 +5,7 @@ import { h } from "../dom.js";
 import { NONE, latency, number } from "../format.js";
 import { live } from "../live.js";
 import { ago, badge, card, facts, loaded, nodeLink, table } from "../widgets.js";
+import { limitsTable } from "./limits.js";
 
 const POLL_SECONDS = 5;
 const MEMBER_COLUMNS = [
@@ -28,6 +29,7 @@ const VERSION_COLUMNS = [
 
 export function clusterView(signal) {
   const status = poll(signal, "/v1/cluster", POLL_SECONDS);
+  const policy = poll(signal, "/v1/policy", POLL_SECONDS);
   return () => {
     const states = live.nodes.map((node) => [node.state, node.voter, node.gpulayer_version]);
     status.refreshOn(live.overview ? [live.overview.leader, states].join() : undefined);
@@ -38,6 +40,7 @@ export function clusterView(signal) {
         card("Voters and standbys", table(MEMBER_COLUMNS, cluster.members, { key: (member) => member.id })),
         card("Versions", table(VERSION_COLUMNS, cluster.versions)),
       ]),
+      card("Limits of owners", loaded(policy, limitsTable)),
     ];
   };
 }

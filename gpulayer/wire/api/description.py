@@ -15,6 +15,7 @@ from gpulayer.model.model_route import TARGETS_MAX, WEIGHT_MAX, ModelRoute
 from gpulayer.model.notification import KINDS, TROUBLE, Destination, Format
 from gpulayer.model.owner_limits import LIFTED, LIMITS
 from gpulayer.model.owners import OWNER_PATTERN, USER_PATTERN
+from gpulayer.model.units import MILLI
 from gpulayer.wire.api.fields import Fields, Json, invalid
 from gpulayer.wire.api.job_spec import spec_to_json
 from gpulayer.wire.api.limits import ModelName
@@ -123,6 +124,8 @@ def limits_from_json(document: object) -> dict[str, float | None]:
             found[key] = LIFTED
         elif limit.kind in ("count", "size"):
             found[key] = float(fields.whole(key, int(limit.least), int(limit.most)))
+        elif limit.kind == "gpus":
+            found[key] = round(fields.number(key, limit.least, limit.most) * MILLI) / MILLI
         else:
             found[key] = float(fields.number(key, limit.least, limit.most))
     return found

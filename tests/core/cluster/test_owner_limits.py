@@ -4,12 +4,23 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
-from gpulayer.core.cluster.commands import DrainNode, SetOwnerLimits, SetPolicy, StopJob, UpdateBatch, UpdateJob
+from gpulayer.core.cluster.commands import (
+    DrainNode,
+    SetOwnerLimits,
+    SetPolicy,
+    SetQuota,
+    StopJob,
+    UpdateBatch,
+    UpdateJob,
+)
+from gpulayer.core.cluster.owner_limits import commands_to_change
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import obstacle, plan
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.features import features_needed
 from gpulayer.model.owner_limits import EVERYONE, LIFTED, LIMITS
+from gpulayer.model.quota import limits_of
 from gpulayer.model.replica import Reason
 from tests.core.cluster.states import batch, service, submit
 from tests.core.placement.test_owners import Shared, array, run_leader
@@ -61,6 +72,8 @@ def limits_in_effect(cluster, owner):
     """Return the limits as the code that enforces each of them reads it."""
     policy = cluster.state.policy
     found = {key: policy.limit(owner, key) for key in LIMITS}
+    gpus_milli = limits_of(cluster.state, owner).get("gpus_milli")
+    found["max_gpus"] = None if gpus_milli is None else gpus_milli / 1000
     found["max_memory_mib"] = policy.quota(owner, "memory_mib")
     found["max_cpus"] = (milli := policy.quota(owner, "cpus_milli")) and milli / 1000
     found["max_kept_mib"] = None if (kept := policy.kept_mib(owner)) == LIFTED else kept
@@ -172,6 +185,63 @@ def test_an_owner_at_the_cpu_limit_does_not_block_a_drain():
     cluster.do(DrainNode(node="n-n1"))
     assert max(len(cluster.of("ann")) for _ in run_leader(cluster, 20)) == 2
     assert [(copy.replica.job, copy.node) for copy in cluster.of("ann")] == [("j-web", "n-n2")]
+
+
+def gpu_limits(cluster):
+    return [limits_of(cluster.state, owner).get("gpus_milli") for owner in ("ann", "bob")]
+
+
+def test_a_quota_and_max_gpus_are_one_limit_and_the_last_change_wins():
+    cluster = limited(1, max_gpus=2)
+    assert gpu_limits(cluster) == [2000, 2000]
+    for change, expected in (
+        (SetQuota(owner="ann", gpus_milli=4000), 4000),
+        (SetOwnerLimits(owner="ann", changes={"max_cpus": 1}), 4000),
+        (SetOwnerLimits(owner="ann", changes={"max_gpus": LIFTED}), None),
+        (SetQuota(owner="ann", gpus_milli=0), 0),
+        (SetQuota(owner="ann", gpus_milli=None), 2000),
+        (SetOwnerLimits(owner="ann", changes={"max_gpus": 0.5}), 500),
+        (SetOwnerLimits(owner="ann", changes={"max_gpus": None}), 2000),
+        (SetOwnerLimits(owner="ann", changes={"max_gpus": LIFTED}), None),
+        (SetQuota(owner="ann", gpus_milli=None), 2000),
+    ):
+        assert refusal(cluster, change) is None
+        assert gpu_limits(cluster) == [expected, 2000]
+    assert refusal(cluster, SetQuota(owner="ann", gpus_milli=None)) is not None
+
+
+def test_a_plan_from_before_a_gpu_limit_for_everyone_places_only_what_is_within_it():
+    cluster = Shared(2)
+    cluster.submit("ann", batch("one", gpus=1), batch("two", gpus=1))
+    made = as_command(plan(cluster.state, {}))
+    cluster.do(SetOwnerLimits(owner=EVERYONE, changes={"max_gpus": 1}), made)
+    assert len(cluster.of("ann")) == 1
+
+
+def test_below_level_3_an_owners_gpus_are_set_with_the_released_command():
+    cluster = Shared(1)
+    cluster.state = replace(cluster.state, feature_level=2)
+    for gpus, expected in ((4.0, 4000), (None, None), (None, None)):
+        for command in commands_to_change(cluster.state, "ann", {"max_gpus": gpus, "max_cpus": 8.0}):
+            assert not features_needed(command, above=2)
+            assert refusal(cluster, command) is None
+        assert gpu_limits(cluster) == [expected, None]
+    assert features_needed(*commands_to_change(cluster.state, EVERYONE, {"max_gpus": 4.0}), above=2)
+
+
+@pytest.mark.parametrize(
+    ("limit", "needs", "option"),
+    [
+        ({"max_cpus": 1}, {"cpus_milli": 2500}, "--max-cpus 2.5"),
+        ({"max_memory_mib": 1024}, {"memory_mib": 1537}, "--max-memory 1537MiB"),
+        ({"max_gpus": 1}, {"gpus_milli": 2000}, "--max-gpus 2"),
+    ],
+)
+def test_the_hint_has_the_command_that_raises_the_limit_in_the_way(limit, needs, option):
+    """A job above --max-cpus was told to raise the quota, which has only GPUs."""
+    cluster = limited(4, owner="ann", **limit)
+    hint = obstacle(cluster.state, needing(batch(), **needs), "ann").hint
+    assert f"`gpulayer policy set --owner ann {option}`" in hint
 
 
 def test_only_jobs_that_wait_count_as_queued():

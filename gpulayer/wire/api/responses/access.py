@@ -1,6 +1,6 @@
 """The responses about tokens, callers, quotas and secrets."""
 
-from typing import Annotated, Any, TypedDict
+from typing import Annotated, Any, NotRequired, TypedDict
 
 from gpulayer.model.cluster import ROLES, Role
 from gpulayer.wire.api.jobs import Named
@@ -62,7 +62,7 @@ class CallerJson(TypedDict):
 
 class QuotaJson(TypedDict):
     owner: str
-    max_gpus: Annotated[Share | None, doc("Null if the owner has no quota.")]
+    max_gpus: Annotated[Share | None, doc("The owner's own GPU limit, or that of everyone. Null if neither applies.")]
     held_gpus: Share
     past_gpus: Annotated[float, doc("The mean of the GPUs held lately, which counts in the fair order.")]
 
@@ -76,6 +76,15 @@ class PolicyJson(TypedDict):
     idle_timeout_seconds: Annotated[float, doc("The default idle timeout of jobs. 0 means never.")]
     limits: Annotated[dict[str, Any], doc("The limits of every owner, such as max_priority.")]
     owners: Annotated[dict[str, dict[str, Any]], doc('The limits of single owners. "unlimited" lifts one.')]
+    more_limits: NotRequired[
+        Annotated[
+            dict[str, dict[str, Any]],
+            doc(
+                'max_gpus and max_kept_mib by owner, with "" for everyone. They are apart because a client of 0.3.0 '
+                "fails on them. The Python client moves them into `limits` and `owners`."
+            ),
+        ]
+    ]
 
 
 class SecretUse(Named):
