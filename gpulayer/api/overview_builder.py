@@ -130,7 +130,7 @@ def _job_document(current: ClusterView, job: Job) -> OverviewJobJson:
         **job_summary(view, job.spec),
         "gateway": gateway_to_json(job.spec),
         "node_names": names,
-        "fingerprint": _fingerprint((view, job.reservation)),
+        "fingerprint": _fingerprint(view),
     }
 
 

@@ -93,7 +93,7 @@ class OutlookNews:
         self._told = outlook
         lines = outlook_lines(outlook)
         if outlook["start"] == "never":
-            lines.insert(0, f"warning: {status['name']} cannot start beside the jobs that run now")
+            lines.insert(0, f"warning: {status['name']} cannot start beside the running jobs, but stays in the queue")
         return [line if line.startswith("hint: ") else self._prefix + line for line in lines]
 
     def _is_news(self, outlook: OutlookJson) -> bool:

@@ -44,7 +44,7 @@ from gpulayer.core.views.job_status import JobView, ReplicaView
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
 from gpulayer.model import ids
 from gpulayer.model.batch import COMPLETIONS_MAX
-from gpulayer.model.cluster import ClusterState, Job, Reservation
+from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.features import level_of
 from gpulayer.model.git import GIT_HEADER, GIT_PATTERN
@@ -308,7 +308,7 @@ async def watch(request: Request) -> Response:
 
 
 async def _statuses(views: ViewFactory, job_id: JobId, caller: Caller) -> AsyncIterator[Sequence[Item]]:
-    shown_last: tuple[JobView, Reservation | None] | None = None
+    shown_last: JobView | None = None
     keepalive = KeepaliveTimer()
     while True:
         began = perf_counter()
@@ -316,10 +316,10 @@ async def _statuses(views: ViewFactory, job_id: JobId, caller: Caller) -> AsyncI
         job = current.state.jobs.get(job_id)
         if job is None:
             return  # the job ended and was evicted
-        facts = _without_countdown(current.view_for(caller, job)), job.reservation
-        is_news, took_seconds = facts != shown_last, perf_counter() - began
+        view = _without_countdown(current.view_for(caller, job))
+        is_news, took_seconds = view != shown_last, perf_counter() - began
         if is_news:
-            shown_last = facts
+            shown_last = view
             keepalive.reset()
             yield [Item.of(await _status(current, job, caller))]
         if job.outcome is not None:

@@ -74,9 +74,14 @@ def _jobs_of_log(current: ClusterView) -> JobCounts:
     waiting = [job for job in live if is_waiting(job)]
     by_state.update(waiting=len(waiting))
     # Thousands of jobs may be queued, so views are built only for those that are shown.
-    shown = ((job, current.view(job).reason) for job in waiting[:SHOWN_MAX])
     queued: list[QueuedJob] = [
-        {"id": job.id, "name": job.name, "reason": reason_to_json(reason)} for job, reason in shown
+        {
+            "id": view.id,
+            "name": view.name,
+            "reason": reason_to_json(view.reason),
+            "expected_start_utc": view.start_by_utc,
+        }
+        for view in map(current.view, waiting[:SHOWN_MAX])
     ]
     views = [(job, current.view(job)) for job in live if not is_waiting(job)]
     by_state.update(view.state for _, view in views)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 from gpulayer.cli.commands.nodes import NODE_HEADERS, is_troubled, node_cells, print_devices, troubles
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Follow, Json, JsonLines
+from gpulayer.cli.outlook import start_by_text
 from gpulayer.cli.render import (
     Row,
     job_state,
@@ -85,7 +86,10 @@ def print_cluster(found: StatusJson) -> None:
         _print_job("more services are running: gpulayer job list")
     queued = {job["id"] for job in found["queued"]}
     for waiting in found["queued"]:
-        _print_job(f"{waiting['name']} is waiting: {reason_text(waiting['reason']) or 'about to be placed'}")
+        why = reason_text(waiting["reason"]) or "about to be placed"
+        if at_utc := waiting.get("expected_start_utc"):  # absent before 0.4.0
+            why += f"; it starts {start_by_text(at_utc)}"
+        _print_job(f"{waiting['name']} is waiting: {why}")
     for job in found["unhealthy"]:
         if job["id"] not in queued:
             why = reason_text(job["reason"])

@@ -28,7 +28,7 @@ from gpulayer.core.views.batches import (
 from gpulayer.core.views.groups import UNREACHED, as_listed
 from gpulayer.core.views.hints import for_user, hint_for, with_hint, with_job_hint
 from gpulayer.model.check import CheckStatus
-from gpulayer.model.cluster import Job, Replica, Rollout
+from gpulayer.model.cluster import Job, Replica, Reservation, Rollout
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.inventory import CONFIRM_SECONDS
 from gpulayer.model.job import JobSpec
@@ -179,6 +179,12 @@ class JobView(Struct, frozen=True, kw_only=True):
     """Set for an autoscaled service that has no instance left to show its failure."""
     retention: Retention = Retention()
     expires_at_utc: float | None = None
+    reservation: Reservation | None = None
+
+    @property
+    def start_by_utc(self) -> float | None:
+        """The expected start for lists, which cannot afford an outlook for each job."""
+        return None if self.reservation is None else self.reservation.start_by_utc
 
     @property
     def ready(self) -> int:
@@ -254,6 +260,7 @@ def job_view(
         failed_start=_failed_start(job) if state in ("idle", "waiting") else None,
         retention=job.retention,
         expires_at_utc=job.expires_at_utc,
+        reservation=job.reservation if job.reservation is not None and job.waiting_replicas() else None,
     )
 
 

@@ -14,7 +14,7 @@ const HOW = {
   stays: "does not end",
 };
 
-const within = (utc) =>
+export const within = (utc) =>
   h("time", { title: date(utc) }, utc > nowUtc() ? `within ${duration(Math.ceil(utc - nowUtc()))}` : "at any moment");
 
 export const otherJobs = (jobs) =>

@@ -5,6 +5,7 @@ import { NONE, duration, gpuCount, number, percent } from "../format.js";
 import { gpusOf, idleSecondsOf, isUp, knowsJobs, live, nowUtc, queue, useOf } from "../live.js";
 import { card, jobBadge, jobLink, pager, reason, searchField, table } from "../widgets.js";
 import { gpuMap } from "./gpu_map.js";
+import { within } from "./job_outlook.js";
 import { gpusColumn, progressOf, rateOf } from "./jobs.js";
 import { problems } from "./problems.js";
 
@@ -82,9 +83,13 @@ function queueTable(jobs, paging) {
     gpusColumn,
     ["Priority", (job) => job.priority, "number"],
     ["Age", (job) => duration(nowUtc() - job.submitted_at_utc), "number"],
+    jobs.some((job) => job.expected_start_utc) && [
+      "Starts",
+      (job) => (job.expected_start_utc ? within(job.expected_start_utc) : NONE),
+    ],
     ["Reason", (job) => reason({ ...job.reason, hint: "" }), "wide"],
   ];
-  return table(columns, jobs, { key: (job) => job.id, empty: "No job is waiting.", paging });
+  return table(columns.filter(Boolean), jobs, { key: (job) => job.id, empty: "No job is waiting.", paging });
 }
 
 function servicesTable(jobs, paging) {

@@ -30,6 +30,9 @@ from gpulayer.wire.api.outlook import OtherJob, OutlookJson
 from gpulayer.wire.api.schema import Count, Kind, Positive, Share, Utc, doc, one_of
 
 JobState: TypeAlias = Annotated[str, one_of(JOB_STATES)]
+ReservedStart: TypeAlias = Annotated[
+    Utc | None, doc("The latest time at which it is placed, if it has a reservation and that time is known.")
+]
 # The reason that a replica has while its check is in this stage.
 _REASON_OF_STAGE: Mapping[CheckStage, str] = {"starting": "check_pending", "unhealthy": "check_failed"}
 
@@ -184,6 +187,7 @@ class JobJson(JobFields):
     node: Annotated[str | None, doc("The node of its first placed replica.")]
     nodes: Annotated[Count, doc("The number of nodes that its replicas are or were placed on.")]
     endpoint: Annotated[str | None, doc("The endpoint of its first ready replica.")]
+    expected_start_utc: ReservedStart
 
 
 class RolloutSettings(TypedDict):
@@ -323,6 +327,7 @@ def job_summary(view: JobView, spec: JobSpec) -> JobJson:
         "node": next(iter(nodes), None),
         "nodes": len(nodes),
         "endpoint": next((str(replica.endpoint) for replica in view.replicas if replica.endpoint is not None), None),
+        "expected_start_utc": view.start_by_utc,
     }
 
 

@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 
-from gpulayer.wire.api.jobs import JobJson, Named, ReasonJson
+from gpulayer.wire.api.jobs import JobJson, Named, ReasonJson, ReservedStart
 from gpulayer.wire.api.node_types import AwayNodeJson, Block, GpuCount, Marks, NodeJson, VersionGroup
 from gpulayer.wire.api.schema import Count, Kind, Utc, doc, one_of
 
@@ -82,6 +82,7 @@ class RecoveredJson(TypedDict):
 
 class QueuedJob(Named):
     reason: ReasonJson | None
+    expected_start_utc: ReservedStart
 
 
 class JobCounts(TypedDict):
