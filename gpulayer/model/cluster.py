@@ -218,6 +218,8 @@ class Claim(Struct, frozen=True, kw_only=True):
     since_utc: float = 0.0
     is_restart: bool = False
     """Whether a rank left this room only because its group restarts."""
+    borrowed_from: JobId | None = None
+    """The job for which this room is reserved, and which may take it back."""
 
 
 class Reservation(Struct, frozen=True, kw_only=True):

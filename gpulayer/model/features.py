@@ -248,7 +248,14 @@ FEATURES: tuple[Feature, ...] = (
         formats=("SubmitJob.resumes", "SubmitJob.without_copies", "Job.resumes", "Saved.job", "Tasks.checkpoints"),
     ),
     Feature(level=3, name="bound route targets", formats=("ModelRoute.bindings",)),
-    Feature(level=3, name="reservations", formats=("Job.reservation", "Job.turn_at_utc")),
+    Feature(
+        level=3,
+        name="reservations",
+        formats=(
+            *("Job.reservation", "Job.turn_at_utc", "Claim.borrowed_from"),
+            *("CommitPlan.reservations", "CommitPlan.clearings", "CommitPlan.view"),
+        ),
+    ),
     Feature(level=3, name="a GPU limit for everyone", formats=("SetOwnerLimits.changes=max_gpus",)),
     # Add new features above this line.
 )

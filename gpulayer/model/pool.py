@@ -117,11 +117,28 @@ def expected_wait_seconds(job: Job, now_utc: float, outlook: Outlook | None = No
     return None
 
 
-def surplus(job: Job) -> int:
-    """Return how many replicas a service can give up. One that is being updated gives up none."""
-    if not job.spec.is_autoscaled or job.rollout is not None or job.stopping is not None:
+def surplus(job: Job, *, during_updates: bool = False) -> int:
+    """Return how many replicas a service can give up. Below feature level 3, one that is being updated gives none."""
+    if not job.spec.is_autoscaled or (job.rollout is not None and not during_updates) or job.stopping is not None:
         return 0
     return max(0, sum(each.assignment is not None for each in job.wanted) - replica_range(job.spec)[0])
+
+
+def would_be_surplus(job: Job) -> bool:
+    """Return whether the service's next replica would be above its minimum."""
+    if not job.spec.is_autoscaled or job.starts_together:
+        return False
+    return sum(each.assignment is not None for each in job.wanted) >= replica_range(job.spec)[0]
+
+
+def may_yield(job: Job, replica: Replica, *, during_updates: bool) -> bool:
+    """Return whether a replica can be removed for another job, with its replacement if it has one."""
+    if not surplus(job, during_updates=during_updates):
+        return False
+    if not during_updates:
+        return is_settled(replica)
+    own = replica.assignment
+    return own is not None and replica.outcome is None and not (own.withdrawn or own.held or own.makes_room_for)
 
 
 def yields_between_runs(job: Job) -> bool:

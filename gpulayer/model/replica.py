@@ -239,7 +239,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
     placed_at_utc: float = 0.0
     """0 for an instance that was placed before feature level 2."""
     borrowed_from: JobId | None = None
-    """It is preemptible, and uses room that is reserved for this job, which may preempt it at any priority."""
+    """It uses room that is reserved for this job, which may preempt it or make it yield, at any priority."""
     makes_room_for: JobId | None = None
     """It moves to another node, so that this job fits (core/cluster/moves.py)."""
     gate: Literal["open", "closed", "prepared"] = "open"

@@ -17,7 +17,6 @@ from gpulayer.core.gateway.catalog import catalog_of
 from gpulayer.core.gateway.load import LoadMeter
 from gpulayer.core.leader.autoscaler import Autoscaler, LoadObserved
 from gpulayer.core.leader.core import Leader, StateAdvanced, node_report
-from gpulayer.core.leader.pool import Pool
 from gpulayer.core.replica import drain
 from gpulayer.gateway.worker import EARLY_REPORT_SECONDS
 from gpulayer.model.cluster import ClusterState
@@ -25,6 +24,11 @@ from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.replica import Outcome, Reason, ReplicaStatus
 from gpulayer.model.shared_map import differences
 from tests.core.cluster.states import admit, gpu, service, submit, succeeded
+
+try:  # the benchmarks also run on release 0.3.0, which decided yields in a core of its own
+    from gpulayer.core.leader.pool import Pool
+except ImportError:
+    Pool = None
 
 EPOCH_UTC = 1_700_000_000.0
 COMMIT_SECONDS = 0.005
@@ -109,9 +113,15 @@ class World:
         self._release(instance, ReplicaEnded, outcome=outcome, released=True)
 
     def change_leader(self):
-        leader, now_utc = Leader(log_end=self.state.index), EPOCH_UTC + self.now
-        self._leader, self._autoscaler = leader, Autoscaler(self.now, now_utc)
-        self._pool = Pool(leader.planner, leader.placeable, self.now, now_utc)
+        now_utc = EPOCH_UTC + self.now
+        self._autoscaler = Autoscaler(self.now, now_utc)
+        if Pool is None:
+            leader = self._leader = self._pool = Leader(log_end=self.state.index, utc_offset=EPOCH_UTC)
+            leader.planner.view_of = lambda state: leader.view(state, self.now)
+        else:
+            leader = self._leader = Leader(log_end=self.state.index)
+            self._pool = Pool(leader.planner, leader.placeable, self.now, now_utc)
+        self.planner = leader.planner
         if self.state.index:
             self._step(StateAdvanced(state=self.state))
             for node in self.state.nodes:
@@ -171,7 +181,7 @@ class World:
     # --- the leader ---
 
     def _step(self, event, *cores):
-        for core in cores or (self._leader, self._autoscaler, self._pool):
+        for core in dict.fromkeys(cores or (self._leader, self._autoscaler, self._pool)):
             for proposal in core.step(event, self.now):
                 self.after(COMMIT_SECONDS, self.do, proposal.command)
 

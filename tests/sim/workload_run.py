@@ -37,7 +37,6 @@ from gpulayer.core.leader.node_loss import (
     ProbeHost,
     member_view,
 )
-from gpulayer.core.leader.pool import Pool
 from gpulayer.core.leader.voter_selection import ChangeVoters
 from gpulayer.core.orders.leader_discovery import LeaderSearch
 from gpulayer.core.orders.lease import Leases
@@ -576,17 +575,12 @@ class Leading:
     def __init__(self, obeying: Obeying, term: int) -> None:
         self.obeying, self.term, self.working = obeying, term, obeying.working
         process, node = obeying.process, obeying.node
-        self.leader = Driven(process, Leader(log_end=self.state.index), self._propose)
+        leader = Leader(log_end=self.state.index, utc_offset=self.working.now_utc - process.local_now)
+        self.leader = Driven(process, leader, self._propose)
         self.losses = Driven(process, LossDetector(node, process.local_now), self._judge)
         self.autoscaler = Driven(
             process,
             Autoscaler(process.local_now, self.working.now_utc),
-            lambda effect: self.propose(effect.command),
-            checks=False,
-        )
-        self.pool = Driven(
-            process,
-            Pool(self.leader.core.planner, self.leader.core.placeable, process.local_now, self.working.now_utc),
             lambda effect: self.propose(effect.command),
             checks=False,
         )
@@ -617,7 +611,7 @@ class Leading:
         for told in self.book.core.step(LeadershipLost(leader=leader), self.obeying.process.local_now):
             self._tell(told)
         self.is_over = self.leader.is_over = self.losses.is_over = self.book.is_over = True
-        self.autoscaler.is_over = self.pool.is_over = True
+        self.autoscaler.is_over = True
 
     def _each(self, seconds: float, call: Callable[[], None]) -> None:
         def again() -> None:
@@ -636,7 +630,7 @@ class Leading:
     def _follow(self) -> None:
         self._is_following = False
         if not self.is_over:
-            for core in (self.leader, self.losses, self.book, self.autoscaler, self.pool):
+            for core in (self.leader, self.losses, self.book, self.autoscaler):
                 core.put(StateAdvanced(state=self.state))
 
     # --- inputs ---------------------------------------------------------------------------------------------------
@@ -667,7 +661,6 @@ class Leading:
         report = node_report(node, facts, said, is_alive=is_alive)
         self.leader.put(report)
         self.autoscaler.put(report)
-        self.pool.put(report)
 
     def _look_at_places(self) -> None:
         """Update the placeable nodes, like node/leader/placeable.py."""
@@ -749,7 +742,7 @@ class Leading:
             case LeaseWanted(serial=serial):
                 self._if_it_leads(partial(self.losses.put, LeaseAsked(node=node, serial=serial)))
             case LoadReported(worker=worker, loads=loads):
-                for core in (self.autoscaler, self.pool):
+                for core in (self.autoscaler, self.leader):
                     core.put(LoadObserved(node=node, worker=worker, loads=loads))
             case OrdersHeard():
                 self.book.put(OrdersAcknowledged(node=node, message=frame))

@@ -35,6 +35,7 @@ from gpulayer.core.cluster import (
     keys,
     lost_nodes,
     maintenance,
+    making_room,
     model_routes,
     moves,
     node_blocks,
@@ -42,7 +43,6 @@ from gpulayer.core.cluster import (
     owner_limits,
     plans,
     policy,
-    preemption,
     registry,
     relocation,
     retention,
@@ -256,9 +256,9 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
         case cmd.CountTokens():
             return token_counts.count_tokens(state, command)
         case cmd.MakeRoom():
-            return preemption.make_room(state, command)
+            return making_room.make_room(state, command)
         case cmd.Defragment():
-            return moves.defragment(state, command)
+            return making_room.defragment(state, command)
         case cmd.EndMoves():
             return moves.end_moves(state, command)
         case cmd.ReportIdleGpus():

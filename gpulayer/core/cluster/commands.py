@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from gpulayer.model.applied_set import SetMember
 from gpulayer.model.autoscaling import Decision, Measurements, StartFailure, Surplus, Use
-from gpulayer.model.cluster import Claim, Role
+from gpulayer.model.cluster import Claim, Reservation, Role
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
 from gpulayer.model.image import ImagePin
 from gpulayer.model.job import JobSpec
@@ -21,6 +21,7 @@ from gpulayer.model.keys import Batch, KeyRules, Limits
 from gpulayer.model.model_route import ModelRoute
 from gpulayer.model.node import Accelerator, Capabilities
 from gpulayer.model.notification import Destination
+from gpulayer.model.queue_view import RecordedView
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.replica import DeviceShare, Outcome, Reason, Saved
 from gpulayer.model.retention import Removal
@@ -292,6 +293,40 @@ class Claimed(Struct, frozen=True, kw_only=True):
     claim: Claim
 
 
+class Move(Struct, frozen=True, kw_only=True):
+    """An instance that must leave its node, and the room that its replica gets instead."""
+
+    attempt: AttemptId
+    to: Claim
+
+
+Cause: TypeAlias = Literal["requests", "max_wait", "first_start", "priority", "waited", "replacement", "lender"]
+
+
+class Clear(Struct, frozen=True, kw_only=True):
+    """Stop or move all of these instances or none, and claim their room for `job`.
+
+    A replica above its service's minimum yields, and any other victim is preempted. `known` are the job's claims that
+    the planner saw. There are no `claims` if the job must also wait for other instances.
+    """
+
+    job: JobId
+    cause: Cause
+    victims: tuple[AttemptId, ...] = ()
+    moves: tuple[Move, ...] = ()
+    claims: tuple[Claim, ...] = ()
+    known: tuple[Claim, ...] = ()
+    waited_seconds: float = 0.0
+
+
+class Reserve(Struct, frozen=True, kw_only=True):
+    """Set or drop a job's reservation. `in_the_way` are the jobs to tell if it is announced now."""
+
+    job: JobId
+    reservation: Reservation | None
+    in_the_way: tuple[JobId, ...] = ()
+
+
 class CommitPlan(Struct, frozen=True, kw_only=True):
     """Commit a plan made from the state at `based_on`. apply() drops the placements that are no longer valid.
 
@@ -309,13 +344,18 @@ class CommitPlan(Struct, frozen=True, kw_only=True):
     """The planner version. Plans of other versions may differ."""
     preemptions: tuple[Preemption, ...] = ()
     claims: tuple[Claimed, ...] = ()
+    clearings: tuple[Clear, ...] = ()
+    """The stops that depend on traffic, and the moves."""
+    reservations: tuple[Reserve, ...] = ()
+    view: RecordedView | None = None
+    """The time and the traffic that the plan has used. apply() ignores it."""
 
 
 class MakeRoom(Struct, frozen=True, kw_only=True):
     """Stop all of these instances or none, and claim their room for a job that has no replica.
 
     A replica above its service's minimum yields, and any other victim is preempted. `known` are the job's claims that
-    the proposer saw, so that a repeated decision stops nothing more.
+    the proposer saw, so that a repeated decision stops nothing more. From feature level 3, a plan has a Clear instead.
     """
 
     job: JobId
@@ -328,15 +368,8 @@ class MakeRoom(Struct, frozen=True, kw_only=True):
     """The room for the other ranks of a group."""
 
 
-class Move(Struct, frozen=True, kw_only=True):
-    """An instance that must leave its node, and the room that its replica gets instead."""
-
-    attempt: AttemptId
-    to: Claim
-
-
 class Defragment(Struct, frozen=True, kw_only=True):
-    """Move all of these instances or none, and claim their room for `job`."""
+    """Move all of these instances or none, and claim their room for `job`. From feature level 3, see Clear."""
 
     job: JobId
     claim: Claim

@@ -1,29 +1,29 @@
-"""Move replicas off a node, so that a waiting job fits there. core/placement/defragmentation.py chooses them.
+"""Move replicas off a node, so that a waiting job fits there. core/placement/making_room.py chooses them.
 
 A service's instance is `leaving` (eviction.py), and so serves until its replacement is ready. A batch is preempted.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.claims import trimmed, with_claims
-from gpulayer.core.cluster.commands import Defragment, EndMoves
+from gpulayer.core.cluster.commands import EndMoves, Move
 from gpulayer.core.cluster.eviction import judged
 from gpulayer.core.cluster.instances import node_name, running, with_copy, with_job, with_replica
 from gpulayer.core.cluster.preemption import displacing, preempted
-from gpulayer.model.cluster import ClusterState
+from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
 from gpulayer.model.pool import may_move
 
 
-def defragment(state: ClusterState, command: Defragment) -> Applied:
-    job = state.jobs.get(command.job)
-    if job is None or not job.waiting_replicas() or job.claims:
-        return rejected(state, "refused", f"job {command.job} no longer needs room")
+def moved_for(state: ClusterState, job: Job, moves: Iterable[Move]) -> Applied:
+    """Begin every move. The result is a rejection if one of the instances can no longer move."""
     after, events = state, list[Event]()
-    for move in command.moves:
+    for move in moves:
         found = running(after, move.attempt)
         if found is None or not may_move(job, found[0], found[1]):
             return rejected(state, "refused", f"instance {move.attempt} can no longer move")
@@ -46,9 +46,7 @@ def defragment(state: ClusterState, command: Defragment) -> Applied:
             ]
         mover = replace(after.jobs[mover.id], moved_at_utc=state.time_utc)
         after = with_job(after, with_claims(after, mover, (move.to,)))
-    after = with_job(after, with_claims(after, after.jobs[job.id], (command.claim,)))
-    after = replace(after, claimed_at=state.index)
-    return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=tuple(events))
+    return Applied(state=after, result=Accepted(), events=tuple(events))
 
 
 def end_moves(state: ClusterState, command: EndMoves) -> Applied:

@@ -9,7 +9,7 @@ from functools import reduce
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import checkpoints, gates
+from gpulayer.core.cluster import checkpoints, gates, making_room
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.claims import trimmed
@@ -31,6 +31,7 @@ from gpulayer.model.replica import Assignment
 from gpulayer.model.units import MILLI, format_gpus
 
 _OWN_PORT_LEVEL = level_of("Assignment.master_port")
+_RESERVATIONS_LEVEL = level_of("Job.reservation")
 
 
 @dataclass(slots=True)
@@ -118,15 +119,23 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         if job.claims:
             nodes = (each.node for each in command.placements if each.job == id and each not in dropped)
             job = trimmed(replace(job, claims=without_claims(job.claims, nodes)))
+        if state.feature_level >= _RESERVATIONS_LEVEL:
+            job = replace(job, reservation=None, turn_at_utc=state.time_utc)
         for first in sorted(replicas)[:: job.spec.nodes] if job.spec.nodes else ():
             job = with_rendezvous(state, job, first)
         state = with_job(state, job)
     stuck = {id for id in {each.job for each in command.preemptions} if _waits_for_quota(state, id, held, command)}
     state, preempted = preempt(state, [each for each in command.preemptions if each.job not in stuck], command.claims)
+    events += preempted
+    for clearing in command.clearings:
+        cleared = making_room.clear(state, clearing)  # one that is rejected changes nothing
+        state = cleared.state
+        events += cleared.events
+    for reservation in command.reservations:
+        state, announced = making_room.reserve(state, reservation)
+        events += announced
     return Applied(
-        state=replace(state, planned_at=command.based_on),
-        result=Accepted(dropped=tuple(dropped)),
-        events=(*events, *preempted),
+        state=replace(state, planned_at=command.based_on), result=Accepted(dropped=tuple(dropped)), events=tuple(events)
     )
 
 

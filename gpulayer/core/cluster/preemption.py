@@ -1,4 +1,4 @@
-"""Stop instances so that a waiting job fits. core/placement/preemption.py chooses the victims.
+"""Stop instances so that a waiting job fits. core/placement/making_room.py chooses the victims.
 
 A preempted replica returns to the queue, and uses up no retry. A replica that yields is removed, as by a scale-down,
 and finishes its requests first.
@@ -6,27 +6,29 @@ and finishes its requests first.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.claims import with_claims
-from gpulayer.core.cluster.commands import Claimed, MakeRoom, Preemption
+from gpulayer.core.cluster.commands import Claimed, Clear, Preemption
 from gpulayer.core.cluster.gangs import regrouped
 from gpulayer.core.cluster.instances import node_name, running, stopped_there, with_job, with_replica
 from gpulayer.core.cluster.scaling import without_replicas
 from gpulayer.model.autoscaling import Autoscaling, Decision
-from gpulayer.model.cluster import Claim, ClusterState, Job
+from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
-from gpulayer.model.pool import is_settled, may_preempt, surplus
+from gpulayer.model.pool import is_settled, may_preempt, may_yield
 from gpulayer.model.quota import held_by_owner, is_exempt, limits_of, milli_of, stopping_by_owner
 from gpulayer.model.replica import Assignment, Reason
-from gpulayer.model.units import MILLI, format_duration
+from gpulayer.model.units import format_duration
 
 # How many of its latest victims a job remembers, for `job explain`.
 VICTIMS_KEPT = 8
+_RESERVATIONS_LEVEL = level_of("Job.reservation")
 
 
 def preempt(
@@ -53,59 +55,45 @@ def preempt(
     return with_gangs_stopped(state, victims), events
 
 
-def make_room(state: ClusterState, command: MakeRoom) -> Applied:
-    job = state.jobs.get(command.job)
-    if job is None or not job.waiting_replicas() or job.claims != command.known:
-        return rejected(state, "refused", f"job {command.job} no longer needs room")
-    claims = (command.claim, *command.more)
-    is_open = all(each.node in state.nodes and not state.nodes[each.node].closed for each in claims)
-    if not is_open or not has_quota_after(state, job, command.victims):
-        return rejected(state, "refused", f"{job.name} could not use the room")
+def stopped_for(state: ClusterState, job: Job, clear: Clear) -> Applied:
+    """Make every victim yield, or preempt it. The result is a rejection if one of them no longer gives way."""
     why = {
         "requests": "which has requests waiting",
-        "max_wait": f"whose requests have waited {format_duration(max(0.0, round(command.waited_seconds, 1)))}",
+        "max_wait": f"whose requests have waited {format_duration(max(0.0, round(clear.waited_seconds, 1)))}",
         "first_start": "for its first start",
-        "priority": "which has a higher priority and has waited long",
-    }[command.cause]
+        "priority": "which has a higher priority" + ("" if _has_reservations(state) else " and has waited long"),
+        "waited": f"which has waited {format_duration(max(0.0, round(clear.waited_seconds)))}",
+        "replacement": "which needs a new instance to keep serving",
+        "lender": "whose reserved room it had borrowed",
+    }[clear.cause]
+    has_requests = clear.cause in ("requests", "max_wait", "first_start") or not _has_reservations(state)
     after, events = state, list[Event]()
-    for attempt in dict.fromkeys(_unit(state, each) for each in command.victims):
+    for attempt in dict.fromkeys(_unit(state, each) for each in clear.victims):
         if (found := running(after, attempt)) is None or found[0].id == job.id:
             return rejected(state, "refused", f"instance {attempt} is not running")
         victim, replica, copy = found
-        if surplus(victim) and is_settled(replica) and (victim.spare or victim.spec.priority <= job.spec.priority):
-            after, more = _yielded(after, copy, job.id, command.cause, why)
-        elif may_preempt(job, victim, copy, has_requests=True):
-            after, more = preempted(after, copy, job.id, f"preempted by {job.name}, {why}")
+        is_outranked = victim.spare or victim.spec.priority <= job.spec.priority
+        if is_outranked and may_yield(victim, replica, during_updates=_has_reservations(state)):
+            after, more = _yielded(after, copy, job.id, clear.cause, why)
+        elif may_preempt(job, victim, copy, has_requests=has_requests):
+            text = f"preempted by {job.name}, {why}" if has_requests else _why_preempted(job, victim)
+            after, more = preempted(after, copy, job.id, text)
         else:
             return rejected(state, "refused", f"{victim.name} no longer gives way to {job.name}")
         events += more
-    after = with_gangs_stopped(after, {attempt.replica.job for attempt in command.victims})
-    if any(_is_taken(after, each, command.victims) for each in claims):
-        return rejected(state, "refused", f"the room for {job.name} has meanwhile been given to another job")
-    after = with_job(after, with_claims(after, after.jobs[job.id], claims))
-    after = replace(after, claimed_at=state.index)
-    return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=tuple(events))
+    after = with_gangs_stopped(after, {attempt.replica.job for attempt in clear.victims})
+    return Applied(state=after, result=Accepted(), events=tuple(events))
+
+
+def _has_reservations(state: ClusterState) -> bool:
+    """Return whether the cluster has reservations. Older entries must replay as they did."""
+    return state.feature_level >= _RESERVATIONS_LEVEL
 
 
 def _unit(state: ClusterState, victim: AttemptId) -> AttemptId:
     """Return the instance to stop for a victim. A group is stopped through its head."""
     job = state.jobs.get(victim.replica.job)
     return victim if job is None else AttemptId(ReplicaId(job.id, job.head_of(victim.replica.index)), victim.attempt)
-
-
-def _is_taken(state: ClusterState, claim: Claim, victims: Collection[AttemptId]) -> bool:
-    """Return whether instances that stay hold the claimed GPUs, as after a plan that was committed just before."""
-    staying = (
-        copy
-        for copy in state.assignments(claim.node)
-        if not (copy.withdrawn or copy.makes_room_for or copy.id in victims)
-        and state.jobs[copy.replica.job].replica(copy.replica.index).outcome is None
-    )
-    held = [share for copy in staying for share in copy.devices]
-    return any(
-        claimed.milli + sum(each.milli for each in held if each.uuid == claimed.uuid) > MILLI
-        for claimed in claim.devices
-    )
 
 
 def has_quota_after(state: ClusterState, job: Job, victims: Iterable[AttemptId]) -> bool:
@@ -126,6 +114,8 @@ def preempted(state: ClusterState, copy: Assignment, by: JobId, text: str) -> tu
     replica = replace(replica, preemptions=replica.preemptions + 1, preempted_by=other.name)
     name, node = f"{job.name}.{index}", node_name(state, copy.node)
     job = with_replica(job, replica)
+    if _has_reservations(state):
+        job = replace(job, turn_at_utc=state.time_utc)
     state = with_job(state, regrouped(job) if job.spec.has_groups else job)
     state = with_job(state, replace(other, preempted=(*other.preempted, name)[-VICTIMS_KEPT:]))
     data = (("attempt", str(copy.attempt)), ("by", other.id))

@@ -2,7 +2,7 @@
 
 Once a second, load_estimate.py turns the gateways' reports into a needed count. The count rises to the need at once,
 and falls to the highest need during the scale-down delay. With `keep_warm`, ready replicas stay and are only declared
-spare. A request for an idle service is acted on as soon as it is reported, and yields.py finds room for it.
+spare. A request for an idle service is acted on as soon as it is reported, and the planner finds room for it.
 
 A new leader has no history, so it assumes that every replica was needed until its election. If it then finds a surplus,
 it commits since when (`Surplus`), and its successors continue that delay instead of starting their own.
@@ -24,13 +24,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, assert_never
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import Autoscale
 from gpulayer.core.leader.core import NodeReported, Propose, StateAdvanced
 from gpulayer.core.leader.load_estimate import LoadEstimate, Sample
+from gpulayer.core.leader.reports import SETTLE_SECONDS, SILENT_GRACE_SECONDS, LoadObserved, is_serving
 from gpulayer.core.views.job_status import why_restarted
 from gpulayer.model.autoscaling import (
     START_SECONDS,
@@ -57,11 +57,6 @@ from gpulayer.model.units import NEVER, Instant, format_duration
 TICK_SECONDS = 1.0
 # A commit takes milliseconds, so a proposal that has had no effect after a second has failed.
 RETRY_SECONDS = 1.0
-# Gateways report every second. One that has not reported for this long is silent.
-SETTLE_SECONDS = 3.0
-# A gateway keeps serving while its daemon restarts. Its last requests count for this long, and a scale-down waits this
-# much longer.
-SILENT_GRACE_SECONDS = 60.0
 # After this, a silent node is assumed to have no gateway.
 SILENT_SECONDS_MAX = 600.0
 # The last replica is not stopped while it is starting, unless its start takes longer than this.
@@ -70,14 +65,8 @@ STARTING_SECONDS_MAX = 3600.0
 START_CHANGE = 1.25
 # A service that was woken, and has no room yet, returns to zero this long after its last client has left.
 ABANDONED_SECONDS = 5.0
-
-
-class LoadObserved(Struct, frozen=True, kw_only=True):
-    """The report of one gateway worker."""
-
-    node: NodeId
-    worker: int
-    loads: tuple[ServiceLoad, ...]
+# With a reservation it waits this much longer, because the room that it has collected would otherwise be lost.
+RESERVED_SECONDS = 1800.0
 
 
 AutoscalerEvent: TypeAlias = StateAdvanced | NodeReported | LoadObserved | Tick
@@ -332,8 +321,10 @@ class Autoscaler:
             return _scale(service, within_range(job.spec, job.size), "range", now, replicas.not_ready)
         if not job.size:
             return self._wake(service, now) or _news(service, None, now)
-        if self._has_pool and job.is_waking and not job.claims and now >= service.wanted_until:
-            return _scale(service, 0, "unneeded", now)
+        if self._has_pool and job.is_waking and not job.claims:
+            if now >= service.wanted_until + (0.0 if job.reservation is None else RESERVED_SECONDS):
+                return _scale(service, 0, "unneeded", now)
+            service.needs.add(now, 1)
         need = service.load.needed
         has_run = replicas.ready or service.start_seconds is not None or service.record.decision is not None
         if replicas.starting or job.rollout is not None or not has_run:
@@ -346,7 +337,9 @@ class Autoscaler:
             return _scale(service, need, "load", now)
         is_settled = now - self._began >= SETTLE_SECONDS
         kept = min(job.size, _kept(service, grace_seconds, now)) if is_settled else job.size - job.spare
-        warm = max(kept, replicas.ready) if job.spec.keep_warm else kept
+        # An unneeded replica that must leave its node, and finds no room elsewhere, would hold up a drain.
+        homeless = sum(each.is_to_move for each in job.wanted) if job.rollout is None else 0
+        warm = max(kept, replicas.ready - homeless) if job.spec.keep_warm else kept
         service.spare = warm - kept
         if warm < job.size and is_settled:
             return _scale(service, warm, "unneeded", now, replicas.not_ready)
@@ -362,10 +355,6 @@ class Autoscaler:
         if surplus is None or max(recent, surplus.needed) >= service.job.size:
             return None
         return replace(surplus, needed=max(recent, surplus.needed))
-
-
-def is_serving(status: ReplicaStatus) -> bool:
-    return status.state == "ready" or (status.reason is not None and status.reason.code == "too_busy")
 
 
 def _follow_job(service: _Service, old: Job | None, job: Job, now: Instant) -> None:

@@ -7,38 +7,36 @@ leader is harmless, because apply() validates every command again.
 
 from __future__ import annotations
 
-import math
-from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import TypeAlias, assert_never
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.commands import Claimed, Closed, Command, CommitPlan, ForgetJobs, Placement, Preemption
+from gpulayer.core.cluster.commands import Command, ForgetJobs
 from gpulayer.core.cluster.feature_levels import LevelRaiser
 from gpulayer.core.leader.backoffs import Backoffs
 from gpulayer.core.leader.device_faults import DeviceFaults
 from gpulayer.core.leader.duplicate_replicas import DuplicateResolver
+from gpulayer.core.leader.failed_moves import FailedMoves
 from gpulayer.core.leader.failed_starts import FailedStarts
 from gpulayer.core.leader.failing_replicas import FailingReplicas
 from gpulayer.core.leader.group_moves import GroupMoves
 from gpulayer.core.leader.node_changes import OBSERVED_SECONDS, NodeChanges
+from gpulayer.core.leader.plan_commands import as_command as as_command
+from gpulayer.core.leader.planning import Planning
+from gpulayer.core.leader.reports import LoadObserved
 from gpulayer.core.leader.rollout import Rollouts
 from gpulayer.core.orders.acceptance import Acceptance
-from gpulayer.core.placement.fit import Free
-from gpulayer.core.placement.plan import RULES, Plan, Planner
-from gpulayer.core.placement.score import written
+from gpulayer.core.placement.plan import Planner
+from gpulayer.core.placement.view import View
 from gpulayer.core.views.job_status import why_restarted
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.fair_share import eviction_order
 from gpulayer.model.ids import RETRY_KEY_PREFIX, AttemptId, NodeId
-from gpulayer.model.node import Node
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import Assignment, Reason, ReplicaStatus
-from gpulayer.model.shared_map import differences
 from gpulayer.model.units import NEVER, Duration, Instant
 
 # Retention periods, in seconds of cluster time.
@@ -51,18 +49,8 @@ JOIN_TOKENS_KEPT_SECONDS = 24 * 3600.0
 # A host that is repaired within a weekend keeps its identity.
 LOST_NODES_KEPT_SECONDS = 72 * 3600.0
 FORGET_INTERVAL = Duration(60.0)
-# How long a node that missed a pre-placement probe is skipped. By then, gossip knows whether it is alive.
-UNANSWERED_SECONDS = Duration(5.0)
 # Keeps a ForgetJobs entry far below 1 MiB.
 FORGET_BATCH = 1000
-# The delay after a failed proposal: long enough not to spin on a full disk, and short enough to hide a lost race.
-RETRY_DELAY = Duration(1.0)
-# The delay before repeating a plan that a node refused. Its record, which says why, is committed at most every 10 s.
-REFUSED_DELAY = Duration(10.0)
-# How many recent plan inputs are remembered, since refused replicas can alternate between plans.
-TRIED_MAX = 16
-_NOT_SEEN = "admitted, but not seen yet"
-_UNANSWERED = "missed a recent probe"
 
 
 class StateAdvanced(Struct, frozen=True, kw_only=True):
@@ -130,7 +118,7 @@ class ProposalFailed(Struct, frozen=True, kw_only=True):
     unanswered: frozenset[NodeId] = frozenset()
 
 
-LeaderEvent: TypeAlias = StateAdvanced | PlaceableChanged | NodeReported | ProposalFailed | Tick
+LeaderEvent: TypeAlias = StateAdvanced | PlaceableChanged | NodeReported | LoadObserved | ProposalFailed | Tick
 
 
 class Propose(Struct, frozen=True, kw_only=True):
@@ -141,28 +129,21 @@ class Propose(Struct, frozen=True, kw_only=True):
     """Propose only if the daemons of all these nodes respond now."""
 
 
-class _Inputs(Struct, frozen=True):
-    """Everything that a plan depends on. Equal inputs give equal plans."""
-
-    queue: int | None
-    """The digest of the queue, or None if it is empty."""
-    free: Mapping[NodeId, Free]
-    nodes: Mapping[NodeId, Node]
-    placeable: Mapping[NodeId, str] = {}
-    quotas: Mapping[str, int] = {}
-    limits: Mapping[str, Mapping[str, float]] = {}
-
-
 class Leader:
     """The leader's state machine, created anew for each term. At most one plan and one ForgetJobs are in flight."""
 
     def __init__(
-        self, *, log_end: int = 0, observed_interval: Duration = OBSERVED_SECONDS, planner: Planner | None = None
+        self,
+        *,
+        log_end: int = 0,
+        observed_interval: Duration = OBSERVED_SECONDS,
+        planner: Planner | None = None,
+        utc_offset: float | None = None,
     ) -> None:
         """`log_end` is the last log index at the election. Nothing is proposed before it is applied.
 
         `observed_interval` is the minimum time between two updates of one node. A shared `planner` saves time if it has
-        already indexed the state.
+        already indexed the state. `utc_offset` turns an Instant into cluster time; without it, plans know no traffic.
         """
         self._log_end = log_end
         self._acceptance = Acceptance()
@@ -176,16 +157,9 @@ class Leader:
         self._backoffs = Backoffs()
         self._group_moves = GroupMoves(fits_instead=self._fits_instead)
         self._state = ClusterState()
-        self._placeable_reported: Mapping[NodeId, str] = {}
         self.planner = planner or Planner()
-        self._planned: _Inputs | None = None
-        self._tried: deque[tuple[_Inputs, Instant]] = deque(maxlen=TRIED_MAX)
-        """The inputs and times of recent plans, until the nodes change. A recurrence means a failed plan."""
-        self._again_at: Instant = NEVER
-        self._unanswered: dict[NodeId, Instant] = {}
-        """Nodes that missed a pre-placement probe, and until when they are skipped."""
-        self._plan_in_flight: CommitPlan | None = None
-        self._retry_at: Instant = NEVER
+        self._planning = Planning(self.planner, utc_offset)
+        self._failed_moves = FailedMoves(self._planning.traffic.failing)
         self._forget_in_flight: ForgetJobs | None = None
         self._forget_at: Instant = NEVER
 
@@ -194,9 +168,8 @@ class Leader:
         if self._state.index < self._log_end:
             return NEVER
         return min(
-            self._retry_at,
-            self._again_at,
-            min(self._unanswered.values(), default=NEVER),
+            self._planning.deadline,
+            self._failed_moves.deadline,
             self._forget_at,
             self._acceptance.deadline,
             self._node_changes.deadline,
@@ -223,16 +196,19 @@ class Leader:
                     self._backoffs.follow(before, state, now)
                     self._group_moves.follow(before, state, now)
                     self._notice_commits(now)
-                    self._notice_scaling(before)
+                    self._planning.follow(before, state, now)
+                    self._failed_moves.follow(before, state, now)
             case PlaceableChanged(placeable=placeable):
-                self._placeable_reported = dict(placeable)
+                self._planning.placeable_reported = dict(placeable)
             case NodeReported(node=node, facts=facts, attempts=attempts, ready=ready, is_alive=is_alive):
                 self._failed_starts.observe(
                     node, ready if is_alive else frozenset(), event.start_failed if is_alive else {}, now
                 )
+                statuses, now_utc = event.statuses if is_alive else {}, self._planning.now_utc(now)
+                self._planning.traffic.observe_node(self._state, node, statuses, now, now_utc)
                 self._acceptance.observe(node, attempts if is_alive else None, now)
                 self._node_changes.observe(node, facts if is_alive else None, self._state, now)
-                self._failing.observe(node, event.statuses if is_alive else {}, now)
+                self._failing.observe(node, statuses, now)
                 checks = {id: status.check for id, status in event.statuses.items() if status.check is not None}
                 # An instance whose last check failed is still listed, but must not replace another one.
                 passing = ready - {id for id, check in checks.items() if check.failures}
@@ -252,13 +228,18 @@ class Leader:
                     )
                 else:
                     self._rollouts.forget(node)
-            case ProposalFailed():
-                self._notice_failure(event, now)
+            case LoadObserved():
+                self._planning.observe_loads(event, now)
+            case ProposalFailed(command=command):
+                self._planning.notice_failure(command, event.unanswered, now)
+                if command == self._forget_in_flight:
+                    self._forget_in_flight = None  # retried at the next interval
             case Tick():
                 pass
             case _:
                 assert_never(event)
-        if self._state.index < self._log_end:
+        # Reports are frequent, and only move the deadline.
+        if self._state.index < self._log_end or isinstance(event, LoadObserved):
             return []
         # Node changes and recalls go before the plan, which may depend on them.
         first: list[Command] = [
@@ -272,19 +253,27 @@ class Leader:
             *self._device_faults.due(self._state, now),
             *self._backoffs.due(now),
             *self._group_moves.due(self._state, now),
+            *self._failed_moves.due(self._state, now, self._planning.now_utc(now)),
         ]
         proposals = [Propose(command=command) for command in first]
         if isinstance(event, NodeReported):
             return proposals  # records are frequent, and affect plans only once committed
-        return [*proposals, *self._plan(now), *self._forget(now)]
+        plans = [Propose(command=command, if_there=nodes) for command, nodes in self._planning.due(now)]
+        return [*proposals, *plans, *self._forget(now)]
 
     def check(self) -> None:
         """Assert the invariants that hold between steps."""
         self._acceptance.check()
         self._node_changes.check()
-        if self._plan_in_flight is not None:
-            assert self._state.planned_at < self._plan_in_flight.based_on, "a committed plan is still in flight"
-            assert self._planned is not None, "a plan is in flight without inputs"
+        self._planning.check()
+
+    def placeable(self) -> Mapping[NodeId, str]:
+        """Return why nodes are unschedulable."""
+        return self._planning.placeable()
+
+    def view(self, state: ClusterState, now: Instant) -> View:
+        """Return the time and the traffic, as a plan would see them now."""
+        return self._planning.view(state, now)
 
     def _fits_instead(self, job: Job, replicas: Sequence[int]) -> bool:
         return self.planner.fits_instead(self._state, job, replicas, self.placeable())
@@ -295,68 +284,9 @@ class Leader:
     def _fits_beside(self, job: Job, replica: int) -> bool:
         return self.planner.fits_beside(self._state, job, replica)
 
-    # --- plans ----------------------------------------------------------------------------------------------------
-
-    def _plan(self, now: Instant) -> list[Propose]:
-        if now >= self._retry_at:
-            self._retry_at = NEVER
-        self._again_at = NEVER
-        self._unanswered = {node: until for node, until in self._unanswered.items() if until > now}
-        if self._plan_in_flight is not None or self._retry_at != NEVER:
-            return []
-        inputs = self._inputs()
-        if inputs == self._planned:
-            return []
-        if inputs.queue is not None and (tried_at := self._when_tried(inputs)) + REFUSED_DELAY > now:
-            self._again_at = Instant(tried_at + REFUSED_DELAY)
-            return []
-        self._planned = inputs
-        if inputs.queue is None:
-            return []
-        digest = self.planner.index.digest()
-        made = self.planner.plan(self._state, inputs.placeable, why_of=())
-        if not made.placements and not made.preemptions:
-            return []
-        self._tried.append((inputs, now))
-        self._plan_in_flight = replace(as_command(made), closed=_closed(inputs.placeable), inputs=digest, rules=RULES)
-        return [Propose(command=self._plan_in_flight, if_there=self._must_be_there(made))]
-
-    def _must_be_there(self, made: Plan) -> frozenset[NodeId]:
-        """Return the nodes to probe before committing a plan.
-
-        A host may have died too recently to be suspect. That would cost a batch what is usually its only attempt, and
-        make a replica with a lease wait until the lease expires.
-        """
-        specs = ((placed.node, self._state.jobs[placed.job].spec) for placed in made.placements)
-        return frozenset(
-            node for node, spec in specs if spec.kind == "batch" or spec.nodes or spec.stop_after_seconds is not None
-        )
-
-    def _when_tried(self, inputs: _Inputs) -> float:
-        if self._tried and self._tried[-1][0].nodes != inputs.nodes:
-            self._tried.clear()
-        return max((at for tried, at in self._tried if tried == inputs), default=-math.inf)
-
-    def _inputs(self) -> _Inputs:
-        index = self.planner.index
-        index.follow(self._state)
-        if not index.queue.jobs:  # the common case
-            return _Inputs(queue=None, free={}, nodes={})
-        state = self._state
-        return _Inputs(
-            index.queue.digest(), dict(index.free), state.nodes, self.placeable(), state.quotas, state.policy.limits
-        )
-
-    def placeable(self) -> Mapping[NodeId, str]:
-        """Return why nodes are unschedulable. One that gossip has not seen may have died while joining."""
-        reported = self._placeable_reported
-        found = {node: reported.get(node, _NOT_SEEN) for node in self._state.nodes} if reported else {}
-        return {**found, **{node: found.get(node) or _UNANSWERED for node in self._unanswered}}
+    # --- garbage collection ---------------------------------------------------------------------------------------
 
     def _notice_commits(self, now: Instant) -> None:
-        if self._plan_in_flight is not None and self._state.planned_at >= self._plan_in_flight.based_on:
-            # States can be skipped, so a placed replica may already be waiting again with the same inputs.
-            self._plan_in_flight = self._planned = None
         if self._forget_in_flight is not None and not self._still_has(self._forget_in_flight):
             was_full = _size(self._forget_in_flight) >= FORGET_BATCH
             self._forget_in_flight = None
@@ -364,27 +294,6 @@ class Leader:
                 self._forget_at = now
         if self._forget_at == NEVER and self._keeps_something():
             self._forget_at = now  # a new leader checks at once, then every FORGET_INTERVAL
-
-    def _notice_scaling(self, before: ClusterState) -> None:
-        """Forget recent plans when a job is scaled or a group restarts: replicas then wait without a refusal."""
-        changes = differences(before.jobs, self._state.jobs) if self._tried else ()
-        if any(old and new and new.spec.kind == "service" and _has_new_demand(old, new) for old, new in changes):
-            self._tried.clear()
-
-    def _notice_failure(self, failed: ProposalFailed, now: Instant) -> None:
-        command = failed.command
-        if command == self._plan_in_flight:
-            self._plan_in_flight = self._planned = None
-            if self._tried:
-                self._tried.pop()
-            if failed.unanswered:
-                self._unanswered.update(dict.fromkeys(failed.unanswered, Instant(now + UNANSWERED_SECONDS)))
-            else:
-                self._retry_at = Instant(now + RETRY_DELAY)
-        elif command == self._forget_in_flight:
-            self._forget_in_flight = None  # retried at the next interval
-
-    # --- garbage collection ---------------------------------------------------------------------------------------
 
     def _forget(self, now: Instant) -> list[Propose]:
         if now < self._forget_at:
@@ -412,43 +321,8 @@ class Leader:
         )
 
 
-def _has_new_demand(old: Job, new: Job) -> bool:
-    return old.size != new.size or (new.spec.has_groups and len(new.claims) > len(old.claims))
-
-
 def _size(command: ForgetJobs) -> int:
     return len(command.jobs) + len(command.answers) + len(command.join_tokens) + len(command.nodes)
-
-
-def as_command(made: Plan) -> CommitPlan:
-    """Return the log command for a plan."""
-    return CommitPlan(
-        based_on=made.based_on,
-        placements=tuple(
-            Placement(
-                job=placed.job,
-                revision=placed.revision,
-                replica=placed.replica,
-                attempt=placed.attempt,
-                node=placed.node,
-                devices=placed.devices,
-                weighed=written(placed.score, placed.next_best),
-                borrowed_from=placed.borrowed_from,
-            )
-            for placed in made.placements
-        ),
-        together=made.together,
-        preemptions=tuple(Preemption(victim=victim, job=job) for victim, job in made.preemptions.items()),
-        claims=tuple(Claimed(job=job, claim=claim) for job, claim in made.claims),
-    )
-
-
-def _closed(placeable: Mapping[NodeId, str]) -> tuple[Closed, ...]:
-    nodes: dict[str, list[NodeId]] = {}
-    for node, why in sorted(placeable.items()):
-        if why:
-            nodes.setdefault(why, []).append(node)
-    return tuple(Closed(why=why, nodes=tuple(each)) for why, each in sorted(nodes.items()))
 
 
 def overdue(state: ClusterState) -> ForgetJobs:

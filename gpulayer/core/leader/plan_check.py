@@ -11,8 +11,9 @@ from itertools import zip_longest
 
 from gpulayer.core.cluster.commands import CommitPlan, LogEntry, Placement
 from gpulayer.core.consensus.log import Entry
-from gpulayer.core.leader.core import as_command
+from gpulayer.core.leader.plan_commands import as_command
 from gpulayer.core.placement.plan import RULES, Planner, Verdict
+from gpulayer.core.placement.view import View
 from gpulayer.core.replicated_state import PlanMade
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId
@@ -32,7 +33,7 @@ def difference(planner: Planner, made: PlanMade, *, placements_max: int) -> str:
             f"the planner's input digest at entry {state.index} is {digest} here, but was {theirs.inputs} on the leader"
         )
     placeable = {node: closed.why for closed in theirs.closed for node in closed.nodes}
-    plan = planner.plan(state, placeable, why_of=(), placements_max=placements_max)
+    plan = planner.plan(state, placeable, view=_view(theirs, state), why_of=(), placements_max=placements_max)
     looked_at = theirs.placements if plan.is_complete else theirs.placements[: len(plan.placements)]
     for ours, placed in zip_longest(as_command(plan).placements, looked_at):
         if ours != placed:
@@ -65,7 +66,13 @@ def when_placed(
         return None
     state = replay(base, entries[base.index + 1 - first : command.based_on + 1 - first])
     placeable = {node: closed.why for closed in command.closed for node in closed.nodes}
-    return Planner().verdicts_for(attempt.replica.job, state, placeable, placed_before=number)
+    return Planner().verdicts_for(
+        attempt.replica.job, state, placeable, placed_before=number, view=_view(command, state)
+    )
+
+
+def _view(command: CommitPlan, state: ClusterState) -> View:
+    return View(state.time_utc) if command.view is None else View.replayed(command.view)
 
 
 def _plan_with(

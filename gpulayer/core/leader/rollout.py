@@ -348,7 +348,7 @@ class Rollouts:
         if now < since + ROOM_SECONDS:
             self._due_at = min(self._due_at, Instant(since + ROOM_SECONDS))
             return False
-        if now < since + AWAY_SECONDS and self._fits_beside(job, replica.index):
+        if now < since + AWAY_SECONDS and (job.claims or self._fits_beside(job, replica.index)):
             return False
         return not self._is_missed(job, replica.index, now) and self._fits_instead(job, [replica.index])
 

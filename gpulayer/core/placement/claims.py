@@ -8,27 +8,37 @@ while the job could not use it: its node is closed, its GPU has failed, or its q
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from gpulayer.core.placement.fit import Choice, Free, fit
 from gpulayer.core.placement.index import Index
-from gpulayer.core.placement.preemption import Room
-from gpulayer.core.placement.shares import Shares
+from gpulayer.core.placement.owners import Owners
 from gpulayer.model.cluster import Claim, Job
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.quota import is_exempt
 from gpulayer.model.replica import Assignment, DeviceShare
 
 
+class Room(NamedTuple):
+    """Room for one replica on a node, once `awaited` have stopped."""
+
+    node: NodeId
+    devices: tuple[DeviceShare, ...]
+    awaited: tuple[Assignment, ...]
+
+
 class Claims:
     """The claims that one plan honours. `put` changes a node's free resources until the plan ends."""
 
     def __init__(
-        self, index: Index, closed: Collection[NodeId], shares: Shares, put: Callable[[NodeId, Free], None]
+        self, index: Index, closed: Collection[NodeId], owners: Owners, put: Callable[[NodeId, Free], None]
     ) -> None:
-        self._index, self._closed, self._shares, self._put = index, closed, shares, put
+        self._index, self._closed, self._owners, self._put = index, closed, owners, put
         self._rooms: dict[JobId, list[Room]] = {}
+        self.nodes: set[NodeId] = set()
+        """The nodes on which room has been claimed at some time during the plan."""
 
     def hold_all(self) -> None:
         """Hold every usable claim. Of two claims on one GPU the newer wins: it was made while the other was ignored."""
@@ -37,9 +47,9 @@ class Claims:
             for claim in job.claims:
                 if claim.node in nodes:
                     self.add(job, Room(claim.node, claim.devices, ()))
-        self._shares.forget_claims()  # a claim that has not been checked yet takes nobody's quota
+        self._owners.forget_claims()  # a claim that has not been checked yet takes nobody's quota
         for job in jobs:
-            self._shares.claim(job, len(self.of(job)))
+            self._owners.claim(job, len(self.of(job)))
             self.hold(job, self.release(job))
 
     def claimants(self) -> list[Job]:
@@ -62,12 +72,22 @@ class Claims:
 
     def add(self, job: Job, room: Room) -> None:
         self._rooms.setdefault(job.id, []).append(room)
+        self.nodes.add(room.node)
         self._change(job, room, Free.without, 1)
+
+    def lent_by(self, lender: Job, node: NodeId) -> list[Assignment]:
+        """Return the room that others have claimed within a job's reservation. The job will get it back."""
+        if node not in self.nodes:
+            return []
+        borrowers = (job for job in self._index.queue.claimants.values() if lender_of(job, node) == lender.id)
+        return [
+            job.assignment_on(node, room.devices) for job in borrowers for room in self.of(job) if room.node == node
+        ]
 
     def _change(self, job: Job, room: Room, change: Callable[[Free, Assignment], Free], sign: int) -> None:
         free = self._index.free[room.node]
         self._put(room.node, replace(change(free, job.assignment_on(room.node, room.devices)), replicas=free.replicas))
-        self._shares.claim(job, sign)
+        self._owners.claim(job, sign)
 
     def _is_usable(self, job: Job, node: NodeId) -> bool:
         if node in self._closed or job.spec.node not in (None, self._index.state.nodes[node].name):
@@ -78,7 +98,7 @@ class Claims:
         own = (each for each in self._index.held_on(node) if each.replica.job == job.id)
         if not job.spec.shares_nodes and any(not (each.withdrawn or each.leaving) for each in own):
             return False
-        is_within = self._shares.excess(job, 1) <= 0 and self._shares.will_be_within_limits(job)
+        is_within = self._owners.will_have_room(job)
         return is_within or any(is_exempt(self._index.state, job, each) for each in job.replicas)
 
     def _room(self, job: Job, node: NodeId, devices: tuple[DeviceShare, ...]) -> Room | None:
@@ -102,3 +122,8 @@ class Claims:
                 same = fit(job.spec.requirements, state.nodes[node], claimed)
                 return Room(node, (same if isinstance(same, Choice) else found).devices, tuple(going[:count]))
         return None
+
+
+def lender_of(job: Job, node: NodeId) -> JobId | None:
+    """Return the job from whose reservation a job's claim on a node is borrowed."""
+    return next((claim.borrowed_from for claim in job.claims if claim.node == node), None)

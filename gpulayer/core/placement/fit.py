@@ -80,6 +80,24 @@ class Free(Struct, frozen=True, kw_only=True):
     def given_back(self, assignment: Assignment) -> Free:
         return self._changed(assignment, 1)
 
+    def exchanged(self, *, gone: Iterable[Assignment] = (), added: Iterable[Assignment] = ()) -> Free:
+        """Return what is free after several changes. `replicas` is left empty, because it is expensive to update."""
+        gpu_milli, cpus_milli, memory_mib = dict(self.gpu_milli), self.cpus_milli, self.memory_mib
+        disk_mib = self.disk_mib
+        for sign, assignments in ((1, gone), (-1, added)):
+            for each in assignments:
+                for share in each.devices:
+                    if share.uuid in gpu_milli:
+                        gpu_milli[share.uuid] += sign * share.milli
+                cpus_milli += sign * each.cpus_milli
+                memory_mib += sign * each.memory_mib
+                disk_mib += sign * each.disk_mib
+        return Free(gpu_milli=gpu_milli, cpus_milli=cpus_milli, memory_mib=memory_mib, disk_mib=disk_mib)
+
+    def emptied(self) -> Free:
+        """Return the same node with nothing free."""
+        return Free(gpu_milli=dict.fromkeys(self.gpu_milli, 0), cpus_milli=0, memory_mib=0, replicas=self.replicas)
+
     def _changed(self, assignment: Assignment, sign: int) -> Free:
         gpu_milli = dict(self.gpu_milli)
         for share in assignment.devices:

@@ -1,91 +1,106 @@
-"""Estimate from time limits when waiting jobs can start.
-
-An instance is assumed to run until its `--timeout`, and for ever without one, so a job often starts earlier.
-"""
+"""Answer "when does this job run?" with the plan itself, so that the answer cannot differ from what happens."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from heapq import nsmallest
-from typing import NamedTuple
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.fit import Choice, Free, fit
-from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.draft import Draft
+from gpulayer.core.placement.needs import Need, Urgency
+from gpulayer.core.placement.permanence import permanent_obstacles
+from gpulayer.core.placement.places import Place, start_by_utc
+from gpulayer.core.placement.releases import UNKNOWN, Release, Releases
+from gpulayer.model.autoscaling import Autoscaling, Decision
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import NodeId
-from gpulayer.model.pool import may_preempt
+from gpulayer.model.outlook import IN_THE_WAY_MAX, InTheWay, Outlook
 from gpulayer.model.replica import Assignment
 
-# An estimate works through the replicas that wait ahead, on every node that has a time limit. This bounds the product.
-STEPS_MAX = 2000
+
+def as_woken(job: Job, at_utc: float) -> Job:
+    """Return a service at zero as the next request would leave it."""
+    first = (replace(each, retired=False, outcome=None) for each in job.replicas[: job.spec.ranks])
+    decision = Decision(was=0, replicas=1, cause="request")
+    return replace(
+        job,
+        spec=replace(job.spec, replicas=1),
+        replicas=(*first, *job.replicas[job.spec.ranks :]),
+        is_idle=False,
+        autoscaling=replace(job.autoscaling or Autoscaling(), decision=decision, decided_at_utc=at_utc),
+    )
 
 
-class _Outlook(NamedTuple):
-    """A node at some future time, with the instances that will end after it, earliest first."""
-
-    at_utc: float
-    free: Free
-    endings: tuple[tuple[float, Assignment], ...]
-
-
-def start_on(index: Index, job: Job, node: NodeId) -> float | None:
-    """Return when the node will have room for a replica, if nothing else starts there."""
-    found = _with_replica(index, job, node, _outlook(index, job, node))
-    return None if found is None else found.at_utc
-
-
-def expected_start(index: Index, job: Job, closed: Collection[NodeId]) -> float | None:
-    """Return when a waiting job's next replica should start, if the jobs ahead of it go by priority and age."""
-    queue, nodes = index.queue, index.state.nodes
-    outlooks = {node: _outlook(index, job, node) for node in sorted(nodes) if node not in closed}
-    outlooks = {node: each for node, each in outlooks.items() if each.endings or any(each.free.gpu_milli.values())}
-    if not any(each.endings for each in outlooks.values()):
-        return None
-    steps, own = STEPS_MAX // len(outlooks), queue.position(job.id)
-    ahead = nsmallest(steps + 1, (at for positions in queue.classes() for at in positions[: steps + 1] if at < own))
-    for other in (*(queue.jobs[at[2]] for at in ahead), job):
-        waiting = len(other.waiting_replicas())
-        at_once = max(1, min(waiting, other.at_once))
-        for _ in range(1 if other is job else waiting // at_once):
-            if (steps := steps - 1) < 0:
-                return None
-            usable = (node for node in outlooks if other.spec.node in (None, nodes[node].name))
-            after = {node: found for node in usable if (found := _with_replica(index, other, node, outlooks[node]))}
-            first = sorted(after, key=lambda node: (after[node].at_utc, node))[:at_once]
-            if len(first) < at_once:
-                break
-            if other is job:
-                return after[first[-1]].at_utc
-            outlooks |= {node: after[node] for node in first}
-    return None
+def outlook_of(draft: Draft, job: Job, position: int) -> Outlook:
+    """Return the outlook of a waiting job, from a draft that has given every job its turn."""
+    site = draft.site
+    unknown = Outlook(position=position, waiting=len(site.index.queue.jobs), start="unknown")
+    if placed := [each.node for each in draft.placements if each.job == job.id]:
+        return replace(unknown, start="now", nodes=tuple(placed[: job.at_once]))
+    need = draft.need_of(job)
+    releases = Releases(site.index, site.view, need, site.stopped)
+    if job.id in draft.rooms.found or site.claims.of(job):
+        return _of_reserved(draft, need, releases, unknown)
+    if (staying := permanent_obstacles(site.index, job)) is not None:
+        return replace(unknown, start="never", in_the_way=_staying(staying))
+    # It has no place of its own yet. The one that it would have, if no other job were waiting, says who is in the way.
+    if need.urgency is Urgency.DORMANT:
+        need = need._replace(urgency=Urgency.ORDINARY)
+        releases = Releases(site.index, site.view, need, site.stopped)
+    place = draft.rooms.later_place(need, releases)
+    place = place or draft.rooms.later_place(need, releases, respects_reservations=False)
+    nodes = set(site.open_nodes(need)) if place is None else {spot.node for spot in place.spots}
+    holds = (hold for hold in site.reservations.by_job.values() if hold.binds(job))
+    is_over_limit = bool(site.owners.excess(job, need.ranks))
+    behind = tuple(
+        hold.job.id
+        for hold in holds
+        if not nodes.isdisjoint(hold.rooms) or (is_over_limit and hold.job.owner == job.owner)
+    )
+    if place is not None:
+        return replace(unknown, nodes=_nodes(place), in_the_way=_going(draft, job, place.releases), behind=behind)
+    instances = (each for node in sorted(nodes) for each in site.index.held_on(node) if not releases.of(each))
+    competing = (each for each in instances if each.devices or not job.spec.requirements.gpus_milli)
+    return replace(unknown, in_the_way=_staying(sorted(competing, key=lambda each: each.id)), behind=behind)
 
 
-def _outlook(index: Index, job: Job, node: NodeId) -> _Outlook:
-    now_utc, endings = index.state.time_utc, []
-    for copy in index.held_on(node):
-        other = index.state.jobs[copy.replica.job]
-        limit = other.spec_of(copy.revision).timeout_seconds
-        if copy.withdrawn or other.spare or may_preempt(job, other, copy):
-            endings.append((now_utc, copy))
-        elif limit is not None and copy.placed_at_utc:
-            endings.append((max(now_utc, copy.placed_at_utc + limit), copy))
-    return _Outlook(now_utc, replace(index.free[node], replicas={}), tuple(sorted(endings, key=_end)))
+def _of_reserved(draft: Draft, need: Need, releases: Releases, unknown: Outlook) -> Outlook:
+    job, now_utc = need.job, draft.site.view.at_utc
+    if (place := draft.rooms.found.get(job.id)) is not None:
+        nodes, going = _nodes(place), place.releases
+    else:
+        rooms = draft.site.claims.of(job)[: need.ranks]
+        nodes = tuple(room.node for room in rooms)
+        going = [release for room in rooms for each in room.awaited for release in releases.of(each)[:1]]
+    reservation = draft.rooms.reserved.get(job.id, job.reservation)
+    at_utc = None if reservation is None else reservation.start_by_utc
+    if reservation is None or (at_utc is not None and at_utc <= now_utc):
+        at_utc = start_by_utc(going, job.id, now_utc)
+    found = replace(unknown, is_reserved=True, nodes=nodes, in_the_way=_going(draft, job, going))
+    return found if at_utc in (None, UNKNOWN) else replace(found, start="known", start_by_utc=at_utc)
 
 
-def _with_replica(index: Index, job: Job, node: NodeId, outlook: _Outlook) -> _Outlook | None:
-    """Return the node at the first moment at which it has started one more replica."""
-    at_utc, free, endings = outlook
-    while not isinstance(found := fit(job.spec.requirements, index.state.nodes[node], free), Choice):
-        if not endings:
-            return None
-        at_utc, free, endings = endings[0][0], free.given_back(endings[0][1]), endings[1:]
-    started = job.assignment_on(node, found.devices)
-    if job.spec.timeout_seconds is not None:
-        endings = tuple(sorted((*endings, (at_utc + job.spec.timeout_seconds, started)), key=_end))
-    return _Outlook(at_utc, free.without(started), endings)
+def _nodes(place: Place) -> tuple[NodeId, ...]:
+    return tuple(spot.node for spot in place.spots)
 
 
-def _end(ending: tuple[float, Assignment]) -> tuple[float, object]:
-    return ending[0], ending[1].id
+def _going(draft: Draft, job: Job, releases: Iterable[Release]) -> tuple[InTheWay, ...]:
+    now_utc = draft.site.view.at_utc
+    timed = sorted(((start_by_utc([each], job.id, now_utc), each) for each in releases), key=lambda each: -each[0])
+    return tuple(
+        InTheWay(
+            job=release.job.id,
+            replica=release.instances[0].replica.index,
+            node=release.instances[0].node,
+            how="moves" if release.instances[0].makes_room_for else release.how,
+            gone_by_utc=None if at_utc == UNKNOWN else at_utc,
+        )
+        for at_utc, release in timed[:IN_THE_WAY_MAX]
+    )
+
+
+def _staying(instances: list[Assignment]) -> tuple[InTheWay, ...]:
+    return tuple(
+        InTheWay(job=each.replica.job, replica=each.replica.index, node=each.node, how="stays")
+        for each in instances[:IN_THE_WAY_MAX]
+    )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from heapq import heappop, heappush
@@ -28,6 +28,7 @@ from gpulayer.core.placement.fit import (
     kind_of,
     left_of,
 )
+from gpulayer.core.placement.occupancy import Occupancy, occupancy_of
 from gpulayer.core.placement.queue import Queue, digest_of
 from gpulayer.core.placement.refusal import Refusal
 from gpulayer.core.placement.score import CapacityValue, Score, together_milli
@@ -36,8 +37,8 @@ from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Node
-from gpulayer.model.policy import RESOURCES, UNITS_PER_MILLI, Resource, faded
-from gpulayer.model.quota import milli_of
+from gpulayer.model.policy import UNITS_PER_MILLI, faded
+from gpulayer.model.quota import LIMITED, Limited, amount_of, milli_of
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.shared_map import differences
 from gpulayer.model.units import MILLI
@@ -116,9 +117,14 @@ class Index:
         """For each --reuse key, the number of its directories on each node that has any."""
         self.with_image: dict[str, set[NodeId]] = {}
         """The nodes that have each image, by its key."""
-        self.held_by = Counter[str]()
-        """The GPUs, in thousandths, that each owner holds."""
-        self.reserved_by = Counter[tuple[str, Resource]]()
+        self.used_by = Counter[tuple[str, Limited]]()
+        """What each owner's instances hold."""
+        self.idle_milli: dict[NodeId, int] = {}
+        """The free GPUs of each node, in thousandths, whether or not they are usable."""
+        self.stopping: set[AttemptId] = set()
+        """The instances that are about to release their room."""
+        self._all_idle_milli = 0
+        self._occupancies: dict[NodeId, Occupancy] = {}
         self.borrowers: dict[JobId, dict[AttemptId, Assignment]] = {}
         """The instances that have borrowed each job's reserved room."""
         self._dated_by, self._placed_by = Counter[str](), Counter[str]()
@@ -179,22 +185,30 @@ class Index:
             if job is None or not job.is_live:
                 continue
             unchanged = set(map(id, other.replicas)) if other is not None and other.is_live else ()
-            for copy in (copy for replica in job.replicas if id(replica) not in unchanged for copy in replica.copies):
+            changed = (replica for replica in job.replicas if id(replica) not in unchanged)
+            for outcome, copy in ((replica.outcome, copy) for replica in changed for copy in replica.copies):
                 touched.add(copy.node)
                 held = self._held.setdefault(copy.node, {})
                 if job is old:
                     del held[copy.id]
+                    self.stopping.discard(copy.id)
                 else:
                     held[copy.id] = copy
+                    if copy.withdrawn or outcome or copy.makes_room_for:
+                        self.stopping.add(copy.id)
                 if copy.borrowed_from is not None:
                     self._follow_borrower(copy.borrowed_from, copy, is_gone=job is old)
                 milli = -milli_of(copy) if job is old else milli_of(copy)
-                self.held_by[job.owner] += milli
-                for resource in RESOURCES:
-                    self.reserved_by[job.owner, resource] += getattr(copy, resource) * (-1 if job is old else 1)
+                for resource in LIMITED:
+                    self.used_by[job.owner, resource] += amount_of(copy, resource) * (-1 if job is old else 1)
                 if copy.placed_at_utc:
                     self._dated_by[job.owner] += milli
                     self._placed_by[job.owner] += milli * int(copy.placed_at_utc)
+        # What a service can give up depends on all its replicas.
+        has_new_terms = old is not None and new is not None and (new.spec.kind == "service" or old.spec is not new.spec)
+        others = (copy.node for replica in new.replicas for copy in replica.copies) if new and has_new_terms else ()
+        for node in (*touched, *others):
+            self._occupancies.pop(node, None)
         return touched
 
     def _follow_borrower(self, lender: JobId, copy: Assignment, *, is_gone: bool) -> None:
@@ -214,9 +228,13 @@ class Index:
         return running + (0 if ended is None else ended.at(now_utc, state.policy))
 
     @property
-    def gpus_milli(self) -> int:
-        """All GPUs of the cluster, in thousandths."""
-        return self._device_counts.total() * MILLI
+    def has_idle_gpus(self) -> bool:
+        return self._all_idle_milli > 0
+
+    def occupancy(self, node_id: NodeId) -> Occupancy:
+        if (found := self._occupancies.get(node_id)) is None:
+            found = self._occupancies[node_id] = occupancy_of(self.state, self.held_on(node_id))
+        return found
 
     def held_on(self, node_id: NodeId) -> Iterable[Assignment]:
         return self._held.get(node_id, {}).values()
@@ -295,6 +313,8 @@ class Index:
             if not self.with_image[key]:
                 del self.with_image[key]
         del self.free[node_id]
+        self._all_idle_milli -= self.idle_milli.pop(node_id)
+        self._occupancies.pop(node_id, None)
         self._digests.pop(node_id, None)
         self._changed_since_digest.discard(node_id)
         self.marked.discard(node_id)
@@ -327,6 +347,9 @@ class Index:
         self._take_out(node_id)
         known = self._nodes[node_id]
         self.free[node_id] = free
+        idle_milli = sum(milli for milli in free.gpu_milli.values() if milli > 0)
+        self._all_idle_milli += idle_milli - self.idle_milli.get(node_id, 0)
+        self.idle_milli[node_id] = idle_milli
         self._changed_since_digest.add(node_id)
         held = [(number, free.gpu_milli[uuid]) for uuid, number in known.devices]
         if not known.is_divided:
@@ -349,9 +372,6 @@ class Index:
         specs = ((jobs[job].spec, len(indexes)) for job, indexes in there.items())
         in_use = sum(count for spec, count in specs if reuse_key(spec.reuse, spec.requirements.user) == key)
         return self.reusable.get(key, {}).get(node_id, 0) > in_use
-
-    def is_hidden(self, node_id: NodeId) -> bool:
-        return node_id in self._hidden
 
     def show(self, node_id: NodeId) -> None:
         self._hidden.discard(node_id)
@@ -377,14 +397,6 @@ class Index:
                 self._drop_rankings()
             self._changes.append(known.group_key)
         insort(group.names, (known.node.name, node_id))
-
-    def groups(self, needs: Requirements) -> Iterator[tuple[Answer, tuple[str, NodeId]]]:
-        """Yield each visible group's verdict, with its first node by name."""
-        needs = self.general(needs)
-        answers = self._answers.setdefault(needs, {})
-        for group_key, group in self._groups.items():
-            found = answers.get(group_key)
-            yield found or self._evaluate(needs, group_key, group, answers), group.names[0]
 
     # --- verdicts -----------------------------------------------------------------------------------------------------
 

@@ -1,189 +1,195 @@
 """Keep the waiting jobs sorted by priority, then by submission. turns.py interleaves their owners.
 
-Jobs that no plan can tell apart share a class. Once one of them gets nothing, a plan skips the rest of its class, so a
-long queue of jobs that do not fit costs no more than a short one. Every update is independent of the queue's length.
+Jobs that differ only in how much CPU, memory or disk they ask for, or in their time limits, share a family. Once the
+smallest job that a family could have does not fit, a plan skips the rest of it, so a long queue costs no more than a
+short one. Every update is independent of the queue's length.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable
 from hashlib import blake2b
-from typing import TypeAlias
+from operator import attrgetter
+from typing import TypeAlias, TypeVar
 
 from gpulayer.core.placement.fit import generalized, is_confined
 from gpulayer.model.cluster import Job
-from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.quota import milli_of
-
-# How many replicas of later jobs with the same priority may overtake a waiting job. Enough to backfill short work, and
-# few enough that a whole-node job does not starve.
-PASSED_OVER_MAX = 20
+from gpulayer.model.ids import JobId
+from gpulayer.model.job import Requirements
+from gpulayer.model.pool import surplus, would_be_surplus
 
 Position: TypeAlias = tuple[int, int, JobId]
+Size: TypeAlias = tuple[int, ...]
+T = TypeVar("T", int, tuple[float, Position], tuple[float, JobId], Position)
+
+SIZES = ("cpus_milli", "memory_mib", "disk_mib", "gpu_memory_mib")
+# No verdict depends on the values of these, only on whether they are set.
+_ONLY_SET = ("image", "memory_limit_mib", "cpu_limit_milli", "pids_limit")
+_other_requirements = attrgetter(*(each for each in Requirements.__struct_fields__ if each not in SIZES + _ONLY_SET))
+
+
+def size_of(job: Job) -> Size:
+    return tuple(getattr(job.spec.requirements, each) for each in SIZES)
+
+
+def position_of(job: Job) -> Position:
+    return -job.spec.priority, job.submitted_at_index, job.id
+
+
+def family_of(job: Job) -> Hashable:
+    spec, needs = job.spec, job.spec.requirements
+    has_instances = job.tasks is None and any(replica.copies for replica in job.replicas)
+    if job.rollout or job.refusing_nodes or has_instances or job.claims or spec.is_autoscaled:
+        return job.id  # its own replicas exclude nodes, or traffic decides what it may do
+    shape = _other_requirements(needs), tuple(needs.limits), needs.image is None
+    together = spec.nodes, spec.same, job.starts_together and job.size
+    return spec.priority, job.owner, shape, spec.node, together, spec.kind, spec.preemptible
 
 
 def class_of(job: Job) -> Hashable:
-    """Return a key that is equal for waiting jobs of which either none fits, or the first does."""
+    """Return a key that is equal for waiting jobs which every node refuses for the same reason."""
+    needs = job.spec.requirements
+    return family_of(job), generalized(needs, keeps_user=True) if is_confined(needs) else needs
+
+
+def run_seconds_max(job: Job) -> float | None:
+    """Return for how long a replica can hold its room, or None if that has no limit."""
     spec = job.spec
-    has_instances = job.tasks is None and any(replica.copies for replica in job.replicas)
-    if job.rollout or job.refusing_nodes or has_instances or job.claims or job.is_waking:
-        return job.id  # its own replicas exclude nodes, or have a turn ahead of the others
-    needs = generalized(spec.requirements, keeps_user=True) if is_confined(spec.requirements) else spec.requirements
-    return spec.priority, job.owner, needs, spec.node, spec.nodes, spec.same, job.starts_together and job.size
+    return None if spec.kind != "batch" or spec.timeout_seconds is None else spec.timeout_seconds + spec.stop_seconds
 
 
-def gpus_at_once(job: Job) -> int:
-    """Return the GPUs, in thousandths, that the job needs in order to start."""
-    return job.spec.requirements.gpus_milli * job.at_once
+class Family:
+    """Waiting jobs of one priority and one owner."""
 
+    def __init__(self) -> None:
+        self.positions: list[Position] = []
+        self.by_run_seconds: list[tuple[float, Position]] = []
+        """Those with a time limit, shortest first."""
+        self._sizes: tuple[list[int], ...] = tuple([] for _ in SIZES)
 
-def backfill_seconds(job: Job) -> float | None:
-    """Return for how long a replica could keep reserved room from its owner; None if that has no limit."""
-    spec = job.spec
-    if job.starts_together or spec.nodes or not (spec.preemptible or spec.timeout_seconds):
-        return None
-    return 0.0 if spec.preemptible else (spec.timeout_seconds or 0.0) + spec.stop_seconds
+    @property
+    def least(self) -> Size:
+        return tuple(amounts[0] for amounts in self._sizes)
 
-
-def _position(job: Job) -> Position:
-    return -job.spec.priority, job.submitted_at_index, job.id
+    def change(self, job: Job, *, is_added: bool) -> None:
+        _change(self.positions, position_of(job), is_added=is_added)
+        for amounts, amount in zip(self._sizes, size_of(job), strict=True):
+            _change(amounts, amount, is_added=is_added)
+        if (seconds := run_seconds_max(job)) is not None:
+            _change(self.by_run_seconds, (seconds, position_of(job)), is_added=is_added)
 
 
 class Queue:
     def __init__(self) -> None:
         self.jobs: dict[JobId, Job] = {}
         """The live jobs that have a waiting replica."""
-        self.preemptible: dict[JobId, Job] = {}
-        """The preemptible jobs that hold resources."""
-        self.warm: dict[JobId, Job] = {}
-        """The services that keep spare replicas."""
-        self.warm_milli = Counter[NodeId]()
-        """The GPUs of those services, in thousandths, on each node where they run."""
+        self.services: dict[JobId, Job] = {}
+        """The services among them that are exposed, or have instances or claims."""
         self.claimants: dict[JobId, Job] = {}
-        self.waking: set[JobId] = set()
-        self.backfillers: dict[Hashable, list[tuple[float, Position]]] = {}
-        """By class: the jobs that could use reserved room, sorted by `backfill_seconds`."""
-        self._classes: dict[Hashable, list[Position]] = {}
-        self._started: dict[int, list[tuple[int, JobId, int]]] = {}
-        """By priority: the submit index, id and attempts of each job that has been placed, sorted."""
-        self._ended: dict[str, dict[int, list[tuple[float, JobId]]]] = {}
-        """By owner and `gpus_at_once`: the end time and id of each job that has run, sorted."""
+        self.reserving: dict[JobId, Job] = {}
+        self.warm: set[JobId] = set()
+        """The services that keep spare replicas."""
+        self.preemptible_priorities = Counter[int]()
+        """How many preemptible jobs of each priority hold resources."""
+        self.surplus_priorities = Counter[int]()
+        """The same for services that have replicas above their minimum."""
+        self._families: dict[Hashable, Family] = {}
+        self._starts: dict[tuple[str, int], list[tuple[float, JobId]]] = {}
+        """By owner and priority: when each batch job that holds GPUs last had an instance placed, sorted."""
+        self._digested: dict[JobId, Job] = {}
         self._digests: dict[JobId, int] = {}
         self._digest = 0
-        self._changed: set[JobId] = set()
 
     def update(self, old: Job | None, new: Job | None) -> None:
-        if old is not None:
+        if old is not None and old.is_live:
             self._remove(old)
-        if new is not None:
+        if new is not None and new.is_live:
             self._add(new)
 
     def _add(self, job: Job) -> None:
-        if attempts := job.attempts:
-            insort(self._started.setdefault(job.spec.priority, []), (job.submitted_at_index, job.id, attempts))
-            if job.ended_at_utc is not None:
-                ended = self._ended.setdefault(job.owner, {}).setdefault(gpus_at_once(job), [])
-                insort(ended, (job.ended_at_utc, job.id))
-        if job.spec.preemptible and any(replica.copies for replica in job.replicas):
-            self.preemptible[job.id] = job
-            self._changed.add(job.id)
+        self._count_running(job, 1)
         if job.spare:
-            self.warm[job.id] = job
-            self._changed.add(job.id)
-            self._count_warm(job, 1)
+            self.warm.add(job.id)
         if job.claims and job.stopping is None:
             self.claimants[job.id] = job
-            self._changed.add(job.id)
-        if job.is_live and job.waiting_replicas():
+        if job.reservation is not None:
+            self.reserving[job.id] = job
+        if job.waiting_replicas():
             self.jobs[job.id] = job
-            self._changed.add(job.id)
-            insort(self._classes.setdefault(key := class_of(job), []), _position(job))
-            if (seconds := backfill_seconds(job)) is not None:
-                insort(self.backfillers.setdefault(key, []), (seconds, _position(job)))
-            if job.is_waking:
-                self.waking.add(job.id)
-
-    def _count_warm(self, job: Job, sign: int) -> None:
-        for copy in (each.assignment for each in job.replicas if each.assignment is not None):
-            # The extra thousandth keeps a node listed whose replicas have no GPU.
-            self.warm_milli[copy.node] += sign * (milli_of(copy) + 1)
-            if not self.warm_milli[copy.node]:
-                del self.warm_milli[copy.node]
+            self._families.setdefault(family_of(job), Family()).change(job, is_added=True)
+            if job.spec.kind == "service" and (job.is_active or job.claims or would_be_surplus(job)):
+                self.services[job.id] = job
+        may_be_stopped = job.spare or (job.spec.preemptible and job.is_active)
+        if may_be_stopped or job.id in self.jobs or job.id in self.claimants:
+            self._digested[job.id] = job
 
     def _remove(self, job: Job) -> None:
-        if job.attempts:
-            started = self._started[job.spec.priority]
-            del started[bisect_left(started, (job.submitted_at_index, job.id))]
-            if job.ended_at_utc is not None:
-                ended = self._ended[job.owner][milli := gpus_at_once(job)]
-                del ended[bisect_left(ended, (job.ended_at_utc, job.id))]
-                if not ended:
-                    del self._ended[job.owner][milli]
-        self.preemptible.pop(job.id, None)
-        self.claimants.pop(job.id, None)
-        self.waking.discard(job.id)
-        if self.warm.pop(job.id, None) is not None:
-            self._count_warm(job, -1)
-        self._changed.discard(job.id)
+        self._count_running(job, -1)
+        self.warm.discard(job.id)
+        for each in (self.claimants, self.reserving, self.services, self._digested):
+            each.pop(job.id, None)
         self._digest ^= self._digests.pop(job.id, 0)
         if self.jobs.pop(job.id, None) is not None:
-            positions = self._classes[key := class_of(job)]
-            del positions[bisect_left(positions, _position(job))]
-            if not positions:
-                del self._classes[key]
-            if (seconds := backfill_seconds(job)) is not None:
-                limited = self.backfillers[key]
-                del limited[bisect_left(limited, (seconds, _position(job)))]
-                if not limited:
-                    del self.backfillers[key]
+            family = self._families[key := family_of(job)]
+            family.change(job, is_added=False)
+            if not family.positions:
+                del self._families[key]
 
-    def classes(self) -> Iterable[Sequence[Position]]:
-        """Return the sorted positions of each class. A class has one priority and one owner."""
-        return self._classes.values()
+    def _count_running(self, job: Job, sign: int) -> None:
+        placed = [instance.placed_at_utc for replica in job.replicas for instance in replica.copies]
+        if not placed:
+            return
+        priority = job.spec.priority
+        kinds = (self.preemptible_priorities, job.spec.preemptible), (self.surplus_priorities, _has_surplus(job))
+        for counts, is_of_kind in kinds:
+            counts[priority] += sign * is_of_kind
+            if not counts[priority]:
+                del counts[priority]
+        if job.spec.kind == "batch" and job.spec.requirements.gpus_milli:
+            starts = self._starts.setdefault((job.owner, priority), [])
+            _change(starts, (max(placed), job.id), is_added=sign > 0)
+            if not starts:
+                del self._starts[job.owner, priority]
 
-    def position(self, id: JobId) -> Position:
-        return _position(self.jobs[id])
+    def families(self) -> Iterable[Family]:
+        return self._families.values()
 
-    def has_ended_since(self, owner: str, since_utc: float, *, gpus_milli: int) -> bool:
-        """Return whether a job of the owner has run and recently ended that needed at least this many GPUs at once."""
-        return any(
-            ended[-1][0] > since_utc for milli, ended in self._ended.get(owner, {}).items() if milli >= gpus_milli
-        )
-
-    def is_overtaken_too_often(self, job: Job) -> bool:
-        """Return whether later jobs of the same or a lower priority have had PASSED_OVER_MAX attempts.
-
-        This needs no history, because every attempt of a later job started later. Removed jobs do not count.
-        """
-        passed = 0
-        for priority, started in self._started.items():
-            for submitted, _, attempts in reversed(started) if priority <= job.spec.priority else ():
-                if submitted <= job.submitted_at_index or passed >= PASSED_OVER_MAX:
-                    break
-                passed += attempts
-        return passed >= PASSED_OVER_MAX
+    def latest_start_utc(self, owner: str, priority: int) -> float:
+        """Return when the newest batch work that an owner still runs on GPUs was placed, or 0."""
+        starts = self._starts.get((owner, priority))
+        return starts[-1][0] if starts else 0.0
 
     def digest(self) -> int:
         """Return a digest of what plans read from the waiting jobs, the claims and the possible victims."""
-        for id in self._changed:
-            job = self.jobs.get(id) or self.preemptible.get(id) or self.warm.get(id) or self.claimants[id]
+        for id, job in self._digested.items():
             history = [
                 (each.index, each.retries, each.preemptions, [(f.node, f.at_utc) for f in each.failed_placements])
                 for each in job.replicas
                 if each.retries or each.preemptions or each.failed_placements
             ]
             victims = [
-                (each.index, copy.attempt, copy.withdrawn is None and each.outcome is None)
-                for each in (job.replicas if id in self.preemptible else ())
-                for copy in each.copies
+                (each.index, instance.attempt, instance.withdrawn is None and each.outcome is None)
+                for each in (job.replicas if job.spec.preemptible else ())
+                for instance in each.copies
             ]
             waiting = job.waiting_replicas(), job.refusing_nodes, job.spare, [(c.node, c.devices) for c in job.claims]
             self._digests[id] = digest_of(id, job.revision, job.spec.priority, waiting, history, victims)
             self._digest ^= self._digests[id]
-        self._changed = set()
+        self._digested = {}
         return self._digest
+
+
+def _has_surplus(job: Job) -> bool:
+    return surplus(job, during_updates=True) > 0
+
+
+def _change(ordered: list[T], item: T, *, is_added: bool) -> None:
+    if is_added:
+        insort(ordered, item)
+    else:
+        del ordered[bisect_left(ordered, item)]
 
 
 def digest_of(*values: object) -> int:

@@ -47,7 +47,7 @@ class SameJobAlreadyThere(Struct, frozen=True, kw_only=True):
 
 
 class HeldForEarlier(Struct, frozen=True, kw_only=True):
-    """The free resources are reserved for a job earlier in the queue (see draft.py)."""
+    """The free resources are reserved for a job earlier in the queue (reservations.py)."""
 
     node: str
     job: str
@@ -81,11 +81,13 @@ class OverQuota(Struct, frozen=True, kw_only=True):
     needed_milli: int
     resource: Resource | None = None
     """None for GPUs. The amounts of memory are in MiB."""
+    reserved_milli: int = 0
+    """What is kept for the owner's jobs that are earlier in the queue."""
 
     @property
     def room(self) -> int:
         """How many times the need fits."""
-        return max(0, (self.quota_milli - self.used_milli) // self.needed_milli)
+        return max(0, (self.quota_milli - self.used_milli - self.reserved_milli) // self.needed_milli)
 
 
 class PinnedElsewhere(Struct, frozen=True, kw_only=True):
@@ -388,7 +390,10 @@ def _sentence(refusal: Refusal, where: str) -> str:
             shown = format_size if resource == "memory_mib" else format_gpus
             if needed > quota:
                 return f"the {what} of {owner} is {shown(quota)}, but the job needs {shown(needed)} at once"
-            return f"the {what} of {owner} is {shown(quota)}: {shown(used)} in use, {shown(needed)} more needed"
+            reserved = f"{shown(refusal.reserved_milli)} reserved for earlier jobs, " if refusal.reserved_milli else ""
+            return (
+                f"the {what} of {owner} is {shown(quota)}: {shown(used)} in use, {reserved}{shown(needed)} more needed"
+            )
         case PinnedElsewhere(pinned=pinned):
             return f"{where} skipped: the job is pinned to {pinned}"
         case MissingLabel(key=key, needed=needed, there=None):

@@ -1,131 +1,182 @@
-"""Order the waiting jobs of one plan fairly between their owners.
+"""Give the waiting jobs their turns in the queue's one order.
 
-Priority comes first. Within a priority, the next turn goes to the owner with the smallest share (shares.py), and among
-equals to the earlier submission. A turn ends when another owner's share is smaller, so large jobs alternate.
+Priority comes first. Within a priority:
 
-If several owners wait at one priority, two kinds of jobs have a turn ahead of that order:
+1. the jobs that have a reservation, the oldest reservation first;
+2. each owner's oldest job that is overdue;
+3. the services that must answer: replacements, and then those that a request has woken;
+4. the owner with the smallest share (owners.py), and among equals the earlier submission.
 
-- A service that is replacing instances. Otherwise an update or a drain would hand its GPUs to another owner.
-- One starving job of each owner who holds less than an equal share. Its reservation drains the other owners, who would
-  then hold less, go first, and refill the reserved node.
-
-Services that a request has woken follow these two, longest wait first, however many owners wait.
+A turn ahead of the fair order is for one need. A fair turn ends when another owner's share is smaller, so large jobs
+alternate. Preemptible batch work has no turn before a woken service, which would only preempt it.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from heapq import heapify, heappop, heappush, heapreplace
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from heapq import heapify, heappop, heappush, merge, nsmallest
+from operator import itemgetter, le
 from typing import NamedTuple, TypeAlias
 
-from gpulayer.core.placement.draft import Draft
+from gpulayer.core.placement.draft import Draft, Result
 from gpulayer.core.placement.index import Index
-from gpulayer.core.placement.queue import Position, gpus_at_once
+from gpulayer.core.placement.needs import PATIENCE_SECONDS, is_scavenger, replacements, waiting_since_utc
+from gpulayer.core.placement.queue import Family, Position, Size, position_of, size_of
 from gpulayer.model.cluster import Job
-from gpulayer.model.ids import JobId
 from gpulayer.model.policy import UNITS_PER_MILLI
-from gpulayer.model.units import MILLI
 
-# A job starves once it has waited this long, and no job of its owner that is as large has ended in that time.
-STARVING_SECONDS = 300.0
+# After this many jobs of one family have got nothing, the rest have turns only while one of them could start at once.
+REFUSED_MAX = 4
+# The jobs of one family that one plan tries because their time limit is short. A later plan continues.
+SHORT_JOBS_MAX = 8
 
-_Lane: TypeAlias = list[tuple[Position, int, Sequence[Position]]]
-"""A heap with the next job of each of an owner's classes: its position, a tie-breaker, and the class."""
+_Lane: TypeAlias = list[tuple[Position, Job, Iterator[Job]]]
+"""A heap with the next job of each of an owner's families, and the jobs that follow it."""
+_Level: TypeAlias = Mapping[str, Sequence[Family]]
+"""The families of one priority, by owner."""
 
 
 class Turn(NamedTuple):
     job: Job
     most: int | None = None
-    """How many replicas may be placed before another owner has a turn. None: all."""
-    is_last: bool = False
-    """No job comes after it, so a reservation would be useless."""
+    """How many replicas may be placed before another job has a turn. None: all."""
     is_ahead: bool = False
     """It precedes the fair order."""
 
 
-def turns(index: Index, draft: Draft, *, skips: bool = True, wanted: Collection[JobId] = ()) -> Iterator[Turn]:
-    """Yield the turns of a plan. The caller adds each to the draft before it asks for the next.
+def turns(index: Index, draft: Draft, *, lowest_priority: int = 0) -> Iterator[Turn]:
+    """Yield the turns of a plan. The caller gives each to the draft before it asks for the next."""
+    for priority, level in _levels(index):
+        if priority < lowest_priority:
+            return
+        draft.reach(priority)
+        served = set[str]()
+        for turn, is_overdue in _ahead(index, priority, level):
+            if not (is_overdue and turn.job.owner in served):
+                yield turn
+                if turn.job.spec.kind == "batch" and draft.result_of(turn.job) is not Result.NOTHING:
+                    served.add(turn.job.owner)
+        yield from _fair(index, draft, level)
 
-    With `skips`, a job that changes nothing ends the turns of its class, except for the `wanted` jobs.
-    """
+
+def _levels(index: Index) -> list[tuple[int, _Level]]:
+    levels: dict[int, dict[str, list[Family]]] = {}
+    for family in index.queue.families():
+        first = index.queue.jobs[family.positions[0][2]]
+        levels.setdefault(first.spec.priority, {}).setdefault(first.owner, []).append(family)
+    return sorted(levels.items(), key=lambda each: -each[0])
+
+
+def _ahead(index: Index, priority: int, level: _Level) -> list[tuple[Turn, bool]]:
+    """Return the turns that precede the fair order, each with whether it is there only for being overdue."""
     queue = index.queue
-    levels: dict[int, dict[str, _Lane]] = {}
-    for rank, classes in enumerate((queue.classes(), ([queue.position(id)] for id in wanted if id in queue.jobs))):
-        for positions in classes:
-            first = positions[0]
-            levels.setdefault(first[0], {}).setdefault(queue.jobs[first[2]].owner, []).append((first, rank, positions))
-    last = max((positions[-1] for positions in queue.classes()), default=None)
-    waking = sorted((_woken_at_utc(queue.jobs[id]), id) for id in queue.waking)
-    for level, lanes in sorted(levels.items()):
-        for lane in lanes.values():
-            lane.sort()
-        woken = [queue.jobs[id] for _, id in waking if queue.jobs[id].spec.priority == -level]
-        if len(lanes) > 1 or woken:
-            yield from _ahead(index, draft, lanes)
-        yield from (Turn(job, is_ahead=True) for job in woken)
-        yield from _fair(queue.jobs, draft, lanes, lambda: skips and draft.was_futile, None if len(lanes) > 1 else last)
+    ranked: list[tuple[int, float, Position, Turn]] = []
+    for job in queue.reserving.values():
+        if job.spec.priority == priority and job.id in queue.jobs and job.reservation is not None:
+            ranked.append((0, job.reservation.since_utc, position_of(job), Turn(job, 1, is_ahead=True)))
+    for family in (family for families in level.values() for family in families):
+        job = queue.jobs[family.positions[0][2]]
+        if job.reservation is None and _is_overdue(index, job):
+            ranked.append((1, waiting_since_utc(job), position_of(job), Turn(job, 1, is_ahead=True)))
+    for job in (job for job in queue.services.values() if job.spec.priority == priority):
+        if count := replacements(job):
+            ranked.append((2, 0.0, position_of(job), Turn(job, count, is_ahead=True)))
+        elif job.is_waking:
+            ranked.append((3, waiting_since_utc(job), position_of(job), Turn(job, is_ahead=True)))
+    has_woken = any(rank == 3 for rank, *_ in ranked)
+    ranked.sort(key=lambda each: (has_woken and is_scavenger(each[3].job), *each[:3]))
+    return [(turn, rank == 1) for rank, _, _, turn in ranked]
 
 
-def _fair(
-    jobs: Mapping[JobId, Job],
-    draft: Draft,
-    lanes: dict[str, _Lane],
-    may_skip: Callable[[], bool],
-    last: Position | None,
-) -> Iterator[Turn]:
-    owners = [(draft.shares.of(owner), lane[0][0], owner) for owner, lane in lanes.items()]
+def _is_overdue(index: Index, job: Job) -> bool:
+    """Return whether a job has waited long, and nothing that its owner has started meanwhile is still running.
+
+    Without the second condition, every job of an old backlog would be overdue, and the order would be by age.
+    """
+    if waiting_since_utc(job) + PATIENCE_SECONDS > index.state.time_utc or any(each.copies for each in job.replicas):
+        return False
+    return index.queue.latest_start_utc(job.owner, job.spec.priority) < job.submitted_at_utc
+
+
+def _fair(index: Index, draft: Draft, level: _Level) -> Iterator[Turn]:
+    lanes: dict[str, _Lane] = {owner: [] for owner in level}
+    for owner, families in level.items():
+        for family in families:
+            _advance(lanes[owner], _worth_a_turn(index, draft, family))
+    owners = [(draft.owners.share(owner), lane[0][0], owner) for owner, lane in lanes.items()]
     heapify(owners)
     while owners:
         share, position, owner = heappop(owners)
-        job, lane, most = jobs[position[2]], lanes[owner], None
+        lane, most = lanes[owner], None
+        job = lane[0][1]
         if owners and (milli := job.spec.requirements.gpus_milli):
             next_share, next_position, _ = owners[0]
             most = -((share - next_share - (position < next_position)) // (milli * UNITS_PER_MILLI))
-        yield Turn(job, most, position == last)
-        while not draft.was_paused and lane and lane[0][0] == position:  # a wanted job is there twice
-            positions = lane[0][2]
-            if not may_skip() and (at := bisect_left(positions, position) + 1) < len(positions):
-                heapreplace(lane, (positions[at], 0, positions))
-            else:
-                heappop(lane)
+        yield Turn(job, most)
+        if draft.result_of(job) is not Result.PAUSED:
+            _advance(lane, heappop(lane)[2])
         if lane:
-            heappush(owners, (draft.shares.of(owner), lane[0][0], owner))
+            heappush(owners, (draft.owners.share(owner), lane[0][0], owner))
 
 
-def _ahead(index: Index, draft: Draft, lanes: Mapping[str, _Lane]) -> Iterator[Turn]:
-    """Yield the turns that precede the fair order. The lanes must be sorted."""
-    firsts = [
-        index.queue.jobs[at[2]] for at in sorted(at for lane in lanes.values() for at, rank, _ in lane if not rank)
-    ]
-    for job in firsts:
-        if count := _replacements(job):
-            yield Turn(job, count, is_ahead=True)
-    rivals = {job.owner for job in firsts if job.spec.requirements.gpus_milli and draft.shares.room(job, 1)}
-    contested = index.gpus_milli - sum(milli for owner, milli in index.held_by.items() if owner not in rivals)
-    served = set[str]()
-    for job in firsts:
-        is_due = job.owner not in served and draft.shares.used(job.owner) * len(rivals) < contested
-        if is_due and not job.is_waking and _starves(index, job):
-            yield Turn(job, 1, is_ahead=True)
-            if not draft.was_futile:
-                served.add(job.owner)
+def _advance(lane: _Lane, jobs: Iterator[Job]) -> None:
+    if (job := next(jobs, None)) is not None:
+        heappush(lane, (position_of(job), job, jobs))
 
 
-def _woken_at_utc(job: Job) -> float:
-    return 0.0 if job.autoscaling is None else job.autoscaling.decided_at_utc
+def _worth_a_turn(index: Index, draft: Draft, family: Family) -> Iterator[Job]:
+    """Yield a family's jobs in order, except those that would get nothing because a smaller one has got nothing."""
+    jobs, least = index.queue.jobs, family.least
+    refused: list[Size] = []
+    misses = 0
+    for position in family.positions:
+        job = jobs[position[2]]
+        size = size_of(job)
+        is_hopeless = any(all(map(le, each, size)) for each in refused)
+        if not is_hopeless:
+            yield job
+            if draft.result_of(job) is not Result.NOTHING:
+                continue
+            refused = [*refused[1 - REFUSED_MAX :], size]
+        misses += 1
+        # A skipped job changes nothing, so there is no need to ask again after each.
+        is_time_to_ask = misses == REFUSED_MAX or (misses > REFUSED_MAX and not is_hopeless)
+        if size == least or (is_time_to_ask and not draft.could_start(job, least)):
+            break
+    if refused and family.by_run_seconds and draft.could_borrow(jobs[family.positions[0][2]], least):
+        count = bisect_right(family.by_run_seconds, draft.reservations.longest_loan_seconds(), key=itemgetter(0))
+        short = (position for _, position in family.by_run_seconds[:count])
+        untried = (position for position in short if draft.result_of(jobs[position[2]]) is None)
+        yield from (jobs[position[2]] for position in nsmallest(SHORT_JOBS_MAX, untried))
 
 
-def _replacements(job: Job) -> int:
-    """Return how many waiting replicas replace an instance that is running, or that an update has stopped."""
-    if job.spec.kind != "service" or not job.is_active:
-        return 0
-    moving = () if job.rollout is None else frozenset(job.rollout.moving)
-    return sum(index in moving or job.replicas[index].assignment is not None for index in job.waiting_replicas())
+def place_in_queue(index: Index, draft: Draft, job: Job) -> int:
+    """Return a waiting job's place, from 1, if each job before it started one need. The draft must be unused."""
+    levels = dict(_levels(index))
+    higher = (level for priority, level in levels.items() if priority > job.spec.priority)
+    before = sum(len(family.positions) for level in higher for families in level.values() for family in families)
+    in_order = _in_order(index, draft, job.spec.priority, levels[job.spec.priority])
+    return before + next(number for number, other in enumerate(in_order, 1) if other.id == job.id)
 
 
-def _starves(index: Index, job: Job) -> bool:
-    milli, since_utc = gpus_at_once(job), index.state.time_utc - STARVING_SECONDS
-    if 0 < milli <= MILLI or job.submitted_at_utc > since_utc or (job.tasks is not None and job.attempts):
-        return False
-    return not index.queue.has_ended_since(job.owner, since_utc, gpus_milli=milli)
+def _in_order(index: Index, draft: Draft, priority: int, level: _Level) -> Iterator[Job]:
+    shares = {owner: draft.owners.share(owner) for owner in level}
+    ahead = {turn.job.id: turn.job for turn, _ in _ahead(index, priority, level)}
+    for job in ahead.values():
+        shares[job.owner] += _units(job)
+        yield job
+    lanes = {owner: merge(*(each.positions for each in families)) for owner, families in level.items()}
+    owners = [(shares[owner], next(lane), owner) for owner, lane in lanes.items()]
+    heapify(owners)
+    while owners:
+        share, position, owner = heappop(owners)
+        if (job := index.queue.jobs[position[2]]).id not in ahead:
+            share += _units(job)
+            yield job
+        if (following := next(lanes[owner], None)) is not None:
+            heappush(owners, (share, following, owner))
+
+
+def _units(job: Job) -> int:
+    return job.spec.requirements.gpus_milli * job.at_once * UNITS_PER_MILLI

@@ -20,7 +20,7 @@ from gpulayer.core.cluster.credentials import KEY_BYTES
 from gpulayer.core.cluster.key_rotation import next_step
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
-from gpulayer.core.leader.autoscaler import Autoscaler, AutoscalerEvent, LoadObserved
+from gpulayer.core.leader.autoscaler import Autoscaler, AutoscalerEvent
 from gpulayer.core.leader.core import (
     Leader,
     LeaderEvent,
@@ -45,7 +45,7 @@ from gpulayer.core.leader.node_loss import (
     MemberView,
     ProbeHost,
 )
-from gpulayer.core.leader.pool import Pool
+from gpulayer.core.leader.reports import LoadObserved
 from gpulayer.core.leader.timetable import Timetable
 from gpulayer.core.membership.joining import renewal_names
 from gpulayer.core.orders.messages import (
@@ -58,6 +58,7 @@ from gpulayer.core.orders.messages import (
     Returned,
 )
 from gpulayer.core.placement.plan import Planner
+from gpulayer.core.placement.view import View
 from gpulayer.model import ids
 from gpulayer.model.activity import Activity
 from gpulayer.model.cluster import ClusterState
@@ -156,15 +157,16 @@ class LeaderLoop:
         self._callbacks = callbacks
         self._admission = admission
         self._leader = Leader(
-            log_end=raft.state.value.index, observed_interval=Duration(observed_seconds), planner=planner
+            log_end=raft.state.value.index,
+            observed_interval=Duration(observed_seconds),
+            planner=planner,
+            utc_offset=raft.now_utc() - now(),
         )
         self._inbox: Inbox[LeaderEvent] = Inbox()
         self._losses = LossDetector(raft.own, now())
         self._losses_inbox: Inbox[LossEvent] = Inbox()
         self.autoscaler = Autoscaler(now(), raft.now_utc())
         self._autoscaler_inbox: Inbox[AutoscalerEvent] = Inbox()
-        self._pool = Pool(planner, self._leader.placeable, now(), raft.now_utc())
-        self._pool_inbox: Inbox[AutoscalerEvent] = Inbox()
         self._given = AssignmentPublisher(
             send=callbacks.send, propose=raft.propose_nowait, state=lambda: raft.state.value
         )
@@ -194,7 +196,7 @@ class LeaderLoop:
         """Take a node's current record and liveness. This node's own record comes this way too."""
         report = node_report(node, facts, replicas, is_alive=is_alive)
         self._inbox.put_nowait(report)
-        self._to_scalers(report)
+        self._autoscaler_inbox.put_nowait(report)
         self._crash_loops.observe(replicas)
 
     def members_changed(self) -> None:
@@ -229,7 +231,9 @@ class LeaderLoop:
                     self._forwarded += 1
                     self._nursery.start_soon(self._join, node, frame)
             case LoadReported(worker=worker, loads=loads):
-                self._to_scalers(LoadObserved(node=node, worker=worker, loads=loads))
+                observed = LoadObserved(node=node, worker=worker, loads=loads)
+                self._inbox.put_nowait(observed)
+                self._autoscaler_inbox.put_nowait(observed)
             case CertificateWanted():
                 self._certify(node, frame)
             case TrustHeld():
@@ -261,7 +265,7 @@ class LeaderLoop:
             self._nursery.start_soon(drive, self._leader, self._inbox, self._perform)
             self._nursery.start_soon(drive, self._losses, self._losses_inbox, self._perform_loss)
             self._nursery.start_soon(drive, self.autoscaler, self._autoscaler_inbox, self._perform_scaling)
-            self._nursery.start_soon(drive, self._pool, self._pool_inbox, self._perform_scaling)
+            self._nursery.start_soon(self._lend_view)
             self._nursery.start_soon(self._end_idle_jobs)
             self._nursery.start_soon(self._keep_timetable)
             self._nursery.start_soon(self._announce_crash_loops)
@@ -308,13 +312,23 @@ class LeaderLoop:
             seen = state
             self._inbox.put_nowait(StateAdvanced(state=state))
             self._losses_inbox.put_nowait(StateAdvanced(state=state))
-            self._to_scalers(StateAdvanced(state=state))
+            self._autoscaler_inbox.put_nowait(StateAdvanced(state=state))
             self._given.advanced(state)
             self._catalog.advanced(state)
             if ring_is_new:
                 self._callbacks.broadcast(KeyRingGiven(ring=state.key_ring))
 
     # --- plans ----------------------------------------------------------------------------------------------------
+
+    async def _lend_view(self) -> None:
+        """Let the explanations on this node see the traffic, for as long as it leads."""
+        planner = self._leader.planner
+        own = planner.view_of = lambda state: self._leader.view(state, now())
+        try:
+            await trio.sleep_forever()
+        finally:
+            if planner.view_of is own:  # the next term may have begun already
+                planner.view_of = lambda state: View(max(state.time_utc, self.raft.now_utc()))
 
     def _perform(self, effect: Propose) -> None:
         assert self._nursery is not None
@@ -354,10 +368,6 @@ class LeaderLoop:
             self._inbox.put_nowait(ProposalFailed(command=proposal.command))
 
     # --- autoscaling ----------------------------------------------------------------------------------------------
-
-    def _to_scalers(self, event: AutoscalerEvent) -> None:
-        self._autoscaler_inbox.put_nowait(event)
-        self._pool_inbox.put_nowait(event)
 
     async def _end_idle_jobs(self) -> None:
         idle = IdleGpus()

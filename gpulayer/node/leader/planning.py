@@ -12,6 +12,7 @@ import trio
 from gpulayer.core.leader.plan_check import can_be_checked, difference
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.plan import Planner
+from gpulayer.core.placement.view import View
 from gpulayer.core.replicated_state import PlanMade
 from gpulayer.node.raft.raft_server import RaftServer
 
@@ -27,6 +28,7 @@ class Planning:
     def __init__(self, raft: RaftServer, *, report: Callable[[str], None]) -> None:
         """`report` receives a description of each plan that differs."""
         self.planner = Planner()
+        self.planner.view_of = lambda state: View(max(state.time_utc, raft.now_utc()))
         self._raft, self._report = raft, report
         self._newest: PlanMade | None = None
         self._wanted = trio.Event()

@@ -26,8 +26,6 @@ from gpulayer.core.leader.core import (
     ENDED_JOBS_MAX,
     FORGET_BATCH,
     FORGET_INTERVAL,
-    REFUSED_DELAY,
-    RETRY_DELAY,
     Leader,
     NodeReported,
     PlaceableChanged,
@@ -36,6 +34,7 @@ from gpulayer.core.leader.core import (
     overdue,
 )
 from gpulayer.core.leader.node_changes import OBSERVED_SECONDS
+from gpulayer.core.leader.planning import REFUSED_DELAY, RETRY_DELAY
 from gpulayer.core.orders.acceptance import ACCEPT_SECONDS
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.cluster import ClusterState, Job

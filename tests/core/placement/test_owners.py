@@ -18,8 +18,8 @@ from gpulayer.core.cluster.commands import (
 from gpulayer.core.cluster.submission import new_job
 from gpulayer.core.leader.core import Leader, NodeReported, StateAdvanced, as_command
 from gpulayer.core.placement.draft import Draft
+from gpulayer.core.placement.needs import PATIENCE_SECONDS
 from gpulayer.core.placement.plan import Planner, plan
-from gpulayer.core.placement.turns import STARVING_SECONDS
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.quota import held_by_owner
 from gpulayer.model.replica import Reason
@@ -275,7 +275,7 @@ def test_a_starving_job_keeps_its_node_from_owners_who_hold_less_but_a_backlog_d
     cluster.submit("ann", batch("large0", gpus=4), batch("large1", gpus=4))
     churn(cluster, "bob", 8)
     assert cluster.held == {"ann": 1, "bob": 2}
-    churn(cluster, "bob", 2, seconds_later=STARVING_SECONDS)
+    churn(cluster, "bob", 2, seconds_later=PATIENCE_SECONDS)
     assert cluster.held == {"ann": 5}
     cluster.end(cluster.job("j-large0").replicas[0].assignment)
     assert cluster.planned() == ["b", "b"]
@@ -286,8 +286,8 @@ def test_old_jobs_that_were_overtaken_do_not_reserve_ahead_of_an_owner_who_holds
     cluster.start("ann", *(batch(f"a{n:02}", gpus=2) for n in range(40)))
     cluster.submit("bob", array("b", 1000))
     for _ in range(15):
-        churn(cluster, "ann", 1, seconds_later=STARVING_SECONDS)
-        churn(cluster, "bob", 3, seconds_later=STARVING_SECONDS)
+        churn(cluster, "ann", 1, seconds_later=PATIENCE_SECONDS)
+        churn(cluster, "bob", 3, seconds_later=PATIENCE_SECONDS)
     assert cluster.job("j-b").attempts > 30
     assert cluster.held["bob"] >= 3
 
@@ -345,5 +345,5 @@ def test_plans_are_deterministic_within_the_quotas_and_can_be_checked_by_their_p
         assert not cluster.do(as_command(made)).result.dropped
         assert all(cluster.held.get(owner, 0) <= quota for owner, quota in quotas.items())
         if running := cluster.state.instances():
-            cluster.do(StopJob(job=running[0].replica.job, reason=CANCELLED), seconds_later=STARVING_SECONDS)
+            cluster.do(StopJob(job=running[0].replica.job, reason=CANCELLED), seconds_later=PATIENCE_SECONDS)
         cluster.release_stopped()

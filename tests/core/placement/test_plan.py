@@ -21,7 +21,7 @@ from gpulayer.core.placement.plan import (
     plan,
     waiting_reasons,
 )
-from gpulayer.core.placement.queue import PASSED_OVER_MAX
+
 from gpulayer.core.placement.refusal import (
     NoAccelerators,
     NotEnoughGpusFree,

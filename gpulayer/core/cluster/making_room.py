@@ -1,0 +1,119 @@
+"""Apply what a plan decides for the jobs that do not fit: stops, moves, claims and reservations."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.claims import with_claims
+from gpulayer.core.cluster.commands import Clear, Defragment, MakeRoom, Reserve
+from gpulayer.core.cluster.instances import node_name, with_job
+from gpulayer.core.cluster.moves import moved_for
+from gpulayer.core.cluster.preemption import has_quota_after, stopped_for
+from gpulayer.model.cluster import Claim, ClusterState, Job, Reservation
+from gpulayer.model.event import Event
+from gpulayer.model.ids import AttemptId
+from gpulayer.model.units import MILLI, format_duration
+
+# How many of the jobs in the way an event names.
+_NAMED_MAX = 5
+
+
+def clear(state: ClusterState, command: Clear) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None or not job.waiting_replicas() or job.claims != command.known:
+        return rejected(state, "refused", f"job {command.job} no longer needs room")
+    is_open = all(each.node in state.nodes and not state.nodes[each.node].closed for each in command.claims)
+    if not is_open or (command.claims and not has_quota_after(state, job, command.victims)):
+        return rejected(state, "refused", f"{job.name} could not use the room")
+    stopped = stopped_for(state, job, command)
+    if isinstance(stopped.result, Rejected):
+        return stopped
+    moved = moved_for(stopped.state, job, command.moves)
+    if isinstance(moved.result, Rejected):
+        return replace(moved, state=state)
+    after = moved.state
+    if any(_is_taken(after, each, command.victims) for each in command.claims):
+        return rejected(state, "refused", f"the room for {job.name} has meanwhile been given to another job")
+    after = with_job(after, with_claims(after, after.jobs[job.id], command.claims))
+    return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=(*stopped.events, *moved.events))
+
+
+def make_room(state: ClusterState, command: MakeRoom) -> Applied:
+    same = Clear(
+        job=command.job,
+        cause=command.cause,
+        victims=command.victims,
+        claims=(command.claim, *command.more),
+        known=command.known,
+        waited_seconds=command.waited_seconds,
+    )
+    return _outside_a_plan(clear(state, same))
+
+
+def defragment(state: ClusterState, command: Defragment) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None or not job.waiting_replicas() or job.claims:
+        return rejected(state, "refused", f"job {command.job} no longer needs room")
+    moved = moved_for(state, job, command.moves)
+    if isinstance(moved.result, Rejected):
+        return moved
+    after = with_job(moved.state, with_claims(moved.state, moved.state.jobs[job.id], (command.claim,)))
+    return _outside_a_plan(replace(moved, state=after, result=Accepted(job=job.id, name=job.name)))
+
+
+def _outside_a_plan(applied: Applied) -> Applied:
+    """Void the plans that were made before the room was claimed."""
+    if isinstance(applied.result, Rejected):
+        return applied
+    return replace(applied, state=replace(applied.state, claimed_at=applied.state.index))
+
+
+def _is_taken(state: ClusterState, claim: Claim, victims: Collection[AttemptId]) -> bool:
+    """Return whether instances that stay hold the claimed GPUs, as after a plan that was committed just before."""
+    staying = (
+        copy
+        for copy in state.assignments(claim.node)
+        if not (copy.withdrawn or copy.makes_room_for or copy.id in victims)
+        and state.jobs[copy.replica.job].replica(copy.replica.index).outcome is None
+    )
+    held = [share for copy in staying for share in copy.devices]
+    return any(
+        claimed.milli + sum(each.milli for each in held if each.uuid == claimed.uuid) > MILLI
+        for claimed in claim.devices
+    )
+
+
+def reserve(state: ClusterState, command: Reserve) -> tuple[ClusterState, list[Event]]:
+    """A reservation holds no resources by itself, so the next plan can correct one that is already outdated."""
+    job, reservation = state.jobs.get(command.job), command.reservation
+    if job is None or (reservation is not None and not job.unplaced):
+        return state, []
+    was_announced = job.reservation is not None and job.reservation.is_announced
+    state = with_job(state, replace(job, reservation=reservation))
+    if reservation is None or not reservation.is_announced or was_announced:
+        return state, []
+    others = [state.jobs[id] for id in command.in_the_way if id in state.jobs]
+    return state, _announcement(state, job, reservation, others)
+
+
+def _announcement(state: ClusterState, job: Job, reservation: Reservation, others: list[Job]) -> list[Event]:
+    nodes = sorted({node_name(state, room.node) for room in reservation.rooms})
+    waited = format_duration(max(0.0, round(state.time_utc - reservation.since_utc, -1)))
+    kept = f"{job.name} has had room on {_listed(nodes)} reserved for {waited}, and part of it is idle"
+    waits = f"; it waits for {_listed([each.name for each in others])}" if others else ""
+    data = (("for", job.id),)
+    return [
+        event_of(state, "job.waiting_long", kept + waits, job=job.id),
+        *(
+            event_of(state, "job.in_the_way", f"{each.name} is in the way: {kept}", job=each.id, data=data)
+            for each in others
+        ),
+    ]
+
+
+def _listed(names: list[str]) -> str:
+    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+    return ", ".join(names[:_NAMED_MAX]) + more

@@ -1,0 +1,174 @@
+"""Turn a plan into the log commands that the cluster's feature level has.
+
+From level 3, one CommitPlan holds everything. Before that, it holds only placements and the stops that need no
+knowledge of traffic; the other stops and the moves are commands of their own, and reservations last one plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.placement.making_room import Clearing
+from gpulayer.core.placement.needs import CLAIMS_LEVEL, RESERVATIONS_LEVEL, Urgency
+from gpulayer.core.placement.places import is_borrower
+from gpulayer.core.placement.plan import RULES, Plan
+from gpulayer.core.placement.releases import Release
+from gpulayer.core.placement.score import written
+from gpulayer.core.placement.view import View
+from gpulayer.model.cluster import Claim, ClusterState
+from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.pool import is_settled, may_preempt
+
+# A plan that has read more of the view records only what concerns its stops, and other nodes do not check it.
+RECORDED_MAX = 64
+
+
+def as_command(made: Plan, now_utc: float = 0.0) -> cmd.CommitPlan:
+    """Return the CommitPlan for a plan, without what other nodes need to repeat it."""
+    plain = [each for each in made.clearings if _is_plain(each)]
+    command = cmd.CommitPlan(
+        based_on=made.based_on,
+        placements=tuple(
+            cmd.Placement(
+                job=placed.job,
+                revision=placed.revision,
+                replica=placed.replica,
+                attempt=placed.attempt,
+                node=placed.node,
+                devices=placed.devices,
+                weighed=written(placed.score, placed.next_best),
+                borrowed_from=placed.borrowed_from,
+            )
+            for placed in made.placements
+        ),
+        together=made.together,
+        preemptions=tuple(
+            cmd.Preemption(victim=victim, job=each.need.job.id) for each in plain for victim in _victims(each)
+        ),
+        claims=tuple(
+            cmd.Claimed(job=each.need.job.id, claim=claim)
+            for each in plain
+            for claim in (_claims(each, made.feature_level) if made.feature_level >= CLAIMS_LEVEL else ())
+        ),
+    )
+    if made.feature_level < RESERVATIONS_LEVEL:
+        return command
+    return replace(
+        command,
+        clearings=tuple(_as_clear(each, made, now_utc) for each in made.clearings if not _is_plain(each)),
+        reservations=tuple(
+            cmd.Reserve(job=each.job, reservation=each.reservation, in_the_way=each.in_the_way)
+            for each in made.reservations
+        ),
+    )
+
+
+def changes_something(command: cmd.CommitPlan) -> bool:
+    return bool(command.placements or command.preemptions or command.clearings or command.reservations)
+
+
+def checkable(
+    command: cmd.CommitPlan, made: Plan, state: ClusterState, view: View, placeable: Mapping[NodeId, str], digest: str
+) -> cmd.CommitPlan:
+    """Add the plan's inputs. Without a digest, other nodes do not check it."""
+    command = replace(command, closed=_closed(placeable), rules=RULES)
+    is_default_view = not view.knows_traffic and view.at_utc == state.time_utc
+    if not made.has_used_view or is_default_view:
+        return replace(command, inputs=digest)
+    if made.feature_level < RESERVATIONS_LEVEL:
+        return command
+    recorded = view.recorded()
+    if len(recorded.offers) + len(recorded.demands) + len(recorded.late_starts) <= RECORDED_MAX:
+        return replace(command, inputs=digest, view=recorded)
+    concerned = {job for victim, need in made.preemptions.items() for job in (victim.replica.job, need)}
+    return replace(command, view=view.recorded(only=concerned))
+
+
+def separate_commands(made: Plan, now_utc: float) -> list[cmd.MakeRoom | cmd.Defragment]:
+    """Return the stops and moves that a CommitPlan below feature level 3 cannot hold."""
+    found: list[cmd.MakeRoom | cmd.Defragment] = []
+    for clearing in made.clearings if made.feature_level < RESERVATIONS_LEVEL else ():
+        if _is_plain(clearing):
+            continue
+        clear = _as_clear(clearing, made, now_utc)
+        if clear.moves:
+            found.append(cmd.Defragment(job=clear.job, claim=clear.claims[0], moves=clear.moves))
+            continue
+        found.append(
+            cmd.MakeRoom(
+                job=clear.job,
+                claim=clear.claims[0],
+                more=clear.claims[1:],
+                victims=clear.victims,
+                cause=clear.cause if clear.cause in ("requests", "max_wait", "first_start") else "priority",
+                waited_seconds=clear.waited_seconds,
+                known=clear.known,
+            )
+        )
+    return found
+
+
+def _is_plain(clearing: Clearing) -> bool:
+    """Return whether the state alone justifies every stop, so that each is a Preemption."""
+    need = clearing.need
+
+    def is_plain(release: Release) -> bool:
+        first = release.instances[0]
+        if release.how == "yields":
+            return release.is_spare and is_settled(release.job.replica(first.replica.index))
+        return release.how == "preempted" and may_preempt(need.job, release.job, first)
+
+    has_demand = need.urgency in (Urgency.REQUESTS, Urgency.FIRST_START)
+    return not has_demand and all(map(is_plain, clearing.releases))
+
+
+def _as_clear(clearing: Clearing, made: Plan, now_utc: float) -> cmd.Clear:
+    job = clearing.need.job
+    placed = sum(each.job == job.id for each in made.placements)
+    return cmd.Clear(
+        job=job.id,
+        cause=_cause(clearing),
+        victims=_victims(clearing),
+        moves=tuple(
+            cmd.Move(attempt=instance.id, to=Claim(node=to.node, devices=to.devices)) for instance, to in clearing.moves
+        ),
+        claims=_claims(clearing, made.feature_level),
+        known=() if placed >= len(job.claims) else job.claims,
+        waited_seconds=max(0.0, now_utc - clearing.need.since_utc),
+    )
+
+
+def _cause(clearing: Clearing) -> cmd.Cause:
+    job, urgency = clearing.need.job, clearing.need.urgency
+    if all(is_borrower(release, job.id) for release in clearing.releases):
+        return "lender"
+    if urgency is Urgency.REQUESTS:
+        has_busy_victim = any(each.stop_seconds > each.job.spec.stop_seconds for each in clearing.releases)
+        return "max_wait" if has_busy_victim else "requests"
+    if urgency is Urgency.FIRST_START:
+        return "first_start"
+    if all(release.job.spec.priority < job.spec.priority for release in clearing.releases):
+        return "priority"
+    return "replacement" if urgency is Urgency.REPLACEMENT else "waited"
+
+
+def _victims(clearing: Clearing) -> tuple[AttemptId, ...]:
+    """Name every instance that is preempted, but only the one that stands for a replica that yields."""
+    stops = (release for release in clearing.releases if release.how != "moves")
+    return tuple(each.id for stop in stops for each in (stop.instances[:1] if stop.how == "yields" else stop.instances))
+
+
+def _claims(clearing: Clearing, level: int) -> tuple[Claim, ...]:
+    claims = (spot.as_claim() for place in clearing.places for spot in place.spots)
+    return tuple(each if level >= RESERVATIONS_LEVEL else replace(each, borrowed_from=None) for each in claims)
+
+
+def _closed(placeable: Mapping[NodeId, str]) -> tuple[cmd.Closed, ...]:
+    nodes: dict[str, list[NodeId]] = {}
+    for node, why in sorted(placeable.items()):
+        if why:
+            nodes.setdefault(why, []).append(node)
+    return tuple(cmd.Closed(why=why, nodes=tuple(each)) for why, each in sorted(nodes.items()))

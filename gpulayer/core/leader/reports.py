@@ -1,0 +1,27 @@
+"""The gateways' reports to the leader, and how long they count. The autoscaler and the planner's view share these."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from gpulayer.model.gateway import ServiceLoad
+from gpulayer.model.ids import NodeId
+from gpulayer.model.replica import ReplicaStatus
+
+# Gateways report every second. One that has not reported for this long is silent.
+SETTLE_SECONDS = 3.0
+# A gateway keeps serving while its daemon restarts. Its last requests count for this long, and a scale-down waits this
+# much longer.
+SILENT_GRACE_SECONDS = 60.0
+
+
+class LoadObserved(Struct, frozen=True, kw_only=True):
+    """The report of one gateway worker."""
+
+    node: NodeId
+    worker: int
+    loads: tuple[ServiceLoad, ...]
+
+
+def is_serving(status: ReplicaStatus) -> bool:
+    return status.state == "ready" or (status.reason is not None and status.reason.code == "too_busy")

@@ -1,0 +1,283 @@
+"""Summarize the gateways' and the nodes' reports as a view for the planner. Pure; runs on the leader.
+
+The view says which services have requests waiting, and for each instance whether it is unused, idle or busy, and what
+its stop would cost. core/placement/releases.py decides what follows from that. Everything here is in the next reports
+too, so a new leader decides as the previous one would have, once the gateways have had time to report.
+
+Invariants:
+
+- A service whose clients have left has no demand, except for its first start, or one that a user asks for.
+- A replica that is starting for waiting requests is protected, so every swap serves somebody.
+- A service whose starts fail has a demand again only after a backoff.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from gpulayer.core.leader.reports import SETTLE_SECONDS, SILENT_GRACE_SECONDS, LoadObserved, is_serving
+from gpulayer.core.placement.view import View
+from gpulayer.model import pool
+from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.features import level_of
+from gpulayer.model.gateway import ServiceLoad
+from gpulayer.model.ids import AttemptId, JobId, NodeId
+from gpulayer.model.queue_view import Demand, Offer, Usage
+from gpulayer.model.replica import Assignment, ReplicaStatus
+from gpulayer.model.shared_map import differences
+from gpulayer.model.units import Instant
+
+# A shorter gap is a client between two requests.
+GAP_SECONDS = 0.1
+# So is this one, at a service that has had new requests while another one was waiting.
+CONTESTED_GAP_SECONDS = 1.0
+# A need for which no request waits takes only replicas that have been unused for this long.
+UNUSED_SECONDS = 5.0
+# A command that starts later than this after its placement is reported to the planner, for its time limit.
+LATE_SECONDS = 5.0
+# The part of a service's cost at which a replica other than its last one yields.
+IDLE_EXTRA_PART, NEEDED_EXTRA_PART = 0.1, 0.5
+
+_LEVEL = level_of("MakeRoom")
+
+
+@dataclass(slots=True)
+class _Traffic:
+    reports: dict[tuple[NodeId, int], tuple[Instant, ServiceLoad]] = field(default_factory=dict)
+    """The latest report of each worker that has requests in flight, or had one just before."""
+    used_at: float = -math.inf
+    arrived_at: float = -math.inf
+    """A request has arrived since then."""
+    refused_since: float = -math.inf
+    refused_at: float = -math.inf
+
+    def loads(self, now: Instant) -> list[ServiceLoad]:
+        return [load for at, load in self.reports.values() if now - at < SILENT_GRACE_SECONDS]
+
+    def waiting_since(self, now: Instant) -> float | None:
+        held = [at - load.held_seconds for at, load in self.reports.values() if load.held and now - at < SETTLE_SECONDS]
+        return min(
+            [*held, *([self.refused_since] if now - self.refused_at < pool.REFUSED_SECONDS else [])], default=None
+        )
+
+
+class _Moment(NamedTuple):
+    now: Instant
+    now_utc: float
+    contested_since: float
+    """Since when the requests of some service have been waiting for a replica."""
+
+    def utc(self, at: float) -> float:
+        return self.now_utc + at - self.now
+
+
+class Traffic:
+    def __init__(self) -> None:
+        self.failing: set[AttemptId] = set()
+        self.known_at = math.inf
+        """Until the gateways have reported to this leader, every replica would look unused."""
+        self._traffic: dict[JobId, _Traffic] = {}
+        self._ready_since: dict[AttemptId, float] = {}
+        self._late_starts: dict[AttemptId, float] = {}
+        self._reported: dict[NodeId, frozenset[AttemptId]] = {}
+        self._roomless: set[JobId] = set()
+        """The exposed services that wait for their only replica."""
+        self._started_at: dict[JobId, float] = {}
+        """When a user has scaled a service up from zero, until it is placed. After an election, a request wakes it."""
+
+    # --- inputs ---------------------------------------------------------------------------------------------------
+
+    def follow(self, before: ClusterState, state: ClusterState, now: Instant) -> None:
+        """Process a newer state."""
+        if self.known_at == math.inf:
+            could_stop_one = any(pool.surplus(job, during_updates=True) for job in state.job_table.active.values())
+            self.known_at = now + SETTLE_SECONDS if could_stop_one else now
+        for old, new in differences(before.job_table.active, state.job_table.active):
+            if new is not None and new.spec.is_exposed and _lacks_room(new):
+                self._roomless.add(new.id)
+                if old is not None and not old.size and not new.is_waking:
+                    self._started_at[new.id] = now
+            elif old is not None:
+                self._roomless.discard(old.id)
+                self._started_at.pop(old.id, None)
+                if new is None:
+                    self._traffic.pop(old.id, None)
+
+    def observe_loads(self, state: ClusterState, event: LoadObserved, now: Instant) -> list[ServiceLoad]:
+        """Take a gateway's report, and return the loads of the services that are or have just been in use."""
+        in_use = []
+        for load in event.loads:
+            traffic = self._traffic.get(load.job)
+            if traffic is None and (load.idle_seconds is None or load.job not in state.job_table.active):
+                continue
+            traffic = traffic or self._traffic.setdefault(load.job, _Traffic())
+            idle_seconds = math.inf if load.idle_seconds is None else load.idle_seconds
+            traffic.used_at = max(traffic.used_at, now - idle_seconds)
+            if traffic.reports or load.in_flight or load.arrived:
+                self._add_report(traffic, (event.node, event.worker), load, now)
+                in_use.append(load)
+        return in_use
+
+    def observe_node(
+        self,
+        state: ClusterState,
+        node: NodeId,
+        statuses: Mapping[AttemptId, ReplicaStatus],
+        now: Instant,
+        now_utc: float,
+    ) -> None:
+        """Take the statuses of a node's instances: none if it is not alive."""
+        is_first = node not in self._reported
+        for attempt in self._reported.get(node, frozenset()) - statuses.keys():
+            self._ready_since.pop(attempt, None)
+            self._late_starts.pop(attempt, None)
+            self.failing.discard(attempt)
+        self._reported[node] = frozenset(statuses)
+        for attempt, status in statuses.items():
+            if not is_serving(status):
+                self._ready_since.pop(attempt, None)
+            elif attempt not in self._ready_since:
+                # The node's clock is used only for what happened before this term.
+                since_utc = status.ready_since_utc if is_first else None
+                self._ready_since[attempt] = now if since_utc is None else min(now, now + since_utc - now_utc)
+            if status.state == "backing_off" or status.start_failed:
+                self.failing.add(attempt)
+            else:
+                self.failing.discard(attempt)
+            if status.started_at_utc is not None and attempt not in self._late_starts:
+                self._note_start(state, attempt, min(status.started_at_utc, now_utc))
+
+    def _note_start(self, state: ClusterState, attempt: AttemptId, at_utc: float) -> None:
+        job = state.jobs.get(attempt.replica.job)
+        if job is None or job.spec.timeout_seconds is None:
+            return
+        replica = job.find_replica(attempt.replica.index)
+        instance = None if replica is None else replica.copy(attempt.attempt)
+        if instance is not None and at_utc > instance.placed_at_utc + LATE_SECONDS:
+            self._late_starts[attempt] = at_utc
+
+    def _add_report(self, traffic: _Traffic, worker: tuple[NodeId, int], load: ServiceLoad, now: Instant) -> None:
+        for key, (at, _) in list(traffic.reports.items()):
+            if key == worker or now - at >= (SETTLE_SECONDS if key[0] == worker[0] else SILENT_GRACE_SECONDS):
+                del traffic.reports[key]
+        if load.in_flight or (load.idle_seconds is not None and load.idle_seconds < CONTESTED_GAP_SECONDS):
+            traffic.reports[worker] = now, load
+        if load.arrived:
+            traffic.arrived_at = max(traffic.arrived_at, now - load.seconds)
+        if load.refused:
+            if now - traffic.refused_at >= pool.REFUSED_SECONDS:
+                traffic.refused_since = now
+            traffic.refused_at = now
+
+    # --- the view -------------------------------------------------------------------------------------------------
+
+    def view(self, state: ClusterState, now: Instant, now_utc: float) -> View:
+        if now < self.known_at or state.feature_level < _LEVEL:
+            return View(now_utc, late_starts=self._late_starts)
+        jobs = (state.jobs[id] for id in self._roomless if id in state.jobs)
+        demands = [demand for job in jobs if (demand := self._demand(job, now, now_utc)) is not None]
+        held_since_utc = min((each.since_utc for each in demands if each.cause == "requests"), default=now_utc)
+        moment = _Moment(now, now_utc, contested_since=now + held_since_utc - now_utc)
+        return View(now_utc, offers_of=partial(self._offers, moment), demands=demands, late_starts=self._late_starts)
+
+    def _demand(self, job: Job, now: Instant, now_utc: float) -> Demand | None:
+        if now_utc < pool.backoff_ends_utc(job):
+            return None
+        since = self._traffic[job.id].waiting_since(now) if job.id in self._traffic else None
+        if since is not None:
+            return Demand(job=job.id, cause="requests", since_utc=now_utc + since - now)
+        if job.spec.min_replicas == 0 and not job.attempts and not job.is_waking:
+            return Demand(job=job.id, cause="first_start", since_utc=job.submitted_at_utc)
+        if job.spec.min_replicas == 0 and job.id in self._started_at:
+            return Demand(job=job.id, cause="first_start", since_utc=now_utc + self._started_at[job.id] - now)
+        return None
+
+    def _offers(self, moment: _Moment, job: Job) -> Iterator[Offer]:
+        traffic = self._traffic.get(job.id) or _Traffic()
+        loads = traffic.loads(moment.now)
+        # A gateway that is holding requests, or does not balance by replica, does not say which ones are busy.
+        is_unknown = any(load.held or (load.in_flight and not load.busy) for load in loads)
+        busy = {index for load in loads for index in load.busy}
+        for replica in job.replicas[:: job.spec.ranks]:
+            for instance in (each for each in replica.copies if each.withdrawn):
+                is_busy = replica.index in busy or not instance.has_yielded
+                yield Offer(attempt=instance.id, usage="busy" if is_busy else "unused")
+        placed = [each for each in job.wanted if each.assignment is not None and not each.assignment.withdrawn]
+        placed.sort(key=lambda each: each.assignment is not None and each.assignment.id not in self._ready_since)
+        in_flight = sum(load.in_flight for load in loads)
+        loss = pool.yield_cost(job, moment.utc(traffic.used_at), moment.now_utc)
+        crowding = 1 + in_flight / max(1, len(placed))
+        for replica in placed[:1]:
+            yield self._offer_of_last(moment, job, replica, traffic, loss * crowding)
+        for replica in placed[1:]:
+            assert replica.assignment is not None
+            is_ready = replica.assignment.id in self._ready_since
+            usage: Usage = "unused" if moment.now - traffic.used_at >= UNUSED_SECONDS and not in_flight else "idle"
+            yield Offer(
+                attempt=replica.assignment.id,
+                usage="busy" if is_ready and (is_unknown or replica.index in busy) else usage,
+                loss_seconds=loss * (NEEDED_EXTRA_PART * crowding if in_flight else IDLE_EXTRA_PART),
+                is_ready=is_ready,
+            )
+
+    def _offer_of_last(self, moment: _Moment, job: Job, replica: Replica, traffic: _Traffic, loss: float) -> Offer:
+        """Return the offer for the replica without which the service would not answer."""
+        instance = replica.assignment
+        assert instance is not None
+        ready_since = self._ready_since.get(instance.id)
+        if ready_since is None:
+            return _offer_of_starting(moment, job, instance, traffic, loss)
+        usage = _usage_of_ready(moment, job, instance, traffic, ready_since)
+        # An update is not given up while it may still succeed, unless another service has waited for it.
+        is_being_replaced = any(not each.withdrawn and each.id not in self.failing for each in replica.others)
+        return Offer(
+            attempt=instance.id,
+            usage="busy" if is_being_replaced else usage,
+            protected_until_utc=moment.utc(ready_since) + pool.start_seconds(job),
+            loss_seconds=loss,
+            is_ready=True,
+        )
+
+
+def _usage_of_ready(moment: _Moment, job: Job, instance: Assignment, traffic: _Traffic, ready_since: float) -> Usage:
+    now, loads = moment.now, traffic.loads(moment.now)
+    gap = CONTESTED_GAP_SECONDS if traffic.arrived_at > moment.contested_since else GAP_SECONDS
+    # Where other replicas serve, only the requests at this one count.
+    at_others = (each.busy and not each.held and instance.replica.index not in each.busy for each in loads)
+    has_requests = any((each.idle_seconds or 0.0) < gap for each in loads) and not all(at_others)
+    # A client that was refused during the start has not yet had the time to try again.
+    was_refused = (
+        traffic.used_at <= traffic.refused_at + GAP_SECONDS
+        and traffic.refused_at > ready_since - pool.stuck_seconds(job)
+        and now - ready_since < pool.REFUSED_SECONDS
+    )
+    if has_requests or was_refused or any(each.held for each in loads):
+        return "busy"
+    return "unused" if now - max(traffic.used_at, ready_since) >= UNUSED_SECONDS else "idle"
+
+
+def _offer_of_starting(moment: _Moment, job: Job, instance: Assignment, traffic: _Traffic, loss: float) -> Offer:
+    failed, id = job.failed_start, instance.id
+    # Each restart of a group is a new attempt. One for which it has evicted begins after the backoff.
+    is_in_backoff = instance.placed_at_utc < pool.backoff_ends_utc(job)
+    is_restart = job.spec.has_groups and instance.carried_restarts and is_in_backoff
+    loss = loss if failed is None else 0.0
+    if failed is not None and (failed.attempts == job.attempts or is_restart):
+        return Offer(attempt=id, usage="unused")
+    age_seconds = moment.now_utc - instance.placed_at_utc
+    is_awaited = any(load.in_flight for load in traffic.loads(moment.now))
+    if is_awaited or moment.now - traffic.refused_at <= age_seconds + pool.REFUSED_SECONDS:
+        return Offer(
+            attempt=id, protected_until_utc=instance.placed_at_utc + pool.stuck_seconds(job), loss_seconds=loss
+        )
+    # A first start shows whether the service works, so it is not given up at once.
+    return Offer(attempt=id, usage="busy" if pool.measured_start(job) is None else "idle", loss_seconds=loss)
+
+
+def _lacks_room(job: Job) -> bool:
+    is_unplaced = all(replica.assignment is None for replica in job.replicas)
+    return is_unplaced and not job.starts_together and bool(job.waiting_replicas())

@@ -1,0 +1,223 @@
+"""Rank the nodes that have room for a replica now, or say why each has none. Reserved room counts only as a loan."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import cached_property, partial
+from itertools import islice
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from gpulayer.core.placement import gangs
+from gpulayer.core.placement.fit import Choice, Free, fit
+from gpulayer.core.placement.home import home_of
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.preferred import PreferredNodes
+from gpulayer.core.placement.refusal import (
+    HeldForEarlier,
+    MissingLabel,
+    NotPlaceable,
+    PinnedElsewhere,
+    Refusal,
+    SameJobAlreadyThere,
+    is_permanent,
+)
+from gpulayer.core.placement.reservations import UNRESERVED, Access, Reservations, usable
+from gpulayer.core.placement.score import Score
+from gpulayer.model.accounts import reuse_key
+from gpulayer.model.cluster import Claim, ClusterState, Job, Replica
+from gpulayer.model.ids import NodeId
+from gpulayer.model.job import Requirements
+from gpulayer.model.node import Node
+from gpulayer.model.versions import accepts
+
+# How many runner-up nodes are recorded with each placement.
+NEXT_BEST = 5
+
+Ranking: TypeAlias = list[tuple[Score, NodeId]]
+"""Nodes with room, best first."""
+
+
+class NodeChoice:
+    """`own` counts the job's instances on each node. The caller hides those nodes in the index before `for_replica`."""
+
+    def __init__(
+        self, index: Index, closed: Mapping[NodeId, str], reservations: Reservations, changed: Sequence[NodeId]
+    ) -> None:
+        """The caller appends to `changed` every node whose free resources change."""
+        self._index, self._closed, self._reservations, self._changed = index, closed, reservations, changed
+        self._preferred: dict[tuple[str, str, Requirements], PreferredNodes] = {}
+
+    @cached_property
+    def by_name(self) -> list[Node]:
+        return sorted(self._index.state.nodes.values(), key=lambda node: (node.name, node.id))
+
+    def access(self, job: Job, node: NodeId) -> tuple[Access, Free] | None:
+        """Return how a replica can use a node that has room, and what is free for it. None if that is reserved."""
+        free = self._index.free[node]
+        if not self._reservations.by_node.get(node):
+            return UNRESERVED, free
+        for access in self._reservations.accesses(job, node):
+            left = usable(node, free, access.holds)
+            if isinstance(fit(job.spec.requirements, self._index.state.nodes[node], left), Choice):
+                return access, left
+        return None
+
+    def for_replica(self, job: Job, replica: int, own: Mapping[NodeId, int]) -> Ranking:
+        """Return the best node and the runners-up. A replica goes home, or else avoids the nodes where it failed."""
+        if home := self._at_home(job, replica, own):
+            return home
+        state = self._index.state
+        failed = job.replica(replica).failed_nodes(state.time_utc)
+        for avoided in (_with_no_newer_cuda(state, job.replica(replica), failed), failed) if failed else ():
+            if avoided and (found := self.best_except(job, own, avoided)):
+                return found
+        return self.best(job, own)
+
+    def for_gang(
+        self, job: Job, ranks: list[Replica], own: Mapping[NodeId, int], claims: Sequence[Claim]
+    ) -> tuple[list[NodeId], Ranking]:
+        """Return a node for each rank, or none, and all nodes that have room."""
+        state = self._index.state
+        places = self.ranked(job, own, state.nodes)
+        if len(places) < len(ranks):
+            return [], places
+        homes = [next(iter(home_of(state, job, each)), None) for each in ranks]
+        return gangs.choose(state, job, self._candidates(job, ranks, places, claims), homes), places
+
+    def _candidates(
+        self, job: Job, ranks: list[Replica], places: Ranking, claims: Sequence[Claim]
+    ) -> list[gangs.Candidate]:
+        index, needs = self._index, job.spec.requirements
+        failed = [node for each in ranks for node in each.failed_nodes(index.state.time_utc)]
+        alike, claimed = _with_no_newer_cuda(index.state, ranks[0], failed), {each.node for each in claims}
+        key, image = reuse_key(job.spec.reuse, needs.user), job.spec.wanted_image(job.revision)
+        with_image = () if image is None else index.with_image.get(image.key, ())
+
+        def candidate(position: int, node: NodeId) -> gangs.Candidate:
+            has_sandbox = key is not None and index.has_stopped_sandbox(key, node)
+            reluctance: tuple[bool, ...] = node in failed, node in alike, node not in claimed, self._is_loan(job, node)
+            reluctance += not has_sandbox, node not in with_image
+            found = fit(needs, index.state.nodes[node], index.free[node])
+            uuids = [share.uuid for share in found.devices] if isinstance(found, Choice) else []
+            models = (each.model for each in index.state.nodes[node].capabilities.accelerators if each.uuid in uuids)
+            return gangs.Candidate(reluctance, position, node, next(models, ""))
+
+        return [candidate(position, node) for position, (_, node) in enumerate(places)]
+
+    def _at_home(self, job: Job, replica: int, own: Mapping[NodeId, int]) -> Ranking:
+        """Return the node that has the files of the replica's previous attempt, if it has room."""
+        if job.spec.checkpoint is None and job.spec.reuse is None:
+            return []
+        nodes = (node for node in home_of(self._index.state, job, job.replica(replica)) if node not in own)
+        return next(filter(None, (self.ranked(job, own, [node]) for node in nodes)), [])
+
+    def best(self, job: Job, own: Mapping[NodeId, int]) -> Ranking:
+        """Return the best node and the runners-up among the nodes that have no replica of the job."""
+        if job.spec.node is not None:
+            return self.ranked(job, own, [node for node in self._pinned(job) if node not in own])
+        if (key := reuse_key(job.spec.reuse, job.spec.requirements.user)) is not None:
+            has_sandbox = partial(self._index.has_stopped_sandbox, key)
+            if found := self._best_among(job, own, ("reuse", key), self._index.reusable.get(key, ()), has_sandbox):
+                return found
+        if (image := job.spec.wanted_image(job.revision)) is not None:
+            holders = self._index.with_image.get(image.key, set())
+            if found := self._best_among(job, own, ("image", image.key), holders, holders.__contains__):
+                return found
+        needs = job.spec.requirements
+        found = self._index.best(needs, 1 + NEXT_BEST)
+        reserved = (node for node in self._reservations.by_node if node not in own and self._index.offer(needs, node))
+        if not (others := self.ranked(job, own, reserved)):
+            return found
+        return self._sorted(job, [*found, *others])[: 1 + NEXT_BEST]
+
+    def _best_among(
+        self,
+        job: Job,
+        own: Mapping[NodeId, int],
+        what: tuple[str, str],
+        candidates: Iterable[NodeId],
+        has_it: Callable[[NodeId], bool],
+    ) -> Ranking:
+        """Like `best`, among the nodes that have `what`: a stopped sandbox with a key, or an image."""
+        needs, nodes = self._index.general(job.spec.requirements), self._index.state.nodes
+        if (key := (*what, needs)) not in self._preferred:
+            self._preferred[key] = PreferredNodes(self._index, needs, candidates, has_it, self._changed)
+        ranked = (node for node in self._preferred[key].nodes() if node not in own)
+        verdicts = ((self.verdict(job, nodes[node], own), node) for node in ranked)
+        return list(islice(((found, node) for found, node in verdicts if isinstance(found, Score)), 1 + NEXT_BEST))
+
+    def _pinned(self, job: Job) -> list[NodeId]:
+        """Return the node to which the job is pinned, or nothing if no node has that name."""
+        node = self._index.by_name.get(job.spec.node or "")
+        return [] if node is None else [node]
+
+    def ranked(self, job: Job, own: Mapping[NodeId, int], nodes: Iterable[NodeId]) -> Ranking:
+        """Return those of `nodes` that can take a replica, best first."""
+        verdicts = ((self.verdict(job, self._index.state.nodes[node], own), node) for node in nodes)
+        places = [(verdict, node) for verdict, node in verdicts if isinstance(verdict, Score)]
+        return self._sorted(job, places)
+
+    def _sorted(self, job: Job, places: Ranking) -> Ranking:
+        nodes = self._index.state.nodes
+        return sorted(places, key=lambda each: (self._is_loan(job, each[1]), each[0], nodes[each[1]].name, each[1]))
+
+    def _is_loan(self, job: Job, node: NodeId) -> bool:
+        return node in self._reservations.by_node and (found := self.access(job, node)) is not None and found[0].is_loan
+
+    def best_except(self, job: Job, own: Mapping[NodeId, int], excluded: Collection[NodeId]) -> Ranking:
+        """Return the best places outside `excluded`. Asks every node, so it is only for replicas that have failed."""
+        places = self.ranked(job, own, (node for node in self._index.state.nodes if node not in excluded))
+        image = job.spec.wanted_image(job.revision)
+        holders = () if image is None else self._index.with_image.get(image.key, ())
+        return ([place for place in places if place[1] in holders] or places)[: 1 + NEXT_BEST]
+
+    def verdict(self, job: Job, node: Node, own: Mapping[NodeId, int]) -> Score | Refusal:
+        if job.spec.node is not None and job.spec.node != node.name:
+            return PinnedElsewhere(node=node.name, pinned=job.spec.node)
+        if job.spec.same is not None and gangs.label_of(node, job.spec.same) is None:
+            return MissingLabel(node=node.name, key=job.spec.same, needed="*", there=None)
+        if node.id in self._closed:
+            # Report a permanent refusal first, as `obstacle` does.
+            never = self._index.answer(job.spec.requirements, node.id)
+            if not isinstance(never, Score) and is_permanent(never):
+                return replace(never, node=node.name)
+            return NotPlaceable(node=node.name, reason=self._closed[node.id])
+        if node.id in own and job.tasks is not None:  # one of `Job.refusing_nodes`
+            return NotPlaceable(node=node.name, reason="it could not provide the image for another task")
+        if node.id in own and job.spec.spread == "node":
+            there = self._index.free[node.id].replicas[job.id]
+            is_ending = all(_ends_on(node.id, job.replica(index)) for index in there)
+            return SameJobAlreadyThere(node=node.name, replica=there[0], is_ending=is_ending)
+        found = self._index.answer(job.spec.requirements, node.id)
+        if isinstance(found, Score):
+            if self.access(job, node.id) is None:
+                hold = next(each for each in self._reservations.by_node[node.id] if each.binds(job))
+                return HeldForEarlier(node=node.name, job=hold.job.name)
+            return found._replace(own_replicas=own.get(node.id, 0))
+        return replace(found, node=node.name)
+
+
+def own_replicas(job: Job, state: ClusterState) -> Counter[NodeId]:
+    """Count the job's instances on each node, except those that are leaving. An array's tasks are not spread."""
+    copies = [copy for replica in job.replicas for copy in replica.copies] if job.tasks is None else []
+    return Counter(copy.node for copy in copies if copy.node in state.nodes and not copy.leaving)
+
+
+def _ends_on(node: NodeId, replica: Replica) -> bool:
+    """Return whether all of the replica's instances on the node are stopping."""
+    there = [copy for copy in replica.copies if copy.node == node]
+    return bool(there) and all(copy.withdrawn is not None or replica.outcome is not None for copy in there)
+
+
+def _with_no_newer_cuda(state: ClusterState, replica: Replica, failed: list[NodeId]) -> list[NodeId]:
+    """Return the nodes to avoid first after an engine's failure, whose usual cause is a driver that is too old."""
+    if replica.last_failure is None or replica.last_failure.code != "engine_failed":
+        return []
+    versions = {id: dict(node.capabilities.drivers).get("cuda", "") for id, node in state.nodes.items()}
+    too_old = {versions[id] for id in failed if versions.get(id)}
+    return [
+        id for id, version in versions.items() if id in failed or any(accepts(f"<={each}", version) for each in too_old)
+    ]

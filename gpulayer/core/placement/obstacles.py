@@ -1,0 +1,140 @@
+"""Say why a new job could never start: no node suits it, a limit is too low, or permanent work is in its way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from msgspec.structs import replace
+
+from gpulayer.core.placement.fit import Choice, fit, left_of
+from gpulayer.core.placement.gangs import domains
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.permanence import permanent_obstacles
+from gpulayer.core.placement.refusal import (
+    NAMES_SHOWN,
+    OverQuota,
+    PinnedElsewhere,
+    Refusal,
+    is_permanent,
+    quota_reason,
+    waiting_reason,
+)
+from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.job import JobSpec
+from gpulayer.model.node import Node
+from gpulayer.model.quota import limits_of
+from gpulayer.model.replica import Reason
+from gpulayer.model.units import counted, format_gpus
+
+
+class Obstacles:
+    """Submission waits for this, and consecutive jobs are often alike, so the last result for the nodes is kept."""
+
+    def __init__(self) -> None:
+        self._last: tuple[object, Reason | None] = None, None
+
+    def of(self, index: Index, spec: JobSpec, owner: str) -> Reason | None:
+        state = index.state
+        inputs = spec.requirements, spec.node, spec.nodes, spec.same, spec.replicas, spec.shares_nodes, state.nodes
+        if inputs != self._last[0]:
+            self._last = inputs, _on_empty_nodes(index, spec)
+        return self._last[1] or _in_limits(state, spec, owner) or _beside_permanent_work(index, spec, owner)
+
+
+def _beside_permanent_work(index: Index, spec: JobSpec, owner: str) -> Reason | None:
+    state = index.state
+    job = Job(
+        id=JobId("j-new"),
+        name=spec.name,
+        revision=1,
+        spec=spec,
+        submitted_at_utc=state.time_utc,
+        submitted_at_index=state.index,
+        replicas=tuple(Replica(index=each) for each in range(spec.replicas if spec.on_worker_loss == "service" else 0)),
+        owner=owner,
+    )
+    # The job may already run, as when an update or a repeated submission asks. It is then not in its own way.
+    same = (each for each in state.live_jobs_named(spec.name) if each.owner == owner and each.is_active)
+    if any(each.attempts for each in same) or not (staying := permanent_obstacles(index, job)):
+        return None
+    names = [
+        f"{state.jobs[each.replica.job].name}.{each.replica.index} on {state.nodes[each.node].name}" for each in staying
+    ]
+    listed = ", ".join(names[:NAMES_SHOWN]) + (f" and {len(names) - NAMES_SHOWN} more" if names[NAMES_SHOWN:] else "")
+    return Reason(
+        code="blocked",
+        text=f"it cannot start while {listed} {'runs' if len(names) == 1 else 'run'}, which no rule stops or moves",
+        hint="request less, add a node, or have those services stopped or given --min-replicas 0",
+    )
+
+
+def _on_empty_nodes(index: Index, spec: JobSpec) -> Reason | None:
+    """Check one node of each kind."""
+    state = index.state
+    refused: list[tuple[Refusal, Iterable[Node]]] = []
+    fitting: list[NodeId] = []
+    makes: Iterable[Mapping[NodeId, Node]] = index.makes.values()
+    if spec.node is not None:
+        makes = [{id: node} for id, node in state.nodes.items() if node.name == spec.node]
+        others = [node for node in state.nodes.values() if node.name != spec.node][:1]  # one stands for all
+        refused += [(PinnedElsewhere(node=node.name, pinned=spec.node), [node]) for node in others]
+    for nodes in makes:
+        first = next(iter(nodes.values()))
+        found = fit(spec.requirements, first, left_of(first))
+        if isinstance(found, Choice) or not is_permanent(found):
+            fitting += nodes
+        else:
+            refused.append((found, nodes.values()))
+    if not (able := len(fitting)) and refused:
+        return waiting_reason(replace(found, node=node.name) for found, nodes in refused for node in nodes)
+    if spec.nodes is not None:
+        return _obstacle_to_gangs(state, spec, spec.nodes, fitting) if able else None
+    if able and not spec.shares_nodes and spec.replicas > able:
+        if spec.node is not None:
+            text = f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but the job is pinned to one"
+            return Reason(code="no_capacity", text=text, hint=f"use --spread any to run them all on {spec.node}")
+        on = "1 node" if able == 1 else f"{able} nodes"
+        return Reason(
+            code="no_capacity",
+            text=(f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but only {on} can run this job"),
+            hint="add a node, or use --spread any to let replicas share a node",
+        )
+    return None
+
+
+def _obstacle_to_gangs(state: ClusterState, spec: JobSpec, size: int, able: list[NodeId]) -> Reason | None:
+    sizes = list(map(len, domains(state, spec, able)))
+    what, where = "group" if spec.has_groups else "gang", "" if spec.same is None else f" in one {spec.same}"
+    if not sizes:
+        text = f"no node that can run this job has the label {spec.same}"
+        return Reason(code="no_capacity", text=text, hint="set it under [labels] in the nodes' configuration")
+    if max(sizes) < size:
+        text = f"the {what} needs {size} nodes{where}, but only {counted(max(sizes), 'node')} can run this job"
+        return Reason(code="no_capacity", text=text, hint="add a node, or lower --nodes")
+    if spec.has_groups and (most := sum(each // size for each in sizes)) < spec.replicas:
+        text = f"each group needs its own {size} nodes{where}, so only {most} of {spec.replicas} can run"
+        return Reason(code="no_capacity", text=text, hint="add nodes, or lower --replicas")
+    return None
+
+
+def _in_limits(state: ClusterState, spec: JobSpec, owner: str) -> Reason | None:
+    """Return why the job could not start, or a service not run all its replicas, even if its owner ran nothing else."""
+    limits, milli = limits_of(state, owner), spec.requirements.gpus_milli
+    at_once = spec.nodes or (spec.replicas if spec.on_worker_loss == "service" else 1)
+    for resource, most in limits.items():
+        if (needed := getattr(spec.requirements, resource) * at_once) > most:
+            named = None if resource == "gpus_milli" else resource
+            return quota_reason(
+                OverQuota(node="", owner=owner, resource=named, quota_milli=most, used_milli=0, needed_milli=needed)
+            )
+    if (quota := limits.get("gpus_milli")) is None:
+        return None
+    if spec.kind == "service" and spec.replicas * spec.ranks * milli > quota:
+        enough = f"enough for {quota // (milli * spec.ranks)} of {spec.replicas} replicas"
+        return Reason(
+            code="quota",
+            text=f"the GPU quota of {owner} is {format_gpus(quota)}, {enough}",
+            hint="request fewer replicas, or ask an administrator to raise the quota",
+        )
+    return None

@@ -1,0 +1,61 @@
+"""Summarize how soon a node's GPUs could be had by any need, so that a search visits only the promising nodes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.pool import surplus
+from gpulayer.model.quota import milli_of
+from gpulayer.model.replica import Assignment
+
+
+class Occupancy(NamedTuple):
+    """Amounts are in thousandths of a GPU. An instance without GPUs counts as one thousandth."""
+
+    stopping: int
+    stoppable: int
+    """Preemptible work, and the services that have replicas above their minimum."""
+    permanent: int
+    """The other services, which can at most move."""
+    timed: tuple[tuple[float, int], ...]
+    """The batch work that has a time limit, with the end of that limit, earliest first."""
+    untimed: tuple[int, ...]
+    """The batch work without one, largest first."""
+
+    def seconds_until(self, lacking_milli: int, now_utc: float, guessed_seconds: float) -> float:
+        """Return a lower bound on the wait until batch work has released this much, or infinity if it never has."""
+        least = math.inf
+        for at_utc, milli in ((now_utc, 0), *self.timed):
+            lacking_milli -= milli
+            seconds, left = max(0.0, at_utc - now_utc), lacking_milli
+            for untimed in self.untimed:
+                if left > 0:
+                    seconds, left = seconds + guessed_seconds, left - untimed
+            if left <= 0:
+                least = min(least, seconds)
+            if lacking_milli <= 0:
+                break
+        return least
+
+
+def occupancy_of(state: ClusterState, instances: Iterable[Assignment]) -> Occupancy:
+    stopping = stoppable = permanent = 0
+    timed, untimed = [], []
+    for instance in instances:
+        job, milli = state.jobs[instance.replica.job], max(1, milli_of(instance))
+        has_ended = job.replica(instance.replica.index).outcome is not None
+        if instance.withdrawn or has_ended or instance.makes_room_for:
+            stopping += milli
+            continue
+        if job.spec.preemptible or surplus(job, during_updates=True):
+            stoppable += milli
+        elif job.spec.kind == "service":
+            permanent += milli
+        if job.spec.kind == "batch" and job.spec.timeout_seconds is not None and instance.placed_at_utc:
+            timed.append((instance.placed_at_utc + job.spec.timeout_seconds, milli))
+        elif job.spec.kind == "batch":
+            untimed.append(milli)
+    return Occupancy(stopping, stoppable, permanent, tuple(sorted(timed)), tuple(sorted(untimed, reverse=True)))

@@ -1,0 +1,143 @@
+"""Track what each owner holds during one plan, for the limits and the fair order."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+
+from msgspec.structs import replace
+
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.refusal import OverQuota
+from gpulayer.core.placement.reservations import Hold, Reservations
+from gpulayer.model.cluster import Job
+from gpulayer.model.ids import JobId
+from gpulayer.model.policy import UNITS_PER_MILLI
+from gpulayer.model.quota import LIMITED, Limited, amount_of, is_exempt, limits_of
+from gpulayer.model.replica import Assignment
+
+
+class Owners:
+    def __init__(self, index: Index, reservations: Reservations) -> None:
+        self._state, self._index, self._reservations = index.state, index, reservations
+        self._past: dict[str, int] = {}
+        self._limits: dict[str, dict[Limited, int]] = {}
+        self._placed = Counter[tuple[str, Limited]]()
+        self._claimed = Counter[tuple[str, Limited]]()
+
+    def take(self, job: Job, replicas: int) -> None:
+        for resource in LIMITED:
+            self._placed[job.owner, resource] += replicas * getattr(job.spec.requirements, resource)
+
+    def claim(self, job: Job, replicas: int) -> None:
+        for resource in LIMITED:
+            self._claimed[job.owner, resource] += replicas * getattr(job.spec.requirements, resource)
+
+    def forget_claims(self) -> None:
+        self._claimed.clear()
+
+    def give_back(self, job: Job, instance: Assignment) -> None:
+        """Count an instance as stopped."""
+        for resource in LIMITED:
+            self._placed[job.owner, resource] -= amount_of(instance, resource)
+
+    def share(self, owner: str) -> int:
+        """Return an owner's rank in the fair order, in UNITS_PER_MILLI: the GPUs of now, and the mean of the past.
+
+        Reservations count, or a long backlog would reserve every node.
+        """
+        if owner not in self._past:
+            self._past[owner] = self._index.past_use(owner, self._state.time_utc)
+        holds = (hold for hold in self._reservations.by_job.values() if hold.job.owner == owner)
+        reserved = sum(hold.job.spec.requirements.gpus_milli * hold.ranks for hold in holds)
+        return (self._used(owner, "gpus_milli") + reserved) * UNITS_PER_MILLI + self._past[owner]
+
+    def has_limits(self, owner: str) -> bool:
+        return bool(self._limits_of(owner))
+
+    def room(self, job: Job, most: int) -> int:
+        """Return how many more replicas of the job, up to `most`, are within its owner's limits."""
+        if not self._limits_of(job.owner):
+            return most
+        return min([most, *(each.room for each in self._against_limits(job, 1, self._holds_on_limits(job)))])
+
+    def lender(self, job: Job) -> JobId | None:
+        """Return the job whose reserved part of the limits the next replica would borrow, if any."""
+        if not self._limits_of(job.owner) or (access := self._reservations.on_limits(job)).lender is None:
+            return None
+        holds = [*access.holds, self._reservations.by_job[access.lender]]
+        return None if all(each.room for each in self._against_limits(job, 1, holds)) else access.lender
+
+    def excess(self, job: Job, replicas: int) -> dict[Limited, int]:
+        """Return how much of each limit must be released before these replicas are within it."""
+        if not self._limits_of(job.owner) or self._is_exempt(job):
+            return {}
+        return _excess(self._against_limits(job, replicas, self._holds_on_limits(job)))
+
+    def will_have_room(self, job: Job) -> bool:
+        """Return whether the limits have room for one more replica, once the stopping instances are gone."""
+        if not (excess := _excess(self._against_limits(job, 1, ()))):
+            return True
+        own = (each for each in self._state.job_table.active.values() if each.owner == job.owner)
+        replicas = (replica for each in own for replica in each.replicas)
+        stopping = [instance for each in replicas for instance in each.copies if instance.withdrawn or each.outcome]
+        return all(sum(amount_of(each, resource) for each in stopping) >= over for resource, over in excess.items())
+
+    def admitted(self, job: Job, waiting: list[int], together: Collection[int]) -> list[int]:
+        """Return the waiting replicas that are within the limits. Those in `together` come last, all or none."""
+        if self.room(job, len(waiting)) == len(waiting):
+            return waiting
+        is_service = job.spec.kind == "service"
+        exempt = {index for index in waiting if is_service and is_exempt(self._state, job, job.replica(index))}
+        rest = [index for index in waiting if index not in exempt and index not in together]
+        room = max(0, self.room(job, len(waiting)) - len(exempt))
+        return [*sorted(exempt), *rest[: room - room % job.spec.ranks]]
+
+    def admitted_on_claims(self, job: Job, together: Collection[int]) -> list[int]:
+        """Like `admitted`, but other claims cannot take the part of the limits that the job's own instance freed."""
+        others, self._claimed = self._claimed, Counter()
+        found = self.admitted(job, job.waiting_replicas(), together)
+        self._claimed = others
+        return found
+
+    def refusal(self, job: Job, replicas: int, node: str = "") -> OverQuota:
+        """Return the refusal for this many replicas that start together."""
+        limits = self._against_limits(job, replicas, self._holds_on_limits(job))
+        return replace(min(limits, key=lambda each: each.room), node=node)
+
+    def _is_exempt(self, job: Job) -> bool:
+        replicas = map(job.replica, job.waiting_replicas()) if job.spec.kind == "service" else ()
+        return any(is_exempt(self._state, job, replica) for replica in replicas)
+
+    def _holds_on_limits(self, job: Job) -> Collection[Hold]:
+        return self._reservations.on_limits(job).holds
+
+    def _limits_of(self, owner: str) -> dict[Limited, int]:
+        if owner not in self._limits:
+            self._limits[owner] = limits_of(self._state, owner)
+        return self._limits[owner]
+
+    def _used(self, owner: str, resource: Limited) -> int:
+        key = owner, resource
+        return self._index.used_by.get(key, 0) + self._placed.get(key, 0) + self._claimed.get(key, 0)
+
+    def _against_limits(self, job: Job, replicas: int, holds: Collection[Hold]) -> Iterator[OverQuota]:
+        for resource, limit in self._limits_of(job.owner).items():
+            if needed := getattr(job.spec.requirements, resource):
+                yield OverQuota(
+                    node="",
+                    owner=job.owner,
+                    resource=None if resource == "gpus_milli" else resource,
+                    quota_milli=limit,
+                    used_milli=self._used(job.owner, resource),
+                    reserved_milli=sum(hold.withheld(resource) for hold in holds),
+                    needed_milli=needed * replicas,
+                )
+
+
+def _excess(limits: Iterable[OverQuota]) -> dict[Limited, int]:
+    return {
+        each.resource or "gpus_milli": each.used_milli + each.reserved_milli + each.needed_milli - each.quota_milli
+        for each in limits
+        if not each.room
+    }

@@ -1,0 +1,163 @@
+"""Decide whether a job can ever start beside what runs, and name the instances that prevent it.
+
+The answer is generous, because "never" must be true. Everything counts as gone that ends, can be preempted, is above
+its service's minimum, or could move elsewhere once the other work has ended. Closed nodes count as open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+
+from gpulayer.core.placement.fit import Choice, Free, count_fitting, fit, left_of, without_weights
+from gpulayer.core.placement.gangs import domains
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.refusal import is_permanent
+from gpulayer.model.cluster import Job
+from gpulayer.model.ids import NodeId
+from gpulayer.model.pool import may_move, may_preempt, surplus
+from gpulayer.model.quota import amount_of, limits_of, milli_of
+from gpulayer.model.replica import Assignment
+
+# Moves are tried on this many sets of nodes. If more could work, the answer is "it may start".
+_TRIED_MAX = 32
+
+
+def permanent_obstacles(index: Index, job: Job) -> list[Assignment] | None:
+    """Return None if the job's next need may start one day. Otherwise return the instances that are in its way.
+
+    The list is empty if the job would not fit an empty cluster either.
+    """
+    question = _Question(index, job)
+    on_nodes = question.on_nodes()
+    return question.in_limits() if on_nodes is None else on_nodes
+
+
+class _Question:
+    def __init__(self, index: Index, job: Job) -> None:
+        self._index, self._state, self._job = index, index.state, job
+        self._needs = without_weights(job.spec).requirements
+        unplaced = sum(each.assignment is None and each.outcome is None for each in job.replicas)
+        self._ranks = job.spec.nodes or (max(1, unplaced) if job.starts_together else 1)
+
+    def in_limits(self) -> list[Assignment] | None:
+        job = self._job
+        for resource, limit in limits_of(self._state, job.owner).items():
+            needed = getattr(self._needs, resource) * self._ranks
+            if not needed or self._index.used_by[job.owner, resource] + needed <= limit:
+                continue
+            if needed > limit:
+                return []
+            own = (each for each in self._state.job_table.active.values() if each.owner == job.owner)
+            instances = (instance for each in own for replica in each.replicas for instance in replica.copies)
+            staying = [each for each in self._staying(instances) if amount_of(each, resource)]
+            if sum(amount_of(each, resource) for each in staying) + needed > limit:
+                return staying
+        return None
+
+    def on_nodes(self) -> list[Assignment] | None:
+        spec, nodes = self._job.spec, self._state.nodes
+        able = (id for id, node in nodes.items() if spec.node in (None, node.name))
+        obstacles: list[Assignment] | None = None
+        for domain in domains(self._state, spec, able):
+            found = self._in_domain(domain)
+            if found is None:
+                return None
+            if found and (not obstacles or len(found) < len(obstacles)):
+                obstacles = found
+        return obstacles or []
+
+    def _in_domain(self, nodes: Collection[NodeId]) -> list[Assignment] | None:
+        free: list[NodeId] = []
+        blocked: list[tuple[NodeId, list[Assignment]]] = []
+        lacking = self._ranks
+        for id in nodes:
+            staying = list(self._staying(self._index.held_on(id)))
+            if count := self._count(id, staying):
+                free.append(id)
+                if (lacking := lacking - count) <= 0:
+                    return None
+            if staying and self._count(id, ()) > count:
+                blocked.append((id, self._fewest(id, staying, count + 1)))
+        blocked.sort(key=lambda each: (len(each[1]), self._state.nodes[each[0]].name))
+        if sum(self._count(id, ()) for id in {*free, *(id for id, _ in blocked)}) < self._ranks:
+            return []
+        if self._could_clear(blocked, free, lacking):
+            return None
+        return [instance for _, instances in blocked[:lacking] for instance in instances]
+
+    def _count(self, id: NodeId, staying: Collection[Assignment]) -> int:
+        """Return how many ranks the node could take beside these instances."""
+        node, job = self._state.nodes[id], self._job
+        if not job.spec.shares_nodes and any(each.replica.job == job.id for each in staying):
+            return 0
+        most = self._ranks if job.spec.shares_nodes else 1
+        if count := count_fitting(self._needs, node, left_of(node, staying), most):
+            return count
+        # A failed GPU may recover, and a foreign process may exit.
+        refusal = fit(self._needs, node, left_of(node))
+        return 0 if isinstance(refusal, Choice) or is_permanent(refusal) else 1
+
+    def _fewest(self, id: NodeId, staying: list[Assignment], count: int) -> list[Assignment]:
+        """Return instances without which the node takes `count` ranks. They can move, if that is possible."""
+        in_the_way = sorted(staying, key=lambda each: (self._may_move(each), milli_of(each), each.id))
+        for spared in list(in_the_way):
+            rest = [each for each in in_the_way if each is not spared]
+            if self._count(id, [each for each in staying if each not in rest]) >= count:
+                in_the_way = rest
+        return in_the_way
+
+    def _could_clear(self, blocked: list[tuple[NodeId, list[Assignment]]], free: list[NodeId], lacking: int) -> bool:
+        """Return whether the instances on enough of the blocked nodes could move out of the way."""
+        movable = [(id, instances) for id, instances in blocked if all(map(self._may_move, instances))]
+        if len(movable) > _TRIED_MAX:
+            return True
+        shares = self._job.spec.shares_nodes and self._ranks > 1
+        for first in range(len(movable)):
+            chosen = (movable[first:] + movable[:first])[:lacking]
+            if len(chosen) == lacking or shares:
+                taken = {*free, *(id for id, _ in chosen)}
+                if self._fit_elsewhere([each for _, instances in chosen for each in instances], taken):
+                    return True
+        return False
+
+    def _fit_elsewhere(self, movers: list[Assignment], taken: Collection[NodeId]) -> bool:
+        nodes, left = self._state.nodes, dict[NodeId, Free]()
+        for instance in sorted(movers, key=lambda each: (-milli_of(each), each.id)):
+            mover = self._state.jobs[instance.replica.job]
+            needs = without_weights(mover.spec).requirements
+            for id in sorted(nodes.keys() - {instance.node}):
+                if id not in left:
+                    left[id] = self._left_beside(id, is_taken=id in taken)
+                has_sibling = not mover.spec.shares_nodes and mover.id in left[id].replicas
+                if not has_sibling and isinstance(found := fit(needs, nodes[id], left[id]), Choice):
+                    left[id] = left[id].without(mover.assignment_on(id, found.devices))
+                    break
+            else:
+                return False
+        return True
+
+    def _left_beside(self, id: NodeId, *, is_taken: bool) -> Free:
+        """Return what is free on a node in the end, beside a rank of the job if it takes the node."""
+        node = self._state.nodes[id]
+        free = left_of(node, self._staying(self._index.held_on(id)))
+        if not is_taken:
+            return free
+        found = fit(self._needs, node, free)
+        return free.without(self._job.assignment_on(id, found.devices)) if isinstance(found, Choice) else free.emptied()
+
+    def _staying(self, instances: Iterable[Assignment]) -> Iterator[Assignment]:
+        for instance in instances:
+            other = self._state.jobs[instance.replica.job]
+            has_ended = other.replica(instance.replica.index).outcome is not None
+            is_going = instance.withdrawn or instance.leaving or has_ended or other.spec.kind == "batch"
+            is_given_up = other.id != self._job.id and (
+                surplus(other, during_updates=True) or may_preempt(self._job, other, instance)
+            )
+            if not (is_going or is_given_up):
+                yield instance
+
+    def _may_move(self, instance: Assignment) -> bool:
+        other = self._state.jobs[instance.replica.job]
+        # One that is being updated or replaced can move afterwards.
+        is_changing = other.rollout is not None or bool(other.replica(instance.replica.index).others)
+        return may_move(self._job, other, other.replica(instance.replica.index)) or (is_changing and other.spec.move)

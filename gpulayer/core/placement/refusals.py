@@ -1,0 +1,91 @@
+"""Say why a replica that a plan does not place has to wait: one refusal for each node."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping
+from functools import partial
+
+from msgspec.structs import replace
+
+from gpulayer.core.placement import gangs
+from gpulayer.core.placement.choosing import NodeChoice
+from gpulayer.core.placement.claims import Claims, Room
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.needs import ranks_needed
+from gpulayer.core.placement.owners import Owners
+from gpulayer.core.placement.refusal import NotAllAtOnce, Preempting, Refusal, is_permanent
+from gpulayer.core.placement.reservations import Reservations
+from gpulayer.core.placement.score import Score
+from gpulayer.model.cluster import Job
+from gpulayer.model.ids import NodeId
+
+
+class Refusals:
+    def __init__(
+        self, index: Index, choice: NodeChoice, owners: Owners, claims: Claims, reservations: Reservations
+    ) -> None:
+        self._index, self._choice, self._owners = index, choice, owners
+        self._claims, self._reservations = claims, reservations
+        self._known: dict[Hashable, tuple[Refusal, ...]] = {}
+
+    def forget(self) -> None:
+        """Drop the cached refusals, after a placement or a reservation."""
+        self._known = {}
+
+    def by_nodes(self, job: Job, own: Mapping[NodeId, int], given_back: int) -> tuple[Refusal, ...]:
+        """`given_back` counts the placements that were undone because the rest did not fit."""
+        spec = job.spec
+        is_special = own or given_back or job.claims or spec.node or spec.nodes or job.id in self._reservations.by_job
+        key = self._index.general(spec.requirements)
+        if not is_special and key in self._known:
+            return self._known[key]
+        verdicts = [(node, self._choice.verdict(job, node, own)) for node in self._choice.by_name]
+        fitting = [node.id for node, found in verdicts if isinstance(found, Score)]
+        if spec.nodes is not None:
+            given_back = max(map(len, gangs.domains(self._index.state, spec, fitting)), default=0)
+        not_all = partial(
+            NotAllAtOnce, needed=ranks_needed(job), found=given_back or len(fitting), same=spec.same or ""
+        )
+        refusals = tuple(
+            not_all(node=node.name) if isinstance(found, Score) else found
+            for node, found in verdicts
+            if given_back or job.starts_together or not isinstance(found, Score)
+        )
+        if not is_special and not fitting:
+            self._known[key] = refusals
+        return refusals
+
+    def by_limits(self, job: Job) -> tuple[Refusal, ...]:
+        """Refuse a job that is above its owner's limits. A permanent refusal has precedence."""
+        over = self._owners.refusal(job, ranks_needed(job))
+        key = self._index.general(job.spec.requirements), job.spec.node, job.spec.same, over
+        if key not in self._known:
+            verdicts = ((node, self._choice.verdict(job, node, {})) for node in self._choice.by_name)
+            self._known[key] = tuple(
+                found if not isinstance(found, Score) and is_permanent(found) else replace(over, node=node.name)
+                for node, found in verdicts
+            )
+        return self._known[key]
+
+    def by_claims(self, job: Job) -> list[Preempting]:
+        """Say what each replica with a claim waits for, unless that is only its predecessor or work that has ended."""
+        rooms, jobs = self._claims.of(job), self._index.state.jobs
+        others = (instance for room in rooms for instance in room.awaited if instance.replica.job != job.id)
+        is_made = any(
+            job.claims or each.withdrawn is None or each.withdrawn.code == "preempted"
+            for each in others
+            if each.withdrawn or jobs[each.replica.job].replica(each.replica.index).outcome is None
+        )
+        return [self._preempting(job, room) for room in rooms] if is_made else []
+
+    def _preempting(self, job: Job, room: Room) -> Preempting:
+        state = self._index.state
+        node = state.nodes[room.node].name
+        names = tuple(
+            f"{state.jobs[each.replica.job].name}.{each.replica.index}"
+            for each in sorted(room.awaited, key=lambda each: each.id)
+        )
+        if any(each.makes_room_for == job.id for each in room.awaited):
+            return Preempting(node=node, stopping=names, how="move")
+        has_yielded = any(each.has_yielded for each in room.awaited)
+        return Preempting(node=node, stopping=names, how="yield" if has_yielded else "stop")

@@ -1,0 +1,300 @@
+"""State when one need can have the room of a running instance, and at what loss. This is the queue's whole policy.
+
+    instance                                    when                                        loss
+    ------------------------------------------  ------------------------------------------  ------------------------
+    stopping                                    now                                         none
+    a replica that is only kept warm            now                                         the waiting that it causes
+    a replica above its minimum                 see `_yield_times`                          the same
+    preemptible work of lower priority          now                                         GPU time since its last save
+    work that has borrowed the need's room      now                                         as above
+    a replica that can move                     now, if another node has room               one start
+    other batch work                            at its time limit, or at an unknown time    none
+    anything else                               never
+
+Losses are in seconds of one GPU. docs/scheduling.md explains the table.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.needs import (
+    CLAIMS_LEVEL,
+    GPU_SECONDS_PER_WAIT,
+    PATIENCE_SECONDS,
+    RESERVATIONS_LEVEL,
+    Need,
+    Urgency,
+    is_scavenger,
+)
+from gpulayer.core.placement.view import View
+from gpulayer.model import pool
+from gpulayer.model.cluster import Job, Replica
+from gpulayer.model.ids import AttemptId
+from gpulayer.model.outlook import How
+from gpulayer.model.queue_view import Offer
+from gpulayer.model.quota import milli_of
+from gpulayer.model.replica import Assignment
+from gpulayer.model.units import MILLI
+
+UNKNOWN = math.inf
+# Covers the time from a placement to the start of the command, and from its exit to the next placement.
+HANDOVER_SECONDS = 10.0
+# Work without a time limit is assumed to run as long again as it has run, and at least this long.
+GUESSED_SECONDS_MIN = 3600.0
+# What a preemption costs even if no work is lost.
+RESTART_SECONDS = 30.0
+# Only copies of a checkpoint are reported, so a job with one is assumed to have saved within this time.
+SAVE_SECONDS = 600.0
+# A job moves for others at most this often.
+MOVE_INTERVAL_SECONDS = 3600.0
+# Stands for "not in this plan, but perhaps in the next".
+_MOMENT_SECONDS = 1.0
+_STOPPED_BY_THE_PLAN: tuple[How, ...] = ("yields", "preempted", "moves")
+
+
+class Release(NamedTuple):
+    """One way in which an instance gives up its room."""
+
+    how: How
+    job: Job
+    instances: tuple[Assignment, ...]
+    """The instances that go together. The first stands for them."""
+    at_utc: float
+    """From when it may be stopped, or by when it has ended, with the traffic as it is. May be UNKNOWN."""
+    earliest_utc: float
+    """The same, if it were idle."""
+    latest_utc: float
+    """The same, if it were busy."""
+    stop_seconds: float = 0.0
+    stop_seconds_max: float = 0.0
+    loss: float = 0.0
+    """If its time is unknown, this includes a guess at the cost of the wait."""
+    is_certain: bool = True
+    """Whether a reservation can rely on it. Otherwise it is only an opportunity of this moment."""
+    is_spare: bool = False
+
+    @property
+    def id(self) -> AttemptId:
+        return self.instances[0].id
+
+    @property
+    def needs_command(self) -> bool:
+        return self.how in _STOPPED_BY_THE_PLAN
+
+    def is_due(self, now_utc: float) -> bool:
+        """Return whether it is stopping, or may be stopped now."""
+        return self.how != "ends" and self.at_utc <= now_utc
+
+
+class _YieldTimes(NamedTuple):
+    """From when a need may take a replica in each state. None means never."""
+
+    unused: float
+    idle: float | None
+    busy: float | None
+
+
+class Releases:
+    """The releases for one need. `stopped` are the instances that this plan has already stopped or moved."""
+
+    def __init__(self, index: Index, view: View, need: Need, stopped: Collection[AttemptId]) -> None:
+        self._index, self._state, self._view, self._now_utc = index, index.state, view, view.at_utc
+        self._need, self._stopped = need, stopped
+        self._has_reservations = index.state.feature_level >= RESERVATIONS_LEVEL
+        self._known: dict[AttemptId, list[Release]] = {}
+
+    def of(self, instance: Assignment) -> list[Release]:
+        """Return the ways in which an instance can go, except by a move."""
+        if (id := instance.id) not in self._known:
+            self._known[id] = list(self._find(instance))
+        return self._known[id]
+
+    def first_stop_utc(self) -> float:
+        """Return a time before which the need can stop nothing in the whole cluster."""
+        job, queue = self._need.job, self._index.queue
+        if self._need.urgency is Urgency.DORMANT:
+            return UNKNOWN
+        if queue.warm or job.id in self._index.borrowers:
+            return self._now_utc
+        lowest = min(queue.preemptible_priorities, default=math.inf)
+        if lowest < job.spec.priority or (lowest == job.spec.priority and self._has_demand):
+            return self._now_utc
+        times = self._yield_times(min(queue.surplus_priorities)) if queue.surplus_priorities else None
+        if times is None:
+            return UNKNOWN
+        return max(times.unused, self._now_utc if self._view.knows_traffic else self._now_utc + _MOMENT_SECONDS)
+
+    def by_moving(self, instance: Assignment) -> Release | None:
+        """Return the release by a move. The caller must find a destination."""
+        other = self._state.jobs[instance.replica.job]
+        replica = other.replica(instance.replica.index)
+        if instance.id in self._stopped or replica.assignment != instance or other.claims:
+            return None
+        is_rested = not other.moved_at_utc or self._now_utc >= other.moved_at_utc + MOVE_INTERVAL_SECONDS
+        if not is_rested or not pool.may_move(self._need.job, other, replica):
+            return None
+        if other.spec.kind == "batch":
+            return self._preempted(other, replica, instance)._replace(how="moves", is_certain=False)
+        if not self._view.offer(other, instance).is_ready:
+            return None
+        seconds, now_utc = pool.start_seconds(other), self._now_utc
+        loss = seconds * _gpus((instance,))
+        return Release("moves", other, (instance,), now_utc, now_utc, UNKNOWN, seconds, seconds, loss, is_certain=False)
+
+    @property
+    def _has_demand(self) -> bool:
+        return self._need.urgency in (Urgency.REQUESTS, Urgency.FIRST_START)
+
+    def _find(self, instance: Assignment) -> Iterator[Release]:
+        job, other = self._need.job, self._state.jobs[instance.replica.job]
+        replica = other.replica(instance.replica.index)
+        if instance.withdrawn or replica.outcome is not None or instance.id in self._stopped:
+            yield self._stopping(other, replica, instance)
+            return
+        if instance.makes_room_for is not None:
+            if instance.makes_room_for == job.id:
+                seconds = pool.start_seconds(other)
+                yield Release("stopping", other, (instance,), self._now_utc, self._now_utc, UNKNOWN, seconds, seconds)
+            return
+        stops = [*self._yields(other, replica, instance)] if other.id != job.id else []
+        has_requests = self._has_demand or job.is_waking
+        if pool.may_preempt(job, other, instance, has_requests=has_requests):
+            stops.append(self._preempted(other, replica, instance))
+        yield from (self._when_allowed(each, replica, instance) for each in stops)
+        if other.spec.kind == "batch":
+            ending = self._ending(other, instance)
+            # Nobody waits for an unknown time for work that may be preempted.
+            if ending.at_utc != UNKNOWN or not stops:
+                yield ending
+
+    def _when_allowed(self, release: Release, replica: Replica, instance: Assignment) -> Release:
+        if self._need.urgency is Urgency.DORMANT:
+            return release._replace(at_utc=UNKNOWN, earliest_utc=UNKNOWN, latest_utc=UNKNOWN)
+        is_placed_by_this_plan = replica.copy(instance.attempt) is None
+        if is_placed_by_this_plan:
+            return release._replace(at_utc=max(release.at_utc, self._now_utc + _MOMENT_SECONDS))
+        return release
+
+    def _stopping(self, other: Job, replica: Replica, instance: Assignment) -> Release:
+        seconds = other.spec.stop_seconds
+        if other.is_draining(instance) and self._view.offer(other, other.peers(instance)[0]).usage == "busy":
+            seconds += other.drain_seconds_of(instance.revision)
+        # Without claims, this is what gives each job the room that was made for it.
+        is_for_another = bool(replica.preempted_by) and replica.preempted_by != self._need.job.name
+        now_utc = self._now_utc
+        return Release("stopping", other, (instance,), now_utc, now_utc, now_utc, seconds, seconds, is_for_another / 10)
+
+    def _ending(self, other: Job, instance: Assignment) -> Release:
+        limit = other.spec.timeout_seconds
+        if limit is not None and instance.placed_at_utc:
+            at_utc = self._view.started_at_utc(instance) + limit + other.spec.stop_seconds + HANDOVER_SECONDS
+            if at_utc > self._now_utc:
+                return Release("ends", other, (instance,), at_utc, at_utc, at_utc)
+        guess = max(GUESSED_SECONDS_MIN, self._age_seconds(other, instance)) * self._need.wait_cost
+        return Release("ends", other, (instance,), UNKNOWN, UNKNOWN, UNKNOWN, loss=guess)
+
+    def _preempted(self, other: Job, replica: Replica, instance: Assignment) -> Release:
+        instances = _preempted_together(other, instance)
+        if other.spec.kind == "service":
+            waiting_seconds = max(pool.start_seconds(other), self._view.offer(other, instances[0]).loss_seconds)
+            loss = waiting_seconds * GPU_SECONDS_PER_WAIT + RESTART_SECONDS * _gpus(instances)
+        else:
+            seconds = self._age_seconds(other, instance)
+            if other.spec.checkpoint is not None:
+                copied_at_utc = max((each.at_utc for each in replica.checkpoints), default=0.0)
+                seconds = min(seconds, SAVE_SECONDS, max(0.0, self._now_utc - copied_at_utc))
+            loss = (seconds + RESTART_SECONDS) * _gpus(instances)
+        now_utc, seconds = self._now_utc, other.spec.stop_seconds
+        return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, seconds, loss)
+
+    def _yields(self, other: Job, replica: Replica, instance: Assignment) -> Iterator[Release]:
+        if not other.spec.is_autoscaled or self._state.feature_level < CLAIMS_LEVEL:
+            return
+        now_utc, is_borrower = self._now_utc, instance.borrowed_from == self._need.job.id
+        stop_seconds_max = other.spec.stop_seconds + other.spec.drain_seconds
+        if replica.copy(instance.attempt) is None:  # placed by this plan
+            if is_borrower:
+                yield Release("yields", other, (instance,), now_utc, now_utc, now_utc, 0.0, stop_seconds_max)
+            return
+        head = other.replica(other.head_of(replica.index))
+        if head.assignment is None or not pool.may_yield(other, head, during_updates=self._has_reservations):
+            return
+        times = _YieldTimes(now_utc, now_utc, now_utc) if is_borrower else self._yield_times(other.spec.priority)
+        if times is None and not other.spare:
+            return
+        # A replica that is being updated gives up its replacement too.
+        ranks = other.gang_of(head.index)
+        instances = tuple(each for rank in ranks for each in rank.copies if not each.withdrawn)
+        offer = self._view.offer(other, head.assignment)
+        stop_seconds = stop_seconds_max if offer.usage == "busy" else other.spec.stop_seconds
+        loss = offer.loss_seconds * GPU_SECONDS_PER_WAIT
+        release = Release("yields", other, instances, now_utc, now_utc, now_utc, stop_seconds, stop_seconds_max, loss)
+        if other.spare and pool.is_settled(head):
+            yield self._spare(release, offer)
+        if times is not None:
+            yield from self._at_its_time(release, offer, times, is_protected=not is_borrower)
+
+    def _spare(self, release: Release, offer: Offer) -> Release:
+        if not self._view.knows_traffic:
+            loss = pool.yield_cost(release.job, 0.0, self._now_utc) * GPU_SECONDS_PER_WAIT
+            return release._replace(is_spare=True, stop_seconds=release.job.spec.stop_seconds, loss=loss)
+        # A request has just arrived, and the autoscaler is about to declare the replica needed again.
+        delay = _MOMENT_SECONDS if offer.usage == "busy" else 0.0
+        return release._replace(is_spare=True, at_utc=self._now_utc + delay)
+
+    def _at_its_time(
+        self, release: Release, offer: Offer, times: _YieldTimes, *, is_protected: bool
+    ) -> Iterator[Release]:
+        soonest_utc = self._now_utc if self._view.knows_traffic else self._now_utc + _MOMENT_SECONDS
+        busy_utc = times.busy
+        if busy_utc is not None and is_protected:
+            busy_utc = max(busy_utc, offer.protected_until_utc)
+        by_usage = {"unused": times.unused, "idle": busy_utc if times.idle is None else times.idle, "busy": busy_utc}
+        if (at_utc := by_usage[offer.usage]) is not None:
+            yield release._replace(
+                at_utc=max(at_utc, soonest_utc),
+                earliest_utc=max(times.unused, self._now_utc),
+                latest_utc=UNKNOWN if busy_utc is None else max(busy_utc, self._now_utc),
+                is_certain=busy_utc is not None,
+            )
+
+    def _yield_times(self, priority: int) -> _YieldTimes | None:
+        """Return when the need may take a replica above the minimum of a service with this priority."""
+        need, now_utc = self._need, self._now_utc
+        job, overdue_utc = need.job, need.since_utc + PATIENCE_SECONDS
+        if priority > job.spec.priority:
+            return None
+        if need.urgency is Urgency.REQUESTS or job.is_waking:
+            return _YieldTimes(now_utc, now_utc, need.since_utc + pool.max_wait_seconds(job))
+        if priority < job.spec.priority:
+            return _YieldTimes(now_utc, None, overdue_utc)
+        if need.urgency is Urgency.FIRST_START:
+            return _YieldTimes(now_utc, None, overdue_utc if self._has_reservations else None)
+        # The model's next request would preempt a scavenger again, and neither would get anywhere.
+        if not self._has_reservations or is_scavenger(job):
+            return None
+        unused_utc = now_utc if need.urgency is Urgency.REPLACEMENT else overdue_utc
+        # A second replica is worth less than another service's busy one.
+        is_answering = job.spec.kind == "service" and any(each.assignment for each in job.replicas)
+        return _YieldTimes(unused_utc, None, None if is_answering else overdue_utc)
+
+    def _age_seconds(self, other: Job, instance: Assignment) -> float:
+        return max(0.0, self._now_utc - (instance.placed_at_utc or other.submitted_at_utc))
+
+
+def _preempted_together(job: Job, instance: Assignment) -> tuple[Assignment, ...]:
+    if job.spec.has_groups:
+        return tuple(job.peers(instance)) or (instance,)
+    if not job.starts_together:
+        return (instance,)
+    running = (each for replica in job.replicas if replica.outcome is None for each in replica.copies)
+    return tuple(each for each in running if not each.withdrawn) or (instance,)
+
+
+def _gpus(instances: Collection[Assignment]) -> float:
+    """Return the GPUs that the instances hold. Work without one counts as a small share."""
+    return max(MILLI // 10, sum(map(milli_of, instances))) / MILLI

@@ -1,0 +1,396 @@
+"""Find the cheapest place for a need: the one search behind every preemption, yield, move and reservation.
+
+1. Rank the nodes by a lower bound on their cost (occupancy.py), and visit them only while one could still win.
+2. On a node, try each time at which something is released. At each, choose the instances that lose least.
+3. Take the cheapest spot, and repeat until every rank has one.
+4. Add the owner's other instances that must go, so that the need is within the owner's limits.
+
+The caller's `Scope` says which releases may be used. releases.py says when and at what loss.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from heapq import heapify, heappop, heappush
+from itertools import islice
+from typing import NamedTuple, TypeAlias
+
+from msgspec.structs import replace
+
+from gpulayer.core.placement.claims import Claims
+from gpulayer.core.placement.fit import Choice, Free, fit
+from gpulayer.core.placement.gangs import domains
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.needs import Need
+from gpulayer.core.placement.owners import Owners
+from gpulayer.core.placement.places import Place, Spot, cost_of, start_by_utc, wait_for
+from gpulayer.core.placement.releases import GUESSED_SECONDS_MIN, UNKNOWN, Release
+from gpulayer.core.placement.reservations import Access, Reservations, usable
+from gpulayer.core.placement.view import View
+from gpulayer.model.cluster import Claim
+from gpulayer.model.ids import AttemptId, JobId, NodeId
+from gpulayer.model.node import Node
+from gpulayer.model.pool import surplus
+from gpulayer.model.quota import amount_of
+from gpulayer.model.replica import Assignment, DeviceShare
+from gpulayer.model.units import MILLI
+
+# A place that is free only later is chosen among this many nodes more than it needs. The loss can still be reduced when
+# its time comes, by the search for places that are free at once, which visits every node.
+LATER_CHOICES_MAX = 8
+
+_Merit: TypeAlias = tuple[bool, float, int, tuple[float, ...]]
+"""Lower is better: whether it breaks a promise, its cost, its victims' highest priority, and a tie-breaker."""
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """The cluster as one plan has left it so far."""
+
+    index: Index
+    view: View
+    closed: Collection[NodeId]
+    claims: Claims
+    reservations: Reservations
+    owners: Owners
+    placed: Mapping[NodeId, Sequence[Assignment]]
+    """The instances that the plan has placed."""
+    stopped: dict[AttemptId, JobId]
+    """Those that it stops or moves, each with the job that it makes room for."""
+
+    def instances_on(self, node: NodeId) -> Iterable[Assignment]:
+        return (*self.index.held_on(node), *self.placed.get(node, ()))
+
+    def open_nodes(self, need: Need) -> list[NodeId]:
+        """Return the nodes that could take another replica of the job if they had room."""
+        job = need.job
+        nodes: Iterable[NodeId] = self.index.state.nodes
+        if job.spec.node is not None:
+            nodes = filter(None, [self.index.by_name.get(job.spec.node)])
+        taken: Collection[NodeId] = ()
+        if not job.spec.shares_nodes:
+            taken = {*need.own_nodes, *(room.node for room in self.claims.of(job))}
+        elif job.tasks is not None:
+            taken = need.own_nodes  # those that refuse its image
+        return [node for node in nodes if node not in self.closed and node not in taken]
+
+
+class Scope(NamedTuple):
+    releases: Callable[[Assignment], Iterable[Release]]
+    first_stop_utc: float
+    """None of them stops an instance before this time."""
+    waits: bool
+    """Whether some are not due yet."""
+    moves: bool = False
+    borrows: bool = False
+    """Whether room that is reserved for others may be used, where it can be lent."""
+    respects_reservations: bool = True
+    promised_utc: float = UNKNOWN
+    """A place that would be free later than this is a last resort."""
+
+
+def cheapest_place(site: Site, need: Need, scope: Scope, nodes: Iterable[NodeId]) -> Place | None:
+    """Return the cheapest place on these nodes, whatever the owner's limits."""
+    found = (
+        next(Search(site, need, scope).places(each), None) for each in domains(site.index.state, need.job.spec, nodes)
+    )
+    now_utc = site.view.at_utc
+    return min(filter(None, found), key=lambda place: cost_of(place.releases, need.wait_cost, now_utc), default=None)
+
+
+class Search:
+    """One search. It changes nothing outside itself, so a place that is not wanted can simply be dropped."""
+
+    def __init__(self, site: Site, need: Need, scope: Scope) -> None:
+        self._site, self._need, self._scope, self._now_utc = site, need, scope, site.view.at_utc
+        self._needed_milli, self._wait_cost = need.job.spec.requirements.gpus_milli, need.wait_cost
+        self._chosen: dict[AttemptId, Release] = {}
+        self._gone: dict[NodeId, list[Assignment]] = {}
+        self._taken: dict[NodeId, list[Assignment]] = {}
+
+    def places(self, nodes: Iterable[NodeId]) -> Iterator[Place]:
+        """Yield places that can all be had together, cheapest first."""
+        spots = self._spots(nodes)
+        while len(found := tuple(islice(spots, self._need.ranks))) == self._need.ranks:
+            yield Place(found)
+
+    def place_on(self, rooms: Iterable[Claim]) -> Place | None:
+        """Return the place that consists of these devices, if it can still be had."""
+        spots = []
+        for room in rooms:
+            if (found := self._spot_on(room.node, {share.uuid for share in room.devices})) is None:
+                return None
+            spots.append(self._take(found[1]))
+        return Place(tuple(spots))
+
+    def within_limits(self, place: Place) -> Place | None:
+        """Step 4. Return None if the owner's instances cannot release enough."""
+        job, site = self._need.job, self._site
+        excess = site.owners.excess(job, self._need.ranks)
+
+        def count(release: Release) -> None:
+            self._chosen[release.id] = release
+            for resource in excess if release.job.owner == job.owner else ():
+                excess[resource] -= sum(amount_of(instance, resource) for instance in release.instances)
+
+        def helps(release: Release) -> bool:
+            lacking = (resource for resource, over in excess.items() if over > 0)
+            return any(amount_of(release.instances[0], resource) for resource in lacking)
+
+        for release in place.releases:
+            count(release)
+        if all(over <= 0 for over in excess.values()):
+            return place
+        own = (each for each in site.index.state.job_table.active.values() if each.owner == job.owner)
+        instances = [instance for each in own for replica in each.replicas for instance in replica.copies]
+        instances += (each for placed in site.placed.values() for each in placed if self._owner_of(each) == job.owner)
+        others = site.reservations.awaited_by_others(job) if self._scope.respects_reservations else ()
+        releases = self._allowed(each for each in instances if each.id not in others)
+        added: list[Release] = []
+        for release in sorted(releases, key=lambda each: self._merit([each])):
+            if release.id not in self._chosen and helps(release):
+                added.append(release)
+                count(release)
+        if any(over > 0 for over in excess.values()):
+            return None
+        for release in reversed(list(added)):  # a later, larger one may have made it unnecessary
+            amounts = {each: sum(amount_of(instance, each) for instance in release.instances) for each in excess}
+            if all(excess[resource] + amounts[resource] <= 0 for resource in excess):
+                added.remove(release)
+                excess = {resource: excess[resource] + amounts[resource] for resource in excess}
+        return place._replace(for_limits=tuple(added))
+
+    def _owner_of(self, instance: Assignment) -> str:
+        return self._site.index.state.jobs[instance.replica.job].owner
+
+    # --- steps 1 and 3: the nodes ---------------------------------------------------------------------------------
+
+    def _spots(self, nodes: Iterable[NodeId]) -> Iterator[Spot]:
+        known, idle_milli = self._site.index.state.nodes, self._site.index.idle_milli
+        bounds = ((self._bound(node), node) for node in nodes)
+        unvisited = [(bound, -idle_milli[node], known[node].name, node) for bound, node in bounds if bound < math.inf]
+        heapify(unvisited)
+        visited: list[tuple[_Merit, str, int, Spot]] = []
+        """A heap. The number says how many spots had been taken when the node was visited."""
+        taken, choices = 0, LATER_CHOICES_MAX if self._scope.waits else math.inf
+
+        def visit(node: NodeId) -> None:
+            if (found := self._spot_on(node)) is not None:
+                heappush(visited, (found[0], known[node].name, taken, found[1]))
+
+        while visited or unvisited:
+            if not visited or (unvisited and len(visited) < choices and unvisited[0][0] <= visited[0][0][1]):
+                visit(heappop(unvisited)[-1])
+                continue
+            _, _, visited_at, spot = heappop(visited)
+            if visited_at != taken:  # an earlier spot may have used its victims, or the last surplus of a service
+                visit(spot.node)
+                continue
+            spot = self._take(spot)
+            taken += 1
+            yield spot
+            if self._need.job.spec.shares_nodes:
+                visit(spot.node)
+            # A gang that stops frees its other nodes too.
+            freed = {each.node for release in spot.releases for each in release.instances} - {spot.node}
+            for entry in [each for each in visited if each[3].node in freed] if freed else ():
+                visited.remove(entry)
+                heapify(visited)
+                visit(entry[3].node)
+
+    def _bound(self, node: NodeId) -> float:
+        """Return a cost below which the node has no spot, judging only by the number of its GPUs."""
+        site, scope = self._site, self._scope
+        if node in site.placed or node in site.claims.nodes:
+            return 0.0  # the summary knows nothing of this plan
+        occupancy, now_utc = site.index.occupancy(node), self._now_utc
+        lacking = self._needed_milli - site.index.idle_milli[node] - occupancy.stopping
+        if scope.moves:
+            lacking -= occupancy.permanent + occupancy.stoppable
+        if not scope.waits:
+            stoppable = occupancy.stoppable if scope.first_stop_utc <= now_utc else 0
+            return 0.0 if lacking <= stoppable else math.inf
+        seconds = occupancy.seconds_until(lacking, now_utc, GUESSED_SECONDS_MIN)
+        if occupancy.stoppable and scope.first_stop_utc != UNKNOWN:
+            with_stops = occupancy.seconds_until(lacking - occupancy.stoppable, now_utc, GUESSED_SECONDS_MIN)
+            seconds = min(seconds, max(with_stops, scope.first_stop_utc - now_utc))
+        return seconds * self._wait_cost
+
+    def _take(self, spot: Spot) -> Spot:
+        for release in spot.releases:
+            self._chosen[release.id] = release
+            for instance in release.instances:
+                self._gone.setdefault(instance.node, []).append(instance)
+        self._taken.setdefault(spot.node, []).append(self._need.job.assignment_on(spot.node, spot.devices))
+        return spot
+
+    # --- step 2: one node -----------------------------------------------------------------------------------------
+
+    def _spot_on(self, node: NodeId, only: Collection[str] | None = None) -> tuple[_Merit, Spot] | None:
+        """Return the node's cheapest spot, using `only` these devices if they are given."""
+        site, job = self._site, self._need.job
+        gone = self._gone.get(node, [])
+        lent = site.claims.lent_by(job, node)
+        free = site.index.free[node].exchanged(gone=[*gone, *lent], added=self._taken.get(node, ()))
+        accesses = site.reservations.accesses(job, node) if self._scope.respects_reservations else iter([Access()])
+        releases = self._allowed(site.instances_on(node))
+        best: tuple[_Merit, list[Release], _Room, Access] | None = None
+        for access in accesses if self._scope.borrows else islice(accesses, 1):
+            room = _Room(site, self._need, node, free, access, [each.id for each in gone], only)
+            for chosen in self._sets(room, releases):
+                merit = self._merit(chosen)
+                if best is None or merit < best[0]:
+                    best = merit, chosen, room, access
+        if best is None:
+            return None
+        merit, chosen, room, access = best
+        return merit, Spot(node, room.devices_after(chosen), tuple(chosen), access.lender)
+
+    def _sets(self, room: _Room, releases: Sequence[Release]) -> Iterator[list[Release]]:
+        """Yield the releases that lose least for each length of the wait, while a longer wait could cost less."""
+        if room.fits_after(()):
+            yield []
+            return
+        now_utc, wait_cost, least = self._now_utc, self._wait_cost, math.inf
+        by_loss = sorted(releases, key=lambda each: (each.loss, wait_for(each, now_utc), *self._tie([each])))
+        for wait_seconds in sorted({wait_for(release, now_utc) for release in releases}):
+            if wait_seconds * wait_cost > least:
+                return
+            cheapest: dict[AttemptId, Release] = {}
+            for release in by_loss:
+                if wait_for(release, now_utc) <= wait_seconds:
+                    cheapest.setdefault(release.id, release)
+            for chosen in room.sufficient_sets(list(cheapest.values())):
+                if not self._breaks_promise(chosen):
+                    least = min(least, cost_of(chosen, wait_cost, now_utc))
+                yield chosen
+
+    def _allowed(self, instances: Iterable[Assignment]) -> list[Release]:
+        """Return the releases of these instances. A service gives up only its replicas above its minimum."""
+        releases = {
+            (release.id, release.how, release.is_spare): release
+            for instance in instances
+            for release in self._scope.releases(instance)
+            if release.id not in self._chosen
+        }
+        allowed = [release for release in releases.values() if release.how != "yields"]
+        counted = Counter[tuple[JobId, bool]]()
+        for release in sorted((each for each in releases.values() if each.how == "yields"), key=_by_loss):
+            counted[release.job.id, release.is_spare] += 1
+            if counted[release.job.id, release.is_spare] <= self._may_give_up(release):
+                allowed.append(release)
+        return allowed
+
+    def _may_give_up(self, release: Release) -> int:
+        service, site = release.job, self._site
+        if release.instances[0] in site.placed.get(release.instances[0].node, ()):
+            return service.size
+        most = service.spare if release.is_spare else surplus(service, during_updates=True)
+        if service.size == 1:
+            return most
+        promised = site.reservations.awaited_by_others(self._need.job) if self._scope.waits else ()
+        heads = (each.assignment.id for each in service.wanted if each.assignment is not None)
+        going = [id for id in heads if id in self._chosen or id in site.stopped or id in promised]
+        return most - sum(id != release.id for id in going)
+
+    def _merit(self, releases: Sequence[Release]) -> _Merit:
+        cost = cost_of(releases, self._wait_cost, self._now_utc)
+        return self._breaks_promise(releases), cost, *self._tie(releases)
+
+    def _breaks_promise(self, releases: Sequence[Release]) -> bool:
+        promised_utc = self._scope.promised_utc
+        return promised_utc != UNKNOWN and start_by_utc(releases, self._need.job.id, self._now_utc) > promised_utc
+
+    def _tie(self, releases: Sequence[Release]) -> tuple[int, tuple[float, ...]]:
+        """Prefer to stop low priorities and the newest work, and to wait for the oldest."""
+        priority = max((each.job.spec.priority for each in releases if each.needs_command), default=-1)
+        return priority, (len(releases), *max(map(_age_rank, releases), default=()))
+
+
+def _by_loss(release: Release) -> tuple[float, float, AttemptId]:
+    return release.at_utc, release.loss, release.id
+
+
+def _age_rank(release: Release) -> tuple[float, ...]:
+    instance, sign = release.instances[0], -1 if release.needs_command else 1
+    age = instance.placed_at_utc, release.job.submitted_at_index, instance.replica.index, instance.attempt
+    return tuple(sign * each for each in age)
+
+
+class _Room:
+    """Tests whether one rank fits on one node after some releases."""
+
+    def __init__(
+        self,
+        site: Site,
+        need: Need,
+        node: NodeId,
+        free: Free,
+        access: Access,
+        gone: Collection[AttemptId],
+        only: Collection[str] | None,
+    ) -> None:
+        self._needs, self._node = need.job.spec.requirements, site.index.state.nodes[node]
+        self._free, self._access, self._gone, self._only = free, access, gone, only
+
+    def sufficient_sets(self, releases: list[Release]) -> Iterator[list[Release]]:
+        """Yield sets that make room, and of which no member is unnecessary. `releases` are sorted by their loss."""
+        if self.fits_after(releases[:1]):
+            yield releases[:1]
+            return
+        if not self.fits_after(releases):
+            return
+        chosen = releases
+        for spared in reversed(releases):
+            rest = [each for each in chosen if each is not spared]
+            if self.fits_after(rest):
+                chosen = rest
+        yield chosen
+        # One large victim can lose less than the several small ones that remain.
+        if len(chosen) > 1 and (single := next((each for each in releases if self.fits_after([each])), None)):
+            yield [single]
+
+    def fits_after(self, releases: Iterable[Release]) -> bool:
+        return self._devices(self._free_after(releases)) is not None
+
+    def devices_after(self, releases: Sequence[Release]) -> tuple[DeviceShare, ...]:
+        """Choose the devices, with as few idle ones as possible, because those would stay idle until the start."""
+        free = self._free_after(releases)
+        devices = self._devices(free)
+        assert devices is not None
+        freed = {share.uuid for release in releases for each in release.instances for share in each.devices}
+        for uuid in sorted(free.gpu_milli.keys() - freed, reverse=True) if freed else ():
+            if free.gpu_milli[uuid] > 0:
+                without = replace(free, gpu_milli={**free.gpu_milli, uuid: 0})
+                if (others := self._devices(without)) is not None:
+                    free, devices = without, others
+        return devices
+
+    def _free_after(self, releases: Iterable[Release]) -> Free:
+        node = self._node.id
+        gone = [instance for release in releases for instance in release.instances if instance.node == node]
+        free = self._free.exchanged(gone=gone)
+        if self._access.holds:
+            free = usable(node, free, self._access.holds, [*self._gone, *(each.id for each in gone)])
+        if self._only is not None and not _is_divided(self._node):
+            free = replace(
+                free, gpu_milli={uuid: free.gpu_milli[uuid] for uuid in self._only if uuid in free.gpu_milli}
+            )
+        return free
+
+    def _devices(self, free: Free) -> tuple[DeviceShare, ...] | None:
+        needs = self._needs
+        each_milli = min(needs.gpus_milli, MILLI)
+        # This rules out most sets, much faster than fit().
+        if sum(each_milli for milli in free.gpu_milli.values() if milli >= each_milli) < needs.gpus_milli:
+            return None
+        found = fit(needs, self._node, free)
+        return found.devices if isinstance(found, Choice) else None
+
+
+def _is_divided(node: Node) -> bool:
+    """Return whether a node has MIG instances. Hiding one of its devices would make the related ones look used."""
+    return any(device.parent for device in node.capabilities.accelerators)
