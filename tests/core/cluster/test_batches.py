@@ -9,7 +9,6 @@ from gpulayer.core.cluster.arrays import RECORDS_KEPT
 from gpulayer.core.leader.backoffs import Backoffs
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import obstacle, plan
-
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.replica import Outcome, Reason
 from gpulayer.wire.codec import encode

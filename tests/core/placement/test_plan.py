@@ -21,7 +21,6 @@ from gpulayer.core.placement.plan import (
     plan,
     waiting_reasons,
 )
-
 from gpulayer.core.placement.refusal import (
     NoAccelerators,
     NotEnoughGpusFree,
