@@ -235,8 +235,10 @@ def test_an_extra_replica_yields_before_another_services_last_one():
 # --- batch work -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("priority", "ran_seconds", "victim"), [(0, HOUR, "sweep"), (50, 1, "sweep"), (50, HOUR, "b")])
-def test_batch_work_is_weighed_by_priority_and_then_by_what_is_lost(priority, ran_seconds, victim):
+@pytest.mark.parametrize(
+    ("priority", "ran_seconds", "victim"), [(0, 1, "sweep"), (50, 1, "sweep"), (0, HOUR, "b"), (50, HOUR, "b")]
+)
+def test_batch_work_is_weighed_by_what_is_lost_whatever_its_priority(priority, ran_seconds, victim):
     world = registered(World(2), model("a", scale_down_after_seconds=1), model("b", scale_down_after_seconds=2 * HOUR))
     world.submit(sweep(preemptible=True, priority=priority), 10 * HOUR)
     world.run(ran_seconds)
@@ -347,7 +349,8 @@ def test_a_replica_that_waits_for_room_does_not_hold_up_an_update(options):
         (1000, {"timeout_seconds": 900}, True),
         (1000, {"timeout_seconds": 900, "stop_grace_seconds": 200}, False),
         (1000, {}, False),
-        (None, {"timeout_seconds": 1}, False),
+        (None, {"timeout_seconds": 500}, True),
+        (None, {"timeout_seconds": 700}, False),
         (None, {"preemptible": True, "priority": 60}, True),
     ],
 )
@@ -363,14 +366,19 @@ def test_reserved_room_is_lent_only_to_work_that_cannot_delay_its_owner(limit, o
     assert world.running() == ["large"]
 
 
-def test_waiting_jobs_get_an_estimate_where_time_limits_allow_one():
+def test_each_owners_next_job_gets_a_start_that_is_met_where_time_limits_allow_one():
     world = World(2)
-    world.submit(batch("running", gpus=2, timeout_seconds=1000), 900)
+    world.submit(batch("running", gpus=2, timeout_seconds=1000), 999)
+    for owner, limit in (("ann", 500), ("bob", None), ("eve", 10)):
+        world.run(1)
+        world.submit(batch(owner, gpus=2, timeout_seconds=limit), 499, owner)
     world.run(1)
-    for name, limit in (("second", 500), ("third", None), ("fourth", 10)):
-        world.submit(batch(name, gpus=2, timeout_seconds=limit), 100)
-    found = [Planner().expected_start(world.state, f"j-{name}", {}) for name in ("second", "third", "fourth")]
-    assert [each and round(each - EPOCH_UTC) for each in found] == [1000, 1500, None]
+    found = [Planner().outlook(world.state, world.job(name), {}) for name in ("ann", "bob", "eve")]
+    assert [each.start_by_utc and round(each.start_by_utc - EPOCH_UTC) for each in found] == [1020, 1540, None]
+    assert [each.position for each in found] == [1, 2, 3]
+    assert ([each.job for each in found[1].in_the_way], found[1].behind) == (["j-running"], ("j-ann",))
+    world.run(1540)
+    assert [round(starts(world, name)[0]) for name in ("ann", "bob")] == [999, 1498]
 
 
 # --- defragmentation --------------------------------------------------------------------------------------------------

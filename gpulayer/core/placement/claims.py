@@ -7,7 +7,7 @@ while the job could not use it: its node is closed, its GPU has failed, or its q
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -75,14 +75,16 @@ class Claims:
         self.nodes.add(room.node)
         self._change(job, room, Free.without, 1)
 
+    def on(self, node: NodeId) -> Iterator[tuple[Job, list[Assignment]]]:
+        """Yield each job that has claimed room on a node, with that room."""
+        for id, rooms in self._rooms.items() if node in self.nodes else ():
+            job = self._index.state.jobs[id]
+            if there := [job.assignment_on(node, room.devices) for room in rooms if room.node == node]:
+                yield job, there
+
     def lent_by(self, lender: Job, node: NodeId) -> list[Assignment]:
         """Return the room that others have claimed within a job's reservation. The job will get it back."""
-        if node not in self.nodes:
-            return []
-        borrowers = (job for job in self._index.queue.claimants.values() if lender_of(job, node) == lender.id)
-        return [
-            job.assignment_on(node, room.devices) for job in borrowers for room in self.of(job) if room.node == node
-        ]
+        return [room for job, rooms in self.on(node) if lender_of(job, node) == lender.id for room in rooms]
 
     def _change(self, job: Job, room: Room, change: Callable[[Free, Assignment], Free], sign: int) -> None:
         free = self._index.free[room.node]

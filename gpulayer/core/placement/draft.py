@@ -95,7 +95,7 @@ class Draft:
             },
         }
         self._index, self._state, self._makes_room = index, index.state, view is not None
-        self._why_of, self._placements_max = why_of, placements_max
+        self._why_of, self.placements_max = why_of, placements_max
         self._results: dict[JobId, Result] = {}
         self._paused: dict[JobId, tuple[list[int], list[NodeId]]] = {}
         """The replicas that each paused job has left, and the nodes that its others got, unless it is an array."""
@@ -154,7 +154,7 @@ class Draft:
                 continue
             self.claims.hold(job, claims)
             is_free = not any(room.awaited for room in rooms) and len(waiting) <= len(rooms)
-            if is_free and len(self.placements) + len(waiting) <= self._placements_max:
+            if is_free and len(self.placements) + len(waiting) <= self.placements_max:
                 self.add(job)
         for placed in self.placements:
             self.rooms.note_placement(self._state.jobs[placed.job])
@@ -169,7 +169,7 @@ class Draft:
         released = [(each, self.claims.release(each)) for each in failing]
         nodes, first = {claim.node for _, claims in released for claim in claims}, len(self.placements)
         waiting, own = self.owners.admitted(job, job.waiting_replicas(), ()), own_replicas(job, self._state)
-        if nodes and waiting and first + len(waiting) <= self._placements_max:
+        if nodes and waiting and first + len(waiting) <= self.placements_max:
             hidden = [node for node in own if self._index.hide(node)]
             if job.spec.has_groups:
                 placed = self._place_gangs(job, waiting, own, [each for _, claims in released for each in claims])
@@ -187,7 +187,7 @@ class Draft:
     def _place_gangs_on_claims(self, job: Job, admitted: list[int], claims: list[Claim]) -> None:
         """A gang may complete its claims with free room. Otherwise it keeps only claims that are enough to start."""
         first, size = len(self.placements), job.at_once
-        most = min(len(claims) + size - 1, self._placements_max - first) // size * size
+        most = min(len(claims) + size - 1, self.placements_max - first) // size * size
         self._place_gangs(job, admitted[:most], own_replicas(job, self._state), claims)
         placed = {each.replica: each.node for each in self.placements[first:]}
         self.claims.hold(job, gangs.whole_claims(self._state, job, without_claims(claims, placed.values())))
@@ -199,7 +199,7 @@ class Draft:
         for claim in claims:
             left = [index for index in admitted if index not in placed]
             verdict = self.choice.verdict(job, self._state.nodes[claim.node], own)
-            if left and isinstance(verdict, Score) and len(self.placements) < self._placements_max:
+            if left and isinstance(verdict, Score) and len(self.placements) < self.placements_max:
                 replica = left[0] if job.tasks else min(left, key=partial(_distance_to, job, claim.node))
                 self._take(job, replica, verdict, claim.node, ())
                 placed[replica] = claim.node
@@ -239,7 +239,7 @@ class Draft:
         admitted = self.owners.admitted(job, waiting, together)
         over_limit = sorted({*waiting}.difference(admitted)) if admitted is not waiting else []
         together = frozenset() if over_limit else together
-        tried = admitted[: self._placements_max - first]
+        tried = admitted[: max(0, self.placements_max - first)]
         hidden: list[NodeId] = []
         if job.spec.nodes is not None:
             turn = tried = tried[: len(tried) // job.at_once * job.at_once]

@@ -47,8 +47,8 @@ def outlook_of(draft: Draft, job: Job, position: int) -> Outlook:
     if need.urgency is Urgency.DORMANT:
         need = need._replace(urgency=Urgency.ORDINARY)
         releases = Releases(site.index, site.view, need, site.stopped)
-    place = draft.rooms.later_place(need, releases)
-    place = place or draft.rooms.later_place(need, releases, respects_reservations=False)
+    place = draft.rooms.later_place(need, releases, may_queue=False)
+    place = place or draft.rooms.later_place(need, releases, may_queue=False, respects_reservations=False)
     nodes = set(site.open_nodes(need)) if place is None else {spot.node for spot in place.spots}
     holds = (hold for hold in site.reservations.by_job.values() if hold.binds(job))
     is_over_limit = bool(site.owners.excess(job, need.ranks))
@@ -76,7 +76,12 @@ def _of_reserved(draft: Draft, need: Need, releases: Releases, unknown: Outlook)
     at_utc = None if reservation is None else reservation.start_by_utc
     if reservation is None or (at_utc is not None and at_utc <= now_utc):
         at_utc = start_by_utc(going, job.id, now_utc)
-    found = replace(unknown, is_reserved=True, nodes=nodes, in_the_way=_going(draft, job, going))
+    behind = tuple(each.job.id for each in going if each.is_queued)
+    # What those jobs are waiting for is in this one's way too.
+    holds = (hold for id in behind if (hold := draft.site.reservations.by_job.get(id)) is not None)
+    running = {each.id: each for each in (*going, *(each for hold in holds for each in hold.place.releases))}
+    in_the_way = _going(draft, job, (each for each in running.values() if not each.is_queued))
+    found = replace(unknown, is_reserved=True, nodes=nodes, in_the_way=in_the_way, behind=behind)
     return found if at_utc in (None, UNKNOWN) else replace(found, start="known", start_by_utc=at_utc)
 
 

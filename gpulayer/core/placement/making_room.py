@@ -16,12 +16,13 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from itertools import islice, takewhile
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.claims import Room
+from gpulayer.core.placement.claims import Room, lender_of
 from gpulayer.core.placement.fit import Choice, fit, left_of
 from gpulayer.core.placement.moving import FindRoom, Moving, Relocation
 from gpulayer.core.placement.needs import (
@@ -113,7 +114,7 @@ class RoomMaker:
 
     def note_placement(self, job: Job) -> None:
         """A placement ends the job's reservation, also when it is applied."""
-        self._site.reservations.remove(job)
+        self._site.reservations.note_placement(job)
         self.placed.add(job.id)
 
     def _reserved_place(self, need: Need, releases: Releases) -> Place | None:
@@ -134,7 +135,10 @@ class RoomMaker:
         if not self._site.index.has_idle_gpus or not awaited:
             return place
         by_instance = {each.id: [release] for release in awaited.values() for each in release.instances}
-        scope = self._later(need, releases)._replace(releases=lambda instance: by_instance.get(instance.id, ()))
+        scope = self._later(need, releases)._replace(
+            releases=lambda instance: by_instance.get(instance.id, ()),
+            queued=lambda node: (each for each in self._queued(need, releases, node) if each.id in awaited),
+        )
         idle_milli, needed_milli = self._site.index.idle_milli, need.job.spec.requirements.gpus_milli
         own = {spot.node for spot in place.spots}
         nodes = [node for node in self._site.open_nodes(need) if node in own or idle_milli[node] >= needed_milli]
@@ -166,8 +170,10 @@ class RoomMaker:
             later = self._new_place(need, releases, standing._replace(is_ahead=standing.is_ahead or kept is not None))
 
         if at_once and (later is None or not self._is_worth_waiting(need, later, at_once[0])):
-            cheaper = [each for each in at_once[1:] if later is None or not self._is_worth_waiting(need, later, each)]
-            return self._clear(need, [at_once[0], *cheaper], moves, count)
+            # Further replicas have no place of their own to wait for, unless there is one that is not due.
+            if later is not None and not later.is_due(self._now_utc):
+                at_once = list(takewhile(lambda each: not self._is_worth_waiting(need, later, each), at_once))
+            return self._clear(need, at_once, moves, count)
         if later is not None and later.is_due(self._now_utc) and not _has_moves(later):
             return self._clear(need, [later], (), count)
         self._searches += 1
@@ -203,7 +209,7 @@ class RoomMaker:
         if start_by_utc(now.releases, need.job.id, self._now_utc) > self._promise(need.job):
             return True
         wait_cost, now_utc = need.wait_cost, self._now_utc
-        return cost_of(later.releases, wait_cost, now_utc) <= cost_of(now.releases, wait_cost, now_utc)
+        return cost_of(later.releases, wait_cost, now_utc) < cost_of(now.releases, wait_cost, now_utc)
 
     def _is_worth_keeping(self, need: Need, place: Place) -> bool:
         """A dormant service keeps only room that takes long to collect."""
@@ -301,7 +307,30 @@ class RoomMaker:
         def certain(instance: Assignment) -> Iterator[Release]:
             return (release for release in releases.of(instance) if release.is_certain)
 
-        return Scope(certain, releases.first_stop_utc(), waits=True, promised_utc=self._promise(need.job))
+        queued = partial(self._queued, need, releases)
+        return Scope(
+            certain, releases.first_stop_utc(), waits=True, queued=queued, promised_utc=self._promise(need.job)
+        )
+
+    def _queued(self, need: Need, releases: Releases, node: NodeId) -> Iterator[Release]:
+        """Yield the releases of the room that other jobs have reserved or claimed on a node."""
+        site, found = self._site, []
+        for hold in site.reservations.by_node.get(node, ()):
+            if hold.binds(need.job):
+                rooms = [room for rooms in hold.rooms.values() for room in rooms]
+                at_utc = min(hold.start_by_utc, self._promise(hold.job))
+                found.append(releases.after(hold.job, rooms, hold.needed_at_utc, at_utc))
+        for other, _ in site.claims.on(node):
+            if other.id != need.job.id and lender_of(other, node) != need.job.id:
+                rooms = [other.assignment_on(room.node, room.devices) for room in site.claims.of(other)]
+                found.append(releases.after(other, rooms, self._now_utc, self._promise(other)))
+        return filter(None, found)
+
+    def _promise(self, job: Job) -> float:
+        """Return the start that a job has been promised, or UNKNOWN."""
+        reservation = self.reserved.get(job.id, None if job.id in self.placed else job.reservation)
+        at_utc = None if reservation is None else reservation.start_by_utc
+        return UNKNOWN if at_utc is None or at_utc <= self._now_utc else at_utc
 
     def _new_place(self, need: Need, releases: Releases, standing: Standing) -> Place | None:
         """Return the place that a need may reserve, if any."""
@@ -317,7 +346,7 @@ class RoomMaker:
         may_lose_room = site.index.has_idle_gpus or not job.spec.requirements.gpus_milli
         if not is_next and not may_lose_room:
             return None
-        place = self.later_place(need, releases)
+        place = self.later_place(need, releases, may_queue=is_next)
         if place is None:
             return None
         # The next job reserves for the sake of its expected start, or because it has a right to go first.
@@ -327,10 +356,14 @@ class RoomMaker:
         is_fair = (standing.is_ahead and not standing.has_started) or not self._would_pass_another_owner(job, place)
         return place if is_fair else None
 
-    def later_place(self, need: Need, releases: Releases, *, respects_reservations: bool = True) -> Place | None:
+    def later_place(
+        self, need: Need, releases: Releases, *, may_queue: bool, respects_reservations: bool = True
+    ) -> Place | None:
         """Return the cheapest place that is certain to be free, now or later."""
         site, nodes = self._site, self._site.open_nodes(need)
         scope = self._later(need, releases)._replace(promised_utc=UNKNOWN, respects_reservations=respects_reservations)
+        if not may_queue:
+            scope = scope._replace(queued=lambda node: ())
         if site.owners.excess(need.job, need.ranks):
             return self._over_limit(need, scope, nodes)
         if (place := cheapest_place(site, need, scope, nodes)) is not None:
@@ -443,9 +476,11 @@ class RoomMaker:
             return
         rooms = tuple(Claim(node=spot.node, devices=spot.devices) for spot in place.spots)
         is_same = is_same or (old is not None and old.rooms == rooms)
+        # The age of a reservation decides who goes first, so one that newly queues behind another begins again.
+        is_new = old is None or (not is_same and any(release.is_queued for release in place.releases))
         new = Reservation(
             rooms=rooms,
-            since_utc=now_utc if old is None else old.since_utc,
+            since_utc=now_utc if old is None or is_new else old.since_utc,
             start_by_utc=self._start_by(job, place, old if is_same else None),
             is_announced=old is not None and old.is_announced,
         )
@@ -468,12 +503,6 @@ class RoomMaker:
         settled_utc = max((each.latest_utc for each in place.releases if not each.is_due(now_utc)), default=now_utc)
         is_kept = settled_utc <= old.start_by_utc and at_utc > old.start_by_utc - HANDOVER_SECONDS
         return old.start_by_utc if is_kept else at_utc
-
-    def _promise(self, job: Job) -> float:
-        """Return the start that the job has been promised, or UNKNOWN."""
-        has_ended = job.id in self.placed or job.id in self.reserved
-        at_utc = None if job.reservation is None or has_ended else job.reservation.start_by_utc
-        return UNKNOWN if at_utc is None or at_utc <= self._now_utc else at_utc
 
     def _releases(self, need: Need) -> Releases:
         self.has_used_view = True

@@ -293,9 +293,10 @@ class Planner:
             draft.place_claimed()
             has_claimed_room = job in state.jobs and any(not each.awaited for each in draft.claims.of(state.jobs[job]))
             for queued, most, is_ahead in () if has_claimed_room else turns(self.index, draft):
+                draft.placements_max = placed_before if queued.id == job else PLACEMENTS_MAX
+                draft.add(queued, most=most, is_ahead=is_ahead)
                 if queued.id == job and len(draft.placements) >= placed_before:
                     break
-                draft.add(queued, most=most, is_ahead=is_ahead)
             if job not in state.jobs:
                 return ()
             draft.claims.release(state.jobs[job])

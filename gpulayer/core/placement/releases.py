@@ -9,6 +9,7 @@
     work that has borrowed the need's room      now                                         as above
     a replica that can move                     now, if another node has room               one start
     other batch work                            at its time limit, or at an unknown time    none
+    a job with an earlier reservation or claim  when it has started, and then as above
     anything else                               never
 
 Losses are in seconds of one GPU. docs/scheduling.md explains the table.
@@ -17,8 +18,10 @@ Losses are in seconds of one GPU. docs/scheduling.md explains the table.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import (
@@ -30,10 +33,11 @@ from gpulayer.core.placement.needs import (
     Urgency,
     is_scavenger,
 )
+from gpulayer.core.placement.queue import run_seconds_max
 from gpulayer.core.placement.view import View
 from gpulayer.model import pool
 from gpulayer.model.cluster import Job, Replica
-from gpulayer.model.ids import AttemptId
+from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.outlook import How
 from gpulayer.model.queue_view import Offer
 from gpulayer.model.quota import milli_of
@@ -76,6 +80,8 @@ class Release(NamedTuple):
     is_certain: bool = True
     """Whether a reservation can rely on it. Otherwise it is only an opportunity of this moment."""
     is_spare: bool = False
+    is_queued: bool = False
+    """The instances stand for a job that is yet to start in this room."""
 
     @property
     def id(self) -> AttemptId:
@@ -144,6 +150,29 @@ class Releases:
         seconds, now_utc = pool.start_seconds(other), self._now_utc
         loss = seconds * _gpus((instance,))
         return Release("moves", other, (instance,), now_utc, now_utc, UNKNOWN, seconds, seconds, loss, is_certain=False)
+
+    def after(
+        self, other: Job, rooms: Sequence[Assignment], needed_at_utc: float, start_by_utc: float
+    ) -> Release | None:
+        """Return the release of room that another waiting job gets first, if that job ever gives it up."""
+        need, now_utc = self._need, self._now_utc
+        instances = tuple(replace(room, replica=ReplicaId(other.id, -1 - number)) for number, room in enumerate(rooms))
+        unknown = Release("ends", other, instances, UNKNOWN, UNKNOWN, UNKNOWN, is_queued=True)
+        guessed_seconds = GUESSED_SECONDS_MIN if start_by_utc == UNKNOWN else start_by_utc - now_utc
+        if other.spec.kind == "batch":
+            if (seconds := run_seconds_max(other)) is None or start_by_utc == UNKNOWN:
+                return unknown._replace(loss=(guessed_seconds + (seconds or GUESSED_SECONDS_MIN)) * need.wait_cost)
+            at_utc = start_by_utc + seconds + HANDOVER_SECONDS
+            return unknown._replace(at_utc=at_utc, earliest_utc=at_utc, latest_utc=at_utc)
+        times = self._yield_times(other.spec.priority) if pool.would_be_surplus(other) else None
+        if times is None or times.busy is None:
+            return None
+        # It starts, serves for as long again, and then has to finish its requests.
+        seconds = 2 * pool.start_seconds(other) + other.spec.drain_seconds
+        loss = (guessed_seconds + seconds) * need.wait_cost + pool.yield_cost(
+            other, now_utc, now_utc
+        ) * GPU_SECONDS_PER_WAIT
+        return unknown._replace(earliest_utc=max(needed_at_utc, times.unused), loss=loss)
 
     @property
     def _has_demand(self) -> bool:
@@ -216,14 +245,18 @@ class Releases:
             return
         now_utc, is_borrower = self._now_utc, instance.borrowed_from == self._need.job.id
         stop_seconds_max = other.spec.stop_seconds + other.spec.drain_seconds
+        times = _YieldTimes(now_utc, now_utc, now_utc) if is_borrower else self._yield_times(other.spec.priority)
         if replica.copy(instance.attempt) is None:  # placed by this plan
-            if is_borrower:
-                yield Release("yields", other, (instance,), now_utc, now_utc, now_utc, 0.0, stop_seconds_max)
+            if times is not None and pool.would_be_surplus(other):
+                release = Release(
+                    "yields", other, (instance,), now_utc, now_utc, now_utc, stop_seconds_max, stop_seconds_max
+                )
+                offer = Offer(attempt=instance.id, protected_until_utc=now_utc + pool.stuck_seconds(other))
+                yield from self._at_its_time(release, offer, times, is_protected=not is_borrower)
             return
         head = other.replica(other.head_of(replica.index))
         if head.assignment is None or not pool.may_yield(other, head, during_updates=self._has_reservations):
             return
-        times = _YieldTimes(now_utc, now_utc, now_utc) if is_borrower else self._yield_times(other.spec.priority)
         if times is None and not other.spare:
             return
         # A replica that is being updated gives up its replacement too.

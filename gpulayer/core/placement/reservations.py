@@ -2,6 +2,7 @@
 
 A reservation is a set of devices, with the CPUs, memory and disk of its ranks, and their part of the owner's limits. It
 withholds only what its job will not get from the instances that it waits for, so the rest of a node stays usable.
+A reservation may queue behind an older one for the same room, or a large job would wait for ever behind small ones.
 
 A plan goes through the priorities from the highest, and learns each one's reservations when it gets there. Every
 reservation that is known therefore has at least the priority of the job whose turn it is.
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import CLAIMS_LEVEL, is_scavenger
-from gpulayer.core.placement.places import Place
+from gpulayer.core.placement.places import Place, start_by_utc
 from gpulayer.core.placement.queue import run_seconds_max
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN
 from gpulayer.model.cluster import Job
@@ -43,10 +44,13 @@ class Hold:
             self.rooms.setdefault(spot.node, []).append(job.assignment_on(spot.node, spot.devices))
         self.needed_at_utc = max((release.earliest_utc for release in place.releases), default=now_utc)
         """From when its job may need the room, or UNKNOWN."""
+        self.start_by_utc = start_by_utc(place.releases, job.id, now_utc) if place.spots else UNKNOWN
+        self.after = {release.job.id for release in place.releases if release.is_queued}
+        """The waiting jobs that get its room first."""
 
     def binds(self, job: Job) -> bool:
         outranks = job.is_waking and is_scavenger(self.job) and job.spec.priority == self.job.spec.priority
-        return job.id != self.job.id and not outranks
+        return job.id != self.job.id and job.id not in self.after and not outranks
 
     @property
     def loan_seconds(self) -> float:
@@ -101,16 +105,23 @@ class Reservations:
         self._lends = index.state.feature_level >= CLAIMS_LEVEL
 
     def add(self, hold: Hold) -> None:
+        hold.after = hold.after.union(*(self.by_job[id].after for id in hold.after if id in self.by_job))
         self.by_job[hold.job.id] = hold
         for node in hold.rooms:
             self._index.hide(node)
-            self.by_node[node] = sorted([*self.by_node.get(node, ()), hold], key=lambda each: each.needed_at_utc)
+            self.by_node[node] = sorted([*self.by_node.get(node, ()), hold], key=_when_needed)
 
     def remove(self, job: Job) -> Hold | None:
         hold = self.by_job.pop(job.id, None)
         for node in hold.rooms if hold is not None else ():
             self.by_node[node] = [each for each in self.by_node[node] if each is not hold]
         return hold
+
+    def note_placement(self, job: Job) -> None:
+        """A placement ends the job's reservation, and its right to go before those that queue behind it."""
+        self.remove(job)
+        for hold in self.by_job.values():
+            hold.after.discard(job.id)
 
     def accesses(self, job: Job, node: NodeId) -> Iterator[Access]:
         """Yield the ways in which a job may use a node, beginning with the one that borrows nothing."""
@@ -142,6 +153,10 @@ class Reservations:
 
     def longest_loan_seconds(self) -> float:
         return max((hold.loan_seconds for hold in self.by_job.values()), default=0.0) if self._lends else 0.0
+
+
+def _when_needed(hold: Hold) -> tuple[int, float]:
+    return len(hold.after), hold.needed_at_utc
 
 
 def usable(node: NodeId, free: Free, holds: Sequence[Hold], gone: Collection[AttemptId] = ()) -> Free:

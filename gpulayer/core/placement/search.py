@@ -84,6 +84,8 @@ class Scope(NamedTuple):
     """None of them stops an instance before this time."""
     waits: bool
     """Whether some are not due yet."""
+    queued: Callable[[NodeId], Iterable[Release]] = lambda node: ()
+    """The releases of room on a node that other waiting jobs get first."""
     moves: bool = False
     borrows: bool = False
     """Whether room that is reserved for others may be used, where it can be lent."""
@@ -237,6 +239,7 @@ class Search:
         free = site.index.free[node].exchanged(gone=[*gone, *lent], added=self._taken.get(node, ()))
         accesses = site.reservations.accesses(job, node) if self._scope.respects_reservations else iter([Access()])
         releases = self._allowed(site.instances_on(node))
+        releases += (each for each in self._scope.queued(node) if each.id not in self._chosen)
         best: tuple[_Merit, list[Release], _Room, Access] | None = None
         for access in accesses if self._scope.borrows else islice(accesses, 1):
             room = _Room(site, self._need, node, free, access, [each.id for each in gone], only)

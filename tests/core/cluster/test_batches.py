@@ -281,7 +281,7 @@ def test_small_jobs_cannot_starve_a_gang(as_array):
     cluster.start(batch("first", gpus=1, completions=6))
     small = [batch("s", gpus=1, completions=99)] if as_array else [batch(f"s{n}", gpus=1) for n in range(40)]
     cluster.start(gang(gpus=2), *small)
-    for _ in range(PASSED_OVER_MAX + 12):
+    for _ in range(6):
         oldest = min(
             cluster.state.instances(), key=lambda copy: (cluster.job(copy.replica.job).submitted_at_index, copy.id)
         )

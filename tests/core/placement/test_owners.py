@@ -119,7 +119,7 @@ def test_preemption_makes_only_as_much_room_as_the_quota_allows():
 
 def test_an_owner_reserves_nodes_only_for_what_the_quota_could_run():
     cluster = Shared(2, 2, 2, ann=2)
-    cluster.start("bob", service("spread", gpus=1, replicas=3))
+    cluster.start("bob", batch("spread", gpus=1, replicas=3))
     cluster.submit("ann", *(batch(f"large{n}", gpus=2) for n in range(3)))
     cluster.submit("bob", array("small"))
     assert cluster.planned() == ["small", "small"]
@@ -267,15 +267,13 @@ def test_an_older_array_does_not_starve_a_large_job_of_an_owner_who_holds_less()
     assert cluster.held == {"ann": 4, "bob": 4}
 
 
-def test_a_starving_job_keeps_its_node_from_owners_who_hold_less_but_a_backlog_does_not():
+def test_a_reservation_holds_against_owners_who_come_to_hold_less_but_a_backlog_gets_no_second():
     cluster = Shared(1, 4)
     cluster.do(SetPolicy(half_life_seconds=0))
     cluster.start("ann", service("notebook", gpus=1))
     cluster.start("bob", array("b"))
     cluster.submit("ann", batch("large0", gpus=4), batch("large1", gpus=4))
-    churn(cluster, "bob", 8)
-    assert cluster.held == {"ann": 1, "bob": 2}
-    churn(cluster, "bob", 2, seconds_later=PATIENCE_SECONDS)
+    churn(cluster, "bob", 4)
     assert cluster.held == {"ann": 5}
     cluster.end(cluster.job("j-large0").replicas[0].assignment)
     assert cluster.planned() == ["b", "b"]
@@ -308,7 +306,7 @@ def test_the_cost_of_a_plan_does_not_depend_on_the_length_of_the_queue(monkeypat
         cluster.submit(owner, *(batch(f"{owner}{n}", gpus=1) for n in range(50)))
     monkeypatch.setattr(Draft, "add", lambda draft, job, **more: (turns.append(job), add(draft, job, **more)))
     assert len(Planner().plan(cluster.state, {}, why_of=()).placements) == 4
-    assert len(turns) < 10
+    assert len(turns) < 12
 
 
 _owners = st.sampled_from(["ann", "bob", "eve"])

@@ -6,7 +6,7 @@ from gpulayer.core.cluster.commands import DrainNode, UncordonNode
 from gpulayer.core.placement.plan import Planner, obstacle, plan, waiting_reasons
 from gpulayer.core.placement.refusal import code_of
 from gpulayer.model.ids import JobId, NodeId
-from tests.core.cluster.states import Cluster, admit, gpu, service, submit
+from tests.core.cluster.states import Cluster, admit, batch, gpu, service, submit
 from tests.core.placement.test_plan import where
 from tests.wording import pin
 
@@ -37,7 +37,7 @@ def test_a_pinned_job_waits_for_its_node_without_delaying_an_equal_job() -> None
 
 def test_a_waiting_pinned_job_reserves_only_its_own_node() -> None:
     cluster = Cluster(admit("n1", gpu("a"), gpu("b")), admit("n2", gpu("c"), gpu("d")))
-    cluster.do(submit(service("holder", gpus=1, replicas=2)))
+    cluster.do(submit(batch("holder", gpus=1, replicas=2)))
     cluster.plan()
     cluster.do(submit(service(gpus=2, node="n2", priority=90)), submit(service("small", gpus=1, replicas=2)))
     assert where(plan(cluster.state, {})) == {"j-small.0": "n-n1"}

@@ -160,10 +160,11 @@ def test_what_only_a_person_can_change_is_known_when_a_job_is_submitted() -> Non
     assert never is not None
     assert never.code == "never_fits"
     pin(never.text)
-    # Taken, but only temporarily.
-    cluster = Cluster(admit("n1", gpu("g0")), submit(service("b", gpus=1)))
-    cluster.plan()
-    assert obstacle(cluster.state, service("a", gpus=1)) is None
+    for holder, code in ((batch("b", gpus=1), None), (service("b", gpus=1), "blocked")):
+        cluster = Cluster(admit("n1", gpu("g0")), submit(holder))
+        cluster.plan()
+        found = obstacle(cluster.state, service("a", gpus=1))
+        assert (found and found.code) == code
     assert obstacle(Cluster().state, service("a", gpus=1)) is None
 
 
@@ -177,7 +178,7 @@ def test_the_queue_is_by_priority_then_by_submission() -> None:
     assert [placed.job for placed in plan(cluster.state, {}).placements] == ["j-high", "j-first"]
 
 
-def test_small_work_passes_a_job_that_does_not_fit_yet() -> None:
+def test_small_work_passes_a_job_that_can_never_start() -> None:
     cluster = Cluster(admit("n1", gpu("g0"), gpu("g1")), submit(service("holder", gpus=1)))
     cluster.plan()
     cluster.do(submit(service("large", gpus=2)), submit(service("small", gpus=1)))
@@ -196,14 +197,10 @@ def test_a_refusal_has_the_numbers_of_its_place_in_the_queue() -> None:
     assert why_not(made, "j-b") == ["0 of 2 GPUs free on n1, 2 needed"]
 
 
-def test_a_job_that_was_passed_over_too_often_gets_a_node_kept_for_it() -> None:
-    cluster = Cluster(admit("n1", gpu("g0"), gpu("g1")), submit(service("holder", gpus=1)))
+def test_a_waiting_job_keeps_its_node_from_later_jobs_but_not_from_a_higher_priority() -> None:
+    cluster = Cluster(admit("n1", gpu("g0"), gpu("g1")), submit(batch("holder", gpus=1)))
     cluster.plan()
     cluster.do(submit(service("large", gpus=2)))
-    for number in range(PASSED_OVER_MAX):
-        cluster.do(submit(batch("small", gpus=1), f"j-{number}"))
-        cluster.plan()
-        cluster.do(ended(succeeded(), job=f"j-{number}"))
     cluster.do(submit(batch("late", gpus=1)), submit(service("urgent", gpus=1, priority=90)))
     made = plan(cluster.state, {})
     assert where(made) == {"j-urgent.0": "n-n1"}, "a higher priority is before it in the queue, not behind it"
@@ -216,7 +213,7 @@ def test_a_job_that_was_passed_over_too_often_gets_a_node_kept_for_it() -> None:
 
 def test_a_lower_priority_does_not_take_the_gpus_that_a_waiting_job_is_collecting() -> None:
     """Otherwise each GPU that is freed for a two-GPU job of priority 90 would go to a later job of priority 50."""
-    cluster = Cluster(admit("n1", gpu("g0"), gpu("g1")), submit(service("a", gpus=1)), submit(service("b", gpus=1)))
+    cluster = Cluster(admit("n1", gpu("g0"), gpu("g1")), submit(batch("a", gpus=1)), submit(batch("b", gpus=1)))
     cluster.plan()
     cluster.do(submit(service("large", gpus=2, priority=90)), submit(batch("small", gpus=1)), submit(batch("cpu")))
     cluster.do(ended(succeeded(), job="j-a"))
@@ -229,7 +226,7 @@ def test_a_lower_priority_does_not_take_the_gpus_that_a_waiting_job_is_collectin
 
 def test_only_one_node_is_kept_for_a_waiting_job() -> None:
     cluster = Cluster(admit("n1", gpu("g0"), gpu("g1")), admit("n2", gpu("g2"), gpu("g3")))
-    cluster.do(submit(service("a", replicas=2, gpus=1)))
+    cluster.do(submit(batch("a", replicas=2, gpus=1)))
     cluster.plan()
     cluster.do(submit(service("large", gpus=2, priority=90)), submit(batch("small", gpus=1)))
     assert where(plan(cluster.state, {})) == {"j-small.0": "n-n2"}
@@ -425,7 +422,7 @@ def test_a_gpu_that_others_use_sends_the_job_to_another_node() -> None:
 
 def test_a_gpu_that_others_use_does_not_cost_a_waiting_job_what_is_collected_for_it() -> None:
     """Two of three GPUs are enough, so foreign use of the third must not cancel the reservation."""
-    cluster = Cluster(admit("n1", gpu("g0"), gpu("g1"), gpu("g2", foreign_milli=1000)), submit(service("a", gpus=1)))
+    cluster = Cluster(admit("n1", gpu("g0"), gpu("g1"), gpu("g2", foreign_milli=1000)), submit(batch("a", gpus=1)))
     cluster.plan()
     cluster.do(submit(service("large", gpus=2, priority=90)), submit(batch("small", gpus=1)))
     made = plan(cluster.state, {})

@@ -121,7 +121,7 @@ def test_a_later_plan_gives_each_job_the_room_that_was_made_for_it():
     cluster.start(*(batch(f"low{n}", gpus=gpus, node=f"n{n}", **YIELDS) for n, gpus in enumerate((2, 1, 2))))
     cluster.start(batch("small", gpus=1), batch("large", gpus=2))
     cluster.plan()
-    assert victims(cluster) == ["low0.0", "low1.0"]
+    assert victims(cluster) == ["low1.0", "low2.0"]
 
 
 @pytest.mark.parametrize(("sizes", "needed"), [((1, 1, 2, 4), 1), ((1, 1, 2, 4), 3), ((1, 3, 4), 4), ((2, 2, 3), 4)])
