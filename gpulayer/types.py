@@ -125,6 +125,7 @@ from gpulayer.wire.api.responses.inference import (
 from gpulayer.wire.api.responses.job_actions import (
     CancelledJson,
     HeldJson,
+    JobsJson,
     KeptJson,
     ListedRevision,
     RerunJobJson,
@@ -201,6 +202,7 @@ __all__ = [
     "JobJson",
     "JobSeriesJson",
     "JobStatusJson",
+    "JobsJson",
     "KeptJson",
     "KeysJson",
     "LeaveProgress",

@@ -125,6 +125,7 @@ class Client:
         return self._transport.address.is_local
 
     dry_run = _method(cluster_calls.dry_run)
+    newest_jobs = _method(cluster_calls.newest_jobs)
     prune = _method(cluster_calls.prune)
     status = _method(cluster_calls.status)
     resources = _method(cluster_calls.resources)
@@ -254,6 +255,24 @@ class Client:
             page, cursor = await self._call(cluster_calls.jobs_page(state, stale, cursor, mine=mine, owner=owner))
             found += page
         return found
+
+    async def cancel_jobs(
+        self, owner: str, *, force: bool = False, progress: Callable[[int, int], None] | None = None
+    ) -> list[CancelledJson]:
+        """Cancel every live job of an owner, newest first, and return the `id`, `name` and `state` of each.
+
+        `progress` is called now and then with the number of jobs that are cancelled, and of all. Schedules are not
+        paused. Raises NotFound if the daemon is older than 0.4.0, and Refused until all nodes are upgraded.
+        """
+        found: list[CancelledJson] = []
+        cursor = None
+        while True:
+            page = await self._call(cluster_calls.cancel_page(owner, force, cursor))
+            found += page["jobs"]
+            if progress is not None:
+                progress(len(found), len(found) + page["remaining"])
+            if (cursor := page["next"]) is None:
+                return found
 
     async def job(self, name: str) -> Job:
         """Return a job by name, id or unique prefix, or the live service of a model such as "Qwen/Qwen3-8B".

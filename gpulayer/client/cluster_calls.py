@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.diagnosis import AuditJson, ConnectivityJson
     from gpulayer.wire.api.responses.endpoints import TargetGroup
     from gpulayer.wire.api.responses.explain import DryRunJson, FitsJson
+    from gpulayer.wire.api.responses.job_actions import CancelledJobsJson, JobsJson
     from gpulayer.wire.api.responses.usage import NodeSeriesJson, UsageJson
     from gpulayer.wire.backup import BackupJson
     from gpulayer.wire.backup_archive import BackupPiece
@@ -76,16 +77,31 @@ def jobs_page(
     state: str, stale: bool, cursor: str | None, *, mine: bool, owner: str | None
 ) -> Call[tuple[list[JobJson], str | None]]:
     """Request one page of jobs and the cursor of the next."""
-    path = path_of(
-        "/v1/jobs",
-        state=state,
-        limit=_PAGE_JOBS,
-        cursor=cursor,
-        stale="ok" if stale else None,
-        mine=1 if mine else None,
-        owner=owner,
-    )
+    path = _jobs_path(state, stale, cursor, _PAGE_JOBS, mine, owner)
     return Call(path=path, read=lambda page: (array(page["jobs"]), page["next"]))
+
+
+def newest_jobs(
+    self: object,
+    limit: int,
+    state: Literal["live", "ended", "all"] = "live",
+    stale: bool = False,
+    *,
+    mine: bool = False,
+    owner: str | None = None,
+) -> Call[JobsJson]:
+    """Return the first `limit` (at most 1,000) of what `jobs` returns, as `jobs`. `next` is None if that is all."""
+    return get(_jobs_path(state, stale, None, limit, mine, owner))
+
+
+def _jobs_path(state: str, stale: bool, cursor: str | None, limit: int, mine: bool, owner: str | None) -> str:
+    flags = {"stale": "ok" if stale else None, "mine": 1 if mine else None}
+    return path_of("/v1/jobs", state=state, limit=limit, cursor=cursor, **flags, owner=owner)
+
+
+def cancel_page(owner: str, force: bool, cursor: str | None) -> Call[CancelledJobsJson]:
+    """Cancel the next jobs of an owner."""
+    return post("/v1/cancel", {"owner": owner, "force": force, "cursor": cursor})
 
 
 def prune(

@@ -257,6 +257,7 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=3, name="a GPU limit for everyone", formats=("SetOwnerLimits.changes=max_gpus",)),
+    Feature(level=3, name="cancelling many jobs at once", formats=("StopJobs",)),
     # Add new features above this line.
 )
 

@@ -279,7 +279,8 @@ async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
     page = jobs[:limit]
     summaries = [job_summary(current.view_for(caller_of_request(request), job), job.spec) for job in page]
-    return {"jobs": summaries, "next": str(page[-1].submitted_at_index) if len(jobs) > limit else None}
+    remaining = len(jobs) - len(page)
+    return {"jobs": summaries, "next": str(page[-1].submitted_at_index) if remaining else None, "remaining": remaining}
 
 
 @operation("GET", "/v1/jobs/{job}", role="read", users="all", served_by="leader_unless_stale", errors=(404,))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 import re
 import time
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -13,8 +15,16 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, print_json, reason_sentence
 from gpulayer.client.sync import Client, Job
-from gpulayer.client.waits import UntilEnded, ended
-from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, NotFound, WaitTimeout
+from gpulayer.client.waits import ENDED_STATES, UntilEnded, ended
+from gpulayer.model.errors import (
+    GpulayerError,
+    InvalidRequest,
+    JobEnded,
+    NotFound,
+    PermissionDenied,
+    Refused,
+    WaitTimeout,
+)
 from gpulayer.model.units import counted, format_duration, parse_duration
 
 if TYPE_CHECKING:
@@ -22,6 +32,9 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.job_actions import CancelledJson
 
 _NUMBER = re.compile(r"[+-]?[0-9]{1,9}")
+# Above this many jobs, `job cancel --owner` reports progress and counts, instead of a line for each job.
+_JOBS_NAMED_MAX = 20
+_PROGRESS_SECONDS = 2.0
 
 
 def job_wait(*job: str, timeout: str | None = None, json: Json = False, connection: Connection = LOCAL) -> None:
@@ -256,49 +269,91 @@ def job_cancel(
     for name in job:
         whole_job(name, "cancel", "to stop only that replica or task: gpulayer job stop")
     client = connection.client()
-    try:
-        handles = [client.job(name) for name in job] if owner is None else _of_owner(client, owner)
-    except GpulayerError as error:
-        if len(job) == 1:
-            raise
-        raise type(error)(f"{error.message}; nothing was cancelled", hint=error.hint, code=error.code) from error
-    responses: dict[str, CancelledJson | JobStatusJson] = {}
-    failed: list[GpulayerError] = []
-    for handle in handles:
-        try:
-            # The daemon refuses a name that several other owners use.
-            asked = job_handle(client, handle.name) if handle.name in job and handle.id not in job else handle
-            responses[handle.id] = asked.cancel(force=force)
-        except GpulayerError as error:
-            failed.append(error)
+    if owner is None:
+        cancelled, failed = _cancel_each(client, _found(client, job), job, force=force)
+    else:
+        cancelled, failed = _cancel_of_owner(client, owner, force=force)
+    responses: dict[str, CancelledJson | JobStatusJson] = {each["id"]: each for each in cancelled}
     if wait_seconds is not None:
         deadline = time.monotonic() + wait_seconds
-        for handle in handles:
+        # JSON has the whole status of each job, also of one that has ended at once.
+        for each in (each for each in cancelled if json or each["state"] not in ENDED_STATES):
             try:
-                if handle.id in responses:
-                    responses[handle.id] = handle.wait(max(0.0, deadline - time.monotonic()))
+                responses[each["id"]] = Job(client, each["id"], each["name"]).wait(
+                    max(0.0, deadline - time.monotonic())
+                )
             except WaitTimeout:
-                message = f"job {handle.name} is still stopping after {format_duration(wait_seconds)}"
-                hint = f"the cancellation continues; see gpulayer job status {handle.name}"
+                message = f"job {each['name']} is still stopping after {format_duration(wait_seconds)}"
+                hint = f"the cancellation continues; see gpulayer job status {each['name']}"
                 hint += "" if force else ", or add --force to kill it"
                 failed.insert(0, WaitTimeout(message, hint=hint))
     if json and (responses or len(job) != 1):
         print_json(next(iter(responses.values())) if len(job) == 1 else list(responses.values()))
-    for response in () if json else responses.values():
-        note(f"job {response['name']} is {response['state']}")
+    elif owner is not None and len(responses) > _JOBS_NAMED_MAX:
+        states = Counter(each["state"] for each in responses.values())
+        note(f"{len(responses):,} jobs of {owner}: " + ", ".join(f"{n:,} {state}" for state, n in states.most_common()))
+    else:
+        for response in responses.values():
+            note(f"job {response['name']} is {response['state']}")
     for other in failed[1:]:
         note(f"gpulayer: {other.message}")
     if failed:
         raise failed[0]
 
 
-def _of_owner(client: Client, owner: str) -> list[Job]:
-    """Pause an owner's schedules, and return their live jobs, newest first, so that none fails for a dependency."""
+def _found(client: Client, names: Sequence[str]) -> list[Job]:
+    try:
+        return [client.job(name) for name in names]
+    except GpulayerError as error:
+        if len(names) == 1:
+            raise
+        raise type(error)(f"{error.message}; nothing was cancelled", hint=error.hint, code=error.code) from error
+
+
+def _cancel_each(
+    client: Client,
+    handles: Sequence[Job],
+    given: Collection[str] = (),
+    *,
+    force: bool,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+) -> tuple[list[CancelledJson], list[GpulayerError]]:
+    """Cancel jobs with one request each. `given` are the names or ids that the user wrote."""
+    cancelled: list[CancelledJson] = []
+    failed: list[GpulayerError] = []
+    for handle in handles:
+        try:
+            # The daemon refuses a name that several other owners use.
+            asked = job_handle(client, handle.name) if handle.name in given and handle.id not in given else handle
+            cancelled.append(asked.cancel(force=force))
+        except GpulayerError as error:
+            failed.append(error)
+        progress(len(cancelled), len(handles))
+    return cancelled, failed
+
+
+def _cancel_of_owner(client: Client, owner: str, *, force: bool) -> tuple[list[CancelledJson], list[GpulayerError]]:
+    """Pause an owner's schedules, and cancel their live jobs, newest first, so that none fails for a dependency."""
     with suppress(NotFound):  # an older daemon has no schedules
         for each in client.schedules():
             if each["owner"] == owner and not each["paused"]:
                 client.pause_schedule(each["name"], owner=owner)
                 note(f"paused the schedule {each['name']}")
-    if not (found := client.jobs(owner=owner)):
+    noted_at = -math.inf
+
+    def progress(done: int, total: int) -> None:
+        nonlocal noted_at
+        if total > _JOBS_NAMED_MAX and done < total and time.monotonic() >= noted_at + _PROGRESS_SECONDS:
+            noted_at = time.monotonic()
+            note(f"cancelling the jobs of {owner}: {done:,} of {total:,}")
+
+    failed: list[GpulayerError] = []
+    try:
+        cancelled = client.cancel_jobs(owner, force=force, progress=progress)
+    except (NotFound, Refused, PermissionDenied):
+        # The daemon is older, its cluster has a lower feature level, or a user may cancel only some of these jobs.
+        handles = [Job(client, each["id"], each["name"]) for each in client.jobs(owner=owner)]
+        cancelled, failed = _cancel_each(client, handles, force=force, progress=progress)
+    if not cancelled and not failed:
         note(f"{owner} has no live jobs")
-    return [Job(client, each["id"], each["name"]) for each in found]
+    return cancelled, failed

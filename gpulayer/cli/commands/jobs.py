@@ -63,6 +63,8 @@ if TYPE_CHECKING:
 GOSSIP_SECONDS_MAX = 3.0
 # A shortened endpoint is useless, so WHERE is shortened only if it is wider than an IPv4 endpoint with a count.
 _ENDPOINT_WIDTH = 25
+# A list on a terminal is worth scrolling for in a small pane, and is one page of the API at most.
+_SCREEN_JOBS_MIN, _SCREEN_JOBS_MAX = 20, 1000
 _RANGES_SHOWN_MAX = 40
 _TASKS_SHOWN_MAX = 8
 _TASK_STATES: Final = ("succeeded", "failed", "cancelled", "running", "waiting")
@@ -86,7 +88,8 @@ def job_list(
 ) -> None:
     """List jobs, newest first.
 
-    In a narrow terminal, reasons are cut and some columns may be hidden. Piped output is complete.
+    A terminal gets one screenful. In a narrow one, reasons are cut and some columns may be hidden. Piped output and
+    --json are complete.
 
     Parameters
     ----------
@@ -103,12 +106,33 @@ def job_list(
     stale
         Read the node's own log replica, which also works without a leader.
     """
-    found = connection.client().jobs("all" if all or kept else state, stale, mine=mine, owner=owner)
+    client, state = connection.client(), "all" if all or kept else state
+    # The daemon cannot select kept jobs, so a first page might have none of them.
+    if sys.stdout.isatty() and not json and not kept:
+        page = client.newest_jobs(_jobs_per_screen(), state, stale, mine=mine, owner=owner)
+        _print_jobs(page["jobs"])
+        if page["next"] is not None:
+            shown = len(page["jobs"])
+            total = f" of {shown + page['remaining']:,}" if "remaining" in page else ""  # absent before 0.4.0
+            note(f"these are the newest {shown}{total} jobs; to see all, add: | less")
+        return
+    found = client.jobs(state, stale, mine=mine, owner=owner)
     if kept:
         found = [job for job in found if "results" in job and job["results"]["kept"]]  # absent before 0.4.0
     if json:
         print_json(found)
-        return
+    else:
+        _print_jobs(found)
+
+
+def _jobs_per_screen() -> int:
+    import shutil
+
+    around = 4  # the command, the heading, the note and the next prompt
+    return min(_SCREEN_JOBS_MAX, max(_SCREEN_JOBS_MIN, shutil.get_terminal_size().lines - around))
+
+
+def _print_jobs(found: Sequence[JobJson]) -> None:
     # Scripts may split the table of a cluster with one owner by position.
     is_shared = len({job.get("owner") for job in found} - {None}) > 1 or any(job.get("user_job") for job in found)
     of_owner = ("OWNER",) if is_shared else ()

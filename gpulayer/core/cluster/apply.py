@@ -100,7 +100,8 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     events = _numbered(applied.events, entry.index)
     if entry.by:
         # The reason of a cancellation names the caller, and its events quote the reason.
-        events = tuple(event.made_by(entry.by, is_named=isinstance(entry.command, cmd.StopJob)) for event in events)
+        is_named = isinstance(entry.command, cmd.StopJob | cmd.StopJobs)
+        events = tuple(event.made_by(entry.by, is_named=is_named) for event in events)
     after = notifications.with_notices(stamped, policy.charged(stamped, applied.state), events)
     return replace(applied, state=after, events=events)
 
@@ -131,6 +132,8 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return submission.update_batch(state, command)
         case cmd.EndBackoff():
             return retries.end_backoff(state, command)
+        case cmd.StopJobs():
+            return _stop_jobs(state, command)
         case cmd.StopJob():
             return _stop_job(state, command)
         case cmd.RestartReplicas():
@@ -268,6 +271,15 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
 
 
 # --- jobs ---------------------------------------------------------------------------------------------------------
+
+
+def _stop_jobs(state: ClusterState, command: cmd.StopJobs) -> Applied:
+    events: list[Event] = []
+    for id in command.jobs:
+        stopped = _stop_job(state, cmd.StopJob(job=id, reason=command.reason, force=command.force))
+        state = stopped.state
+        events += stopped.events
+    return Applied(state=state, result=Accepted(), events=tuple(events))
 
 
 def _stop_job(state: ClusterState, command: cmd.StopJob) -> Applied:

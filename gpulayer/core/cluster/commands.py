@@ -162,6 +162,14 @@ class StopJob(Struct, frozen=True, kw_only=True):
     force: bool = False
 
 
+class StopJobs(Struct, frozen=True, kw_only=True):
+    """Apply StopJob to each job in turn, and skip those for which it is rejected, because they have stopped already."""
+
+    jobs: tuple[JobId, ...]
+    reason: Reason
+    force: bool = False
+
+
 class RestartReplicas(Struct, frozen=True, kw_only=True):
     """Restart these replicas in place. This does not count towards the restart limit."""
 
@@ -811,6 +819,7 @@ Command: TypeAlias = (
     | UpdateBatch
     | EndBackoff
     | StopJob
+    | StopJobs
     | RestartReplicas
     | HoldReplica
     | ScaleJob

@@ -16,6 +16,7 @@ from gpulayer.model.histogram import Recorder
 # Commands that are accepted on a nearly full disk, because they help to free it.
 ENDING = (
     cmd.StopJob,
+    cmd.StopJobs,
     cmd.ReplicaEnded,
     cmd.ReplicaReleased,
     cmd.ReplicaRefused,

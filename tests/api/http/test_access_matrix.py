@@ -65,6 +65,7 @@ EXPECTED = {
     "spec": Row(OWNERS),
     "history": Row(OWNERS),
     "cancel": change(OWNERS, 202),
+    "cancel_jobs": Row(SUBMITTERS, 202, {"owner": "without-jobs"}),
     "scale": change(OWNERS, 202, {"replicas": 3}),
     "stop": change(OWNERS, 202, {"replica": 1, "shrink": True}),
     "update": change(OWNERS, 202, {"changes": {"env": {"A": "1"}}}),

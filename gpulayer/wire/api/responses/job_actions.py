@@ -20,10 +20,17 @@ class SubmittedJson(Named):
 class JobsJson(TypedDict):
     jobs: list[JobJson]
     next: Annotated[str | None, doc("The cursor for the next page.")]
+    remaining: NotRequired[Annotated[Count, doc("How many jobs the later pages have.")]]
 
 
 class CancelledJson(Named):
     state: JobState
+
+
+class CancelledJobsJson(TypedDict):
+    jobs: list[CancelledJson]
+    remaining: Annotated[Count, doc("How many older jobs of the owner are still to be cancelled.")]
+    next: Annotated[str | None, doc("The cursor for the next request.")]
 
 
 class RestartedJson(Named):

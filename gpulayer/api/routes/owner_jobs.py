@@ -1,0 +1,63 @@
+"""Cancel all live jobs of an owner."""
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from starlette.requests import Request
+
+from gpulayer.api.http.access import not_own
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import caller_of_request, node_of
+from gpulayer.core.cluster.commands import StopJobs
+from gpulayer.model.cluster import Job
+from gpulayer.model.replica import Reason
+from gpulayer.wire.api.description import Owner
+from gpulayer.wire.api.responses.job_actions import CancelledJobsJson, CancelledJson
+from gpulayer.wire.api.schema import doc
+
+JOBS_PER_REQUEST = 1000
+# A cancellation has up to three events, and an entry keeps 1,000. This also bounds how long other requests wait.
+JOBS_PER_ENTRY = 250
+
+
+class CancelJobsBody(Struct, frozen=True):
+    owner: Owner
+    force: Annotated[bool, doc("Kill the processes at once, also of jobs that are already stopping.")] = False
+    cursor: Annotated[
+        Annotated[str, Meta(pattern="^[0-9]{1,19}$")] | None, doc("The `next` of the previous response.")
+    ] = None
+
+
+@operation("POST", "/v1/cancel", role="submit", users="all", status=202, errors=(409, 507))
+async def cancel_jobs(request: Request, body: CancelJobsBody) -> CancelledJobsJson:
+    """Cancel up to 1,000 live jobs of an owner, newest first. Repeat the request with `cursor` until `next` is null.
+
+    A user can cancel only their own. Schedules are not paused. Needs feature level 3.
+    """
+    node, caller = node_of(request), caller_of_request(request)
+    state, before = node.cluster.state, None if body.cursor is None else int(body.cursor)
+    jobs = [
+        job
+        for job in state.jobs.values()
+        if job.owner == body.owner and job.outcome is None and (before is None or job.submitted_at_index < before)
+    ]
+    if (foreign := next((job for job in jobs if not caller.may_enter(job)), None)) is not None:
+        raise not_own(caller, foreign.name, foreign.owner)
+    # Newest first, so that no job fails because one that it waits for was cancelled.
+    jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
+    page = jobs[:JOBS_PER_REQUEST]
+    reason = Reason(code="cancelled", text=f"cancelled by {caller.name or 'a user'}")
+    for start in range(0, len(page), JOBS_PER_ENTRY):
+        ids = tuple(job.id for job in page[start : start + JOBS_PER_ENTRY])
+        await node.cluster.propose(StopJobs(jobs=ids, reason=reason, force=body.force))
+    after = (node.cluster.state.jobs.get(job.id) for job in page)  # a job may have been pruned meanwhile
+    remaining = len(jobs) - len(page)
+    return {
+        "jobs": [_document(job) for job in after if job is not None],
+        "remaining": remaining,
+        "next": str(page[-1].submitted_at_index) if remaining else None,
+    }
+
+
+def _document(job: Job) -> CancelledJson:
+    return {"id": job.id, "name": job.name, "state": "stopping" if job.outcome is None else job.outcome.result}

@@ -1,0 +1,61 @@
+"""List and cancel more jobs than fit on a screen, or in one request."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import gpulayer as gl
+from gpulayer.api.routes.owner_jobs import JOBS_PER_REQUEST
+from tests.terminal_output import on_terminal
+
+pytestmark = pytest.mark.shared_daemon
+
+NOWHERE = {"nowhere": "1"}
+
+
+def client_of(daemon, user, role):
+    return gl.connect(daemon.url, daemon.call("POST", "/v1/tokens", {"role": role, "user": user})["token"])
+
+
+def test_a_terminal_gets_a_screenful_and_one_command_cancels_all_jobs_of_an_owner(daemon):
+    """`job list` printed every job on a terminal, and `job cancel --owner` was silent until it had finished."""
+    client, count = daemon.client(), JOBS_PER_REQUEST + 3
+    owner, spared = (
+        client.whoami()["name"],
+        client_of(daemon, "bob", "submit").submit_document(gl.batch(["true"], labels=NOWHERE)),
+    )
+    running = daemon.batch(["sleep", "300"])
+    daemon.wait_replica(running, lambda each: each["pid"])
+    dependent = daemon.batch(["true"], after=[running])
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(lambda _: daemon.batch(["true"], labels=NOWHERE), range(count - 3)))
+    daemon.batch(["true"], name="newest", labels=NOWHERE)
+
+    screen = on_terminal(daemon, "job", "list", lines=30).splitlines()
+    assert len(screen) == 28
+    assert screen[1].startswith("newest")
+    assert f"26 of {count + 1:,} jobs" in screen[-1]
+    assert len(daemon.cli("job", "list").stdout.splitlines()) == 1 + count + 1
+    assert len(json.loads(on_terminal(daemon, "job", "list", "--json", lines=30))) == count + 1
+
+    done = daemon.cli("job", "cancel", "--owner", owner, "--wait", "1m")
+    assert done.stderr.splitlines() == [
+        f"cancelling the jobs of {owner}: {JOBS_PER_REQUEST:,} of {count:,}",
+        f"{count:,} jobs of {owner}: {count:,} cancelled",
+    ]
+    assert [each["id"] for each in client.jobs()] == [spared["id"]]
+    assert daemon.job(dependent)["state"] == "cancelled"
+    assert len(on_terminal(daemon, "job", "list", lines=30).splitlines()) == 2
+
+
+def test_a_user_cancels_only_the_jobs_that_they_submitted_as_a_user(daemon):
+    user, request = client_of(daemon, "ann", "user"), gl.batch(["true"], labels=NOWHERE)
+    own = user.submit_document(request)
+    with pytest.raises(gl.PermissionDenied):
+        client_of(daemon, "eve", "user").cancel_jobs("ann")
+    assert [(each["id"], each["state"]) for each in user.cancel_jobs("ann")] == [(own["id"], "cancelled")]
+    privileged = client_of(daemon, "ann", "submit").submit_document(request)
+    with pytest.raises(gl.PermissionDenied):
+        user.cancel_jobs("ann")
+    assert daemon.job(privileged["id"])["state"] == "waiting"
