@@ -88,9 +88,8 @@ def _placed_at_utc(job: Job) -> float | None:
     own = (each.assignment for each in job.wanted if each.assignment is not None)
     if placed := [each.placed_at_utc for each in own if each.withdrawn is None]:
         return min(placed)
-    if job.claims:  # the instances in its way are already stopping
-        return min(claim.since_utc for claim in job.claims)
-    return None if job.reservation is None else job.reservation.start_by_utc
+    # A claim replaces the reservation, and does not say how long the instances in its way take to stop.
+    return None if job.claims or job.reservation is None else job.reservation.start_by_utc
 
 
 def ready_at_utc(job: Job) -> float | None:
@@ -104,7 +103,7 @@ def ready_at_utc(job: Job) -> float | None:
 def expected_wait_seconds(job: Job, now_utc: float, outlook: Outlook | None = None) -> float | None:
     """Return how long a request waits at a service that has no ready replica; None if that is unknown.
 
-    The outlook is used if the job has neither a place nor a reservation, as at zero.
+    The outlook is used if the job has no estimate of its own: at zero, or while its room is being freed.
     """
     if (start := measured_start(job)) is None or job.is_parked or job.failed_start is not None:
         return None

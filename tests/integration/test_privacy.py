@@ -11,6 +11,7 @@ import gpulayer as gl
 from gpulayer.api.http.application import CLIENT_OPERATIONS
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.fakes.hub import FakeHub, chat_model
+from tests.integration.conftest import TWO_GPUS
 from tests.integration.daemon import WAIT_SECONDS, Daemon, wait_for
 from tests.integration.programs import sh
 from tests.own_ports import free_port
@@ -76,7 +77,9 @@ def site():
     with open_directory() as home, closing(FakeHub()) as hub:
         accounts = Accounts(home / "accounts")
         accounts.add("alice"), accounts.add("bob")
-        daemon = Daemon(home, command=accounts.command(), api_port=free_port(), env=hub.env(home / "hf"))
+        daemon = Daemon(
+            home, command=accounts.command(), config=TWO_GPUS, api_port=free_port(), env=hub.env(home / "hf")
+        )
         try:
             yield Site(daemon.start(), hub)
         finally:
@@ -141,3 +144,19 @@ def test_arguments_variables_and_output_stay_private_while_jobs_wait_run_fail_an
     site.alice.client().job(running).update(env={"A": "plantedvalue"}, command=sh("exit 1 # plantedargument"))
     site.end(running, waiting)
     assert site.leaks(running, waiting) == {}
+
+
+@pytest.mark.filterwarnings("ignore::gpulayer.JobWaits")
+def test_an_outlook_names_the_jobs_in_the_way_and_nothing_private_of_them(site):
+    command = sh("sleep 300 # plantedargument")
+    holder = site.submit(command, name="holder", gpus=1, timeout_seconds=1000, **PRIVATE)
+    site.daemon.wait_replica(holder, lambda replica: replica["pid"])
+    first = site.submit(command, name="first", gpus=2, priority=50, **PRIVATE)
+    site.daemon.wait_job(holder, lambda status: status["reserved_for"])
+    second = site.bob.submit(["true"], gpus=2, priority=40)
+    seen = site.bob.client().job(first).status()["outlook"]
+    assert [(each["name"], each["owner"]) for each in seen["in_the_way"]] == [("holder", "alice")]
+    preview = site.bob.client().dry_run(gl.batch(["true"], gpus=2, priority=40))
+    assert ("first" in str(preview["outlook"]), MARKER.search(str(preview))) == (True, None)
+    assert site.leaks(holder, first, second) == {}
+    site.end(second, first, holder)

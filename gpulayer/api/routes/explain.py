@@ -21,6 +21,7 @@ from gpulayer.core.placement.score import describe_score, read
 from gpulayer.core.views.batches import history_of
 from gpulayer.core.views.dependencies import with_dependency_ids
 from gpulayer.core.views.job_status import ReplicaView
+from gpulayer.core.views.outlook import with_outlook
 from gpulayer.core.views.resolve import resolve_job_or_replica
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused
@@ -133,6 +134,8 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
         waits = f"wait for {job.awaited[0][1]} to {'succeed' if job.awaited[0][0] in spec.after else 'end'}"
         first = f"fail, because {ended[0]} did not succeed" if ended else waits
         fits, verdict_text = False, f"would {first}; otherwise, {verdict_text}"
+    # A derived name may be that of a running job, which the planner would then take for this one.
+    warning = node.planner.obstacle(node.cluster.observed_state, replace(spec, name=job.id), owner)
     return {
         "fits": fits,
         "replicas": [
@@ -145,7 +148,7 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
             for each in explained
         ],
         "summary": verdict_text,
-        "warning": reason_to_json(node.planner.obstacle(node.cluster.observed_state, spec, owner)),
+        "warning": reason_to_json(warning),
         "outlook": outlook_to_json(state, job, outlook),
     }
 
@@ -161,6 +164,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
         each.replica: each for each in current.node.planner.explain(current.state, job, current.node.placeable.now())
     }
     outlook = current.outlook(job)
+    view = with_outlook(view, outlook)
     chosen = [replica for replica in view.replicas if index in (None, replica.index)]
     placed = {
         AttemptId(ReplicaId(job.id, replica.index), replica.attempt): replica

@@ -41,10 +41,11 @@ from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.job_status import JobView, ReplicaView
+from gpulayer.core.views.outlook import with_outlook
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
 from gpulayer.model import ids
 from gpulayer.model.batch import COMPLETIONS_MAX
-from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.cluster import Job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.features import level_of
 from gpulayer.model.git import GIT_HEADER, GIT_PATTERN
@@ -237,19 +238,10 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
 
 def warning_of(node: NodeFacade, spec: JobSpec, name: str, owner: str) -> ReasonJson | None:
     """Return the reason why the job can never be placed without a user's action, if there is one."""
-    state = node.cluster.observed_state
-    reason = node.planner.obstacle(state, spec, owner)
-    if reason is None or (reason.code == "blocked" and _has_its_room(state, name, owner)):
-        return None
-    return reason_to_json(with_hint(reason, name))
-
-
-def _has_its_room(state: ClusterState, name: str, owner: str) -> bool:
-    """Return whether the job is already placed. `obstacle` judges a new job, so it would find it in its own way."""
-    job = next((each for each in state.live_jobs_named(name) if each.owner == owner), None)
-    if job is None or not any(replica.copies for replica in job.replicas):
-        return False
-    return job.spec.kind == "batch" or job.rollout is not None or not job.waiting_replicas()
+    # The planner tells the job itself from those in its way by name, and a derived name may have got a suffix.
+    named = spec if spec.name == name else replace(spec, name=name)
+    reason = node.planner.obstacle(node.cluster.observed_state, named, owner)
+    return reason_to_json(with_hint(reason, name) if reason is not None else None)
 
 
 def _idempotency_key(request: Request) -> str:
@@ -349,6 +341,7 @@ async def _status(
     # Most jobs are placed at once, and the watch that follows their submission must not delay that with a plan.
     is_wanted = is_latest_wanted or not _is_about_to_be_placed(current, job, view)
     outlook = current.outlook(job, may_lag=not is_latest_wanted) if is_wanted else None
+    view = with_outlook(view, outlook)
     placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt and replica.node_id}
     owners = {attempt: replica.node_id or current.node.node_id for attempt, replica in placed.items()}
     wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)]

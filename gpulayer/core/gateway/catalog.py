@@ -62,7 +62,7 @@ def _exposed(job: Job, is_shared: bool) -> ExposedService:
         check_path=_check_path(job),
         is_idle=job.is_idle,
         awaited=_awaited(job),
-        ready_at_utc=math.ceil(ready_at_utc(job) or 0),
+        ready_at_utc=_ready_at_utc(job),
         failed_start="" if failed is None else failed.reason.text.encode()[:TEXT_BYTES_MAX].decode(errors="ignore"),
         owner=job.owner,
         is_private=spec.private,
@@ -71,6 +71,13 @@ def _exposed(job: Job, is_shared: bool) -> ExposedService:
         reports_usage=bool(spec.models) and any("llama-server" in word for word in spec.argv),
         has_built_in_engine=bool(spec.models) and engine_of(spec) in BUILT_IN,
     )
+
+
+def _ready_at_utc(job: Job) -> int:
+    if (at_utc := ready_at_utc(job)) is not None:
+        return math.ceil(at_utc)
+    # A time that has passed makes the gateways ask for an early retry, without an estimate.
+    return int(job.claims[0].since_utc) if job.claims else 0
 
 
 def _check_path(job: Job) -> str:

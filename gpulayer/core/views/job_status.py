@@ -653,8 +653,6 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
     match view.state:
         case "waiting" if view.reason is not None and view.reason.code == "never_fits":
             return "starts when a node meets its requirements"
-        case "waiting" if view.reason is not None and view.reason.code == "blocked":
-            return "starts when the jobs in its way are stopped"
         case "waiting" if view.reason is not None and view.reason.code == "quota":
             return "starts when its owner's quota has room"
         case "waiting":

@@ -45,7 +45,7 @@ function* ofJob(job) {
   }
   if (job.crash_looping) yield problem("bad", "crash looping", job.warning);
   else if (job.state === "degraded") yield problem("bad", "degraded", job.reason);
-  else if (["never_fits", "blocked"].includes(job.reason?.code)) yield problem("warn", "cannot run", job.reason);
+  else if (job.reason?.code === "never_fits") yield problem("warn", "cannot run", job.reason);
   // An unreachable node is listed once, and not again for each of its jobs.
   else if (job.warning && !job.warning.code.startsWith("node_")) yield problem("warn", "warning", job.warning);
   else if (job.tasks?.failed)

@@ -44,7 +44,9 @@ def outlook_to_json(state: ClusterState, job: Job, outlook: Outlook | None) -> O
     if outlook is None:
         return None
     advice = advice_for(outlook)
-    reservation = job.reservation if outlook.is_reserved else None
+    # A dry run and a service at zero would only get a reservation.
+    is_reserved = outlook.is_reserved and job.id in state.jobs and not job.is_idle
+    reservation = job.reservation if is_reserved else None
     return {
         "position": outlook.position,
         "waiting": outlook.waiting,
@@ -52,7 +54,7 @@ def outlook_to_json(state: ClusterState, job: Job, outlook: Outlook | None) -> O
         "start_by_utc": outlook.start_by_utc,
         "text": advice.text,
         "hint": advice.hint,
-        "reserved": outlook.is_reserved,
+        "reserved": is_reserved,
         "reserved_since_utc": None if reservation is None else reservation.since_utc,
         "nodes": [state.nodes[id].name for id in dict.fromkeys(outlook.nodes)],
         "in_the_way": [

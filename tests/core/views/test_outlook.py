@@ -90,7 +90,6 @@ def woken(**changes):
         pytest.param({"reservation": reservation(room())}, None, id="no time limit"),
         pytest.param({}, None, id="no reservation"),
         pytest.param({"is_idle": True}, None, id="at zero"),
-        pytest.param({"claims": (Claim(node=NODE, since_utc=990.0),)}, 1030, id="its room is being freed"),
         pytest.param({"reservation": reservation(start_by_utc=7200.0), "autoscaling": None}, None, id="never started"),
     ],
 )
@@ -98,6 +97,12 @@ def test_the_status_and_the_gateways_have_the_same_estimate(changes, ready_at_ut
     state = woken(**changes)
     assert expected_wait_seconds(state.jobs["j-big"], 1000.0) == (ready_at_utc and ready_at_utc - 1000)
     assert [(each.ready_at_utc, each.start_seconds) for each in catalog_of(state).services] == [(ready_at_utc or 0, 0)]
+
+
+def test_room_that_is_being_freed_promises_nothing_because_a_stop_may_take_long():
+    state = woken(claims=(Claim(node=NODE, since_utc=990.0),), reservation=reservation(start_by_utc=7200.0))
+    assert expected_wait_seconds(state.jobs["j-big"], 1000.0) is None
+    assert catalog_of(state).services[0].ready_at_utc == 990
 
 
 @pytest.mark.parametrize(
