@@ -204,8 +204,8 @@ class Leader:
                 self._failed_starts.observe(
                     node, ready if is_alive else frozenset(), event.start_failed if is_alive else {}, now
                 )
-                statuses, now_utc = event.statuses if is_alive else {}, self._planning.now_utc(now)
-                self._planning.traffic.observe_node(self._state, node, statuses, now, now_utc)
+                statuses = event.statuses if is_alive else {}
+                self._planning.observe_node(node, statuses, now)
                 self._acceptance.observe(node, attempts if is_alive else None, now)
                 self._node_changes.observe(node, facts if is_alive else None, self._state, now)
                 self._failing.observe(node, statuses, now)

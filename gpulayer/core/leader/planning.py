@@ -21,8 +21,9 @@ from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.plan import Plan, Planner
 from gpulayer.core.placement.view import View
 from gpulayer.model.cluster import ClusterState, Job
-from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node import Node
+from gpulayer.model.replica import ReplicaStatus
 from gpulayer.model.shared_map import differences
 from gpulayer.model.units import NEVER, Duration, Instant
 
@@ -34,8 +35,8 @@ RETRY_DELAY = Duration(1.0)
 REFUSED_DELAY = Duration(10.0)
 # How many recent plan inputs are remembered, since refused replicas can alternate between plans.
 TRIED_MAX = 16
-# Whether a replica is busy also changes without a report. It is checked this often while requests wait, and otherwise.
-DEMAND_POLL_SECONDS, TRAFFIC_POLL_SECONDS = 1.0, 5.0
+# A plan that has read the traffic is repeated at least this often, because reports can be lost.
+TRAFFIC_POLL_SECONDS = 10.0
 # Plans that only traffic has caused are spaced by the size of the cluster.
 PAUSE_SECONDS_PER_NODE = 0.003
 # Plans that only change reservations are written at most this often. Each plan honours what it would write.
@@ -80,7 +81,7 @@ class Planning:
         self._again_at: Instant = NEVER
         """When the same inputs may give another plan."""
         self._demanded: Collection[JobId] = ()
-        self._has_read_traffic = False
+        self._has_used_view = self._has_read_traffic = False
         self._unanswered: dict[NodeId, Instant] = {}
         """Nodes that missed a pre-placement probe, and until when they are skipped."""
 
@@ -132,8 +133,16 @@ class Planning:
             if is_new_demand and self._state.jobs[load.job].unplaced:
                 self._again_at = min(self._again_at, now)
             elif self._has_read_traffic and not load.in_flight:
-                pause = PAUSE_SECONDS_PER_NODE * len(self._state.nodes)
-                self._again_at = min(self._again_at, Instant(max(now, self._planned_at + pause)))
+                self._plan_soon(now)
+
+    def observe_node(self, node: NodeId, statuses: Mapping[AttemptId, ReplicaStatus], now: Instant) -> None:
+        has_changed = self.traffic.observe_node(self._state, node, statuses, now, self.now_utc(now))
+        if has_changed and self._has_used_view and self._utc_offset is not None:
+            self._plan_soon(now)
+
+    def _plan_soon(self, now: Instant) -> None:
+        pause = PAUSE_SECONDS_PER_NODE * len(self._state.nodes)
+        self._again_at = min(self._again_at, Instant(max(now, self._planned_at + pause)))
 
     def notice_failure(self, command: Command, unanswered: Collection[NodeId], now: Instant) -> None:
         if command != self._in_flight:
@@ -161,7 +170,7 @@ class Planning:
             return []
         self._planned, self._again_at = (inputs, running), NEVER
         if inputs.queue is None:
-            self._demanded, self._has_read_traffic = (), False
+            self._demanded, self._has_used_view, self._has_read_traffic = (), False, False
             return []
         if (until := self._failed_until(inputs)) > now:
             self._again_at = Instant(until)
@@ -192,17 +201,16 @@ class Planning:
         return [Planned(self._in_flight, self._must_be_there(made))]
 
     def _note_when_to_repeat(self, made: Plan, view: View, now: Instant) -> None:
-        self._planned_at, self._demanded, self._has_read_traffic = now, view.demands.keys(), view.has_read_traffic
+        self._planned_at, self._demanded = now, view.demands.keys()
+        self._has_used_view, self._has_read_traffic = made.has_used_view, view.has_read_traffic
         if self._utc_offset is None:
             return
         # The extra millisecond makes up for rounding between the two clocks.
         times = [now + made.again_at_utc - view.at_utc + 0.001]
         if now < self.traffic.known_at:
             times.append(self.traffic.known_at)
-        if view.demands:
-            times.append(now + DEMAND_POLL_SECONDS)
-        elif view.has_read_traffic:
-            times.append(now + TRAFFIC_POLL_SECONDS)
+        if view.has_read_traffic or view.demands:
+            times += now + TRAFFIC_POLL_SECONDS, self.traffic.next_change(now) + 0.001
         self._again_at = Instant(min(times))
 
     def _must_be_there(self, made: Plan) -> frozenset[NodeId]:

@@ -129,8 +129,9 @@ class Traffic:
         statuses: Mapping[AttemptId, ReplicaStatus],
         now: Instant,
         now_utc: float,
-    ) -> None:
-        """Take the statuses of a node's instances: none if it is not alive."""
+    ) -> bool:
+        """Take the statuses of a node's instances, none if it is not alive. Return whether the view has changed."""
+        before = self._sizes()
         is_first = node not in self._reported
         for attempt in self._reported.get(node, frozenset()) - statuses.keys():
             self._ready_since.pop(attempt, None)
@@ -150,6 +151,10 @@ class Traffic:
                 self.failing.discard(attempt)
             if status.started_at_utc is not None and attempt not in self._late_starts:
                 self._note_start(state, attempt, min(status.started_at_utc, now_utc))
+        return self._sizes() != before
+
+    def _sizes(self) -> tuple[int, int, int]:
+        return len(self._ready_since), len(self.failing), len(self._late_starts)
 
     def _note_start(self, state: ClusterState, attempt: AttemptId, at_utc: float) -> None:
         job = state.jobs.get(attempt.replica.job)
@@ -183,6 +188,13 @@ class Traffic:
         held_since_utc = min((each.since_utc for each in demands if each.cause == "requests"), default=now_utc)
         moment = _Moment(now, now_utc, contested_since=now + held_since_utc - now_utc)
         return View(now_utc, offers_of=partial(self._offers, moment), demands=demands, late_starts=self._late_starts)
+
+    def next_change(self, now: Instant) -> float:
+        """Return when a replica may next count as less busy, although no report says so."""
+        used = (traffic.used_at + UNUSED_SECONDS for traffic in self._traffic.values() if not traffic.reports)
+        ready_at = max(self._ready_since.values(), default=-math.inf)
+        times = (*used, ready_at + UNUSED_SECONDS, ready_at + pool.REFUSED_SECONDS)
+        return min((at for at in times if at > now), default=math.inf)
 
     def _demand(self, job: Job, now: Instant, now_utc: float) -> Demand | None:
         if now_utc < pool.backoff_ends_utc(job):

@@ -39,6 +39,7 @@ from gpulayer.core.placement.reservations import Hold
 from gpulayer.core.placement.search import Scope, Search, Site, cheapest_place
 from gpulayer.model.cluster import Claim, Job, Reservation
 from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.pool import backoff_ends_utc, max_wait_seconds
 from gpulayer.model.quota import LIMITED, limits_of
 from gpulayer.model.replica import Assignment
 
@@ -160,6 +161,9 @@ class RoomMaker:
         releases = self._releases(need)
         self._look_again_at(need.since_utc + PATIENCE_SECONDS)
         self._look_again_at(releases.first_stop_utc())
+        self._look_again_at(backoff_ends_utc(job))
+        if need.urgency is Urgency.REQUESTS:
+            self._look_again_at(need.since_utc + max_wait_seconds(job))
 
         # Reservations since then may have changed what the job's own can use.
         kept = self._reserved_place(need, releases) if hold is not None else None
