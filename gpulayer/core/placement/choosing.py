@@ -61,7 +61,7 @@ class NodeChoice:
             return UNRESERVED, free
         for access in self._reservations.accesses(job, node):
             left = usable(node, free, access.holds)
-            if isinstance(fit(job.spec.requirements, self._index.state.nodes[node], left), Choice):
+            if self._index.devices(job.spec.requirements, node, left) is not None:
                 return access, left
         return None
 

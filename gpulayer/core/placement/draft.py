@@ -15,9 +15,10 @@ from msgspec.structs import replace
 from gpulayer.core.placement import gangs
 from gpulayer.core.placement.choosing import NEXT_BEST, NodeChoice, own_replicas
 from gpulayer.core.placement.claims import Claims, Room, lender_of
+from gpulayer.core.placement.entitlement import Standing
 from gpulayer.core.placement.fit import Choice, Free, fit
 from gpulayer.core.placement.index import Index
-from gpulayer.core.placement.making_room import RoomMaker, Standing
+from gpulayer.core.placement.making_room import RoomMaker
 from gpulayer.core.placement.needs import Need, need_of, ranks_needed, starting_together
 from gpulayer.core.placement.owners import Owners
 from gpulayer.core.placement.queue import SIZES, Size
@@ -269,7 +270,7 @@ class Draft:
         self._keep_unused(job, claims, self.placements[first:])
 
         # 3. Pause, or make room for the rest.
-        has_started = job.id in self.rooms.placed
+        has_started = job.id in self.rooms.promises.placed
         self._results[job.id] = Result.SERVED
         if is_paused:
             taken = [each.node for each in self.placements[first:]] if job.tasks is None else []
@@ -294,10 +295,10 @@ class Draft:
         count -= claimed
         need = need_of(self._state, self.site.view, job, ranks_needed(job), own)
         if count > 0:
-            rooms = self.rooms.make_room(need._replace(ranks=min(need.ranks, count)), count, standing)
+            is_served = self.rooms.make_room(need._replace(ranks=min(need.ranks, count)), count, standing)
         else:
-            rooms = self.rooms.hasten(need)
-        if rooms is not None:
+            is_served = self.rooms.hasten(need)
+        if is_served:
             self.why.forget()
         elif not claimed and not standing.has_started:
             self._results[job.id] = Result.NOTHING

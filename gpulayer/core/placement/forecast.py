@@ -38,17 +38,15 @@ def outlook_of(draft: Draft, job: Job, position: int) -> Outlook:
     if placed := [each.node for each in draft.placements if each.job == job.id]:
         return replace(unknown, start="now", nodes=tuple(placed[: job.at_once]))
     need = draft.need_of(job)
-    releases = Releases(site.index, site.view, need, site.stopped)
-    if job.id in draft.rooms.found or site.claims.of(job):
-        return _of_reserved(draft, need, releases, unknown)
+    if job.id in draft.rooms.promises.places or site.claims.of(job):
+        return _of_reserved(draft, need, draft.rooms.finder(need).releases, unknown)
     if (staying := permanent_obstacles(site.index, job)) is not None:
         return replace(unknown, start="never", in_the_way=_staying(staying))
     # It has no place of its own yet. The one that it would have, if no other job were waiting, says who is in the way.
     if need.urgency is Urgency.DORMANT:
         need = need._replace(urgency=Urgency.ORDINARY)
-        releases = Releases(site.index, site.view, need, site.stopped)
-    place = draft.rooms.later_place(need, releases, may_queue=False)
-    place = place or draft.rooms.later_place(need, releases, may_queue=False, respects_reservations=False)
+    finder = draft.rooms.finder(need)
+    place = finder.later(may_queue=False) or finder.later(may_queue=False, respects_reservations=False)
     nodes = set(site.open_nodes(need)) if place is None else {spot.node for spot in place.spots}
     holds = (hold for hold in site.reservations.by_job.values() if hold.binds(job))
     is_over_limit = bool(site.owners.excess(job, need.ranks))
@@ -59,20 +57,20 @@ def outlook_of(draft: Draft, job: Job, position: int) -> Outlook:
     )
     if place is not None:
         return replace(unknown, nodes=_nodes(place), in_the_way=_going(draft, job, place.releases), behind=behind)
-    instances = (each for node in sorted(nodes) for each in site.index.held_on(node) if not releases.of(each))
+    instances = (each for node in sorted(nodes) for each in site.index.held_on(node) if not finder.releases.of(each))
     competing = (each for each in instances if each.devices or not job.spec.requirements.gpus_milli)
     return replace(unknown, in_the_way=_staying(sorted(competing, key=lambda each: each.id)), behind=behind)
 
 
 def _of_reserved(draft: Draft, need: Need, releases: Releases, unknown: Outlook) -> Outlook:
     job, now_utc = need.job, draft.site.view.at_utc
-    if (place := draft.rooms.found.get(job.id)) is not None:
+    if (place := draft.rooms.promises.places.get(job.id)) is not None:
         nodes, going = _nodes(place), place.releases
     else:
         rooms = draft.site.claims.of(job)[: need.ranks]
         nodes = tuple(room.node for room in rooms)
         going = [release for room in rooms for each in room.awaited for release in releases.of(each)[:1]]
-    reservation = draft.rooms.reserved.get(job.id, job.reservation)
+    reservation = draft.rooms.promises.of(job)
     at_utc = None if reservation is None else reservation.start_by_utc
     if reservation is None or (at_utc is not None and at_utc <= now_utc):
         at_utc = start_by_utc(going, job.id, now_utc)

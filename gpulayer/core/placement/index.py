@@ -46,6 +46,7 @@ from gpulayer.model.units import MILLI
 # The caches of verdicts and rankings are cleared when they exceed these sizes.
 ANSWERS_MAX = 1_000_000
 RANKED_MAX = 500_000
+FITS_MAX = 64
 # Every placement adds a change of about 1 KB. Ranking all groups again is cheaper than keeping more.
 CHANGES_MAX = 10_000
 
@@ -68,6 +69,8 @@ class _IndexedNode:
     make: GroupKey
     """Equal for nodes that would be equivalent if they were empty."""
     group_key: GroupKey = ()
+    fits: dict[object, tuple[DeviceShare, ...] | None] = field(default_factory=dict)
+    """Recent results of `Index.devices`. One plan after another asks the same about a reserved node."""
 
 
 @dataclass(slots=True)
@@ -418,6 +421,17 @@ class Index:
             return None
         found = self.answer(needs, node_id)
         return found if isinstance(found, Score) else None
+
+    def devices(self, needs: Requirements, node_id: NodeId, free: Free) -> tuple[DeviceShare, ...] | None:
+        """Return the devices that a replica would get on a node if this were free, or None if it would not fit."""
+        known = self._nodes[node_id]
+        key = needs, free.cpus_milli, free.memory_mib, free.disk_mib, *free.gpu_milli.items()
+        if key not in known.fits:
+            if len(known.fits) >= FITS_MAX:
+                known.fits.clear()
+            found = fit(needs, known.node, free)
+            known.fits[key] = found.devices if isinstance(found, Choice) else None
+        return known.fits[key]
 
     def best(self, needs: Requirements, number: int) -> list[tuple[Score, NodeId]]:
         """Return up to `number` visible nodes that fit, best first."""

@@ -39,6 +39,10 @@ class Place(NamedTuple):
         return bool(self.spots) and all(release.is_due(now_utc) for release in self.releases)
 
     @property
+    def has_moves(self) -> bool:
+        return any(release.how == "moves" for release in self.releases)
+
+    @property
     def is_unknown(self) -> bool:
         return not self.spots or any(release.at_utc == UNKNOWN for release in self.releases)
 

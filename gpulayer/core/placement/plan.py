@@ -5,9 +5,10 @@ inputs make the same plan, so proposing it twice after an election is harmless.
 
     turns.py        the order of the waiting jobs
     draft.py        places each in its turn: on a node (choosing.py), within its owner's limits (owners.py)
-    making_room.py  for a job that does not fit: stops what is in its way, or reserves a place
-    search.py       finds that place, from what releases.py allows
+    making_room.py  for a job that does not fit: stops what is in its way, or reserves a place if entitlement.py agrees
+    finder.py       asks search.py for those places, from what releases.py allows
     claims.py       keeps the room that is being freed, and reservations.py the room that is waited for
+    promises.py     writes the reservations and their expected starts, and forecast.py explains them
 
 A need is the next replica, task, gang or group of a job. A place is room for all its ranks, and a spot for one of them.
 """
@@ -27,13 +28,14 @@ from gpulayer.core.placement.forecast import as_woken, outlook_of
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.making_room import Clearing
 from gpulayer.core.placement.obstacles import Obstacles
+from gpulayer.core.placement.promises import Change
 from gpulayer.core.placement.queue import class_of
 from gpulayer.core.placement.refusal import NotPlaceable, Refusal, waiting_reason
 from gpulayer.core.placement.releases import UNKNOWN
 from gpulayer.core.placement.score import Score
 from gpulayer.core.placement.turns import Turn, place_in_queue, turns
 from gpulayer.core.placement.view import View
-from gpulayer.model.cluster import ClusterState, Job, Reservation
+from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.outlook import Outlook
@@ -44,15 +46,6 @@ from gpulayer.model.replica import Assignment, DeviceShare, Reason
 EXPLAINED_AHEAD_MAX = 4 * PLACEMENTS_MAX
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
 RULES = 15
-
-
-class Reserved(Struct, frozen=True, kw_only=True):
-    """A job's new reservation, or None if it loses the one that it has."""
-
-    job: JobId
-    reservation: Reservation | None
-    in_the_way: tuple[JobId, ...] = ()
-    """The jobs to tell, if the reservation is announced now."""
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -67,7 +60,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     is_complete: bool = True
     """False if PLACEMENTS_MAX was reached, so that the rest of the queue was not considered."""
     clearings: tuple[Clearing, ...] = ()
-    reservations: tuple[Reserved, ...] = ()
+    reservations: tuple[Change, ...] = ()
     """Those that change."""
     feature_level: int = 0
     has_used_view: bool = False
@@ -122,7 +115,7 @@ class Planner:
             together=tuple(draft.together),
             is_complete=is_complete,
             clearings=tuple(draft.rooms.clearings),
-            reservations=tuple(_changed_reservations(state, draft)),
+            reservations=tuple(draft.rooms.promises.changes()),
             feature_level=state.feature_level,
             has_used_view=draft.rooms.has_used_view,
             again_at_utc=draft.rooms.again_at_utc,
@@ -307,15 +300,6 @@ def _is_behind(turn: Turn, new: Job, draft: Draft) -> bool:
     """Return whether a job that is submitted now would have its first turn before this one."""
     is_fair_turn = turn.job.spec.priority == new.spec.priority and not turn.is_ahead
     return is_fair_turn and draft.owners.share(turn.job.owner) > draft.owners.share(new.owner)
-
-
-def _changed_reservations(state: ClusterState, draft: Draft) -> Iterator[Reserved]:
-    for id, new in sorted(draft.rooms.reserved.items()):
-        old = None if id in draft.rooms.placed else state.jobs[id].reservation
-        if new != old:
-            is_announced_now = new is not None and new.is_announced and not (old and old.is_announced)
-            releases = draft.rooms.found[id].releases if is_announced_now else ()
-            yield Reserved(job=id, reservation=new, in_the_way=tuple(sorted({each.job.id for each in releases} - {id})))
 
 
 # In a full cluster, one plan after another has the same refusals.

@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeAlias
 from msgspec.structs import replace
 
 from gpulayer.core.placement.claims import Claims
-from gpulayer.core.placement.fit import Choice, Free, fit
+from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import Need
@@ -64,12 +64,12 @@ class Site:
     def instances_on(self, node: NodeId) -> Iterable[Assignment]:
         return (*self.index.held_on(node), *self.placed.get(node, ()))
 
-    def open_nodes(self, need: Need) -> list[NodeId]:
+    def open_nodes(self, need: Need, among: Iterable[NodeId] | None = None) -> list[NodeId]:
         """Return the nodes that could take another replica of the job if they had room."""
-        job = need.job
-        nodes: Iterable[NodeId] = self.index.state.nodes
+        job, known = need.job, self.index.state.nodes
+        nodes = known if among is None else (node for node in among if node in known)
         if job.spec.node is not None:
-            nodes = filter(None, [self.index.by_name.get(job.spec.node)])
+            nodes = (node for node in list(nodes) if known[node].name == job.spec.node)
         taken: Collection[NodeId] = ()
         if not job.spec.shares_nodes:
             taken = {*need.own_nodes, *(room.node for room in self.claims.of(job))}
@@ -337,6 +337,7 @@ class _Room:
         only: Collection[str] | None,
     ) -> None:
         self._needs, self._node = need.job.spec.requirements, site.index.state.nodes[node]
+        self._index = site.index
         self._free, self._access, self._gone, self._only = free, access, gone, only
 
     def sufficient_sets(self, releases: list[Release]) -> Iterator[list[Release]]:
@@ -390,8 +391,7 @@ class _Room:
         # This rules out most sets, much faster than fit().
         if sum(each_milli for milli in free.gpu_milli.values() if milli >= each_milli) < needs.gpus_milli:
             return None
-        found = fit(needs, self._node, free)
-        return found.devices if isinstance(found, Choice) else None
+        return self._index.devices(needs, self._node.id, free)
 
 
 def _is_divided(node: Node) -> bool:

@@ -1,0 +1,114 @@
+"""Decide which needs may reserve a place.
+
+A reservation holds however the order changes, so it is an allocation made in advance, and has to be earned like one.
+If every waiting job had one, a newcomer would wait behind a whole backlog, and an owner of long jobs would take over
+each GPU that another owner's short jobs leave.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gpulayer.core.placement.finder import Finder
+from gpulayer.core.placement.fit import Choice, fit, left_of
+from gpulayer.core.placement.needs import Need, Urgency, must_answer
+from gpulayer.core.placement.permanence import permanent_obstacles
+from gpulayer.core.placement.places import Place, is_borrower
+from gpulayer.core.placement.reservations import Hold
+from gpulayer.core.placement.search import Site
+from gpulayer.model.cluster import Job
+from gpulayer.model.ids import JobId
+from gpulayer.model.quota import limits_of
+
+# How many needs have a reservation at a time. Services that must answer may have as many again.
+RESERVATIONS_MAX = 16
+
+
+class Standing(NamedTuple):
+    """How a need came to its turn."""
+
+    is_ahead: bool = False
+    """It precedes the fair order."""
+    has_started: bool = False
+    """The plan has just placed another replica of its job."""
+
+
+class Entitlement:
+    def __init__(self, site: Site) -> None:
+        self._site, self._state = site, site.index.state
+        self._unserved: list[Job] = []
+        self._can_ever_start: dict[JobId, bool] = {}
+
+    def note_unserved(self, job: Job) -> None:
+        """Note that a job has had its turn, and has a replica that got neither room nor a reservation."""
+        self._unserved.append(job)
+
+    def new_place(self, need: Need, finder: Finder, standing: Standing) -> Place | None:
+        """Return the place that a need may reserve, if any."""
+        site, job = self._site, need.job
+        slots = RESERVATIONS_MAX * (2 if must_answer(job) else 1)
+        if len(site.reservations.by_job) >= slots or site.claims.of(job):
+            return None
+        if need.urgency is Urgency.DORMANT and job.reservation is None:
+            return None
+        is_next = self._is_owners_next(job, standing)
+        may_have_idle_room = site.index.has_idle_gpus or not job.spec.requirements.gpus_milli
+        if not (is_next or may_have_idle_room) or (place := finder.later(may_queue=is_next)) is None:
+            return None
+        # An owner's next job reserves for the sake of its expected start, or because it has the right to go first.
+        # Any other reserves only where later jobs would take the room that it has begun to collect.
+        has_reason = (is_next and (standing.is_ahead or not place.is_unknown)) or self.has_idle_room(need, place)
+        goes_first = standing.is_ahead and not standing.has_started
+        return place if has_reason and (goes_first or not self._would_pass_another_owner(job, place)) else None
+
+    def may_keep(self, need: Need, place: Place) -> bool:
+        """A service whose clients have left keeps only room that takes long to collect."""
+        if need.urgency is not Urgency.DORMANT:
+            return True
+        is_slow = any(each.how == "ends" or is_borrower(each, need.job.id) for each in place.releases)
+        return need.job.is_waking and (is_slow or self.has_idle_room(need, place))
+
+    def has_idle_room(self, need: Need, place: Place) -> bool:
+        """Return whether the place includes room that is free now, as opposed to that of the instances in its way."""
+        job, needs = need.job, need.job.spec.requirements
+        if not place.spots:
+            hold = Hold(job, need.ranks, place, self._site.view.at_utc)
+            return any(map(hold.withheld, limits_of(self._state, job.owner)))
+        going = [instance for release in place.releases for instance in release.instances]
+        for spot in place.spots:
+            nothing = self._site.index.free[spot.node].emptied()
+            freed = nothing.exchanged(gone=(each for each in going if each.node == spot.node))
+            if any(freed.gpu_milli.get(share.uuid, 0) < share.milli for share in spot.devices):
+                return True
+            # A job with GPUs usually finds the host's resources free, and later jobs leave it enough of them.
+            has_idle_host = freed.cpus_milli < needs.cpus_milli or freed.memory_mib < needs.memory_mib
+            if not needs.gpus_milli and (has_idle_host or freed.disk_mib < needs.disk_mib):
+                return True
+        return False
+
+    def _is_owners_next(self, job: Job, standing: Standing) -> bool:
+        if must_answer(job):
+            return True
+        is_under_way = standing.has_started or (job.tasks is not None and any(each.copies for each in job.replicas))
+        if is_under_way or standing.is_ahead:
+            return not is_under_way
+        reserving = (hold.job for hold in self._site.reservations.by_job.values() if not must_answer(hold.job))
+        earlier = (each for each in (*reserving, *self._unserved) if each.owner == job.owner)
+        return not any(each.spec.priority == job.spec.priority and self._could_start(each) for each in earlier)
+
+    def _would_pass_another_owner(self, job: Job, place: Place) -> bool:
+        """Return whether an owner with a smaller share is waiting for these nodes, and has reserved nothing there."""
+        owners, nodes = self._site.owners, [self._state.nodes[spot.node] for spot in place.spots]
+        for rival in self._unserved:
+            is_peer = rival.spec.priority == job.spec.priority and rival.owner != job.owner
+            if is_peer and owners.share(rival.owner) < owners.share(job.owner):
+                usable = (node for node in nodes if rival.spec.node in (None, node.name))
+                fits = any(isinstance(fit(rival.spec.requirements, node, left_of(node)), Choice) for node in usable)
+                if fits and self._could_start(rival):
+                    return True
+        return False
+
+    def _could_start(self, job: Job) -> bool:
+        if job.id not in self._can_ever_start:
+            self._can_ever_start[job.id] = permanent_obstacles(self._site.index, job) is None
+        return self._can_ever_start[job.id]

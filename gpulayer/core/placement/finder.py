@@ -1,0 +1,198 @@
+"""Ask the search (search.py) the three questions that a need has.
+
+- Which places could it have now, if what is in their way were stopped or moved?
+- Which place is certain to be free later?
+- What is still in the way of the place that it has reserved?
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import islice, takewhile
+
+from gpulayer.core.placement.claims import lender_of
+from gpulayer.core.placement.moving import Moving, Relocation
+from gpulayer.core.placement.needs import RESERVATIONS_LEVEL, Need
+from gpulayer.core.placement.places import Place, cost_of
+from gpulayer.core.placement.releases import UNKNOWN, Release, Releases
+from gpulayer.core.placement.search import Scope, Search, Site, cheapest_place
+from gpulayer.model.cluster import Job, Reservation
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.replica import Assignment
+
+# How often a search is repeated because the instances that it would move do not all fit elsewhere.
+MOVE_TRIES_MAX = 3
+
+
+class Finder:
+    """Finds places for one need, in the cluster as the plan has left it. It changes nothing."""
+
+    def __init__(self, site: Site, need: Need, moving: Moving, promised_utc: Callable[[Job], float]) -> None:
+        """`promised_utc` returns the start that a job has been promised, or UNKNOWN."""
+        self.releases = Releases(site.index, site.view, need, site.stopped)
+        self.first_stop_utc = self.releases.first_stop_utc()
+        self._site, self._need, self._now_utc = site, need, site.view.at_utc
+        self._moving, self._promised_utc = moving, promised_utc
+        self._has_reservations = site.index.state.feature_level >= RESERVATIONS_LEVEL
+
+    # --- now ------------------------------------------------------------------------------------------------------
+
+    def now(self, most: int, *, by_utc: float = UNKNOWN) -> tuple[list[Place], Sequence[Relocation]]:
+        """Return up to `most` places, cheapest first. If instances must move, there is only one.
+
+        A place that would be free later than `by_utc` is a last resort.
+        """
+        site = self._site
+        may_move = self._moving.allowed_at_utc(self._need) <= self._now_utc
+        is_anything_going = bool(site.index.stopping or site.stopped)
+        if self.first_stop_utc > self._now_utc and not may_move and not is_anything_going:
+            return [], ()
+        unmovable: set[NodeId] = set()
+
+        def due(instance: Assignment) -> Iterator[Release]:
+            yield from (release for release in self.releases.of(instance) if release.is_due(self._now_utc))
+            if may_move and instance.node not in unmovable:
+                yield from self._by_moving(instance)
+
+        # Only a woken service is worth stopping something for room that may be taken back.
+        borrows = self._need.job.is_waking
+        scope = Scope(due, self.first_stop_utc, waits=False, moves=may_move, borrows=borrows, promised_utc=by_utc)
+        for tries in range(MOVE_TRIES_MAX + 1):
+            may_move = may_move and tries < MOVE_TRIES_MAX
+            places = self._search_now(scope, most)
+            if not places or not places[0].has_moves:
+                return list(takewhile(lambda place: not place.has_moves, places)), ()
+            if (moves := self._moving.destinations(places[0])) is not None and self._has_command_for(places[0]):
+                return places[:1], moves
+            unmovable.update(each.instances[0].node for each in places[0].releases if each.how == "moves")
+        return [], ()
+
+    def _search_now(self, scope: Scope, most: int) -> list[Place]:
+        site, need = self._site, self._need
+        nodes = site.open_nodes(need)
+        if site.owners.excess(need.job, need.ranks):
+            place = self._over_limit(scope, nodes)
+            return [place] if place is not None and place.is_due(self._now_utc) else []
+        if need.ranks > 1:
+            place = cheapest_place(site, need, scope, nodes)
+            return [] if place is None else [place]
+        return list(islice(Search(site, need, scope).places(nodes), max(1, site.owners.room(need.job, most))))
+
+    def _by_moving(self, instance: Assignment) -> Iterator[Release]:
+        if (release := self.releases.by_moving(instance)) is not None and self._moving.has_room_for(instance):
+            yield release
+
+    def _has_command_for(self, place: Place) -> bool:
+        """Below feature level 3, moves can serve only one rank, and cannot be mixed with stops."""
+        only_moves = all(release.how in ("moves", "stopping") for release in place.releases)
+        return self._has_reservations or (only_moves and len(place.spots) == 1)
+
+    # --- later ----------------------------------------------------------------------------------------------------
+
+    def later(self, *, may_queue: bool, respects_reservations: bool = True) -> Place | None:
+        """Return the cheapest place that is certain to be free. With `may_queue`, other jobs may get it first."""
+        site, need = self._site, self._need
+        nodes = site.open_nodes(need)
+        scope = self._certain(None if may_queue else ())._replace(respects_reservations=respects_reservations)
+        if site.owners.excess(need.job, need.ranks):
+            return self._over_limit(scope, nodes)
+        if (place := cheapest_place(site, need, scope, nodes)) is not None:
+            return place
+        if not self._has_reservations or self._moving.allowed_at_utc(need) > self._now_utc:
+            return None
+
+        # No place will be free by itself. One may be if services move away from it now, while there is room for them.
+        def or_moving(instance: Assignment) -> Iterator[Release]:
+            yield from list(scope.releases(instance)) or self._by_moving(instance)
+
+        place = cheapest_place(site, need, scope._replace(releases=or_moving, moves=True), nodes)
+        return place if place is not None and self._moving.destinations(place) is not None else None
+
+    def reserved(self, reservation: Reservation, after: Collection[JobId] | None = None) -> Place | None:
+        """Return the reserved place, or None if it can no longer be had. It may queue only `after` these jobs."""
+        site, need = self._site, self._need
+        scope = self._certain(after)._replace(promised_utc=self._promised_utc(need.job))
+        if not reservation.rooms:
+            return self._within_limits(scope, Place(()))
+        nodes = [room.node for room in reservation.rooms]
+        if len(nodes) != need.ranks or len(site.open_nodes(need, among=nodes)) != len(nodes):
+            return None
+        place = Search(site, need, scope).place_on(reservation.rooms)
+        return None if place is None else self._within_limits(scope, place)
+
+    def shrunk(self, place: Place) -> Place:
+        """Use room that has become free elsewhere in place of instances that the need is waiting for."""
+        site, need = self._site, self._need
+        awaited = {release.id: release for release in place.releases}
+        needed_milli, own = need.job.spec.requirements.gpus_milli, {spot.node for spot in place.spots}
+        idle_milli = site.index.idle_milli
+        # A single rank that fits another node does not wait at all.
+        others = (node for node, milli in idle_milli.items() if milli >= needed_milli) if need.ranks > 1 else ()
+        nodes = site.open_nodes(need, among=sorted({*own, *others}))
+        if not awaited or not any(idle_milli[node] for node in nodes):
+            return place
+        by_instance = {each.id: [release] for release in awaited.values() for each in release.instances}
+        queued = [release for release in awaited.values() if release.is_queued]
+        scope = Scope(
+            lambda instance: by_instance.get(instance.id, ()),
+            self.first_stop_utc,
+            waits=True,
+            queued=lambda node: (each for each in queued if any(room.node == node for room in each.instances)),
+        )
+        found = cheapest_place(site, need, scope, nodes)
+        found = None if found is None else self._within_limits(scope, found)
+        if found is None or not found.spots:
+            return place
+        return found if {release.id for release in found.releases} < awaited.keys() else place
+
+    def _certain(self, after: Collection[JobId] | None) -> Scope:
+        def certain(instance: Assignment) -> Iterator[Release]:
+            return (release for release in self.releases.of(instance) if release.is_certain)
+
+        def queued(node: NodeId) -> Iterator[Release]:
+            return (release for release in self._queued(node) if after is None or release.job.id in after)
+
+        return Scope(certain, self.first_stop_utc, waits=True, queued=queued)
+
+    def _queued(self, node: NodeId) -> Iterator[Release]:
+        """Yield the releases of the room that other jobs have reserved or claimed on a node."""
+        site, job, found = self._site, self._need.job, []
+        for hold in site.reservations.by_node.get(node, ()):
+            if hold.binds(job):
+                rooms = [room for rooms in hold.rooms.values() for room in rooms]
+                at_utc = min(hold.start_by_utc, self._promised_utc(hold.job))
+                found.append(self.releases.after(hold.job, rooms, hold.needed_at_utc, at_utc))
+        for other, _ in site.claims.on(node):
+            if other.id != job.id and lender_of(other, node) != job.id:
+                rooms = [other.assignment_on(room.node, room.devices) for room in site.claims.of(other)]
+                found.append(self.releases.after(other, rooms, self._now_utc, self._promised_utc(other)))
+        return filter(None, found)
+
+    # --- the owner's limits ---------------------------------------------------------------------------------------
+
+    def _over_limit(self, scope: Scope, nodes: Collection[NodeId]) -> Place | None:
+        """Return a place for a need above its owner's limits. The owner's own instances free both kinds of room."""
+        need = self._need
+
+        def own(instance: Assignment) -> Iterator[Release]:
+            releases = scope.releases(instance)
+            return (each for each in releases if each.job.owner == need.job.owner or each.how == "stopping")
+
+        def merit(place: Place) -> tuple[bool, float]:
+            return not place.spots, cost_of(place.releases, need.wait_cost, self._now_utc)
+
+        places = (cheapest_place(self._site, need, each, nodes) for each in (scope._replace(releases=own), scope))
+        found = (self._within_limits(scope, place) for place in places if place is not None)
+        return min(filter(None, found), key=merit, default=None)
+
+    def _within_limits(self, scope: Scope, place: Place) -> Place | None:
+        def leaving_the_cluster(instance: Assignment) -> Iterator[Release]:
+            return (release for release in scope.releases(instance) if release.how != "moves")
+
+        limits_scope = scope._replace(releases=leaving_the_cluster)
+        found = Search(self._site, self._need, limits_scope).within_limits(place)
+        waits_for_limits = found is not None and any(release.how == "ends" for release in found.for_limits)
+        if waits_for_limits and place.spots:
+            # Other owners can use the nodes for as long as the job could not.
+            return Search(self._site, self._need, limits_scope).within_limits(Place(()))
+        return found
