@@ -9,6 +9,7 @@ from typing import Any
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import commands
 from gpulayer.core.cluster.apply import Accepted, Applied, apply, check
 from gpulayer.core.cluster.commands import (
     AdmitNode,
@@ -47,7 +48,6 @@ from gpulayer.core.cluster.commands import (
     ScaleJob,
     StopDrained,
     StopJob,
-    StopJobs,
     StopReplica,
     SubmitJob,
     UnblockNode,
@@ -547,7 +547,8 @@ _trust: st.SearchStrategy[Command] = st.one_of(
 _others: st.SearchStrategy[Act] = st.one_of(
     admissions().map(_always),
     st.builds(StopJob, job=_job_ids, reason=st.just(CANCELLED)).map(_always),
-    st.builds(StopJobs, jobs=st.lists(_job_ids, max_size=3).map(tuple), reason=st.just(CANCELLED)).map(_always),
+    # Looked up late, because the benchmarks import this module on the latest release too.
+    st.lists(_job_ids, max_size=3).map(lambda ids: commands.StopJobs(jobs=tuple(ids), reason=CANCELLED)).map(_always),
     st.builds(RestartReplicas, job=_job_ids, replicas=st.lists(_small, max_size=3).map(tuple)).map(_always),
     st.builds(
         ScaleJob, job=_job_ids, replicas=st.integers(0, 4), not_ready=st.lists(_small, max_size=2).map(tuple)
