@@ -180,7 +180,7 @@ def test_a_small_model_does_not_stop_a_gang_while_a_task_would_lose_less():
     register(world, model("small", gpus=0.5, scale_down_after_seconds=1))
     world.submit(batch("gang", gpus=2, nodes=2, replicas=2, preemptible=True, priority=10), 2 * HOUR)
     world.run(1)
-    world.submit(sweep(preemptible=True, priority=20), 2 * HOUR)
+    world.submit(batch("task", gpus=1, preemptible=True, priority=20), 2 * HOUR)
     world.run(HOUR / 2)
     request = world.request("small")
     world.run(20)

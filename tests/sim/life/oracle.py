@@ -47,6 +47,7 @@ REACTION_SECONDS = 15.0
 PROMISE_MARGIN_SECONDS = 2.0
 # A replica that was just placed starts, serves for one start time, and finishes its requests.
 YIELD_SECONDS = 2 * START_SECONDS_MAX + REQUEST_SECONDS_MAX
+FUTILE_PLANS_MAX = 5
 
 # Submitting and cancelling excuse nothing: the first is later work, and the second only frees room.
 EXCUSING = (
@@ -121,6 +122,7 @@ class Oracle:
         self._world, self._infers_reservations = world, infers_reservations
         self._scene = Scene(world.state)
         self._waits, self._turn_at, self._stops = {}, {}, {}
+        self._futile_plans = 0
         world.on_entry = self._on_entry
         world.after(POLL_SECONDS, self._poll)
 
@@ -156,6 +158,8 @@ class Oracle:
         if isinstance(command, commands.StopJob):
             for wait in self._waits.values():
                 wait.never_at = None
+        if isinstance(command, commands.CommitPlan):
+            self._check_plan_has_effect(before)
         known = {copy.id for copy in earlier.instances}
         placed = [copy for copy in self._scene.instances if copy.id not in known]
         for id in dict.fromkeys(copy.replica.job for copy in placed):
@@ -164,6 +168,9 @@ class Oracle:
         self._waits = {id: self._waits.get(id) or Wait(since=self._world.now) for id in sorted(waiting)}
         for job in self._scene.needs:
             wait = self._waits[job.id]
+            # "Never" was said of one more replica than the service now has.
+            if _instance_count(job) < _instance_count(before.jobs.get(job.id, job)):
+                wait.never_at = None
             self._excuse_by_priority(job, wait, placed)
             for copy in placed:
                 self._check_later_work(before, job, wait, copy)
@@ -171,7 +178,9 @@ class Oracle:
         for event in events:
             if event.kind in ("replica.yielded", "replica.preempted"):
                 data = dict(event.data)
-                self._check_stop(state.jobs[event.job], state.jobs[data.get("to") or data["by"]])
+                victim, job = state.jobs[event.job], state.jobs[data.get("to") or data["by"]]
+                stopped = before.jobs[event.job].replica(event.replica).copy(int(data["attempt"]))
+                self._check_stop(victim, stopped, job)
 
     def _started(self, job):
         now, wait = self._world.now, self._waits.pop(job.id, None)
@@ -247,7 +256,9 @@ class Oracle:
         place = wait.place
         if place is None or job.reservation is None or job.claims or job.reservation.rooms != place.rooms:
             return
-        if claimed_at <= place.since or is_replacement:
+        earlier = before.jobs[other.id].reservation
+        was_ahead = not is_lower and earlier is not None and earlier.since_utc <= job.reservation.since_utc
+        if claimed_at <= place.since or is_replacement or was_ahead:
             return
         place.later = [each for each in place.later if each in present]
         if not scene.can_start(job, Horizon.SURE, place.rooms, place.later):
@@ -278,21 +289,30 @@ class Oracle:
 
     # --- no churn ---
 
-    def _check_stop(self, victim, job):
-        state, now = self._scene.state, self._world.now
+    def _check_plan_has_effect(self, before):
+        """A plan may lose a race. One that apply() refuses again and again only fills the log."""
+        now = self._world.now
+        self._futile_plans = self._futile_plans + 1 if self._world.state.jobs == before.jobs else 0
+        if self._futile_plans > FUTILE_PLANS_MAX:
+            self._breach("no churn", "futile plans", self._scene.needs[0], now, "plan after plan changes nothing")
+
+    def _check_stop(self, victim, stopped, job):
+        scene, state, now = self._scene, self._scene.state, self._world.now
         self.exercised["no churn: an instance was stopped"] += 1
         self._turn_at[victim.id] = now
         staying = [
             copy
-            for copy in self._scene.instances
+            for copy in scene.instances
             if not is_stopping(state.jobs[copy.replica.job], copy) and copy.makes_room_for is None
         ]
         is_replacement = any(copy.replica.job == job.id and copy.leaving for copy in staying)
         is_allowed = is_replacement or fit.is_within_limits(state, job, staying)
-        if not is_allowed or not fit.fits_nodes(state, job, staying):
+        if is_allowed and fit.fits_nodes(state, job, staying):
+            if (wait := self._waits.get(job.id)) is not None and wait.stopped_at is None:
+                wait.stopped_at = now
+        # A loan is recalled in advance, so that the borrower has gone when the rest of the place is free.
+        elif stopped.borrowed_from != job.id or not scene.can_start(job, Horizon.ALLOWED, kept_rooms(job)):
             self._breach("no churn", "useless stop", job, now, f"{victim.name} was stopped, but it still does not fit")
-        if (wait := self._waits.get(job.id)) is not None and wait.stopped_at is None:
-            wait.stopped_at = now
         if (reverse_at := self._stops.get((victim.id, job.id))) is not None:
             self.exercised["no churn: two needs stopped each other"] += 1
             held_since = self._world.held_since(victim.id)
@@ -345,7 +365,7 @@ class Oracle:
             if rooms is None or not (other.claims or scene.can_start(other, Horizon.ALLOWED, rooms)):
                 continue
             on_nodes += (other.assignment_on(room.node, room.devices) for room in rooms)
-            in_limits += [_stand_in(other)] * max(len(rooms), other.at_once)
+            in_limits += _stand_ins(other, len(rooms))
         usable = fit.nodes_with_room(state, job, on_nodes)
         if self._infers_reservations:
             others = [each for each in scene.needs if each.id != job.id and each.spec.priority >= job.spec.priority]
@@ -363,7 +383,7 @@ class Oracle:
         scene, now = self._scene, self._world.now
         bound = self._world.stop_seconds + REACTION_SECONDS
         replicas = [copy for copy in scene.instances if scene.state.jobs[copy.replica.job].spec.kind == "service"]
-        if rooms and fit.fits(scene.state, job, replicas, rooms):
+        if rooms and scene.can_start(job, Horizon.PROMPT, rooms, [*replicas, *self._kept_ahead(job)]):
             return bound
         if is_woken(job):
             patience_ends = (self._world.held_since(job.id) or now) + max_wait_seconds(job)
@@ -384,11 +404,23 @@ class Oracle:
             wait.place = None
             return
         # Room in an owner's limits is no place yet.
-        is_clear = bool(place.rooms) and scene.can_start(job, Horizon.PROMPT, place.rooms)
+        is_clear = bool(place.rooms) and scene.can_start(job, Horizon.PROMPT, place.rooms, self._kept_ahead(job))
         bound = self._release_bound(job, wait, place.rooms) if is_clear else math.inf
         if self._has_lasted(wait, "kept place unused", bound < math.inf and self._may_stop_others(job), bound):
             text = f"everything in its kept place could have been released, but it has not started in {bound:.0f} s"
             self._breach("progress", "kept place unused", job, wait.lasting["kept place unused"], text)
+
+    def _kept_ahead(self, job):
+        """Return stand-ins for the needs that a reservation may queue behind: those with claims or an older one."""
+        own_utc = math.inf if job.reservation is None else job.reservation.since_utc
+        found = []
+        for other in self._scene.state.live_jobs():
+            rooms = kept_rooms(other) if other.id != job.id else None
+            if rooms is None:
+                continue
+            if other.claims or (other.reservation.since_utc <= own_utc and other.spec.priority >= job.spec.priority):
+                found += [other.assignment_on(room.node, room.devices) for room in rooms] or _stand_ins(other)
+        return found
 
     def _check_head(self, job, wait):
         """Check the need that no other one may go before. This needs no reservation in the state."""
@@ -396,13 +428,16 @@ class Oracle:
         has_instances = any(replica.copies for replica in job.replicas)
         if has_instances or not scene.can_start(job, Horizon.SURE) or not self._may_stop_others(job):
             wait.turn = None
+        elif kept_rooms(job) is None and not self._infers_reservations and not self._is_head(job, wait):
+            wait.turn = None
         elif wait.turn is None and self._is_head(job, wait):
             batches = [(copy, scene.state.jobs[copy.replica.job].spec) for copy in scene.instances]
             batches = [(copy, spec) for copy, spec in batches if spec.kind == "batch"]
             limits = [copy.placed_at_utc + spec.timeout_seconds for copy, spec in batches if spec.timeout_seconds]
             wait.turn = Turn(now, {copy.id for copy, _ in batches}, max(limits, default=0.0) - EPOCH_UTC)
         turn = wait.turn
-        is_placeless = turn is not None and kept_rooms(job) is None and not self._infers_reservations
+        is_entitled = turn is not None and (is_woken(job) or self._is_overdue(job, wait))
+        is_placeless = is_entitled and kept_rooms(job) is None and not self._infers_reservations
         if self._has_lasted(wait, "head without a place", is_placeless, REACTION_SECONDS):
             self._breach("progress", "head without a place", job, turn.since, "it is first, but nothing is kept for it")
         if turn is not None:
@@ -416,7 +451,7 @@ class Oracle:
 
     def _is_head(self, job, wait):
         scene = self._scene
-        is_overdue = self._world.now - wait.since >= OVERDUE_SECONDS and not self._was_served_later(job)
+        is_overdue = self._is_overdue(job, wait)
         for other in scene.needs:
             if other.id == job.id or (outranks(job, other) and not other.claims):
                 continue
@@ -434,11 +469,13 @@ class Oracle:
                 return False
         return True
 
-    def _was_served_later(self, job):
-        """Return whether the owner runs batch work that started after the job was submitted."""
+    def _is_overdue(self, job, wait):
+        """Return whether a need has waited long, and its owner runs no batch work that started after its submission."""
+        if self._world.now - wait.since < OVERDUE_SECONDS:
+            return False
         jobs = self._scene.state.jobs
         later = (jobs[copy.replica.job] for copy in self._scene.instances if copy.placed_at_utc >= job.submitted_at_utc)
-        return any(each.owner == job.owner and each.spec.kind == "batch" for each in later)
+        return not any(each.owner == job.owner and each.spec.kind == "batch" for each in later)
 
     # --- truth ---
 
@@ -465,17 +502,23 @@ class Oracle:
         if outlook.start in ("now", "known"):
             self._note_promise(job, wait, now if outlook.start == "now" else outlook.start_by_utc - EPOCH_UTC)
             self._excuse_by_priority(job, wait, ())
+        # A node that is lost or drained may return.
+        is_whole = len(fit.open_nodes(scene.state)) == len(scene.state.nodes)
         if outlook.start == "never":
             self.exercised["truth: never was said"] += 1
             wait.never_at = now
             if scene.can_start(job, Horizon.SURE):
                 self._breach("truth", "false never", job, now, "it was told never, but running work can make room")
-        elif not scene.can_start(job, Horizon.EVER):
+        elif is_whole and not scene.can_start(job, Horizon.EVER):
             text = f"nothing that runs can make room for it, but its start is {outlook.start!r}"
             self._breach("truth", "never not said", job, now, text)
 
 
-def _stand_in(job):
-    """Return an instance that holds as much of its owner's limits as one rank of the job."""
+def _instance_count(job):
+    return sum(replica.assignment is not None for replica in job.replicas)
+
+
+def _stand_ins(job, count=0):
+    """Return instances on no node, which hold as much of the owner's limits as `count` ranks, or the job's next start."""
     share = DeviceShare(uuid="", milli=job.spec.requirements.gpus_milli)
-    return job.assignment_on("", (share,))
+    return [job.assignment_on("", (share,))] * (count or job.at_once)

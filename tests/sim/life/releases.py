@@ -71,7 +71,7 @@ class Scene:
 
         The instances in `beside` stay in any case.
         """
-        key = job.id, horizon, rooms, tuple(copy.id for copy in beside)
+        key = job.id, horizon, rooms, tuple(beside)
         if key not in self._answers:
             fixed, choices = self._staying(job, horizon)
             left = fit.remainders([*fixed, *(copy for copy in beside if copy not in fixed)], choices)
