@@ -186,13 +186,9 @@ class Finder:
         return min(filter(None, found), key=merit, default=None)
 
     def _within_limits(self, scope: Scope, place: Place) -> Place | None:
-        def leaving_the_cluster(instance: Assignment) -> Iterator[Release]:
-            return (release for release in scope.releases(instance) if release.how != "moves")
-
-        limits_scope = scope._replace(releases=leaving_the_cluster)
-        found = Search(self._site, self._need, limits_scope).within_limits(place)
+        found = Search(self._site, self._need, scope).within_limits(place)
         waits_for_limits = found is not None and any(release.how == "ends" for release in found.for_limits)
         if waits_for_limits and place.spots:
             # Other owners can use the nodes for as long as the job could not.
-            return Search(self._site, self._need, limits_scope).within_limits(Place(()))
+            return Search(self._site, self._need, scope).within_limits(Place(()))
         return found

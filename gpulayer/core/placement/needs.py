@@ -16,7 +16,7 @@ from gpulayer.model.units import MILLI
 # After this wait a need is overdue, and may take the room of a replica of its own priority.
 PATIENCE_SECONDS = 300.0
 # The exchange rate: one second of a request's waiting costs as much as this many seconds of one GPU.
-GPU_SECONDS_PER_WAIT = 20.0
+GPU_SECONDS_PER_WAIT = 5.0
 # A wait that has begun counts this many times as much as one that a yield is only expected to cause.
 HELD_WEIGHT = 4.0
 

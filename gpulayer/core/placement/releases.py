@@ -40,7 +40,7 @@ from gpulayer.model.cluster import Job, Replica
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.outlook import How
 from gpulayer.model.queue_view import Offer
-from gpulayer.model.quota import milli_of
+from gpulayer.model.quota import Limited, amount_of, milli_of
 from gpulayer.model.replica import Assignment
 from gpulayer.model.units import MILLI
 
@@ -90,6 +90,11 @@ class Release(NamedTuple):
     @property
     def needs_command(self) -> bool:
         return self.how in _STOPPED_BY_THE_PLAN
+
+    def frees(self, owner: str, resource: Limited) -> int:
+        """Return how much of an owner's limit it releases. An instance that moves takes its part along."""
+        is_moving = self.how == "moves" or any(each.makes_room_for and not each.withdrawn for each in self.instances)
+        return 0 if is_moving or self.job.owner != owner else sum(amount_of(each, resource) for each in self.instances)
 
     def is_due(self, now_utc: float) -> bool:
         """Return whether it is stopping, or may be stopped now."""

@@ -24,7 +24,7 @@ from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.pool import start_seconds, would_be_surplus
-from gpulayer.model.quota import Limited, amount_of
+from gpulayer.model.quota import Limited
 from gpulayer.model.replica import Assignment
 
 # Where nobody knows when a reserved place will be free, jobs with at most this time limit may use it.
@@ -77,8 +77,7 @@ class Hold:
 
     def withheld(self, resource: Limited) -> int:
         """Return how much of its owner's limit must stay unused for it."""
-        own = (release for release in self.place.releases if release.job.owner == self.job.owner)
-        freed = sum(amount_of(instance, resource) for release in own for instance in release.instances)
+        freed = sum(release.frees(self.job.owner, resource) for release in self.place.releases)
         return max(0, int(getattr(self.job.spec.requirements, resource)) * self.ranks - freed)
 
 

@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.claims import Claims
+from gpulayer.core.placement.claims import Claim
 from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
@@ -34,7 +34,6 @@ from gpulayer.model.cluster import Claim
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.pool import surplus
-from gpulayer.model.quota import amount_of
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.units import MILLI
 
@@ -72,10 +71,16 @@ class Site:
             nodes = (node for node in list(nodes) if known[node].name == job.spec.node)
         taken: Collection[NodeId] = ()
         if not job.spec.shares_nodes:
-            taken = {*need.own_nodes, *(room.node for room in self.claims.of(job))}
+            taken = {
+                *(node for node in need.own_nodes if not self._is_leaving(job, node)),
+                *(room.node for room in self.claims.of(job)),
+            }
         elif job.tasks is not None:
             taken = need.own_nodes  # those that refuse its image
         return [node for node in nodes if node not in self.closed and node not in taken]
+
+    def _is_leaving(self, job: Job, node: NodeId) -> bool:
+        return all(each.withdrawn or each.leaving for each in self.instances_on(node) if each.replica.job == job.id)
 
 
 class Scope(NamedTuple):
@@ -135,12 +140,11 @@ class Search:
 
         def count(release: Release) -> None:
             self._chosen[release.id] = release
-            for resource in excess if release.job.owner == job.owner else ():
-                excess[resource] -= sum(amount_of(instance, resource) for instance in release.instances)
+            for resource in excess:
+                excess[resource] -= release.frees(job.owner, resource)
 
         def helps(release: Release) -> bool:
-            lacking = (resource for resource, over in excess.items() if over > 0)
-            return any(amount_of(release.instances[0], resource) for resource in lacking)
+            return any(release.frees(job.owner, resource) for resource, over in excess.items() if over > 0)
 
         for release in place.releases:
             count(release)
@@ -159,7 +163,7 @@ class Search:
         if any(over > 0 for over in excess.values()):
             return None
         for release in reversed(list(added)):  # a later, larger one may have made it unnecessary
-            amounts = {each: sum(amount_of(instance, each) for instance in release.instances) for each in excess}
+            amounts = {resource: release.frees(job.owner, resource) for resource in excess}
             if all(excess[resource] + amounts[resource] <= 0 for resource in excess):
                 added.remove(release)
                 excess = {resource: excess[resource] + amounts[resource] for resource in excess}
@@ -234,23 +238,26 @@ class Search:
     def _spot_on(self, node: NodeId, only: Collection[str] | None = None) -> tuple[_Merit, Spot] | None:
         """Return the node's cheapest spot, using `only` these devices if they are given."""
         site, job = self._site, self._need.job
-        gone = self._gone.get(node, [])
+        # A job that must not share a node waits for its own old instance, whether or not it needs that one's room.
+        own = (each for each in site.instances_on(node) if each.replica.job == job.id and each.withdrawn)
+        required = [] if job.spec.shares_nodes else self._allowed(each for each in own if not each.leaving)
+        gone = [*self._gone.get(node, ()), *(each for release in required for each in release.instances)]
         lent = site.claims.lent_by(job, node)
         free = site.index.free[node].exchanged(gone=[*gone, *lent], added=self._taken.get(node, ()))
         accesses = site.reservations.accesses(job, node) if self._scope.respects_reservations else iter([Access()])
-        releases = self._allowed(site.instances_on(node))
+        releases = self._allowed(each for each in site.instances_on(node) if each not in gone)
         releases += (each for each in self._scope.queued(node) if each.id not in self._chosen)
         best: tuple[_Merit, list[Release], _Room, Access] | None = None
         for access in accesses if self._scope.borrows else islice(accesses, 1):
             room = _Room(site, self._need, node, free, access, [each.id for each in gone], only)
             for chosen in self._sets(room, releases):
-                merit = self._merit(chosen)
+                merit = self._merit([*required, *chosen])
                 if best is None or merit < best[0]:
                     best = merit, chosen, room, access
         if best is None:
             return None
         merit, chosen, room, access = best
-        return merit, Spot(node, room.devices_after(chosen), tuple(chosen), access.lender)
+        return merit, Spot(node, room.devices_after(chosen), (*required, *chosen), access.lender)
 
     def _sets(self, room: _Room, releases: Sequence[Release]) -> Iterator[list[Release]]:
         """Yield the releases that lose least for each length of the wait, while a longer wait could cost less."""
