@@ -426,9 +426,9 @@ class Oracle:
         """Check the need that no other one may go before. This needs no reservation in the state."""
         scene, now = self._scene, self._world.now
         has_instances = any(replica.copies for replica in job.replicas)
-        if has_instances or not scene.can_start(job, Horizon.SURE) or not self._may_stop_others(job):
-            wait.turn = None
-        elif kept_rooms(job) is None and not self._infers_reservations and not self._is_head(job, wait):
+        is_eligible = not has_instances and scene.can_start(job, Horizon.SURE) and self._may_stop_others(job)
+        may_be_passed = kept_rooms(job) is None and not self._infers_reservations
+        if not is_eligible or (may_be_passed and not self._is_head(job, wait)):
             wait.turn = None
         elif wait.turn is None and self._is_head(job, wait):
             batches = [(copy, scene.state.jobs[copy.replica.job].spec) for copy in scene.instances]
@@ -519,6 +519,6 @@ def _instance_count(job):
 
 
 def _stand_ins(job, count=0):
-    """Return instances on no node, which hold as much of the owner's limits as `count` ranks, or the job's next start."""
+    """Return instances on no node, which hold the owner's limits for `count` ranks, or for the job's next start."""
     share = DeviceShare(uuid="", milli=job.spec.requirements.gpus_milli)
     return [job.assignment_on("", (share,))] * (count or job.at_once)
