@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.claims import Claim
+from gpulayer.core.placement.claims import Claims
 from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
@@ -30,7 +30,7 @@ from gpulayer.core.placement.places import Place, Spot, cost_of, start_by_utc, w
 from gpulayer.core.placement.releases import GUESSED_SECONDS_MIN, UNKNOWN, Release
 from gpulayer.core.placement.reservations import Access, Reservations, usable
 from gpulayer.core.placement.view import View
-from gpulayer.model.cluster import Claim
+from gpulayer.model.cluster import Claim, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.pool import surplus
