@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 
 from gpulayer.core.placement.claims import lender_of
@@ -117,8 +117,10 @@ class Finder:
         nodes = [room.node for room in reservation.rooms]
         if len(nodes) != need.ranks or len(site.open_nodes(need, among=nodes)) != len(nodes):
             return None
-        place = Search(site, need, scope).place_on(reservation.rooms)
-        return None if place is None else self._within_limits(scope, place)
+        scopes = self._own_first(scope) if site.owners.excess(need.job, need.ranks) else [scope]
+        return self._best_within_limits(
+            scope, (Search(site, need, each).place_on(reservation.rooms) for each in scopes)
+        )
 
     def shrunk(self, place: Place) -> Place:
         """Use room that has become free elsewhere in place of instances that the need is waiting for."""
@@ -171,17 +173,22 @@ class Finder:
     # --- the owner's limits ---------------------------------------------------------------------------------------
 
     def _over_limit(self, scope: Scope, nodes: Collection[NodeId]) -> Place | None:
-        """Return a place for a need above its owner's limits. The owner's own instances free both kinds of room."""
-        need = self._need
+        places = (cheapest_place(self._site, self._need, each, nodes) for each in self._own_first(scope))
+        return self._best_within_limits(scope, places)
+
+    def _own_first(self, scope: Scope) -> list[Scope]:
+        """Return the scopes to try for a need above its owner's limits, whose own instances free both kinds of room."""
 
         def own(instance: Assignment) -> Iterator[Release]:
             releases = scope.releases(instance)
-            return (each for each in releases if each.job.owner == need.job.owner or each.how == "stopping")
+            return (each for each in releases if each.job.owner == self._need.job.owner or each.how == "stopping")
 
+        return [scope._replace(releases=own), scope]
+
+    def _best_within_limits(self, scope: Scope, places: Iterable[Place | None]) -> Place | None:
         def merit(place: Place) -> tuple[bool, float]:
-            return not place.spots, cost_of(place.releases, need.wait_cost, self._now_utc)
+            return not place.spots, cost_of(place.releases, self._need.wait_cost, self._now_utc)
 
-        places = (cheapest_place(self._site, need, each, nodes) for each in (scope._replace(releases=own), scope))
         found = (self._within_limits(scope, place) for place in places if place is not None)
         return min(filter(None, found), key=merit, default=None)
 

@@ -23,7 +23,7 @@ from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Node
-from gpulayer.model.quota import limits_of
+from gpulayer.model.quota import command_to_allow, limits_of
 from gpulayer.model.replica import Reason
 from gpulayer.model.units import counted, format_gpus
 
@@ -131,10 +131,11 @@ def _in_limits(state: ClusterState, spec: JobSpec, owner: str) -> Reason | None:
     if (quota := limits.get("gpus_milli")) is None:
         return None
     if spec.kind == "service" and spec.replicas * spec.ranks * milli > quota:
+        command = command_to_allow(owner, "gpus_milli", spec.replicas * spec.ranks * milli)
         enough = f"enough for {quota // (milli * spec.ranks)} of {spec.replicas} replicas"
         return Reason(
             code="quota",
             text=f"the GPU quota of {owner} is {format_gpus(quota)}, {enough}",
-            hint="request fewer replicas, or ask an administrator to raise the quota",
+            hint=f"request fewer replicas, or ask an administrator for: {command}",
         )
     return None

@@ -7,18 +7,20 @@ its service's minimum, or could move elsewhere once the other work has ended. Cl
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from itertools import chain, combinations, islice, product
 
 from gpulayer.core.placement.fit import Choice, Free, count_fitting, fit, left_of, without_weights
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.refusal import is_permanent
+from gpulayer.model.autoscaling import replica_range
 from gpulayer.model.cluster import Job
-from gpulayer.model.ids import NodeId
+from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.pool import may_move, may_preempt, surplus
 from gpulayer.model.quota import amount_of, limits_of, milli_of
 from gpulayer.model.replica import Assignment
 
-# Moves are tried on this many sets of nodes. If more could work, the answer is "it may start".
+# So many choices of nodes, or of replicas that stay, are tried. If there are more, the answer is "it may start".
 _TRIED_MAX = 32
 
 
@@ -27,19 +29,37 @@ def permanent_obstacles(index: Index, job: Job) -> list[Assignment] | None:
 
     The list is empty if the job would not fit an empty cluster either.
     """
-    question = _Question(index, job)
-    on_nodes = question.on_nodes()
-    return question.in_limits() if on_nodes is None else on_nodes
+    question = _Question(index, job, kept=())
+    if (obstacles := question.obstacles()) is not None:
+        return obstacles
+    # That answer may have counted on more replicas than a service can give up. Try each choice of those that stay.
+    choices = list(islice(product(*map(_replicas_that_may_stay, question.partly_given_up.values())), _TRIED_MAX + 1))
+    if not question.partly_given_up or len(choices) > _TRIED_MAX:
+        return None
+    answers = [_Question(index, job, kept=set(chain(*choice))).obstacles() for choice in choices]
+    return None if None in answers else answers[0]
+
+
+def _replicas_that_may_stay(service: Job) -> list[tuple[ReplicaId, ...]]:
+    placed = [each.assignment.replica for each in service.wanted if each.assignment is not None]
+    return list(islice(combinations(placed, len(placed) - surplus(service, during_updates=True)), _TRIED_MAX + 1))
 
 
 class _Question:
-    def __init__(self, index: Index, job: Job) -> None:
-        self._index, self._state, self._job = index, index.state, job
+    def __init__(self, index: Index, job: Job, kept: Collection[ReplicaId]) -> None:
+        """`kept` are the replicas that stay although their service has more than its minimum."""
+        self.partly_given_up: dict[JobId, Job] = {}
+        """The services with a minimum above zero whose replicas were counted as gone."""
+        self._index, self._state, self._job, self._kept = index, index.state, job, kept
         self._needs = without_weights(job.spec).requirements
         unplaced = sum(each.assignment is None and each.outcome is None for each in job.replicas)
         self._ranks = job.spec.nodes or (max(1, unplaced) if job.starts_together else 1)
 
-    def in_limits(self) -> list[Assignment] | None:
+    def obstacles(self) -> list[Assignment] | None:
+        on_nodes = self._on_nodes()
+        return self._in_limits() if on_nodes is None else on_nodes
+
+    def _in_limits(self) -> list[Assignment] | None:
         job = self._job
         for resource, limit in limits_of(self._state, job.owner).items():
             needed = getattr(self._needs, resource) * self._ranks
@@ -54,7 +74,7 @@ class _Question:
                 return staying
         return None
 
-    def on_nodes(self) -> list[Assignment] | None:
+    def _on_nodes(self) -> list[Assignment] | None:
         spec, nodes = self._job.spec, self._state.nodes
         able = (id for id, node in nodes.items() if spec.node in (None, node.name))
         obstacles: list[Assignment] | None = None
@@ -150,11 +170,13 @@ class _Question:
             other = self._state.jobs[instance.replica.job]
             has_ended = other.replica(instance.replica.index).outcome is not None
             is_going = instance.withdrawn or instance.leaving or has_ended or other.spec.kind == "batch"
-            is_given_up = other.id != self._job.id and (
-                surplus(other, during_updates=True) or may_preempt(self._job, other, instance)
-            )
-            if not (is_going or is_given_up):
+            if is_going or may_preempt(self._job, other, instance):
+                continue
+            head = ReplicaId(other.id, other.head_of(instance.replica.index))
+            if other.id == self._job.id or head in self._kept or not surplus(other, during_updates=True):
                 yield instance
+            elif replica_range(other.spec)[0]:
+                self.partly_given_up[other.id] = other
 
     def _may_move(self, instance: Assignment) -> bool:
         other = self._state.jobs[instance.replica.job]

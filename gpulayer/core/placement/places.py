@@ -72,15 +72,15 @@ def start_by_utc(releases: Iterable[Release], job: JobId, now_utc: float) -> flo
         return now_utc + max((release.stop_seconds for release in releases), default=0.0) + HANDOVER_SECONDS
     # Nothing is stopped before everything else has gone or may be stopped too. Only borrowers are stopped in advance.
     last_utc = max(release.latest_utc for release in releases)
-    return max(_gone_by(releases, job, last_utc, now_utc))
+    return max(_gone_by(releases, job, last_utc))
 
 
-def _gone_by(releases: Iterable[Release], job: JobId, last_utc: float, now_utc: float) -> Iterator[float]:
+def _gone_by(releases: Iterable[Release], job: JobId, last_utc: float) -> Iterator[float]:
     yield last_utc
     for release in releases:
         if release.how != "ends":
-            begins_now = release.how == "stopping" or is_borrower(release, job)
-            yield (now_utc if begins_now else last_utc) + release.stop_seconds_max + HANDOVER_SECONDS
+            goes_by_itself = release.how == "stopping" or is_borrower(release, job)
+            yield (release.latest_utc if goes_by_itself else last_utc) + release.stop_seconds_max + HANDOVER_SECONDS
 
 
 def is_borrower(release: Release, job: JobId) -> bool:

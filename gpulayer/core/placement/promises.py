@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from gpulayer.core.placement.needs import must_answer
 from gpulayer.core.placement.places import Place, start_by_utc
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN
 from gpulayer.model.cluster import Claim, ClusterState, Job, Reservation
@@ -18,8 +17,6 @@ from gpulayer.model.ids import JobId
 ANNOUNCE_SECONDS = 3600.0
 # A promise that was missed is renewed for at least this long, so that a stuck stop does not fill the log.
 RENEWAL_SECONDS_MIN = 60.0
-# No reservation is begun for room whose instances are already stopping, and will be gone within this time.
-SOON_SECONDS = 60.0
 
 
 class Change(NamedTuple):
@@ -56,9 +53,6 @@ class Promises:
         """`is_continued` means that the place follows from the job's reservation, even if its devices differ."""
         now_utc, old = self._now_utc, self._before(job)
         self.places[job.id] = place
-        is_almost_free = all(each.how == "stopping" and each.stop_seconds <= SOON_SECONDS for each in place.releases)
-        if is_almost_free and place.spots and old is None and not must_answer(job):
-            return
         rooms = tuple(Claim(node=spot.node, devices=spot.devices) for spot in place.spots)
         is_continued = is_continued or (old is not None and old.rooms == rooms)
         # The age of a reservation decides who goes first, so one that newly queues behind another begins again.

@@ -257,7 +257,7 @@ class Releases:
                     "yields", other, (instance,), now_utc, now_utc, now_utc, stop_seconds_max, stop_seconds_max
                 )
                 offer = Offer(attempt=instance.id, protected_until_utc=now_utc + pool.stuck_seconds(other))
-                yield from self._at_its_time(release, offer, times, is_protected=not is_borrower)
+                yield from self._at_its_time(release, offer, times, is_borrower=is_borrower)
             return
         head = other.replica(other.head_of(replica.index))
         if head.assignment is None or not pool.may_yield(other, head, during_updates=self._has_reservations):
@@ -274,7 +274,7 @@ class Releases:
         if other.spare and pool.is_settled(head):
             yield self._spare(release, offer)
         if times is not None:
-            yield from self._at_its_time(release, offer, times, is_protected=not is_borrower)
+            yield from self._at_its_time(release, offer, times, is_borrower=is_borrower)
 
     def _spare(self, release: Release, offer: Offer) -> Release:
         if not self._view.knows_traffic:
@@ -285,12 +285,16 @@ class Releases:
         return release._replace(is_spare=True, at_utc=self._now_utc + delay)
 
     def _at_its_time(
-        self, release: Release, offer: Offer, times: _YieldTimes, *, is_protected: bool
+        self, release: Release, offer: Offer, times: _YieldTimes, *, is_borrower: bool
     ) -> Iterator[Release]:
         soonest_utc = self._now_utc if self._view.knows_traffic else self._now_utc + _MOMENT_SECONDS
         busy_utc = times.busy
-        if busy_utc is not None and is_protected:
-            busy_utc = max(busy_utc, offer.protected_until_utc)
+        protected_until_utc, reservation = offer.protected_until_utc, self._need.job.reservation
+        if is_borrower and reservation is not None and reservation.start_by_utc is not None:
+            recall_utc = reservation.start_by_utc - release.stop_seconds_max - HANDOVER_SECONDS
+            protected_until_utc = min(protected_until_utc, recall_utc)
+        if busy_utc is not None:
+            busy_utc = max(busy_utc, protected_until_utc)
         by_usage = {"unused": times.unused, "idle": busy_utc if times.idle is None else times.idle, "busy": busy_utc}
         if (at_utc := by_usage[offer.usage]) is not None:
             yield release._replace(
