@@ -257,8 +257,13 @@ class Oracle:
         if place is None or job.reservation is None or job.claims or job.reservation.rooms != place.rooms:
             return
         earlier = before.jobs[other.id].reservation
-        was_ahead = not is_lower and earlier is not None and earlier.since_utc <= job.reservation.since_utc
-        if claimed_at <= place.since or is_replacement or was_ahead:
+        is_older = not is_lower and earlier is not None and earlier.since_utc <= job.reservation.since_utc
+        was_ahead = is_older and (not place.rooms or any(room.node == copy.node for room in earlier.rooms))
+        # A job may take idle GPUs of the place in exchange for others that are being freed for it on the same node.
+        is_exchange = any(claim.node == copy.node for claim in claims) and _uuids(claims).isdisjoint(
+            _uuids(place.rooms)
+        )
+        if claimed_at <= place.since or is_replacement or was_ahead or is_exchange:
             return
         place.later = [each for each in place.later if each in present]
         if not scene.can_start(job, Horizon.SURE, place.rooms, place.later):
@@ -274,10 +279,11 @@ class Oracle:
             self._breach("priority" if is_lower else "progress", "kept room taken", job, place.since, text)
 
     def _can_be_stopped(self, other, copy, job):
+        """Return whether the job, or a need that it queues behind, may stop an instance at once."""
+        is_loan = copy.borrowed_from in {job.id, *(each.replica.job for each in self._kept_ahead(job))}
         if other.spec.kind == "batch":
-            return other.spec.preemptible and (copy.borrowed_from == job.id or outranks(job, other))
-        is_above_minimum = other.size > minimum(other)
-        return is_above_minimum and (copy.borrowed_from == job.id or other.spec.priority < job.spec.priority)
+            return other.spec.preemptible and (is_loan or outranks(job, other))
+        return other.size > minimum(other) and (is_loan or other.spec.priority < job.spec.priority)
 
     def _ends_in_time(self, other, job):
         limit, start_by_utc = other.spec.timeout_seconds, job.reservation.start_by_utc
@@ -411,14 +417,15 @@ class Oracle:
             self._breach("progress", "kept place unused", job, wait.lasting["kept place unused"], text)
 
     def _kept_ahead(self, job):
-        """Return stand-ins for the needs that a reservation may queue behind: those with claims or an older one."""
+        """Return stand-ins for the needs that a reservation may queue behind: claims, higher and older reservations."""
         own_utc = math.inf if job.reservation is None else job.reservation.since_utc
         found = []
         for other in self._scene.state.live_jobs():
             rooms = kept_rooms(other) if other.id != job.id else None
             if rooms is None:
                 continue
-            if other.claims or (other.reservation.since_utc <= own_utc and other.spec.priority >= job.spec.priority):
+            is_older = not other.claims and other.reservation.since_utc <= own_utc
+            if other.claims or outranks(other, job) or (is_older and not outranks(job, other)):
                 found += [other.assignment_on(room.node, room.devices) for room in rooms] or _stand_ins(other)
         return found
 
@@ -512,6 +519,10 @@ class Oracle:
         elif is_whole and not scene.can_start(job, Horizon.EVER):
             text = f"nothing that runs can make room for it, but its start is {outlook.start!r}"
             self._breach("truth", "never not said", job, now, text)
+
+
+def _uuids(rooms):
+    return {share.uuid for room in rooms for share in room.devices}
 
 
 def _instance_count(job):
