@@ -62,7 +62,7 @@ def is_within_limits(state, job, copies):
 
 def fits_nodes(state, job, copies, rooms=None):
     """Return whether all ranks of the job's next start fit: anywhere, or in the given rooms."""
-    if not rooms:
+    if rooms is None:
         return len(nodes_with_room(state, job, copies)) >= job.at_once
     usable = {node.id for node in open_nodes(state)}
     return all(

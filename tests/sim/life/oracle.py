@@ -47,6 +47,8 @@ REACTION_SECONDS = 15.0
 PROMISE_MARGIN_SECONDS = 2.0
 # A replica that was just placed starts, serves for one start time, and finishes its requests.
 YIELD_SECONDS = 2 * START_SECONDS_MAX + REQUEST_SECONDS_MAX
+# After an excuse, the state has the earlier reservations until the leader has planned again.
+SETTLE_SECONDS = 5.0
 FUTILE_PLANS_MAX = 5
 
 # Submitting and cancelling excuse nothing: the first is later work, and the second only frees room.
@@ -122,7 +124,7 @@ class Oracle:
         self._world, self._infers_reservations = world, infers_reservations
         self._scene = Scene(world.state)
         self._waits, self._turn_at, self._stops = {}, {}, {}
-        self._futile_plans = 0
+        self._futile_plans, self._excused_until = 0, 0.0
         world.on_entry = self._on_entry
         world.after(POLL_SECONDS, self._poll)
 
@@ -130,6 +132,7 @@ class Oracle:
         """Start every observation again, after a fault, an election or a user's command."""
         self.exercised["excuse: fault, election or command"] += 1
         self._waits = {id: Wait(since=self._world.now) for id in self._waits}
+        self._excused_until = self._world.now + SETTLE_SECONDS
 
     def _breach(self, property, check, job, since, text):
         if all((each.check, each.job) != (check, job.name) for each in self.breaches):
@@ -191,7 +194,8 @@ class Oracle:
             self._check_promise(job, wait)
         if wait.promise is not None:
             self.exercised["truth: an expected start was met"] += now - wait.promise[1] > REACTION_SECONDS
-        if wait.never_at is not None:
+        is_moving = any(copy.leaving for replica in job.replicas for copy in replica.copies)
+        if wait.never_at is not None and not is_moving:
             self._breach("truth", "started after never", job, wait.never_at, "it was told never, and has started")
         self.exercised["progress: a kept place was taken"] += wait.place is not None and now - wait.place.since > 1
         self.exercised["progress: the head of the queue started"] += wait.turn is not None
@@ -223,7 +227,7 @@ class Oracle:
 
     def _follow_reservation(self, job, wait):
         reservation, now = job.reservation, self._world.now
-        if reservation is None or job.claims:
+        if reservation is None or job.claims or now < self._excused_until:
             return
         rooms = tuple((room.node, room.devices) for room in reservation.rooms)
         if wait.place is None or rooms != tuple((room.node, room.devices) for room in wait.place.rooms):
@@ -250,7 +254,9 @@ class Oracle:
             turn = wait.turn
             turn.lower = [each for each in (*turn.lower, copy) if each in present]
             self.exercised["priority: lower work started beside the head"] += 1
-            if scene.can_start(job, Horizon.SURE) and not scene.can_start(job, Horizon.SURE, beside=turn.lower):
+            # While its owner's limits keep it waiting, other owners may use the nodes.
+            rooms = None if scene.can_start(job, Horizon.PROMPT, ()) else ()
+            if scene.can_start(job, Horizon.SURE) and not scene.can_start(job, Horizon.SURE, rooms, turn.lower):
                 text = f"{other.name}, of lower priority and without a time limit, has taken its last possible place"
                 self._breach("priority", "head overtaken", job, turn.since, text)
         place = wait.place
@@ -339,6 +345,9 @@ class Oracle:
             return
         for job in self._scene.needs:
             wait = self._waits[job.id]
+            if wait.place is None:
+                self._follow_reservation(job, wait)
+                self._excuse_by_priority(job, wait, ())
             self._check_waste(job, wait)
             self._check_kept_place(job, wait)
             self._check_head(job, wait)
@@ -478,7 +487,8 @@ class Oracle:
 
     def _is_overdue(self, job, wait):
         """Return whether a need has waited long, and its owner runs no batch work that started after its submission."""
-        if self._world.now - wait.since < OVERDUE_SECONDS:
+        # Cluster time stands still between two commits, and nothing can pass the need meanwhile.
+        if self._scene.state.time_utc - EPOCH_UTC - wait.since < OVERDUE_SECONDS:
             return False
         jobs = self._scene.state.jobs
         later = (jobs[copy.replica.job] for copy in self._scene.instances if copy.placed_at_utc >= job.submitted_at_utc)
@@ -503,7 +513,8 @@ class Oracle:
             wait.promise = None
         if wait.promise is not None:
             self._check_promise(job, wait)
-        if now - wait.asked_at < OUTLOOK_SECONDS or (outlook := self._world.outlook(job)) is None:
+        is_due = now - wait.asked_at >= OUTLOOK_SECONDS and now >= self._excused_until
+        if not is_due or (outlook := self._world.outlook(job)) is None:
             return
         wait.asked_at = now
         if outlook.start in ("now", "known"):

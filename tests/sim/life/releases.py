@@ -69,12 +69,14 @@ class Scene:
     def can_start(self, job, horizon, rooms=None, beside=()):
         """Return whether a need fits once the instances are gone that release their room within the horizon.
 
-        The instances in `beside` stay in any case.
+        With `rooms` it must fit there, and with an empty tuple only in its owner's limits. `beside` stay in any case.
         """
         key = job.id, horizon, rooms, tuple(beside)
         if key not in self._answers:
             fixed, choices = self._staying(job, horizon)
-            left = fit.remainders([*fixed, *(copy for copy in beside if copy not in fixed)], choices)
+            left = (
+                [*beside, *(each for each in copies if each not in beside)] for copies in fit.remainders(fixed, choices)
+            )
             self._answers[key] = any(self._fits(job, copies, horizon, rooms) for copies in left)
         return self._answers[key]
 
@@ -94,6 +96,8 @@ class Scene:
         is_restart = any(claim.is_restart for claim in job.claims)
         if not (is_replacement or is_restart or fit.is_within_limits(self.state, job, copies)):
             return False
+        if rooms == ():
+            return True
         movable = [copy for copy in copies if self._may_move(copy, job)]
         nodes = {room.node for room in rooms} if rooms else None
         return fit.fits_after_moves(self.state, job, copies, movable, nodes)

@@ -148,6 +148,9 @@ class EventfulWorld(World):
             self.seconds[job.id] = min(self._work_left(job, copy), job.spec.timeout_seconds or float("inf"))
         super()._follow(job, copy)
         instance = self.instances[copy.id]
+        is_head = copy.replica.index == job.head_of(copy.replica.index)
+        if copy.withdrawn is not None and not (is_head and job.is_draining(copy)):
+            self.after(0, self._stop, instance)  # also if it had begun to drain
         if is_new and copy.gate == "closed":
             self.after(PREPARE_SECONDS, self._prepared, instance)
         if is_new and job.spec.checkpoint_every_seconds is not None:
@@ -196,6 +199,15 @@ class EventfulWorld(World):
             return
         outcome = Outcome(result="failed", reason=Reason(code="timeout", text="the time limit has passed"))
         self._release(instance, ReplicaEnded, outcome=outcome, released=True)
+
+    def _stop(self, instance):
+        """The other ranks of a group run until its head has finished its requests."""
+        copy = instance.copy
+        job = self.state.jobs[copy.replica.job]
+        head = job.replica(job.head_of(copy.replica.index)).copy(copy.attempt)
+        serves_its_head = head is not None and head.id != copy.id and copy.may_drain and job.is_draining(head)
+        if not serves_its_head:
+            super()._stop(instance)
 
     def _stopped(self, instance):
         if self._is_gone(instance):
