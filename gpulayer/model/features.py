@@ -253,7 +253,7 @@ FEATURES: tuple[Feature, ...] = (
         name="reservations",
         formats=(
             *("Job.reservation", "Job.turn_at_utc", "Claim.borrowed_from"),
-            *("CommitPlan.reservations", "CommitPlan.clearings", "CommitPlan.view"),
+            *("CommitPlan.reservations", "CommitPlan.clearings", "CommitPlan.lapsed", "CommitPlan.view"),
         ),
     ),
     Feature(level=3, name="a GPU limit for everyone", formats=("SetOwnerLimits.changes=max_gpus",)),

@@ -227,8 +227,15 @@ class World:
             self._release(instance, ReplicaEnded, outcome=succeeded(), released=True)
 
     def _stop_if_drained(self, instance):
-        if instance.drain is not None and not instance.requests and self.now >= instance.drain.settled_at - 1e-6:
-            self._stop(instance)
+        """The ranks of a group stop together, because only the whole group can finish a request."""
+        if instance.drain is None:
+            return
+        peers = self.state.jobs[instance.copy.replica.job].peers(instance.copy)
+        ranks = [self.instances[each.id] for each in peers if each.id in self.instances]
+        if not any(each.requests for each in ranks):
+            for each in ranks:
+                if each.drain is not None and self.now >= each.drain.settled_at - 1e-6:
+                    self._stop(each)
 
     def _stop(self, instance):
         if not instance.is_stopping:

@@ -295,7 +295,7 @@ class Preemption(Struct, frozen=True, kw_only=True):
 
 
 class Claimed(Struct, frozen=True, kw_only=True):
-    """The room that a plan's preemptions free for one replica of `job`."""
+    """Room that is being freed for one replica of `job`."""
 
     job: JobId
     claim: Claim
@@ -355,6 +355,8 @@ class CommitPlan(Struct, frozen=True, kw_only=True):
     clearings: tuple[Clear, ...] = ()
     """The stops that depend on traffic, and the moves."""
     reservations: tuple[Reserve, ...] = ()
+    lapsed: tuple[Claimed, ...] = ()
+    """The claims whose room has gone to other work."""
     view: RecordedView | None = None
     """The time and the traffic that the plan has used. apply() ignores it."""
 

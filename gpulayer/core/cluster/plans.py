@@ -131,6 +131,9 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         cleared = making_room.clear(state, clearing)  # one that is rejected changes nothing
         state = cleared.state
         events += cleared.events
+    for lapsed in (each for each in command.lapsed if each.job in state.jobs):
+        job = state.jobs[lapsed.job]
+        state = with_job(state, replace(job, claims=tuple(each for each in job.claims if each != lapsed.claim)))
     for reservation in command.reservations:
         state, announced = making_room.reserve(state, reservation)
         events += announced

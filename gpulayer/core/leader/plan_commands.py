@@ -59,6 +59,7 @@ def as_command(made: Plan, now_utc: float = 0.0) -> cmd.CommitPlan:
     return replace(
         command,
         clearings=tuple(_as_clear(each, made, now_utc) for each in made.clearings if not _is_plain(each)),
+        lapsed=tuple(cmd.Claimed(job=job, claim=claim) for job, claim in made.lapsed_claims),
         reservations=tuple(
             cmd.Reserve(job=each.job, reservation=each.reservation, in_the_way=each.in_the_way)
             for each in made.reservations
@@ -67,7 +68,9 @@ def as_command(made: Plan, now_utc: float = 0.0) -> cmd.CommitPlan:
 
 
 def changes_something(command: cmd.CommitPlan) -> bool:
-    return bool(command.placements or command.preemptions or command.clearings or command.reservations)
+    return bool(
+        command.placements or command.preemptions or command.clearings or command.reservations or command.lapsed
+    )
 
 
 def checkable(
@@ -76,10 +79,8 @@ def checkable(
     """Add the plan's inputs. Without a digest, other nodes do not check it."""
     command = replace(command, closed=_closed(placeable), rules=RULES)
     is_default_view = not view.knows_traffic and view.at_utc == state.time_utc
-    if not made.has_used_view or is_default_view:
-        return replace(command, inputs=digest)
     if made.feature_level < RESERVATIONS_LEVEL:
-        return command
+        return replace(command, inputs=digest) if is_default_view or not made.has_used_view else command
     recorded = view.recorded()
     if len(recorded.offers) + len(recorded.demands) + len(recorded.late_starts) <= RECORDED_MAX:
         return replace(command, inputs=digest, view=recorded)

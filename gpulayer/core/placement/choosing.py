@@ -60,7 +60,7 @@ class NodeChoice:
         if not self._reservations.by_node.get(node):
             return UNRESERVED, free
         for access in self._reservations.accesses(job, node):
-            left = usable(node, free, access.holds)
+            left = usable(node, free, access)
             if self._index.devices(job.spec.requirements, node, left) is not None:
                 return access, left
         return None

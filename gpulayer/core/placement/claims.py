@@ -37,6 +37,8 @@ class Claims:
     ) -> None:
         self._index, self._closed, self._owners, self._put = index, closed, owners, put
         self._rooms: dict[JobId, list[Room]] = {}
+        self.lapsed: list[tuple[JobId, Claim]] = []
+        """The claims whose room has gone to other work. They must not come back to life when that work ends."""
         self.nodes: set[NodeId] = set()
         """The nodes on which room has been claimed at some time during the plan."""
 
@@ -50,7 +52,12 @@ class Claims:
         self._owners.forget_claims()  # a claim that has not been checked yet takes nobody's quota
         for job in jobs:
             self._owners.claim(job, len(self.of(job)))
-            self.hold(job, self.release(job))
+            self.release(job)
+            for claim in (each for each in job.claims if each.node in nodes and self._is_usable(job, each.node)):
+                if (room := self._room(job, claim.node, claim.devices)) is not None:
+                    self.add(job, room)
+                else:
+                    self.lapsed.append((job.id, claim))
 
     def claimants(self) -> list[Job]:
         return sorted(self._index.queue.claimants.values(), key=lambda job: (job.claims[0].since_utc, job.id))

@@ -194,8 +194,8 @@ class Finder:
 
     def _within_limits(self, scope: Scope, place: Place) -> Place | None:
         found = Search(self._site, self._need, scope).within_limits(place)
-        waits_for_limits = found is not None and any(release.how == "ends" for release in found.for_limits)
-        if waits_for_limits and place.spots:
+        for_limits = () if found is None else found.for_limits
+        if scope.waits and place.spots and any(release.latest_utc > self._now_utc for release in for_limits):
             # Other owners can use the nodes for as long as the job could not.
             return Search(self._site, self._need, scope).within_limits(Place(()))
         return found

@@ -136,6 +136,6 @@ def _in_limits(state: ClusterState, spec: JobSpec, owner: str) -> Reason | None:
         return Reason(
             code="quota",
             text=f"the GPU quota of {owner} is {format_gpus(quota)}, {enough}",
-            hint=f"request fewer replicas, or ask an administrator for: {command}",
+            hint=f"request fewer replicas, or ask an administrator to run `{command}`",
         )
     return None

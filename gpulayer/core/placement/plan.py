@@ -35,7 +35,7 @@ from gpulayer.core.placement.releases import UNKNOWN
 from gpulayer.core.placement.score import Score
 from gpulayer.core.placement.turns import Turn, place_in_queue, turns
 from gpulayer.core.placement.view import View
-from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.cluster import Claim, ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.outlook import Outlook
@@ -62,6 +62,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     clearings: tuple[Clearing, ...] = ()
     reservations: tuple[Change, ...] = ()
     """Those that change."""
+    lapsed_claims: tuple[tuple[JobId, Claim], ...] = ()
     feature_level: int = 0
     has_used_view: bool = False
     again_at_utc: float = UNKNOWN
@@ -116,6 +117,7 @@ class Planner:
             is_complete=is_complete,
             clearings=tuple(draft.rooms.clearings),
             reservations=tuple(draft.rooms.promises.changes()),
+            lapsed_claims=tuple(draft.claims.lapsed),
             feature_level=state.feature_level,
             has_used_view=draft.rooms.has_used_view,
             again_at_utc=draft.rooms.again_at_utc,

@@ -88,6 +88,8 @@ class Access(NamedTuple):
     is_loan: bool = False
     lender: JobId | None = None
     """The job that may stop it."""
+    passed: Collection[JobId] = ()
+    """The jobs whose holds do not bind it. Their room is not safe for those who queue behind them."""
 
 
 UNRESERVED = Access()
@@ -125,16 +127,19 @@ class Reservations:
     def accesses(self, job: Job, node: NodeId) -> Iterator[Access]:
         """Yield the ways in which a job may use a node, beginning with the one that borrows nothing."""
         holds = [hold for hold in self.by_node.get(node, ()) if hold.binds(job)]
-        yield Access(holds)
+        passed = [hold.job.id for hold in self.by_node.get(node, ()) if not hold.binds(job)]
+        yield Access(holds, passed=passed)
         if not self._lends:
             return
         lasting = [hold for hold in holds if not hold.ends_in_time(job)]
         if len(lasting) < len(holds):
-            yield Access(lasting, is_loan=True)
+            yield Access(lasting, is_loan=True, passed=passed)
         # An instance has one lender at most, because no other job could stop it.
         for lender in lasting:
             if lender.could_recall(job):
-                yield Access([hold for hold in lasting if hold is not lender], is_loan=True, lender=lender.job.id)
+                yield Access(
+                    [hold for hold in lasting if hold is not lender], is_loan=True, lender=lender.job.id, passed=passed
+                )
 
     def on_limits(self, job: Job) -> Access:
         """Return how a job may use its owner's limits."""
@@ -158,14 +163,15 @@ def _when_needed(hold: Hold) -> tuple[int, float]:
     return len(hold.after), hold.needed_at_utc
 
 
-def usable(node: NodeId, free: Free, holds: Sequence[Hold], gone: Collection[AttemptId] = ()) -> Free:
+def usable(node: NodeId, free: Free, access: Access, gone: Collection[AttemptId] = ()) -> Free:
     """Return the part of `free` that can be taken without delaying a hold. `free` includes the room of `gone`."""
-    if not holds:
+    if not access.holds:
         return free
     least = later = replace(free, replicas={})
     counted = set(gone)
-    for hold in holds:
-        awaited = [each for id, each in hold.awaited.items() if each.node == node and id not in counted]
+    for hold in access.holds:
+        here = (each for id, each in hold.awaited.items() if each.node == node and id not in counted)
+        awaited = [each for each in here if each.replica.job not in access.passed or each.attempt]
         counted.update(each.id for each in awaited)
         later = later.exchanged(gone=awaited, added=hold.rooms[node])
         least = Free(

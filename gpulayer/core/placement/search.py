@@ -385,7 +385,7 @@ class _Room:
         gone = [instance for release in releases for instance in release.instances if instance.node == node]
         free = self._free.exchanged(gone=gone)
         if self._access.holds:
-            free = usable(node, free, self._access.holds, [*self._gone, *(each.id for each in gone)])
+            free = usable(node, free, self._access, [*self._gone, *(each.id for each in gone)])
         if self._only is not None and not _is_divided(self._node):
             free = replace(
                 free, gpu_milli={uuid: free.gpu_milli[uuid] for uuid in self._only if uuid in free.gpu_milli}

@@ -21,7 +21,13 @@ from typing import NamedTuple, TypeAlias
 
 from gpulayer.core.placement.draft import Draft, Result
 from gpulayer.core.placement.index import Index
-from gpulayer.core.placement.needs import PATIENCE_SECONDS, is_scavenger, replacements, waiting_since_utc
+from gpulayer.core.placement.needs import (
+    PATIENCE_SECONDS,
+    RESERVATIONS_LEVEL,
+    is_scavenger,
+    replacements,
+    waiting_since_utc,
+)
 from gpulayer.core.placement.queue import Family, Position, Size, position_of, size_of
 from gpulayer.model.cluster import Job
 from gpulayer.model.policy import UNITS_PER_MILLI
@@ -52,7 +58,7 @@ def turns(index: Index, draft: Draft, *, lowest_priority: int = 0) -> Iterator[T
             return
         draft.reach(priority)
         served = set[str]()
-        for turn, is_overdue in _ahead(index, priority, level):
+        for turn, is_overdue in _ahead(index, draft, priority, level):
             if not (is_overdue and turn.job.owner in served):
                 yield turn
                 if turn.job.spec.kind == "batch" and draft.result_of(turn.job) is not Result.NOTHING:
@@ -68,16 +74,18 @@ def _levels(index: Index) -> list[tuple[int, _Level]]:
     return sorted(levels.items(), key=lambda each: -each[0])
 
 
-def _ahead(index: Index, priority: int, level: _Level) -> list[tuple[Turn, bool]]:
+def _ahead(index: Index, draft: Draft, priority: int, level: _Level) -> list[tuple[Turn, bool]]:
     """Return the turns that precede the fair order, each with whether it is there only for being overdue."""
     queue = index.queue
+    # Below this level a plan does not record its view, and other nodes must still find the same order.
+    now_utc = draft.site.view.at_utc if index.state.feature_level >= RESERVATIONS_LEVEL else index.state.time_utc
     ranked: list[tuple[int, float, Position, Turn]] = []
     for job in queue.reserving.values():
         if job.spec.priority == priority and job.id in queue.jobs and job.reservation is not None:
             ranked.append((0, job.reservation.since_utc, position_of(job), Turn(job, 1, is_ahead=True)))
     for family in (family for families in level.values() for family in families):
         job = queue.jobs[family.positions[0][2]]
-        if job.reservation is None and _is_overdue(index, job):
+        if job.reservation is None and _is_overdue(index, job, now_utc):
             ranked.append((1, waiting_since_utc(job), position_of(job), Turn(job, 1, is_ahead=True)))
     for job in (job for job in queue.services.values() if job.spec.priority == priority):
         if count := replacements(job):
@@ -89,12 +97,12 @@ def _ahead(index: Index, priority: int, level: _Level) -> list[tuple[Turn, bool]
     return [(turn, rank == 1) for rank, _, _, turn in ranked]
 
 
-def _is_overdue(index: Index, job: Job) -> bool:
+def _is_overdue(index: Index, job: Job, now_utc: float) -> bool:
     """Return whether a job has waited long, and nothing that its owner has started meanwhile is still running.
 
     Without the second condition, every job of an old backlog would be overdue, and the order would be by age.
     """
-    if waiting_since_utc(job) + PATIENCE_SECONDS > index.state.time_utc or any(each.copies for each in job.replicas):
+    if waiting_since_utc(job) + PATIENCE_SECONDS > now_utc or any(each.copies for each in job.replicas):
         return False
     return index.queue.latest_start_utc(job.owner, job.spec.priority) < job.submitted_at_utc
 
@@ -162,7 +170,7 @@ def place_in_queue(index: Index, draft: Draft, job: Job) -> int:
 
 def _in_order(index: Index, draft: Draft, priority: int, level: _Level) -> Iterator[Job]:
     shares = {owner: draft.owners.share(owner) for owner in level}
-    ahead = {turn.job.id: turn.job for turn, _ in _ahead(index, priority, level)}
+    ahead = {turn.job.id: turn.job for turn, _ in _ahead(index, draft, priority, level)}
     for job in ahead.values():
         shares[job.owner] += _units(job)
         yield job
