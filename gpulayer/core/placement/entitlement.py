@@ -94,7 +94,7 @@ class Entitlement:
             return not is_under_way
         reserving = (hold.job for hold in self._site.reservations.by_job.values() if not must_answer(hold.job))
         earlier = (each for each in (*reserving, *self._unserved) if each.owner == job.owner)
-        return not any(each.spec.priority == job.spec.priority and self._could_start(each) for each in earlier)
+        return not any(each.spec.priority == job.spec.priority and self.could_start(each) for each in earlier)
 
     def _would_pass_another_owner(self, job: Job, place: Place) -> bool:
         """Return whether an owner with a smaller share is waiting for these nodes, and has reserved nothing there."""
@@ -104,11 +104,11 @@ class Entitlement:
             if is_peer and owners.share(rival.owner) < owners.share(job.owner):
                 usable = (node for node in nodes if rival.spec.node in (None, node.name))
                 fits = any(isinstance(fit(rival.spec.requirements, node, left_of(node)), Choice) for node in usable)
-                if fits and self._could_start(rival):
+                if fits and self.could_start(rival):
                     return True
         return False
 
-    def _could_start(self, job: Job) -> bool:
+    def could_start(self, job: Job) -> bool:
         if job.id not in self._can_ever_start:
             self._can_ever_start[job.id] = permanent_obstacles(self._site.index, job) is None
         return self._can_ever_start[job.id]

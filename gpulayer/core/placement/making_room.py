@@ -111,6 +111,8 @@ class RoomMaker:
         else:
             standing = standing._replace(is_ahead=standing.is_ahead or kept is not None)
             later = self._entitlement.new_place(need, finder, standing)
+            if later is None and kept is not None and kept.for_limits and self._entitlement.could_start(job):
+                later = kept  # it goes on collecting room in its owner's limits
 
         # 2. Take room now, unless waiting costs less. The reserved place itself may be due.
         is_due = later is not None and later.is_due(self._now_utc) and not later.has_moves
@@ -220,7 +222,7 @@ class RoomMaker:
     ) -> None:
         stops = tuple(release for release in releases if release.needs_command)
         self.clearings.append(Clearing(need, tuple(claimed), stops, tuple(moves)))
-        self._site.stopped.update((instance.id, need.job.id) for release in stops for instance in release.instances)
+        self._site.stopped.update((instance.id, release) for release in stops for instance in release.instances)
         self._moving.begin(moves)
 
     def _note_deadlines(self, need: Need, finder: Finder) -> None:

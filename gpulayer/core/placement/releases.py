@@ -18,7 +18,7 @@ Losses are in seconds of one GPU. docs/scheduling.md explains the table.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -112,7 +112,7 @@ class _YieldTimes(NamedTuple):
 class Releases:
     """The releases for one need. `stopped` are the instances that this plan has already stopped or moved."""
 
-    def __init__(self, index: Index, view: View, need: Need, stopped: Collection[AttemptId]) -> None:
+    def __init__(self, index: Index, view: View, need: Need, stopped: Mapping[AttemptId, Release]) -> None:
         self._index, self._state, self._view, self._now_utc = index, index.state, view, view.at_utc
         self._need, self._stopped = need, stopped
         self._has_reservations = index.state.feature_level >= RESERVATIONS_LEVEL
@@ -186,7 +186,12 @@ class Releases:
     def _find(self, instance: Assignment) -> Iterator[Release]:
         job, other = self._need.job, self._state.jobs[instance.replica.job]
         replica = other.replica(instance.replica.index)
-        if instance.withdrawn or replica.outcome is not None or instance.id in self._stopped:
+        if (stop := self._stopped.get(instance.id)) is not None:
+            if stop.how != "moves" or other.spec.kind == "batch":
+                now_utc, seconds = self._now_utc, stop.stop_seconds
+                yield Release("stopping", other, (instance,), now_utc, now_utc, now_utc, seconds, seconds)
+            return
+        if instance.withdrawn or replica.outcome is not None:
             yield self._stopping(other, replica, instance)
             return
         if instance.makes_room_for is not None:

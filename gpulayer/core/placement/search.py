@@ -57,8 +57,8 @@ class Site:
     owners: Owners
     placed: Mapping[NodeId, Sequence[Assignment]]
     """The instances that the plan has placed."""
-    stopped: dict[AttemptId, JobId]
-    """Those that it stops or moves, each with the job that it makes room for."""
+    stopped: dict[AttemptId, Release]
+    """Those that it stops or moves, each with its release."""
 
     def instances_on(self, node: NodeId) -> Iterable[Assignment]:
         return (*self.index.held_on(node), *self.placed.get(node, ()))
