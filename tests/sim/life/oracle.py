@@ -264,12 +264,11 @@ class Oracle:
             return
         earlier = before.jobs[other.id].reservation
         is_older = not is_lower and earlier is not None and earlier.since_utc <= job.reservation.since_utc
-        was_ahead = is_older and (not place.rooms or any(room.node == copy.node for room in earlier.rooms))
         # A job may take idle GPUs of the place in exchange for others that are being freed for it on the same node.
         is_exchange = any(claim.node == copy.node for claim in claims) and _uuids(claims).isdisjoint(
             _uuids(place.rooms)
         )
-        if claimed_at <= place.since or is_replacement or was_ahead or is_exchange:
+        if claimed_at <= place.since or is_replacement or is_older or is_exchange:
             return
         place.later = [each for each in place.later if each in present]
         if not scene.can_start(job, Horizon.SURE, place.rooms, place.later):
