@@ -77,11 +77,16 @@ class NodeChoice:
         return self.best(job, own)
 
     def for_gang(
-        self, job: Job, ranks: list[Replica], own: Mapping[NodeId, int], claims: Sequence[Claim]
+        self,
+        job: Job,
+        ranks: list[Replica],
+        own: Mapping[NodeId, int],
+        claims: Sequence[Claim],
+        nodes: Iterable[NodeId],
     ) -> tuple[list[NodeId], Ranking]:
         """Return a node for each rank, or none, and all nodes that have room."""
         state = self._index.state
-        places = self.ranked(job, own, state.nodes)
+        places = self.ranked(job, own, nodes)
         if len(places) < len(ranks):
             return [], places
         homes = [next(iter(home_of(state, job, each)), None) for each in ranks]

@@ -89,6 +89,22 @@ class Claims:
             if there := [job.assignment_on(node, room.devices) for room in rooms if room.node == node]:
                 yield job, there
 
+    def unreserved(self, job: Job, node: NodeId, free: Free) -> Free:
+        """Return `free` without the devices that other jobs have reserved, unless the job's claims are on them.
+
+        Claims are placed before a plan knows the reservations, and must not take their idle room instead of their own.
+        """
+        others = (each.reservation for each in self._index.queue.reserving.values() if each.id != job.id)
+        rooms = (room for each in others if each is not None for room in each.rooms if room.node == node)
+        claimed = {share.uuid for claim in job.claims if claim.node == node for share in claim.devices}
+        reserved = {share.uuid for room in rooms for share in room.devices} - claimed
+        return replace(free, gpu_milli={**free.gpu_milli, **dict.fromkeys(reserved, 0)}) if reserved else free
+
+    def has_room_on(self, job: Job, node: NodeId) -> bool:
+        """Return whether a job with claims can be placed on a node now. Its claims must have been released."""
+        free = self.unreserved(job, node, self._index.free[node])
+        return self._index.devices(job.spec.requirements, node, free) is not None
+
     def lent_by(self, lender: Job, node: NodeId) -> list[Assignment]:
         """Return the room that others have claimed within a job's reservation. The job will get it back."""
         return [room for job, rooms in self.on(node) if lender_of(job, node) == lender.id for room in rooms]
@@ -124,7 +140,8 @@ class Claims:
         free = replace(self._index.free[node], replicas={})
         for count in range(len(going) + 1):
             free = free.given_back(going[count - 1]) if count else free
-            if isinstance(found := fit(job.spec.requirements, state.nodes[node], free), Choice):
+            usable = self.unreserved(job, node, free)
+            if isinstance(found := fit(job.spec.requirements, state.nodes[node], usable), Choice):
                 claimed = replace(
                     free, gpu_milli={uuid: milli * (uuid in uuids) for uuid, milli in free.gpu_milli.items()}
                 )

@@ -189,7 +189,8 @@ class Draft:
         """A gang may complete its claims with free room. Otherwise it keeps only claims that are enough to start."""
         first, size = len(self.placements), job.at_once
         most = min(len(claims) + size - 1, self.placements_max - first) // size * size
-        self._place_gangs(job, admitted[:most], own_replicas(job, self._state), claims)
+        nodes = [node for node in self._state.nodes if self.claims.has_room_on(job, node)] if most else []
+        self._place_gangs(job, admitted[:most], own_replicas(job, self._state), claims, nodes)
         placed = {each.replica: each.node for each in self.placements[first:]}
         self.claims.hold(job, gangs.whole_claims(self._state, job, without_claims(claims, placed.values())))
         if placed:
@@ -200,7 +201,8 @@ class Draft:
         for claim in claims:
             left = [index for index in admitted if index not in placed]
             verdict = self.choice.verdict(job, self._state.nodes[claim.node], own)
-            if left and isinstance(verdict, Score) and len(self.placements) < self.placements_max:
+            has_room = self.claims.has_room_on(job, claim.node)
+            if left and isinstance(verdict, Score) and has_room and len(self.placements) < self.placements_max:
                 replica = left[0] if job.tasks else min(left, key=partial(_distance_to, job, claim.node))
                 self._take(job, replica, verdict, claim.node, ())
                 placed[replica] = claim.node
@@ -276,7 +278,7 @@ class Draft:
             taken = [each.node for each in self.placements[first:]] if job.tasks is None else []
             self._paused[job.id], self._results[job.id] = (rest, earlier + taken), Result.PAUSED
         elif self._makes_room and (is_refused or is_over_limit):
-            count = len(tried) - placed if is_refused else len(over_limit)
+            count = len(admitted) - placed if is_refused else len(over_limit)
             self._make_room(job, rest, count, own, Standing(is_ahead, has_started))
         elif together and not is_refused:
             self.together.append(job.id)
@@ -355,12 +357,21 @@ class Draft:
             placed += self._place_beside(job, replicas[placed:], own)
         return placed
 
-    def _place_gangs(self, job: Job, replicas: list[int], own: Counter[NodeId], claims: Sequence[Claim]) -> int:
+    def _place_gangs(
+        self,
+        job: Job,
+        replicas: list[int],
+        own: Counter[NodeId],
+        claims: Sequence[Claim],
+        nodes: Collection[NodeId] | None = None,
+    ) -> int:
         """Place whole gangs until one does not fit, and return how many replicas were placed. Updates `own`."""
         size = job.at_once
         for first in range(0, len(replicas), size):
             ranks = [job.replica(index) for index in replicas[first : first + size]]
-            chosen, places = self.choice.for_gang(job, ranks, own, claims)
+            chosen, places = self.choice.for_gang(
+                job, ranks, own, claims, self._state.nodes if nodes is None else nodes
+            )
             if not chosen:
                 return first
             scores = {node: score for score, node in places}
@@ -396,7 +407,11 @@ class Draft:
     def _take(self, job: Job, replica: int, score: Score, node: NodeId, others: Sequence[tuple[Score, NodeId]]) -> None:
         access = self.choice.access(job, node)
         assert access is not None, f"{node} is reserved"
-        found = fit(job.spec.requirements, self._state.nodes[node], access[1])
+        free = access[1]
+        unreserved = self.claims.unreserved(job, node, free) if job.claims else free
+        if unreserved is not free and self._index.devices(job.spec.requirements, node, unreserved):
+            free = unreserved
+        found = fit(job.spec.requirements, self._state.nodes[node], free)
         assert isinstance(found, Choice), f"the index says that {job.id} fits {node}, but it does not"
         placed = Placed(
             job=job.id,

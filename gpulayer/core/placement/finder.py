@@ -13,7 +13,7 @@ from itertools import islice, takewhile
 from gpulayer.core.placement.claims import lender_of
 from gpulayer.core.placement.moving import Moving, Relocation
 from gpulayer.core.placement.needs import RESERVATIONS_LEVEL, Need
-from gpulayer.core.placement.places import Place, cost_of, start_by_utc
+from gpulayer.core.placement.places import Place, breaks_promise, cost_of
 from gpulayer.core.placement.releases import UNKNOWN, Release, Releases
 from gpulayer.core.placement.search import Scope, Search, Site, cheapest_place
 from gpulayer.model.cluster import Job, Reservation
@@ -201,7 +201,8 @@ class Finder:
 
     def _limits_come_last(self, place: Place, promised_utc: float) -> bool:
         """Return whether the nodes would be free before the owner's batch work has ended that the limits require."""
-        if not place.spots or start_by_utc(place.releases, self._need.job.id, self._now_utc) <= promised_utc < UNKNOWN:
+        is_late = breaks_promise(place.releases, self._need.job.id, self._now_utc, promised_utc)
+        if not place.spots or (promised_utc != UNKNOWN and not is_late):
             return False
         nodes_utc = max((each.latest_utc for spot in place.spots for each in spot.releases), default=self._now_utc)
         return any(release.how == "ends" and release.latest_utc > nodes_utc for release in place.for_limits)

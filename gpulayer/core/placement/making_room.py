@@ -24,7 +24,7 @@ from gpulayer.core.placement.finder import Finder
 from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.moving import FindRoom, Moving, Relocation
 from gpulayer.core.placement.needs import PATIENCE_SECONDS, RESERVATIONS_LEVEL, Need, Urgency, is_scavenger
-from gpulayer.core.placement.places import Place, cost_of, is_borrower, start_by_utc
+from gpulayer.core.placement.places import Place, breaks_promise, cost_of, is_borrower
 from gpulayer.core.placement.promises import Promises
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
 from gpulayer.core.placement.reservations import Hold
@@ -174,7 +174,7 @@ class RoomMaker:
     def _is_worth_waiting(self, need: Need, later: Place, now: Place) -> bool:
         if later.is_unknown or later.has_moves:
             return False
-        if start_by_utc(now.releases, need.job.id, self._now_utc) > self.promises.start_by_utc(need.job):
+        if breaks_promise(now.releases, need.job.id, self._now_utc, self.promises.start_by_utc(need.job)):
             return True
         wait_cost, now_utc = need.wait_cost, self._now_utc
         return cost_of(later.releases, wait_cost, now_utc) < cost_of(now.releases, wait_cost, now_utc)
@@ -185,6 +185,8 @@ class RoomMaker:
         site, job = self._site, need.job
         if not site.claims.of(job):
             self.promises.make(job, places[0], is_continued=True, leaves_room_idle=False)
+        if (lender := site.owners.lender(job)) is not None:
+            places = [place.lent_by(lender) for place in places]
         releases = [release for place in places for release in place.releases]
         if any(release.needs_command for release in releases):
             self._stop(need, places, releases, moves)

@@ -10,6 +10,9 @@ from gpulayer.model.cluster import Claim
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.replica import DeviceShare
 
+# A plan counts a time limit from its own time, and the next plan from that of the commit. HANDOVER_SECONDS covers this.
+ROUNDING_SECONDS = 2.0
+
 
 class Spot(NamedTuple):
     """Room for one rank on one node."""
@@ -33,6 +36,10 @@ class Place(NamedTuple):
     @property
     def releases(self) -> list[Release]:
         return [*(release for spot in self.spots for release in spot.releases), *self.for_limits]
+
+    def lent_by(self, lender: JobId) -> Place:
+        """Return the place as a loan from a job whose part of the owner's limits it uses."""
+        return self._replace(spots=tuple(spot._replace(lender=spot.lender or lender) for spot in self.spots))
 
     def is_due(self, now_utc: float) -> bool:
         """Return whether everything in the way is stopping, or may be stopped now."""
@@ -73,6 +80,10 @@ def start_by_utc(releases: Iterable[Release], job: JobId, now_utc: float) -> flo
     # Nothing is stopped before everything else has gone or may be stopped too. Only borrowers are stopped in advance.
     last_utc = max(release.latest_utc for release in releases)
     return max(_gone_by(releases, job, last_utc))
+
+
+def breaks_promise(releases: Iterable[Release], job: JobId, now_utc: float, promised_utc: float) -> bool:
+    return promised_utc != UNKNOWN and start_by_utc(releases, job, now_utc) > promised_utc + ROUNDING_SECONDS
 
 
 def _gone_by(releases: Iterable[Release], job: JobId, last_utc: float) -> Iterator[float]:

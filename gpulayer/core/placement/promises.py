@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from gpulayer.core.placement.places import Place, start_by_utc
+from gpulayer.core.placement.places import ROUNDING_SECONDS, Place, start_by_utc
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN
 from gpulayer.model.cluster import Claim, ClusterState, Job, Reservation
 from gpulayer.model.ids import JobId
@@ -94,5 +94,5 @@ class Promises:
             return max(at_utc, now_utc + RENEWAL_SECONDS_MIN)
         # The state does not say how far a stop has got, so the estimate for one slips with every plan.
         awaited_utc = max((each.latest_utc for each in place.releases if not each.is_due(now_utc)), default=now_utc)
-        still_holds = awaited_utc <= promised_utc and at_utc > promised_utc - HANDOVER_SECONDS
+        still_holds = awaited_utc <= promised_utc + ROUNDING_SECONDS and at_utc > promised_utc - HANDOVER_SECONDS
         return promised_utc if still_holds else at_utc

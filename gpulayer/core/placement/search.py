@@ -20,13 +20,13 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.claims import Claims
+from gpulayer.core.placement.claims import Claims, lender_of
 from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import Need
 from gpulayer.core.placement.owners import Owners
-from gpulayer.core.placement.places import Place, Spot, cost_of, start_by_utc, wait_for
+from gpulayer.core.placement.places import Place, Spot, breaks_promise, cost_of, wait_for
 from gpulayer.core.placement.releases import GUESSED_SECONDS_MIN, UNKNOWN, Release
 from gpulayer.core.placement.reservations import Access, Reservations, usable
 from gpulayer.core.placement.view import View
@@ -34,6 +34,7 @@ from gpulayer.model.cluster import Claim, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.pool import surplus
+from gpulayer.model.quota import amount_of
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.units import MILLI
 
@@ -148,6 +149,10 @@ class Search:
 
         for release in place.releases:
             count(release)
+        claimed = ((node, *each) for node in sorted(site.claims.nodes) for each in site.claims.on(node))
+        for node, other, rooms in claimed if excess else ():
+            if other.owner == job.owner and lender_of(other, node) == job.id:  # the job will get that part back
+                excess = {each: over - sum(amount_of(room, each) for room in rooms) for each, over in excess.items()}
         if all(over <= 0 for over in excess.values()):
             return place
         own = (each for each in site.index.state.job_table.active.values() if each.owner == job.owner)
@@ -155,6 +160,8 @@ class Search:
         instances += (each for placed in site.placed.values() for each in placed if self._owner_of(each) == job.owner)
         others = site.reservations.awaited_by_others(job) if self._scope.respects_reservations else ()
         releases = self._allowed(each for each in instances if each.id not in others)
+        kept_nodes = sorted({*site.claims.nodes, *site.reservations.by_node})
+        releases += (release for node in kept_nodes for release in self._scope.queued(node))
         added: list[Release] = []
         for release in sorted(releases, key=lambda each: self._merit([each])):
             if release.id not in self._chosen and helps(release):
@@ -311,8 +318,7 @@ class Search:
         return self._breaks_promise(releases), cost, *self._tie(releases)
 
     def _breaks_promise(self, releases: Sequence[Release]) -> bool:
-        promised_utc = self._scope.promised_utc
-        return promised_utc != UNKNOWN and start_by_utc(releases, self._need.job.id, self._now_utc) > promised_utc
+        return breaks_promise(releases, self._need.job.id, self._now_utc, self._scope.promised_utc)
 
     def _tie(self, releases: Sequence[Release]) -> tuple[int, tuple[float, ...]]:
         """Prefer to stop low priorities and the newest work, and to wait for the oldest."""
