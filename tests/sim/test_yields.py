@@ -3,8 +3,8 @@
 Invariants, in addition to the simulator's checks at each step, which include that no GPU is used twice:
 
 - A stop cuts no request before the drain timeout.
-- Nothing yields or is preempted unless a request is waiting, a model has never started, or the victim is
-  only kept warm.
+- Nothing yields or is preempted unless a request is waiting, a model has never started, or the victim is only kept warm
+  or has borrowed its room.
 - Every request reaches a replica within the hold timeout.
 """
 
@@ -18,7 +18,7 @@ from random import Random
 import pytest
 
 from gpulayer.core.cluster.apply import check
-from gpulayer.core.cluster.commands import CommitPlan, MakeRoom
+from gpulayer.core.cluster.commands import CommitPlan
 from gpulayer.core.consensus.messages import TransferWanted
 from gpulayer.core.leader.autoscaler import SETTLE_SECONDS
 from gpulayer.model.gateway import ServiceLoad
@@ -178,19 +178,21 @@ class Scenario:
         for before, command, applied in replayed(entries):
             check(applied.state)
             victims = withdrawn(applied.state) - withdrawn(before)
-            if isinstance(command, CommitPlan):
-                assert all(before.jobs[each.replica.job].spare for each in victims), victims
-            elif isinstance(command, MakeRoom) and victims:
-                self.counts[command.cause] += 1
-                self.counts["preempted"] += any(each.replica.job == "j-sweep" for each in victims)
+            if not isinstance(command, CommitPlan):
+                continue
+            for clear in (each for each in command.clearings if victims.intersection(each.victims)):
+                victims -= set(clear.victims)
+                self.counts[clear.cause] += 1
+                self.counts["preempted"] += any(each.replica.job == "j-sweep" for each in clear.victims)
                 at = applied.state.time_utc - self._utc_offset
                 is_wanted = any(
-                    each.job == command.job
-                    and each.arrived_at <= at <= min(each.sent_at, each.ended_at) + WANTED_SECONDS
+                    each.job == clear.job and each.arrived_at <= at <= min(each.sent_at, each.ended_at) + WANTED_SECONDS
                     for each in self.requests
                 )
-                is_first = command.cause == "first_start" and not before.jobs[command.job].attempts
-                assert is_wanted or is_first, f"at {at:.1f} s, no request was waiting: {command}"
+                is_first = clear.cause == "first_start" and not before.jobs[clear.job].attempts
+                assert is_wanted or is_first, f"at {at:.1f} s, no request was waiting: {clear}"
+            copies = (before.jobs[each.replica.job].replica(each.replica.index).copy(each.attempt) for each in victims)
+            assert all(before.jobs[each.replica.job].spare or each.borrowed_from for each in copies), victims
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 7))])

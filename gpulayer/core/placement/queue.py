@@ -40,9 +40,10 @@ def position_of(job: Job) -> Position:
 
 def family_of(job: Job) -> Hashable:
     spec, needs = job.spec, job.spec.requirements
-    has_instances = job.tasks is None and any(replica.copies for replica in job.replicas)
-    if job.rollout or job.refusing_nodes or has_instances or job.claims or spec.is_autoscaled:
-        return job.id  # its own replicas exclude nodes, or traffic decides what it may do
+    has_instances = any(replica.copies for replica in job.replicas)
+    has_started_tasks = job.tasks is not None and job.attempts > 0
+    if job.rollout or has_instances or has_started_tasks or job.claims or spec.is_autoscaled:
+        return job.id  # its own replicas exclude nodes or restart its wait, or traffic decides what it may do
     shape = _other_requirements(needs), tuple(needs.limits), needs.image is None
     together = spec.nodes, spec.same, job.starts_together and job.size
     return spec.priority, job.owner, shape, spec.node, together, spec.kind, spec.preemptible

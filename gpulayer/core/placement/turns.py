@@ -7,6 +7,8 @@ Priority comes first. Within a priority:
 3. the services that must answer: replacements, and then those that a request has woken;
 4. the owner with the smallest share (owners.py), and among equals the earlier submission.
 
+Among one owner's jobs, those that have waited long go first, the longest wait first, and then the earlier submission.
+
 A turn ahead of the fair order is for one need. A fair turn ends when another owner's share is smaller, so large jobs
 alternate. Preemptible batch work has no turn before a woken service, which would only preempt it.
 """
@@ -37,7 +39,8 @@ REFUSED_MAX = 4
 # The jobs of one family that one plan tries because their time limit is short. A later plan continues.
 SHORT_JOBS_MAX = 8
 
-_Lane: TypeAlias = list[tuple[Position, Job, Iterator[Job]]]
+_Rank: TypeAlias = tuple[float, Position]
+_Lane: TypeAlias = list[tuple[_Rank, Job, Iterator[Job]]]
 """A heap with the next job of each of an owner's families, and the jobs that follow it."""
 _Level: TypeAlias = Mapping[str, Sequence[Family]]
 """The families of one priority, by owner."""
@@ -77,8 +80,7 @@ def _levels(index: Index) -> list[tuple[int, _Level]]:
 def _ahead(index: Index, draft: Draft, priority: int, level: _Level) -> list[tuple[Turn, bool]]:
     """Return the turns that precede the fair order, each with whether it is there only for being overdue."""
     queue = index.queue
-    # Below this level a plan does not record its view, and other nodes must still find the same order.
-    now_utc = draft.site.view.at_utc if index.state.feature_level >= RESERVATIONS_LEVEL else index.state.time_utc
+    now_utc = _now_utc(index, draft)
     ranked: list[tuple[int, float, Position, Turn]] = []
     for job in queue.reserving.values():
         if job.spec.priority == priority and job.id in queue.jobs and job.reservation is not None:
@@ -97,6 +99,16 @@ def _ahead(index: Index, draft: Draft, priority: int, level: _Level) -> list[tup
     return [(turn, rank == 1) for rank, _, _, turn in ranked]
 
 
+def _now_utc(index: Index, draft: Draft) -> float:
+    """Below this level a plan does not record its view, and other nodes must still find the same order."""
+    return draft.site.view.at_utc if index.state.feature_level >= RESERVATIONS_LEVEL else index.state.time_utc
+
+
+def _rank(job: Job, now_utc: float) -> _Rank:
+    """Return a job's rank among its owner's. An array's wait begins again with each task, so it starves no other."""
+    return min(waiting_since_utc(job), now_utc - PATIENCE_SECONDS), position_of(job)
+
+
 def _is_overdue(index: Index, job: Job, now_utc: float) -> bool:
     """Return whether a job has waited long, and nothing that its owner has started meanwhile is still running.
 
@@ -109,10 +121,11 @@ def _is_overdue(index: Index, job: Job, now_utc: float) -> bool:
 
 def _fair(index: Index, draft: Draft, level: _Level) -> Iterator[Turn]:
     lanes: dict[str, _Lane] = {owner: [] for owner in level}
+    now_utc = _now_utc(index, draft)
     for owner, families in level.items():
         for family in families:
-            _advance(lanes[owner], _worth_a_turn(index, draft, family))
-    owners = [(draft.owners.share(owner), lane[0][0], owner) for owner, lane in lanes.items()]
+            _advance(lanes[owner], _worth_a_turn(index, draft, family), now_utc)
+    owners = [(draft.owners.share(owner), lane[0][0][1], owner) for owner, lane in lanes.items()]
     heapify(owners)
     while owners:
         share, position, owner = heappop(owners)
@@ -123,14 +136,14 @@ def _fair(index: Index, draft: Draft, level: _Level) -> Iterator[Turn]:
             most = -((share - next_share - (position < next_position)) // (milli * UNITS_PER_MILLI))
         yield Turn(job, most)
         if draft.result_of(job) is not Result.PAUSED:
-            _advance(lane, heappop(lane)[2])
+            _advance(lane, heappop(lane)[2], now_utc)
         if lane:
-            heappush(owners, (draft.owners.share(owner), lane[0][0], owner))
+            heappush(owners, (draft.owners.share(owner), lane[0][0][1], owner))
 
 
-def _advance(lane: _Lane, jobs: Iterator[Job]) -> None:
+def _advance(lane: _Lane, jobs: Iterator[Job], now_utc: float) -> None:
     if (job := next(jobs, None)) is not None:
-        heappush(lane, (position_of(job), job, jobs))
+        heappush(lane, (_rank(job, now_utc), job, jobs))
 
 
 def _worth_a_turn(index: Index, draft: Draft, family: Family) -> Iterator[Job]:
@@ -174,12 +187,16 @@ def _in_order(index: Index, draft: Draft, priority: int, level: _Level) -> Itera
     for job in ahead.values():
         shares[job.owner] += _units(job)
         yield job
-    lanes = {owner: merge(*(each.positions for each in families)) for owner, families in level.items()}
+    jobs, now_utc = index.queue.jobs, _now_utc(index, draft)
+    lanes = {
+        owner: merge(*(each.positions for each in families), key=lambda position: _rank(jobs[position[2]], now_utc))
+        for owner, families in level.items()
+    }
     owners = [(shares[owner], next(lane), owner) for owner, lane in lanes.items()]
     heapify(owners)
     while owners:
         share, position, owner = heappop(owners)
-        if (job := index.queue.jobs[position[2]]).id not in ahead:
+        if (job := jobs[position[2]]).id not in ahead:
             share += _units(job)
             yield job
         if (following := next(lanes[owner], None)) is not None:

@@ -7,6 +7,7 @@ from collections import Counter
 
 from gpulayer.core.cluster.commands import CommitPlan, DeviceFailed, MarkLost, ReplicaEnded
 from gpulayer.model import ranges
+from gpulayer.model.pool import surplus
 from gpulayer.model.shared_map import differences
 from tests.core.cluster.states import batch
 
@@ -103,12 +104,23 @@ class BatchInvariants:
     def _check_victims(self, state, command, old, job):
         running = {copy.id for each in old.replicas for copy in each.copies if copy.withdrawn is None}
         for copy in (copy for each in job.replicas for copy in each.copies if copy.id in running):
-            if copy.withdrawn is not None and isinstance(command, CommitPlan) and not (old.spare and copy.has_yielded):
-                by = [state.jobs[each.job] for each in command.preemptions if each.victim.replica.job == job.id]
+            if copy.withdrawn is None or not isinstance(command, CommitPlan) or (old.spare and copy.has_yielded):
+                continue
+            by = [state.jobs[each.job] for each in command.preemptions if each.victim.replica.job == job.id]
+            cleared = [each for each in command.clearings if _is_stopped_by(each, job)]
+            if copy.has_yielded:
+                assert surplus(old, during_updates=True), f"{copy.id} yields below its minimum"
+            else:
                 assert job.spec.preemptible, f"{copy.id} is preempted without consent"
-                lenders = {each.borrowed_from for replica in old.replicas for each in replica.copies}
-                is_entitled = any(each.spec.priority > job.spec.priority or each.id in lenders for each in by)
-                assert is_entitled, f"{copy.id} yields to no superior and no lender"
+            lenders = {each.borrowed_from for replica in old.replicas for each in replica.copies}
+            is_entitled = any(each.spec.priority > job.spec.priority or each.id in lenders for each in by)
+            # Requests, a long wait and a move also count against work of the same priority.
+            is_entitled |= any(state.jobs[each.job].spec.priority >= job.spec.priority for each in cleared)
+            assert is_entitled, f"{copy.id} yields to no superior and no lender"
+
+
+def _is_stopped_by(clear, job):
+    return any(each.replica.job == job.id for each in (*clear.victims, *(move.attempt for move in clear.moves)))
 
 
 _COUNTED = ("replica.retrying", "replica.preempted")

@@ -4,10 +4,12 @@ from itertools import combinations
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ScaleJob, StopJob, UpdateBatch
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import plan
+from gpulayer.model.features import SUPPORTED_LEVEL
 from tests.core.cluster.states import CANCELLED, batch, service, submit
 from tests.core.cluster.test_batches import Batches, gang
 from tests.suite import simulator_seeds
@@ -135,10 +137,12 @@ def test_the_fewest_gpus_are_evicted(sizes, needed):
 
 @pytest.mark.randomized
 @pytest.mark.parametrize("seed", simulator_seeds(gate=20, full=500))
-def test_any_queue_settles_and_a_job_that_alone_evicts_others_is_placed(seed):
-    """If several jobs wait for their victims, the first in the queue may take the room that was made for another."""
+@pytest.mark.parametrize("level", [1, SUPPORTED_LEVEL])
+def test_any_queue_settles_and_a_job_that_evicts_others_is_placed(seed, level):
+    """Level 1 has no claims, so there an earlier job may take the room that was made for another."""
     random = Random(seed)
     cluster = Batches(*(random.choice((2, 4)) for _ in range(3)))
+    cluster.state = replace(cluster.state, feature_level=level)
 
     def draw(name, *priorities):
         shape = random.choice(({}, {}, {"completions": 4}, {"nodes": 2, "replicas": 2}))
@@ -149,6 +153,6 @@ def test_any_queue_settles_and_a_job_that_alone_evicts_others_is_placed(seed):
         cluster.start(draw(f"a{number}", *((10, 10, 50) if number < 5 else (30, 50, 70, 90))))
         evicting = {event.job for event in cluster.applied[-1].events if event.kind == "job.preempting"}
         settle(cluster, random)
-        assert len(evicting) != 1 or cluster.job(*evicting).attempts
+        assert level == 1 or all(cluster.job(each).attempts for each in evicting)
     cluster.start(*(draw(f"b{number}", 30, 50, 70, 90, 99) for number in range(5)))
     settle(cluster, random)
