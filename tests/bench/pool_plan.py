@@ -1,6 +1,6 @@
 """Time plans on 200 full nodes with 500 unused services and 5,000 queued jobs. Run by `bench_pool plan`.
 
-Until its last part, it uses only what release 0.2.0 has too.
+It also runs on release 0.3.0.
 """
 
 import time
@@ -9,7 +9,7 @@ from random import Random
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.apply import apply
-from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, LogEntry, SubmitJob
+from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, LogEntry, ReplicaEnded, SubmitJob
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import Planner
 from gpulayer.model.autoscaling import Autoscaling
@@ -17,6 +17,7 @@ from gpulayer.model.cluster import ClusterState
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.job import JobSpec, Requirements
 from gpulayer.model.node import Accelerator, Capabilities
+from tests.core.cluster.states import succeeded
 
 random, planner, state = Random(1), Planner(), ClusterState()
 
@@ -71,20 +72,41 @@ for number in range(1600):  # services and batch jobs are mixed on every node
 change_services(lambda job: replace(job, spec=replace(job.spec, expose=True, min_replicas=0, max_replicas=1)))
 for number in range(5000):
     submit(f"q{number}", random.choice((1, 2, 4, 8)), timeout_seconds=random.uniform(60, 1e5))
+# No job has waited long enough to take a model's room, so the cluster stays as it is.
+queued = (replace(job, submitted_at_utc=state.time_utc) for job in state.jobs.values() if job.name[0] == "q")
+state = replace(state, jobs=state.job_table.with_jobs(queued))
+measure("first plan for this queue", lambda: planner.plan(state, {}, why_of=()))
+do(as_command(planner.plan(state, {}, why_of=())))
 measure("plan", lambda: planner.plan(state, {}, why_of=()))
+before = state
+ended = next(each for each in state.instances() if each.replica.job[2] == "r")
+do(ReplicaEnded(job=ended.replica.job, replica=0, attempt=1, outcome=succeeded(), released=True))
+measure("plan after a job has ended", lambda: planner.plan(state, {}, why_of=()))
+state = before
 
-if SUPPORTED_LEVEL > 1:
+losses = {each.id: random.random() for each in state.instances() if each.replica.job[2] == "s"}
+submit("woken", 1, "service")
+if SUPPORTED_LEVEL > 2:
+    from gpulayer.core.placement.view import View
+    from gpulayer.model.queue_view import Demand, Offer
+
+    def offers_of(job):
+        return [Offer(attempt=each.id, usage="unused", loss_seconds=losses[each.id]) for each in job.replicas[0].copies]
+
+    def choose():
+        demand = Demand(job="j-woken", cause="requests", since_utc=state.time_utc)
+        view = View(state.time_utc, offers_of=offers_of, demands=[demand])
+        return planner.plan(state, {}, view=view, why_of=()).clearings
+else:
     from gpulayer.core.placement.yielding import Offer, Tier, Want
 
-    offers = {copy.id: Offer(Tier.IDLE, random.random()) for copy in state.instances() if copy.replica.job[2] == "s"}
-    wants = [
-        Want(
-            next(id for id, job in state.jobs.items() if id[2] == "q" and job.spec.requirements.gpus_milli == 1000),
-            "requests",
-            0,
-        )
-    ]
-    assert planner.rooms(state, {}, wants, offers, state.time_utc)
-    measure("choosing among the 500 for a request", lambda: planner.rooms(state, {}, wants, offers, state.time_utc))
-    change_services(lambda job: replace(job, spec=replace(job.spec, keep_warm=True), autoscaling=Autoscaling(spare=1)))
-    measure("plan that begins to evict the 500, kept warm", lambda: planner.plan(state, {}, why_of=()))
+    def choose():
+        offers = {id: Offer(Tier.IDLE, loss) for id, loss in losses.items()}
+        return planner.rooms(state, {}, [Want("j-woken", "requests", 0)], offers, state.time_utc)
+
+
+assert choose()
+measure("choosing among the 500 for a request", choose)
+state = before
+change_services(lambda job: replace(job, spec=replace(job.spec, keep_warm=True), autoscaling=Autoscaling(spare=1)))
+measure("plan that begins to evict the 500, kept warm", lambda: planner.plan(state, {}, why_of=()))

@@ -175,16 +175,18 @@ def test_a_woken_model_asks_an_idle_one_before_it_kills_a_task_of_lower_priority
     assert (request.result, world.running()) == ("served", ["sweep", "woken"])
 
 
-def test_a_small_model_does_not_stop_a_gang_while_a_task_would_lose_less():
+@pytest.mark.parametrize(("task_priority", "victim"), [(10, "task"), (20, "gang")])
+def test_a_small_model_stops_a_task_rather_than_a_gang_unless_the_task_would_then_stop_the_gang(task_priority, victim):
     world = EventfulWorld(2, 2, 1)
     register(world, model("small", gpus=0.5, scale_down_after_seconds=1))
     world.submit(batch("gang", gpus=2, nodes=2, replicas=2, preemptible=True, priority=10), 2 * HOUR)
     world.run(1)
-    world.submit(batch("task", gpus=1, preemptible=True, priority=20), 2 * HOUR)
+    world.submit(batch("task", gpus=1, preemptible=True, priority=task_priority), 2 * HOUR)
     world.run(HOUR / 2)
     request = world.request("small")
     world.run(20)
-    assert (request.result, world.running()) == ("served", ["gang", "gang", "small"])
+    victims = {text.partition(".")[0] for text in world.texts("replica.preempted")}
+    assert (request.result, victims) == ("served", {victim})
 
 
 def test_a_task_that_has_just_saved_a_checkpoint_is_stopped_before_one_that_would_start_over():

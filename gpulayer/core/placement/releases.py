@@ -117,6 +117,7 @@ class Releases:
         self._need, self._stopped = need, stopped
         self._has_reservations = index.state.feature_level >= RESERVATIONS_LEVEL
         self._known: dict[AttemptId, list[Release]] = {}
+        self._passed_on_by_priority: dict[int, float] = {}
 
     def of(self, instance: Assignment) -> list[Release]:
         """Return the ways in which an instance can go, except by a move."""
@@ -237,18 +238,36 @@ class Releases:
         return Release("ends", other, (instance,), UNKNOWN, UNKNOWN, UNKNOWN, loss=guess)
 
     def _preempted(self, other: Job, replica: Replica, instance: Assignment) -> Release:
+        now_utc, seconds = self._now_utc, other.spec.stop_seconds
+        loss = self._lost_work(other, replica, instance) + self._passed_on(other.spec.priority)
+        instances = _preempted_together(other, instance)
+        return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, seconds, loss)
+
+    def _lost_work(self, other: Job, replica: Replica, instance: Assignment) -> float:
         instances = _preempted_together(other, instance)
         if other.spec.kind == "service":
             waiting_seconds = max(pool.start_seconds(other), self._view.offer(other, instances[0]).loss_seconds)
-            loss = waiting_seconds * GPU_SECONDS_PER_WAIT + RESTART_SECONDS * _gpus(instances)
-        else:
-            seconds = self._age_seconds(other, instance)
-            if other.spec.checkpoint is not None:
-                copied_at_utc = max((each.at_utc for each in replica.checkpoints), default=0.0)
-                seconds = min(seconds, SAVE_SECONDS, max(0.0, self._now_utc - copied_at_utc))
-            loss = (seconds + RESTART_SECONDS) * _gpus(instances)
-        now_utc, seconds = self._now_utc, other.spec.stop_seconds
-        return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, seconds, loss)
+            return waiting_seconds * GPU_SECONDS_PER_WAIT + RESTART_SECONDS * _gpus(instances)
+        seconds = self._age_seconds(other, instance)
+        if other.spec.checkpoint is not None:
+            copied_at_utc = max((each.at_utc for each in replica.checkpoints), default=0.0)
+            seconds = min(seconds, SAVE_SECONDS, max(0.0, self._now_utc - copied_at_utc))
+        return (seconds + RESTART_SECONDS) * _gpus(instances)
+
+    def _passed_on(self, priority: int) -> float:
+        """Return the least that a victim of this priority destroys in turn, when it preempts less important work."""
+        if priority <= min(self._index.queue.preemptible_priorities, default=priority):
+            return 0.0
+        if priority not in self._passed_on_by_priority:
+            jobs = self._state.job_table.active.values()
+            losses = []
+            for job in (each for each in jobs if each.spec.preemptible and each.spec.priority < priority):
+                running = [(each.assignment, each) for each in job.replicas if each.assignment is not None]
+                if running:
+                    instance, replica = max(running, key=lambda each: each[0].placed_at_utc)
+                    losses.append(self._lost_work(job, replica, instance))
+            self._passed_on_by_priority[priority] = min(losses, default=0.0)
+        return self._passed_on_by_priority[priority]
 
     def _yields(self, other: Job, replica: Replica, instance: Assignment) -> Iterator[Release]:
         if not other.spec.is_autoscaled or self._state.feature_level < CLAIMS_LEVEL:
