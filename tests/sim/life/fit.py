@@ -64,7 +64,7 @@ def fits_nodes(state, job, copies, rooms=None):
     """Return whether all ranks of the job's next start fit: anywhere, or in the given rooms."""
     if rooms is None:
         return len(nodes_with_room(state, job, copies)) >= job.at_once
-    usable = {node.id for node in open_nodes(state)}
+    usable = {node.id for node in nodes_with_room(state, job, copies)}
     return all(
         room.node in usable and has_room(state.nodes[room.node], job.spec.requirements, copies, room.devices)
         for room in rooms

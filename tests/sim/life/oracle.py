@@ -145,6 +145,11 @@ class Oracle:
             return False
         return self._world.now - wait.lasting.setdefault(check, self._world.now) > seconds
 
+    def _waiting_since(self, job, wait):
+        """A wait begins again when an instance of the job is placed or stopped, or a service is scaled."""
+        scaled_at = 0.0 if job.autoscaling is None else job.autoscaling.decided_at_utc - EPOCH_UTC
+        return max(wait.since, self._turn_at.get(job.id, 0.0), scaled_at)
+
     def _may_stop_others(self, job):
         """A woken service stops nothing unless a request is held. Nor does one whose clients have left."""
         return not is_woken(job) or self._world.held_since(job.id) is not None
@@ -264,11 +269,7 @@ class Oracle:
             return
         earlier = before.jobs[other.id].reservation
         is_older = not is_lower and earlier is not None and earlier.since_utc <= job.reservation.since_utc
-        # A job may take idle GPUs of the place in exchange for others that are being freed for it on the same node.
-        is_exchange = any(claim.node == copy.node for claim in claims) and _uuids(claims).isdisjoint(
-            _uuids(place.rooms)
-        )
-        if claimed_at <= place.since or is_replacement or is_older or is_exchange:
+        if claimed_at <= place.since or is_replacement or is_older:
             return
         place.later = [each for each in place.later if each in present]
         if not scene.can_start(job, Horizon.SURE, place.rooms, place.later):
@@ -402,7 +403,7 @@ class Oracle:
         if is_woken(job):
             patience_ends = (self._world.held_since(job.id) or now) + max_wait_seconds(job)
         else:
-            patience_ends = max(wait.since, self._turn_at.get(job.id, 0.0)) + OVERDUE_SECONDS
+            patience_ends = self._waiting_since(job, wait) + OVERDUE_SECONDS
         return math.inf if now < patience_ends else bound + YIELD_SECONDS
 
     def _check_kept_place(self, job, wait):
@@ -477,7 +478,7 @@ class Oracle:
             other_since = max(other.submitted_at_utc - EPOCH_UTC, self._turn_at.get(other.id, 0.0))
             may_be_overdue = self._world.now - other_since >= OVERDUE_SECONDS - REACTION_SECONDS
             if is_overdue:
-                goes_first = other_since <= wait.since
+                goes_first = other_since <= self._waiting_since(job, wait)
             else:
                 goes_first = not is_woken(job) or may_be_overdue or other.spec.kind == "service"
             if goes_first:
@@ -486,8 +487,7 @@ class Oracle:
 
     def _is_overdue(self, job, wait):
         """Return whether a need has waited long, and its owner runs no batch work that started after its submission."""
-        # Cluster time stands still between two commits, and nothing can pass the need meanwhile.
-        if self._scene.state.time_utc - EPOCH_UTC - wait.since < OVERDUE_SECONDS:
+        if self._world.now - self._waiting_since(job, wait) < OVERDUE_SECONDS:
             return False
         jobs = self._scene.state.jobs
         later = (jobs[copy.replica.job] for copy in self._scene.instances if copy.placed_at_utc >= job.submitted_at_utc)
@@ -529,10 +529,6 @@ class Oracle:
         elif is_whole and not scene.can_start(job, Horizon.EVER):
             text = f"nothing that runs can make room for it, but its start is {outlook.start!r}"
             self._breach("truth", "never not said", job, now, text)
-
-
-def _uuids(rooms):
-    return {share.uuid for room in rooms for share in room.devices}
 
 
 def _instance_count(job):
