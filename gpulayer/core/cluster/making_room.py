@@ -14,11 +14,13 @@ from gpulayer.core.cluster.moves import moved_for
 from gpulayer.core.cluster.preemption import has_quota_after, stopped_for
 from gpulayer.model.cluster import Claim, ClusterState, Job, Reservation
 from gpulayer.model.event import Event
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.units import MILLI, format_duration
 
 # How many of the jobs in the way an event names.
 _NAMED_MAX = 5
+_LEVEL = level_of("CommitPlan.clearings")
 
 
 def clear(state: ClusterState, command: Clear) -> Applied:
@@ -26,11 +28,16 @@ def clear(state: ClusterState, command: Clear) -> Applied:
     if job is None or not job.waiting_replicas() or job.claims != command.known:
         return rejected(state, "refused", f"job {command.job} no longer needs room")
     is_open = all(each.node in state.nodes and not state.nodes[each.node].closed for each in command.claims)
-    if not is_open or (command.claims and not has_quota_after(state, job, command.victims)):
-        return rejected(state, "refused", f"{job.name} could not use the room")
     stopped = stopped_for(state, job, command)
     if isinstance(stopped.result, Rejected):
         return stopped
+    # A replica that is being updated frees more than the instance that is named. Older entries counted only that one.
+    if state.feature_level >= _LEVEL:
+        has_quota = has_quota_after(stopped.state, job, ())
+    else:
+        has_quota = has_quota_after(state, job, command.victims)
+    if not is_open or (command.claims and not has_quota):
+        return rejected(state, "refused", f"{job.name} could not use the room")
     moved = moved_for(stopped.state, job, command.moves)
     if isinstance(moved.result, Rejected):
         return replace(moved, state=state)

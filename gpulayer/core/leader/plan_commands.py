@@ -157,9 +157,13 @@ def _cause(clearing: Clearing) -> cmd.Cause:
 
 
 def _victims(clearing: Clearing) -> tuple[AttemptId, ...]:
-    """Name every instance that is preempted, but only the one that stands for a replica that yields."""
-    stops = (release for release in clearing.releases if release.how != "moves")
-    return tuple(each.id for stop in stops for each in (stop.instances[:1] if stop.how == "yields" else stop.instances))
+    """A replica that yields is named by the ranks of its own instance. Its replacement, if any, goes with them."""
+    return tuple(
+        instance.id
+        for release in clearing.releases
+        for instance in release.instances
+        if release.how == "preempted" or (release.how == "yields" and instance.attempt == release.id.attempt)
+    )
 
 
 def _claims(clearing: Clearing, level: int) -> tuple[Claim, ...]:

@@ -190,10 +190,11 @@ class Traffic:
         return View(now_utc, offers_of=partial(self._offers, moment), demands=demands, late_starts=self._late_starts)
 
     def next_change(self, now: Instant) -> float:
-        """Return when a replica may next count as less busy, although no report says so."""
+        """Return when the view may next change, although no report says so."""
         used = (traffic.used_at + UNUSED_SECONDS for traffic in self._traffic.values() if not traffic.reports)
         ready_at = max(self._ready_since.values(), default=-math.inf)
-        times = (*used, ready_at + UNUSED_SECONDS, ready_at + pool.REFUSED_SECONDS)
+        refused = (traffic.refused_at + pool.REFUSED_SECONDS for traffic in self._traffic.values())
+        times = (*used, *refused, ready_at + UNUSED_SECONDS, ready_at + pool.REFUSED_SECONDS)
         return min((at for at in times if at > now), default=math.inf)
 
     def _demand(self, job: Job, now: Instant, now_utc: float) -> Demand | None:

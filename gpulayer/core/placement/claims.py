@@ -39,8 +39,8 @@ class Claims:
         self._rooms: dict[JobId, list[Room]] = {}
         self.lapsed: list[tuple[JobId, Claim]] = []
         """The claims whose room has gone to other work. They must not come back to life when that work ends."""
-        self.nodes: set[NodeId] = set()
-        """The nodes on which room has been claimed at some time during the plan."""
+        self.nodes: dict[NodeId, dict[JobId, None]] = {}
+        """The jobs that have claimed room on each node at some time during the plan."""
 
     def hold_all(self) -> None:
         """Hold every usable claim. Of two claims on one GPU the newer wins: it was made while the other was ignored."""
@@ -79,13 +79,13 @@ class Claims:
 
     def add(self, job: Job, room: Room) -> None:
         self._rooms.setdefault(job.id, []).append(room)
-        self.nodes.add(room.node)
+        self.nodes.setdefault(room.node, {})[job.id] = None
         self._change(job, room, Free.without, 1)
 
     def on(self, node: NodeId) -> Iterator[tuple[Job, list[Assignment]]]:
         """Yield each job that has claimed room on a node, with that room."""
-        for id, rooms in self._rooms.items() if node in self.nodes else ():
-            job = self._index.state.jobs[id]
+        for id in self.nodes.get(node, ()):
+            job, rooms = self._index.state.jobs[id], self._rooms.get(id, ())
             if there := [job.assignment_on(node, room.devices) for room in rooms if room.node == node]:
                 yield job, there
 

@@ -18,6 +18,7 @@ from gpulayer.core.placement.reservations import Hold
 from gpulayer.core.placement.search import Site
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import JobId
+from gpulayer.model.node import Node
 from gpulayer.model.quota import limits_of
 
 # How many needs have a reservation at a time. Services that must answer may have as many again.
@@ -53,13 +54,21 @@ class Entitlement:
             return None
         is_next = self._is_owners_next(job, standing)
         may_have_idle_room = site.index.has_idle_gpus or not job.spec.requirements.gpus_milli
-        if not (is_next or may_have_idle_room) or (place := finder.later(may_queue=is_next)) is None:
+        if not (is_next or may_have_idle_room):
+            return None
+        rivals = [] if standing.is_ahead and not standing.has_started else self._rivals(job)
+        # The search can be saved if a rival waits for every kind of node.
+        is_over_limit = bool(rivals) and bool(site.owners.excess(job, need.ranks))
+        if not is_over_limit and any(self._waits_for_every_node(rival) for rival in rivals):
+            return None
+        if (place := finder.later(may_queue=is_next)) is None:
             return None
         # An owner's next job reserves for the sake of its expected start, or because it has the right to go first.
         # Any other reserves only where later jobs would take the room that it has begun to collect.
         has_reason = (is_next and (standing.is_ahead or not place.is_unknown)) or self.has_idle_room(need, place)
-        goes_first = standing.is_ahead and not standing.has_started
-        return place if has_reason and (goes_first or not self._would_pass_another_owner(job, place)) else None
+        nodes = [self._state.nodes[spot.node] for spot in place.spots]
+        passes_a_rival = any(_could_use(rival, node) for rival in rivals for node in nodes)
+        return place if has_reason and not passes_a_rival else None
 
     def may_keep(self, need: Need, place: Place) -> bool:
         """A service whose clients have left keeps only room that takes long to collect."""
@@ -96,19 +105,21 @@ class Entitlement:
         earlier = (each for each in (*reserving, *self._unserved) if each.owner == job.owner)
         return not any(each.spec.priority == job.spec.priority and self.could_start(each) for each in earlier)
 
-    def _would_pass_another_owner(self, job: Job, place: Place) -> bool:
-        """Return whether an owner with a smaller share is waiting for these nodes, and has reserved nothing there."""
-        owners, nodes = self._site.owners, [self._state.nodes[spot.node] for spot in place.spots]
-        for rival in self._unserved:
-            is_peer = rival.spec.priority == job.spec.priority and rival.owner != job.owner
-            if is_peer and owners.share(rival.owner) < owners.share(job.owner):
-                usable = (node for node in nodes if rival.spec.node in (None, node.name))
-                fits = any(isinstance(fit(rival.spec.requirements, node, left_of(node)), Choice) for node in usable)
-                if fits and self.could_start(rival):
-                    return True
-        return False
+    def _rivals(self, job: Job) -> list[Job]:
+        """Return the unserved jobs of the same priority whose owners have a smaller share."""
+        share = self._site.owners.share
+        peers = (each for each in self._unserved if each.spec.priority == job.spec.priority)
+        return [each for each in peers if share(each.owner) < share(job.owner) and self.could_start(each)]
+
+    def _waits_for_every_node(self, job: Job) -> bool:
+        kinds = (next(iter(nodes.values())) for nodes in self._site.index.makes.values())
+        return job.spec.node is None and all(_could_use(job, node) for node in kinds)
 
     def could_start(self, job: Job) -> bool:
         if job.id not in self._can_ever_start:
             self._can_ever_start[job.id] = permanent_obstacles(self._site.index, job) is None
         return self._can_ever_start[job.id]
+
+
+def _could_use(job: Job, node: Node) -> bool:
+    return job.spec.node in (None, node.name) and isinstance(fit(job.spec.requirements, node, left_of(node)), Choice)

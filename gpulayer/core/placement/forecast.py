@@ -49,6 +49,7 @@ def outlook_of(draft: Draft, job: Job, position: int) -> Outlook:
     place = finder.later(may_queue=False) or finder.later(may_queue=False, respects_reservations=False)
     nodes = set(site.open_nodes(need)) if place is None else {spot.node for spot in place.spots}
     holds = (hold for hold in site.reservations.by_job.values() if hold.binds(job))
+    holds = (hold for hold in holds if hold.job.spec.priority >= job.spec.priority)
     is_over_limit = bool(site.owners.excess(job, need.ranks))
     behind = tuple(
         hold.job.id

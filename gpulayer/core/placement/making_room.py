@@ -37,6 +37,8 @@ from gpulayer.model.pool import backoff_ends_utc, max_wait_seconds
 SEARCHES_MAX = 32
 # Keeps a plan below the size limit of a log entry. The next plan continues.
 ROOMS_MAX = 256
+# A plan that stops something begins no further search after examining this many nodes. The next plan follows at once.
+VISITS_MAX = 100
 
 
 class Clearing(NamedTuple):
@@ -95,7 +97,8 @@ class RoomMaker:
         """Claim room for up to `count` replicas, or reserve a place. Return whether the need got either."""
         site, job = self._site, need.job
         hold = site.reservations.remove(job)
-        if hold is None and (self._searches >= SEARCHES_MAX or self._rooms >= ROOMS_MAX):
+        has_done_enough = self._rooms >= ROOMS_MAX or (self.clearings and site.visits.total() >= VISITS_MAX)
+        if hold is None and (has_done_enough or self._searches >= SEARCHES_MAX):
             return False
         if standing.has_started:
             need = need._replace(since_utc=self._now_utc)

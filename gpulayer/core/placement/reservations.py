@@ -42,7 +42,7 @@ class Hold:
         self.rooms: dict[NodeId, list[Assignment]] = {}
         for spot in place.spots:
             self.rooms.setdefault(spot.node, []).append(job.assignment_on(spot.node, spot.devices))
-        self.needed_at_utc = max((release.earliest_utc for release in place.releases), default=now_utc)
+        self.needed_at_utc = _needed_at_utc(place, now_utc)
         """From when its job may need the room, or UNKNOWN."""
         self.start_by_utc = start_by_utc(place.releases, job.id, now_utc) if place.spots else UNKNOWN
         self.after = {release.job.id for release in place.releases if release.is_queued}
@@ -157,6 +157,14 @@ class Reservations:
 
     def longest_loan_seconds(self) -> float:
         return max((hold.loan_seconds for hold in self.by_job.values()), default=0.0) if self._lends else 0.0
+
+
+def _needed_at_utc(place: Place, now_utc: float) -> float:
+    releases = place.releases
+    # A service whose clients have left stops nothing, but may need its place as soon as the batch work there ends.
+    if any(release.needs_command and release.earliest_utc == UNKNOWN for release in releases):
+        return max((release.earliest_utc for release in releases if release.how == "ends"), default=UNKNOWN)
+    return max((release.earliest_utc for release in releases), default=now_utc)
 
 
 def _when_needed(hold: Hold) -> tuple[int, float]:

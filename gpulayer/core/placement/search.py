@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from itertools import islice
 from typing import NamedTuple, TypeAlias
@@ -38,9 +38,9 @@ from gpulayer.model.quota import amount_of
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.units import MILLI
 
-# A place that is free only later is chosen among this many nodes more than it needs. The loss can still be reduced when
-# its time comes, by the search for places that are free at once, which visits every node.
-LATER_CHOICES_MAX = 8
+# A place that is free only later is chosen among this many of the most promising nodes. Its loss can still be reduced
+# when its time comes, by the search for places that are free at once, which visits every node.
+LATER_CHOICES_MAX = 4
 
 _Merit: TypeAlias = tuple[bool, float, int, tuple[float, ...]]
 """Lower is better: whether it breaks a promise, its cost, its victims' highest priority, and a tie-breaker."""
@@ -60,6 +60,8 @@ class Site:
     """The instances that the plan has placed."""
     stopped: dict[AttemptId, Release]
     """Those that it stops or moves, each with its release."""
+    visits: Counter[NodeId] = field(default_factory=Counter)
+    """How often its searches have examined each node."""
 
     def instances_on(self, node: NodeId) -> Iterable[Assignment]:
         return (*self.index.held_on(node), *self.placed.get(node, ()))
@@ -158,7 +160,9 @@ class Search:
         own = (each for each in site.index.state.job_table.active.values() if each.owner == job.owner)
         instances = [instance for each in own for replica in each.replicas for instance in replica.copies]
         instances += (each for placed in site.placed.values() for each in placed if self._owner_of(each) == job.owner)
-        others = site.reservations.awaited_by_others(job) if self._scope.respects_reservations else ()
+        # What the owner's other reservations are waiting for has already been set against the limits.
+        holds = site.reservations.on_limits(job).holds if self._scope.respects_reservations else ()
+        others = {id for hold in holds for id in hold.awaited}
         releases = self._allowed(each for each in instances if each.id not in others)
         kept_nodes = sorted({*site.claims.nodes, *site.reservations.by_node})
         releases += (release for node in kept_nodes for release in self._scope.queued(node))
@@ -245,6 +249,7 @@ class Search:
     def _spot_on(self, node: NodeId, only: Collection[str] | None = None) -> tuple[_Merit, Spot] | None:
         """Return the node's cheapest spot, using `only` these devices if they are given."""
         site, job = self._site, self._need.job
+        site.visits[node] += 1
         # A job that must not share a node waits for its own old instance, whether or not it needs that one's room.
         own = (each for each in site.instances_on(node) if each.replica.job == job.id and each.withdrawn)
         required = [] if job.spec.shares_nodes else self._allowed(each for each in own if not each.leaving)
