@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from gpulayer.core.placement.finder import Finder
-from gpulayer.core.placement.fit import Choice, fit, left_of
+from gpulayer.core.placement.fit import left_of
 from gpulayer.core.placement.needs import Need, Urgency, must_answer
 from gpulayer.core.placement.permanence import permanent_obstacles
 from gpulayer.core.placement.places import Place, is_borrower
@@ -59,7 +59,7 @@ class Entitlement:
         rivals = [] if standing.is_ahead and not standing.has_started else self._rivals(job)
         # The search can be saved if a rival waits for every kind of node.
         is_over_limit = bool(rivals) and bool(site.owners.excess(job, need.ranks))
-        if not is_over_limit and any(self._waits_for_every_node(rival) for rival in rivals):
+        if not is_over_limit and any(self._waits_for_every_node(rival) and self.could_start(rival) for rival in rivals):
             return None
         if (place := finder.later(may_queue=is_next)) is None:
             return None
@@ -67,7 +67,9 @@ class Entitlement:
         # Any other reserves only where later jobs would take the room that it has begun to collect.
         has_reason = (is_next and (standing.is_ahead or not place.is_unknown)) or self.has_idle_room(need, place)
         nodes = [self._state.nodes[spot.node] for spot in place.spots]
-        passes_a_rival = any(_could_use(rival, node) for rival in rivals for node in nodes)
+        passes_a_rival = any(
+            self._could_use(rival, node) and self.could_start(rival) for rival in rivals for node in nodes
+        )
         return place if has_reason and not passes_a_rival else None
 
     def may_keep(self, need: Need, place: Place) -> bool:
@@ -107,19 +109,19 @@ class Entitlement:
 
     def _rivals(self, job: Job) -> list[Job]:
         """Return the unserved jobs of the same priority whose owners have a smaller share."""
-        share = self._site.owners.share
-        peers = (each for each in self._unserved if each.spec.priority == job.spec.priority)
-        return [each for each in peers if share(each.owner) < share(job.owner) and self.could_start(each)]
+        peers = [each for each in self._unserved if each.spec.priority == job.spec.priority and each.owner != job.owner]
+        shares = {owner: self._site.owners.share(owner) for owner in {job.owner, *(each.owner for each in peers)}}
+        return [each for each in peers if shares[each.owner] < shares[job.owner]]
 
     def _waits_for_every_node(self, job: Job) -> bool:
         kinds = (next(iter(nodes.values())) for nodes in self._site.index.makes.values())
-        return job.spec.node is None and all(_could_use(job, node) for node in kinds)
+        return job.spec.node is None and all(self._could_use(job, node) for node in kinds)
+
+    def _could_use(self, job: Job, node: Node) -> bool:
+        devices = self._site.index.devices(job.spec.requirements, node.id, left_of(node))
+        return job.spec.node in (None, node.name) and devices is not None
 
     def could_start(self, job: Job) -> bool:
         if job.id not in self._can_ever_start:
             self._can_ever_start[job.id] = permanent_obstacles(self._site.index, job) is None
         return self._can_ever_start[job.id]
-
-
-def _could_use(job: Job, node: Node) -> bool:
-    return job.spec.node in (None, node.name) and isinstance(fit(job.spec.requirements, node, left_of(node)), Choice)

@@ -76,7 +76,7 @@ class _Question:
 
     def _on_nodes(self) -> list[Assignment] | None:
         spec, nodes = self._job.spec, self._state.nodes
-        able = (id for id, node in nodes.items() if spec.node in (None, node.name))
+        able = nodes if spec.node is None else [id for id, node in nodes.items() if node.name == spec.node]
         obstacles: list[Assignment] | None = None
         for domain in domains(self._state, spec, able):
             found = self._in_domain(domain)
@@ -111,8 +111,8 @@ class _Question:
         if not job.spec.shares_nodes and any(each.replica.job == job.id for each in staying):
             return 0
         most = self._ranks if job.spec.shares_nodes else 1
-        if count := count_fitting(self._needs, node, left_of(node, staying), most):
-            return count
+        if self._index.devices(self._needs, id, free := left_of(node, staying)) is not None:
+            return 1 if most == 1 else count_fitting(self._needs, node, free, most)
         # A failed GPU may recover, and a foreign process may exit.
         refusal = fit(self._needs, node, left_of(node))
         return 0 if isinstance(refusal, Choice) or is_permanent(refusal) else 1
