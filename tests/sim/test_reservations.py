@@ -1,0 +1,153 @@
+"""What a plan writes to the log for the jobs that wait, at each feature level."""
+
+import pytest
+
+from gpulayer.core.cluster.commands import CommitPlan, Defragment, MakeRoom
+from gpulayer.core.leader.plan_check import can_be_checked, difference
+from gpulayer.core.placement.draft import Draft
+from gpulayer.core.placement.plan import Planner
+from gpulayer.core.replicated_state import PlanMade
+from gpulayer.model.features import SUPPORTED_LEVEL, features_needed
+from tests.core.cluster.states import batch, service
+from tests.sim.pool import EPOCH_UTC, World, model
+
+HOUR = 3600.0
+
+
+class Recording(World):
+    """Keeps each command with the state before it."""
+
+    def __init__(self, *sizes, **options):
+        self.log = []
+        super().__init__(*sizes, **options)
+
+    def do(self, command):
+        self.log.append((self.state, command))
+        return super().do(command)
+
+
+def start(world, *specs, seconds=10.0, owner=""):
+    for spec in specs:
+        world.submit(spec, seconds, owner)
+        world.run(30)
+
+
+def placed_at(world, name):
+    return [at for at, instance in world.placed if instance.replica.job == f"j-{name}"]
+
+
+def mixed_hour(level):
+    """Models swap, a service moves, a task is preempted and a large job reserves."""
+    world = Recording(2, 2, level=level)
+    start(world, batch("fixed", gpus=1, node="n1", timeout_seconds=HOUR), seconds=1000)
+    start(world, batch("filler", gpus=1, node="n1"), seconds=40)
+    start(world, service("web", gpus=1, expose=True))
+    start(world, batch("wide", gpus=2), seconds=60)
+    start(world, *(model(name, scale_down_after_seconds=HOUR) for name in "abc"))
+    start(world, batch("sweep", gpus=1, completions=9, preemptible=True, priority=10), seconds=200)
+    for number in range(20):
+        world.after(45 * number, world.request, "abc"[number % 3])
+    start(world, batch("urgent", gpus=2, priority=90), seconds=30)
+    world.run(HOUR)
+    assert {each.result for each in world.requests} == {"served"}
+    assert all(world.job(name).outcome.result == "succeeded" for name in ("wide", "urgent"))
+    return world
+
+
+def test_below_level_3_the_search_writes_only_released_commands():
+    commands = [command for _, command in mixed_hour(2).log]
+    assert {CommitPlan, MakeRoom, Defragment} <= set(map(type, commands))
+    assert not [command for command in commands if features_needed(command, above=2)]
+
+
+def test_another_node_repeats_each_plan_from_the_view_that_it_records():
+    log = mixed_hour(SUPPORTED_LEVEL).log
+    states = {state.index: state for state, _ in log}
+    plans = [PlanMade(before=states[each.based_on], command=each) for _, each in log if isinstance(each, CommitPlan)]
+    assert all(map(can_be_checked, plans))
+    assert [difference(Planner(), each, placements_max=32) for each in plans] == [""] * len(plans)
+    for command in (each.command for each in plans):
+        yielding = {victim for clear in command.clearings for victim in clear.victims if victim.replica.job[2] in "abc"}
+        assert yielding <= {offer.attempt for offer in command.view.offers}
+    assert sum(bool(each.command.clearings) for each in plans) > 3
+
+
+def test_traffic_alone_writes_no_plan():
+    world = Recording(2)
+    start(world, model("busy", scale_down_after_seconds=HOUR))
+    start(world, batch("long", gpus=1, timeout_seconds=10 * HOUR), batch("large", gpus=2), seconds=9 * HOUR)
+    world.run(600)
+    before = len(world.log)
+    for number in range(50):
+        world.after(30 * number, world.request, "busy", 1 + number % 20)
+    world.run(1500)
+    assert world.job("large").reservation is not None
+    assert not [command for _, command in world.log[before:] if isinstance(command, CommitPlan)]
+
+
+def test_a_reservation_that_leaves_a_gpu_idle_is_announced_once_after_an_hour():
+    world = World(2)
+    start(world, batch("long", gpus=1), batch("large", gpus=2), seconds=9 * HOUR)
+    world.run(HOUR - 60)
+    assert not world.texts("job.waiting_long")
+    world.change_leader()
+    world.run(3 * HOUR)
+    assert world.texts("job.waiting_long") == [
+        "large has had room on n1 reserved for 1h, and part of it is idle; it waits for long"
+    ]
+    assert [event.job for event in world.events if event.kind == "job.in_the_way"] == ["j-long"]
+
+
+def test_a_time_limit_counts_from_the_start_of_the_command():
+    world = World(1)
+    start(world, batch("late", gpus=1, timeout_seconds=1000), batch("next", gpus=1), seconds=HOUR)
+    [instance] = world.instances.values()
+    world._set_status(instance, state="starting", started_at_utc=EPOCH_UTC + 55)
+    world.run(1)
+    assert round(world.job("next").reservation.start_by_utc - EPOCH_UTC) == 55 + 1000 + 20
+
+
+def test_a_gang_with_a_short_time_limit_fills_reserved_nodes():
+    world = World(2, 2)
+    start(world, batch("running", gpus=1, replicas=2, timeout_seconds=1000), seconds=990)
+    start(world, batch("large", gpus=2, nodes=2, replicas=2), seconds=10, owner="ann")
+    for name, limit in (("long", 2000), ("short", 500)):
+        start(world, batch(name, gpus=1, nodes=2, replicas=2, timeout_seconds=limit), seconds=400, owner="bob")
+    assert world.running() == ["running", "running", "short", "short"]
+    world.run(1000)
+    assert placed_at(world, "large")[0] < 1000 < placed_at(world, "long")[0]
+
+
+def test_a_service_moves_aside_for_a_gang():
+    world = World(2, 2, 1)
+    start(world, batch("filler", gpus=1, node="n3"), seconds=40)
+    start(world, service("web", gpus=1, expose=True), batch("gang", gpus=2, nodes=2, replicas=2), seconds=10.0)
+    world.run(30)
+    assert world.job("gang").outcome.result == "succeeded"
+    assert world.job("web").replicas[0].assignment.node == "n-n3"
+
+
+@pytest.mark.parametrize(("priority", "seconds"), [(60, 5), (50, 300)])
+def test_a_scale_up_takes_an_unused_models_gpu(priority, seconds):
+    world = World(2)
+    start(world, model("unused", scale_down_after_seconds=HOUR))
+    start(world, service("web", gpus=1, replicas=2, spread="any", priority=priority))
+    world.run(400)
+    first, second = placed_at(world, "web")
+    assert seconds - 5 <= second - first < seconds + 5
+
+
+def test_a_queue_of_jobs_that_all_differ_is_skipped_but_the_one_that_fits_starts(monkeypatch):
+    world = World(2, checks=False)
+    start(world, batch("holder", gpus=1, memory_mib=60_000), seconds=HOUR)
+    for number in range(200):
+        world.submit(batch(f"q{number}", gpus=1, memory_mib=30_000 - number, preemptible=False), HOUR)
+    world.submit(batch("tiny", gpus=0, memory_mib=1), HOUR)
+    turns, add = [], Draft.add
+    monkeypatch.setattr(Draft, "add", lambda draft, job, **more: (turns.append(job.name), add(draft, job, **more)))
+    made = Planner().plan(world.state, {}, why_of=())
+    assert [each.job for each in made.placements] == ["j-tiny"]
+    assert len(turns) < 10
+    world.submit(batch("fits", gpus=1, memory_mib=1000), HOUR)
+    world.run(5)
+    assert world.running() == ["fits", "holder", "tiny"]
