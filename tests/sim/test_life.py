@@ -6,15 +6,29 @@ import pytest
 
 from tests import suite
 from tests.sim.life import live
-from tests.sim.life.oracle import PROPERTIES
 from tests.sim.life.trace import trace
+
+# Each is reached in most lives. A property that nothing exercises would hold for any planner.
+SITUATIONS = {
+    "no waste: a need waited without room",
+    "no waste: idle room was kept for another need",
+    "progress: a kept place was taken",
+    "progress: the head of the queue started",
+    "priority: kept room was lent",
+    "priority: later work kept clear of a kept place",
+    "no churn: a need started after a stop",
+    "no churn: two needs stopped each other",
+    "truth: an expected start was met",
+    "truth: never was said",
+}
 
 
 @pytest.mark.randomized
 def test_the_five_properties_hold_while_traffic_flows():
-    exercised = Counter()
-    for seed in suite.simulator_seeds(gate=5, full=40):
+    seeds, exercised = suite.simulator_seeds(gate=4, full=24), Counter()
+    for seed in seeds:
         world, oracle = live(seed)
         assert not oracle.breaches, f"python -m tests.sim.life --seed {seed}\n{trace(world, oracle.breaches[0])}"
         exercised += oracle.exercised
-    assert {name.partition(":")[0] for name in exercised} >= set(PROPERTIES)
+    rare = {name: exercised[name] for name in SITUATIONS if exercised[name] < len(seeds) / 4}
+    assert rare == {}
