@@ -740,6 +740,9 @@ DATA = (
         fails_at='{("n1", "ready")}',
         times_out=True,
     ),
+)
+
+QUEUE = (
     Mutant(
         name="reservation-is-forgotten",
         file="core/placement/making_room.py",
@@ -775,8 +778,8 @@ DATA = (
     Mutant(
         name="old-cluster-gets-reservations",
         file="core/leader/plan_commands.py",
-        old="    if made.feature_level < RESERVATIONS_LEVEL:\n        return command\n",
-        new="",
+        old="    if made.feature_level < RESERVATIONS_LEVEL:  # only released commands",
+        new="    if False:",
         test="sim/test_reservations.py::test_below_level_3_the_search_writes_only_released_commands",
         fails_at="assert ",
     ),
@@ -838,4 +841,4 @@ DATA = (
     ),
 )
 
-MUTANTS = {mutant.name: mutant for mutant in (*GUARDS, *JOBS, *SERVICES, *DATA)}
+MUTANTS = {mutant.name: mutant for mutant in (*GUARDS, *JOBS, *SERVICES, *DATA, *QUEUE)}

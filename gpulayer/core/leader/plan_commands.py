@@ -54,7 +54,7 @@ def as_command(made: Plan, now_utc: float = 0.0) -> cmd.CommitPlan:
             for claim in (_claims(each, made.feature_level) if made.feature_level >= CLAIMS_LEVEL else ())
         ),
     )
-    if made.feature_level < RESERVATIONS_LEVEL:
+    if made.feature_level < RESERVATIONS_LEVEL:  # only released commands
         return command
     return replace(
         command,

@@ -17,6 +17,7 @@ from gpulayer.model.ids import JobId
 ANNOUNCE_SECONDS = 3600.0
 # A promise that was missed is renewed for at least this long, so that a stuck stop does not fill the log.
 RENEWAL_SECONDS_MIN = 60.0
+_STEP_SECONDS = 0.0001
 
 
 class Change(NamedTuple):
@@ -57,7 +58,7 @@ class Promises:
         is_continued = is_continued or (old is not None and old.rooms == rooms)
         # The age of a reservation decides who goes first, so one that newly queues behind another begins again.
         begins_again = not is_continued and any(release.is_queued for release in place.releases)
-        since_utc = now_utc if old is None or begins_again else old.since_utc
+        since_utc = self._next_since_utc() if old is None or begins_again else old.since_utc
         is_overdue = leaves_room_idle and now_utc >= since_utc + ANNOUNCE_SECONDS
         self._decided[job.id] = Reservation(
             rooms=rooms,
@@ -79,6 +80,11 @@ class Promises:
         times = [each.since_utc + ANNOUNCE_SECONDS for each in reservations if not each.is_announced]
         times += (each.start_by_utc for each in reservations if each.start_by_utc is not None)
         return min((at_utc for at_utc in times if at_utc > self._now_utc), default=UNKNOWN)
+
+    def _next_since_utc(self) -> float:
+        """Return the present, but later than for any other reservation, so that the next plan keeps their order."""
+        others = (each.since_utc + _STEP_SECONDS for each in self._decided.values() if each is not None)
+        return max([self._now_utc, *others])
 
     def _before(self, job: Job) -> Reservation | None:
         return None if job.id in self.placed else job.reservation
