@@ -10,6 +10,8 @@ import math
 from collections import defaultdict
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.apply import apply, check
 from gpulayer.core.cluster.commands import CreateCluster, LogEntry, ReplicaEnded, ReplicaReleased
@@ -21,7 +23,7 @@ from gpulayer.core.replica import drain
 from gpulayer.gateway.worker import EARLY_REPORT_SECONDS
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.features import SUPPORTED_LEVEL
-from gpulayer.model.replica import Outcome, Reason, ReplicaStatus
+from gpulayer.model.replica import Exit, Outcome, Reason, ReplicaStatus
 from gpulayer.model.shared_map import differences
 from tests.core.cluster.states import admit, gpu, service, submit, succeeded
 
@@ -221,10 +223,11 @@ class World:
             self._ticked_at = -math.inf
             self._dispatch(instance.copy.replica.job)
 
-    def _ended(self, instance, _seconds):
+    def _ended(self, instance, seconds):
         if instance.drain is None:
             instance.is_stopping = True
-            self._release(instance, ReplicaEnded, outcome=succeeded(), released=True)
+            outcome = replace(succeeded(), exit=Exit(run=1, code=0, uptime_seconds=seconds))
+            self._release(instance, ReplicaEnded, outcome=outcome, released=True)
 
     def _stop_if_drained(self, instance):
         """The ranks of a group stop together, because only the whole group can finish a request."""

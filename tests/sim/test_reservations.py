@@ -137,6 +137,29 @@ def test_a_scale_up_takes_an_unused_models_gpu(priority, seconds):
     assert seconds - 5 <= second - first < seconds + 5
 
 
+@pytest.mark.parametrize(("left_seconds", "is_preempted"), [(60, False), (1000, True)])
+def test_a_job_waits_for_a_time_limit_instead_of_preempting_but_not_for_long(left_seconds, is_preempted):
+    world = World(1)
+    world.submit(batch("old", gpus=1, priority=10, preemptible=True, timeout_seconds=10 * HOUR), 10 * HOUR - 1)
+    world.run(10 * HOUR - left_seconds)
+    start(world, batch("urgent", gpus=1), seconds=HOUR)
+    world.run(60)
+    assert (world.running(), bool(world.texts("replica.preempted"))) == (["urgent"], is_preempted)
+
+
+@pytest.mark.parametrize(("task_seconds", "leaves_it_alone"), [(HOUR, True), (20, False)])
+def test_a_sweep_stops_evicting_a_warm_model_whose_sessions_keep_destroying_its_tasks(task_seconds, leaves_it_alone):
+    world = World(1)
+    start(world, model("warm", keep_warm=True, scale_down_after_seconds=60))
+    start(world, batch("sweep", gpus=1, completions=10_000, preemptible=True, priority=10), seconds=task_seconds)
+    for number in range(12):
+        world.after(600 * number, world.request, "warm")
+    world.run(7000)
+    assert (world.requests[-1].wait == 0) == leaves_it_alone
+    world.run(6 * HOUR if leaves_it_alone else 0)
+    assert world.running() == ["sweep"]
+
+
 def test_a_queue_of_jobs_that_all_differ_is_skipped_but_the_one_that_fits_starts(monkeypatch):
     world = World(2, checks=False)
     start(world, batch("holder", gpus=1, memory_mib=60_000), seconds=HOUR)

@@ -23,7 +23,7 @@ from gpulayer.core.placement.entitlement import RESERVATIONS_MAX, Entitlement, S
 from gpulayer.core.placement.finder import Finder
 from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.moving import FindRoom, Moving, Relocation
-from gpulayer.core.placement.needs import PATIENCE_SECONDS, RESERVATIONS_LEVEL, Need, Urgency, is_scavenger
+from gpulayer.core.placement.needs import RESERVATIONS_LEVEL, Need, Urgency, is_scavenger
 from gpulayer.core.placement.places import Place, breaks_promise, cost_of, is_borrower
 from gpulayer.core.placement.promises import Promises
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
@@ -31,7 +31,7 @@ from gpulayer.core.placement.reservations import Hold
 from gpulayer.core.placement.search import Site
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import JobId
-from gpulayer.model.pool import backoff_ends_utc, max_wait_seconds
+from gpulayer.model.pool import backoff_ends_utc
 
 # How many needs of one plan may search without making room. This bounds its cost.
 SEARCHES_MAX = 32
@@ -180,6 +180,9 @@ class RoomMaker:
         if breaks_promise(now.releases, need.job.id, self._now_utc, self.promises.start_by_utc(need.job)):
             return True
         wait_cost, now_utc = need.wait_cost, self._now_utc
+        # However much would be lost, `--preemptible` must not turn into hours of waiting.
+        if any(release.at_utc > max(now_utc, need.patient_until_utc) for release in later.releases):
+            return False
         return cost_of(later.releases, wait_cost, now_utc) < cost_of(now.releases, wait_cost, now_utc)
 
     # --- its effects ----------------------------------------------------------------------------------------------
@@ -232,12 +235,10 @@ class RoomMaker:
 
     def _note_deadlines(self, need: Need, finder: Finder) -> None:
         """Note the times from which the need may do more than it may now."""
-        self._look_again_at(need.since_utc + PATIENCE_SECONDS)
+        self._look_again_at(need.patient_until_utc)
         self._look_again_at(finder.first_stop_utc)
         self._look_again_at(self._moving.allowed_at_utc(need))
         self._look_again_at(backoff_ends_utc(need.job))
-        if need.urgency is Urgency.REQUESTS:
-            self._look_again_at(need.since_utc + max_wait_seconds(need.job))
 
     def _look_again_at(self, at_utc: float) -> None:
         if at_utc > self._now_utc:

@@ -10,13 +10,13 @@ from gpulayer.core.placement.view import View
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.features import level_of
 from gpulayer.model.ids import NodeId
-from gpulayer.model.pool import backoff_ends_utc
+from gpulayer.model.pool import backoff_ends_utc, max_wait_seconds
 from gpulayer.model.units import MILLI
 
 # After this wait a need is overdue, and may take the room of a replica of its own priority.
 PATIENCE_SECONDS = 300.0
 # The exchange rate: one second of a request's waiting costs as much as this many seconds of one GPU.
-GPU_SECONDS_PER_WAIT = 5.0
+GPU_SECONDS_PER_WAIT = 2.0
 # A wait that has begun counts this many times as much as one that a yield is only expected to cause.
 HELD_WEIGHT = 4.0
 
@@ -44,6 +44,12 @@ class Need(NamedTuple):
     """The nodes that already have an instance of the job."""
     urgency: Urgency
     since_utc: float
+
+    @property
+    def patient_until_utc(self) -> float:
+        """Until when it leaves a busy replica alone, and may wait for a cheaper place instead of taking room."""
+        has_requests = self.urgency is Urgency.REQUESTS or self.job.is_waking
+        return self.since_utc + (max_wait_seconds(self.job) if has_requests else PATIENCE_SECONDS)
 
     @property
     def wait_cost(self) -> float:

@@ -3,7 +3,7 @@
     instance                                    when                                        loss
     ------------------------------------------  ------------------------------------------  ------------------------
     stopping                                    now                                         none
-    a replica that is only kept warm            now                                         the waiting that it causes
+    a replica that is only kept warm            now, unless `_would_lose_it_again`          the waiting that it causes
     a replica above its minimum                 see `_yield_times`                          the same
     preemptible work of lower priority          now                                         GPU time since its last save
     work that has borrowed the need's room      now                                         as above
@@ -27,7 +27,6 @@ from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import (
     CLAIMS_LEVEL,
     GPU_SECONDS_PER_WAIT,
-    PATIENCE_SECONDS,
     RESERVATIONS_LEVEL,
     Need,
     Urgency,
@@ -53,6 +52,8 @@ GUESSED_SECONDS_MIN = 3600.0
 RESTART_SECONDS = 30.0
 # Only copies of a checkpoint are reported, so a job with one is assumed to have saved within this time.
 SAVE_SECONDS = 600.0
+# Preemptible work that has lost a task leaves a warm replica alone that expects this many sessions during the next.
+HOT_SESSIONS = 1.0
 # A job moves for others at most this often.
 MOVE_INTERVAL_SECONDS = 3600.0
 # Stands for "not in this plan, but perhaps in the next".
@@ -295,10 +296,20 @@ class Releases:
         stop_seconds = stop_seconds_max if offer.usage == "busy" else other.spec.stop_seconds
         loss = offer.loss_seconds * GPU_SECONDS_PER_WAIT
         release = Release("yields", other, instances, now_utc, now_utc, now_utc, stop_seconds, stop_seconds_max, loss)
-        if other.spare and pool.is_settled(head):
+        if other.spare and pool.is_settled(head) and not self._would_lose_it_again(other):
             yield self._spare(release, offer)
         if times is not None:
             yield from self._at_its_time(release, offer, times, is_borrower=is_borrower)
+
+    def _would_lose_it_again(self, model: Job) -> bool:
+        """Return whether the need has lost work before, and the model's next session would probably destroy more."""
+        job = self._need.job
+        may_be_preempted = is_scavenger(job) and job.spec.priority <= model.spec.priority
+        if not may_be_preempted or job.spec.checkpoint is not None or model.autoscaling is None:
+            return False
+        sessions_per_second = pool.sessions_at(model.autoscaling.use, self._now_utc) / pool.SESSIONS_SECONDS
+        is_hot = sessions_per_second * _task_seconds(job) >= HOT_SESSIONS
+        return is_hot and any(replica.preemptions for replica in job.replicas)
 
     def _spare(self, release: Release, offer: Offer) -> Release:
         if not self._view.knows_traffic:
@@ -331,11 +342,11 @@ class Releases:
     def _yield_times(self, priority: int) -> _YieldTimes | None:
         """Return when the need may take a replica above the minimum of a service with this priority."""
         need, now_utc = self._need, self._now_utc
-        job, overdue_utc = need.job, need.since_utc + PATIENCE_SECONDS
+        job, overdue_utc = need.job, need.patient_until_utc
         if priority > job.spec.priority:
             return None
         if need.urgency is Urgency.REQUESTS or job.is_waking:
-            return _YieldTimes(now_utc, now_utc, need.since_utc + pool.max_wait_seconds(job))
+            return _YieldTimes(now_utc, now_utc, overdue_utc)
         if priority < job.spec.priority:
             return _YieldTimes(now_utc, None, overdue_utc)
         if need.urgency is Urgency.FIRST_START:
@@ -350,6 +361,14 @@ class Releases:
 
     def _age_seconds(self, other: Job, instance: Assignment) -> float:
         return max(0.0, self._now_utc - (instance.placed_at_utc or other.submitted_at_utc))
+
+
+def _task_seconds(job: Job) -> float:
+    """Return how long a replica is expected to run: as long as the last task that succeeded, or else to its limit."""
+    outcomes = (each.outcome for each in reversed(job.tasks.records)) if job.tasks is not None else ()
+    exits = (each.exit for each in outcomes if each is not None and each.result == "succeeded")
+    measured = next((each.uptime_seconds for each in exits if each is not None), 0.0)
+    return measured or job.spec.timeout_seconds or GUESSED_SECONDS_MIN
 
 
 def _preempted_together(job: Job, instance: Assignment) -> tuple[Assignment, ...]:
