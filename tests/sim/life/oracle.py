@@ -218,7 +218,10 @@ class Oracle:
         own_nodes = {room.node for room in wait.place.rooms} if wait.place else set()
         has_limits = bool(fit.limits(state, job.owner))
         for other, rooms in higher:
-            is_rival = any(room.node in own_nodes for room in rooms) or (has_limits and other.owner == job.owner)
+            # The instances that move for it take room on other nodes.
+            has_moves = any(copy.makes_room_for == other.id for copy in self._scene.instances)
+            shares_limits = has_limits and other.owner == job.owner
+            is_rival = any(room.node in own_nodes for room in rooms) or shares_limits or has_moves
             if is_rival or not own_nodes:
                 self.exercised["excuse: higher priority"] += wait.place is not None or wait.promise is not None
                 wait.place = wait.promise = None
@@ -319,15 +322,22 @@ class Oracle:
         ]
         is_replacement = any(copy.replica.job == job.id and copy.leaving for copy in staying)
         is_allowed = is_replacement or fit.is_within_limits(state, job, staying)
+        is_loan = any(rank.borrowed_from == job.id for rank in (stopped, *victim.peers(stopped)))
         if is_allowed and fit.fits_nodes(state, job, staying):
             if (wait := self._waits.get(job.id)) is not None and wait.stopped_at is None:
                 wait.stopped_at = now
         # A loan is recalled in advance, so that the borrower has gone when the rest of the place is free.
-        elif stopped.borrowed_from != job.id or not scene.can_start(job, Horizon.ALLOWED, kept_rooms(job)):
+        elif not is_loan or not scene.can_start(job, Horizon.ALLOWED, kept_rooms(job)):
             self._breach("no churn", "useless stop", job, now, f"{victim.name} was stopped, but it still does not fit")
+        # The gateway holds requests only while no replica is ready.
+        held_since = self._world.held_since(victim.id)
+        was_started_for_requests = held_since is not None and held_since <= stopped.placed_at_utc - EPOCH_UTC
+        is_last = _instance_count(victim) == 0
+        if was_started_for_requests and is_last and not outranks(job, victim):
+            text = f"it stopped {victim.name} before that had served the requests for which it was started"
+            self._breach("no churn", "stopped before serving", job, held_since, text)
         if (reverse_at := self._stops.get((victim.id, job.id))) is not None:
             self.exercised["no churn: two needs stopped each other"] += 1
-            held_since = self._world.held_since(victim.id)
             has_served = self._world.served_at.get(victim.id, -math.inf) >= reverse_at
             if held_since is not None and not has_served and not outranks(job, victim):
                 text = f"it stopped {victim.name}, which had stopped it and has not yet served its waiting requests"
