@@ -210,7 +210,7 @@ class Oracle:
         """Forget what a need of higher priority may have spoiled."""
         state = self._scene.state
         higher = [(each, kept_rooms(each) or ()) for each in self._scene.needs if outranks(each, job)]
-        higher = [(each, rooms) for each, rooms in higher if self._scene.can_start(each, Horizon.ALLOWED)]
+        higher = [(each, rooms) for each, rooms in higher if rooms or self._scene.can_start(each, Horizon.ALLOWED)]
         higher += [(state.jobs[copy.replica.job], (copy,)) for copy in placed if self._was_higher(copy, job)]
         if not higher:
             return
