@@ -744,6 +744,22 @@ DATA = (
 
 QUEUE = (
     Mutant(
+        name="nothing-is-reserved",
+        file="core/placement/entitlement.py",
+        old="if len(site.reservations.by_job) >= slots or site.claims.of(job):",
+        new="if True:",
+        test="sim/test_life.py::test_the_five_properties_hold_while_traffic_flows",
+        fails_at="assert not oracle.breaches",
+    ),
+    Mutant(
+        name="time-limit-counts-half",
+        file="core/placement/releases.py",
+        old="+ limit + other.spec.stop_seconds + HANDOVER_SECONDS",
+        new="+ limit / 2",
+        test="sim/test_life.py::test_the_five_properties_hold_while_traffic_flows",
+        fails_at="assert not oracle.breaches",
+    ),
+    Mutant(
         name="reservation-is-forgotten",
         file="core/placement/making_room.py",
         old="while self._unrestored and self._unrestored[-1].spec.priority >= priority:",

@@ -123,7 +123,7 @@ def _is_plain(clearing: Clearing) -> bool:
         return release.how == "preempted" and may_preempt(need.job, release.job, first)
 
     has_demand = need.urgency in (Urgency.REQUESTS, Urgency.FIRST_START)
-    return not has_demand and all(map(is_plain, clearing.releases))
+    return bool(clearing.places) and not has_demand and all(map(is_plain, clearing.releases))
 
 
 def _as_clear(clearing: Clearing, made: Plan, now_utc: float) -> cmd.Clear:

@@ -7,7 +7,7 @@ while the job could not use it: its node is closed, its GPU has failed, or its q
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -82,12 +82,9 @@ class Claims:
         self.nodes.setdefault(room.node, {})[job.id] = None
         self._change(job, room, Free.without, 1)
 
-    def on(self, node: NodeId) -> Iterator[tuple[Job, list[Assignment]]]:
-        """Yield each job that has claimed room on a node, with that room."""
-        for id in self.nodes.get(node, ()):
-            job, rooms = self._index.state.jobs[id], self._rooms.get(id, ())
-            if there := [job.assignment_on(node, room.devices) for room in rooms if room.node == node]:
-                yield job, there
+    def claimants_on(self, node: NodeId) -> list[Job]:
+        ids = (id for id in self.nodes.get(node, ()) if any(room.node == node for room in self._rooms.get(id, ())))
+        return [self._index.state.jobs[id] for id in ids]
 
     def unreserved(self, job: Job, node: NodeId, free: Free) -> Free:
         """Return `free` without the devices that other jobs have reserved, unless the job's claims are on them.
@@ -104,10 +101,6 @@ class Claims:
         """Return whether a job with claims can be placed on a node now. Its claims must have been released."""
         free = self.unreserved(job, node, self._index.free[node])
         return self._index.devices(job.spec.requirements, node, free) is not None
-
-    def lent_by(self, lender: Job, node: NodeId) -> list[Assignment]:
-        """Return the room that others have claimed within a job's reservation. The job will get it back."""
-        return [room for job, rooms in self.on(node) if lender_of(job, node) == lender.id for room in rooms]
 
     def _change(self, job: Job, room: Room, change: Callable[[Free, Assignment], Free], sign: int) -> None:
         free = self._index.free[room.node]

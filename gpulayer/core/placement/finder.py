@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 
-from gpulayer.core.placement.claims import lender_of
 from gpulayer.core.placement.moving import Moving, Relocation
 from gpulayer.core.placement.needs import RESERVATIONS_LEVEL, Need
 from gpulayer.core.placement.places import Place, breaks_promise, cost_of
 from gpulayer.core.placement.releases import UNKNOWN, Release, Releases
+from gpulayer.core.placement.reservations import NO_NODE
 from gpulayer.core.placement.search import Scope, Search, Site, cheapest_place
 from gpulayer.model.cluster import Job, Reservation
 from gpulayer.model.ids import JobId, NodeId
@@ -157,16 +157,18 @@ class Finder:
         return Scope(certain, self.first_stop_utc, waits=True, queued=queued)
 
     def _queued(self, node: NodeId) -> Iterator[Release]:
-        """Yield the releases of the room that other jobs have reserved or claimed on a node."""
+        """Yield the releases of the room that other jobs have reserved or claimed on a node, or only in the limits."""
         site, job, found = self._site, self._need.job, []
-        for hold in site.reservations.by_node.get(node, ()):
-            if hold.binds(job):
-                rooms = [room for rooms in hold.rooms.values() for room in rooms]
+        holds = site.reservations.by_node.get(node, ()) if node != NO_NODE else site.reservations.on_limits(job).holds
+        for hold in holds:
+            if hold.binds(job) and (node != NO_NODE or not hold.rooms):
                 at_utc = min(hold.start_by_utc, self._promised_utc(hold.job))
-                found.append(self.releases.after(hold.job, rooms, hold.needed_at_utc, at_utc))
-        for other, _ in site.claims.on(node):
-            if other.id != job.id and lender_of(other, node) != job.id:
-                rooms = [other.assignment_on(room.node, room.devices) for room in site.claims.of(other)]
+                found.append(self.releases.after(hold.job, hold.stand_ins(), hold.needed_at_utc, at_utc))
+        for other in (each for each in site.claims.claimants_on(node) if each.id != job.id):
+            rooms = [other.assignment_on(room.node, room.devices) for room in site.claims.of(other)]
+            if any(claim.borrowed_from == job.id for claim in other.claims):
+                found.append(self.releases.after_loan(other, rooms, self._promised_utc(job)))
+            else:
                 found.append(self.releases.after(other, rooms, self._now_utc, self._promised_utc(other)))
         return filter(None, found)
 

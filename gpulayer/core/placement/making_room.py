@@ -133,7 +133,7 @@ class RoomMaker:
         # 3. Otherwise reserve.
         self._searches += 1
         if later is not None and self._entitlement.may_keep(need, later):
-            self._reserve(need, later, is_continued=kept is not None)
+            self._reserve(need, later, is_continued=kept is not None and bool(kept.spots) == bool(later.spots))
             count -= need.ranks
         elif not site.claims.of(job):
             self.promises.drop(job)

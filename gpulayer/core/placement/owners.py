@@ -74,6 +74,17 @@ class Owners:
             return {}
         return _excess(self._against_limits(job, replicas, self._holds_on_limits(job)))
 
+    def excess_in_the_end(self, job: Job, replicas: int) -> dict[Limited, int]:
+        """Like `excess`, if the owner's reserved jobs had all started, and nothing had ended."""
+        holds = self._holds_on_limits(job)
+
+        def reserved(limit: OverQuota) -> int:
+            return sum(
+                getattr(hold.job.spec.requirements, limit.resource or "gpus_milli") * hold.ranks for hold in holds
+            )
+
+        return _excess(replace(each, reserved_milli=reserved(each)) for each in self._against_limits(job, replicas, ()))
+
     def will_have_room(self, job: Job) -> bool:
         """Return whether the limits have room for one more replica, once the stopping instances are gone."""
         if not (excess := _excess(self._against_limits(job, 1, ()))):

@@ -163,8 +163,7 @@ class Releases:
     ) -> Release | None:
         """Return the release of room that another waiting job gets first, if that job ever gives it up."""
         need, now_utc = self._need, self._now_utc
-        instances = tuple(replace(room, replica=ReplicaId(other.id, -1 - number)) for number, room in enumerate(rooms))
-        unknown = Release("ends", other, instances, UNKNOWN, UNKNOWN, UNKNOWN, is_queued=True)
+        unknown = Release("ends", other, _stand_ins(other, rooms), UNKNOWN, UNKNOWN, UNKNOWN, is_queued=True)
         guessed_seconds = GUESSED_SECONDS_MIN if start_by_utc == UNKNOWN else start_by_utc - now_utc
         if other.spec.kind == "batch":
             if (seconds := run_seconds_max(other)) is None or start_by_utc == UNKNOWN:
@@ -180,6 +179,12 @@ class Releases:
             other, now_utc, now_utc
         ) * GPU_SECONDS_PER_WAIT
         return unknown._replace(earliest_utc=max(needed_at_utc, times.unused), loss=loss)
+
+    def after_loan(self, borrower: Job, rooms: Sequence[Assignment], promised_utc: float) -> Release:
+        """Return the release of room that a service has claimed within the need's reservation. It gets to serve."""
+        seconds = pool.stuck_seconds(borrower) + borrower.spec.drain_seconds + borrower.spec.stop_seconds
+        at_utc = min(promised_utc, self._now_utc + seconds + HANDOVER_SECONDS)
+        return Release("ends", borrower, _stand_ins(borrower, rooms), at_utc, self._now_utc, at_utc, is_queued=True)
 
     @property
     def _has_demand(self) -> bool:
@@ -361,6 +366,10 @@ class Releases:
 
     def _age_seconds(self, other: Job, instance: Assignment) -> float:
         return max(0.0, self._now_utc - (instance.placed_at_utc or other.submitted_at_utc))
+
+
+def _stand_ins(job: Job, rooms: Sequence[Assignment]) -> tuple[Assignment, ...]:
+    return tuple(replace(room, replica=ReplicaId(job.id, -1 - number)) for number, room in enumerate(rooms))
 
 
 def _task_seconds(job: Job) -> float:

@@ -20,13 +20,15 @@ from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import CLAIMS_LEVEL, is_scavenger
 from gpulayer.core.placement.places import Place, start_by_utc
 from gpulayer.core.placement.queue import run_seconds_max
-from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN
+from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.pool import start_seconds, would_be_surplus
 from gpulayer.model.quota import Limited
-from gpulayer.model.replica import Assignment
+from gpulayer.model.replica import Assignment, DeviceShare
 
+NO_NODE = NodeId("")
+"""Where the room of a reservation is that keeps only a part of its owner's limits."""
 # Where nobody knows when a reserved place will be free, jobs with at most this time limit may use it.
 SHORT_SECONDS = 600.0
 # Work that can be stopped gets reserved room only if it can be useful for this long.
@@ -74,6 +76,23 @@ class Hold:
         if self.needed_at_utc == UNKNOWN:
             return seconds <= SHORT_SECONDS
         return seconds + LOAN_SECONDS_MIN <= self.loan_seconds
+
+    def stand_ins(self) -> list[Assignment]:
+        """Return an instance for each rank, as it will be placed."""
+        if self.rooms:
+            return [room for rooms in self.rooms.values() for room in rooms]
+        share = DeviceShare(uuid="", milli=self.job.spec.requirements.gpus_milli)
+        return [self.job.assignment_on(NO_NODE, (share,))] * self.ranks
+
+    def without(self, gone: Collection[Release]) -> Hold:
+        """Return the hold as it would be if another job had these instances stopped."""
+        ids = {instance.id for release in gone for instance in release.instances}
+        spots = (
+            spot._replace(releases=tuple(each for each in spot.releases if each.id not in ids))
+            for spot in self.place.spots
+        )
+        for_limits = tuple(each for each in self.place.for_limits if each.id not in ids)
+        return Hold(self.job, self.ranks, Place(tuple(spots), for_limits), self._now_utc)
 
     def withheld(self, resource: Limited) -> int:
         """Return how much of its owner's limit must stay unused for it."""

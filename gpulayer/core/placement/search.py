@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.claims import Claims, lender_of
+from gpulayer.core.placement.claims import Claims
 from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
@@ -28,13 +28,13 @@ from gpulayer.core.placement.needs import Need
 from gpulayer.core.placement.owners import Owners
 from gpulayer.core.placement.places import Place, Spot, breaks_promise, cost_of, wait_for
 from gpulayer.core.placement.releases import GUESSED_SECONDS_MIN, UNKNOWN, Release
-from gpulayer.core.placement.reservations import Access, Reservations, usable
+from gpulayer.core.placement.reservations import NO_NODE, Access, Reservations, usable
 from gpulayer.core.placement.view import View
 from gpulayer.model.cluster import Claim, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.pool import surplus
-from gpulayer.model.quota import amount_of
+from gpulayer.model.quota import Limited
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.units import MILLI
 
@@ -139,46 +139,45 @@ class Search:
     def within_limits(self, place: Place) -> Place | None:
         """Step 4. Return None if the owner's instances cannot release enough."""
         job, site = self._need.job, self._site
-        excess = site.owners.excess(job, self._need.ranks)
-
-        def count(release: Release) -> None:
-            self._chosen[release.id] = release
-            for resource in excess:
-                excess[resource] -= release.frees(job.owner, resource)
-
-        def helps(release: Release) -> bool:
-            return any(release.frees(job.owner, resource) for resource, over in excess.items() if over > 0)
-
-        for release in place.releases:
-            count(release)
-        claimed = ((node, *each) for node in sorted(site.claims.nodes) for each in site.claims.on(node))
-        for node, other, rooms in claimed if excess else ():
-            if other.owner == job.owner and lender_of(other, node) == job.id:  # the job will get that part back
-                excess = {each: over - sum(amount_of(room, each) for room in rooms) for each, over in excess.items()}
-        if all(over <= 0 for over in excess.values()):
+        if not (excess := site.owners.excess(job, self._need.ranks)):
             return place
-        own = (each for each in site.index.state.job_table.active.values() if each.owner == job.owner)
-        instances = [instance for each in own for replica in each.replicas for instance in replica.copies]
-        instances += (each for placed in site.placed.values() for each in placed if self._owner_of(each) == job.owner)
-        # What the owner's other reservations are waiting for has already been set against the limits.
-        holds = site.reservations.on_limits(job).holds if self._scope.respects_reservations else ()
-        others = {id for hold in holds for id in hold.awaited}
-        releases = self._allowed(each for each in instances if each.id not in others)
-        kept_nodes = sorted({*site.claims.nodes, *site.reservations.by_node})
-        releases += (release for node in kept_nodes for release in self._scope.queued(node))
+        spoken_for: set[AttemptId] = set()
+        if self._scope.waits:
+            excess = site.owners.excess_in_the_end(job, self._need.ranks)
+        else:  # the excess already counts on the instances that the owner's other reservations are waiting for
+            spoken_for = {each.id for hold in site.reservations.on_limits(job).holds for each in hold.place.releases}
+
+        def frees(release: Release) -> dict[Limited, int]:
+            return {each: 0 if release.id in spoken_for else release.frees(job.owner, each) for each in excess}
+
+        def lacking(releases: Iterable[Release]) -> list[Limited]:
+            freed = [frees(release) for release in releases]
+            return [resource for resource, over in excess.items() if sum(each[resource] for each in freed) < over]
+
+        if not (missing := lacking(place.releases)):
+            return place
+        self._chosen |= {release.id: release for release in place.releases}
         added: list[Release] = []
-        for release in sorted(releases, key=lambda each: self._merit([each])):
-            if release.id not in self._chosen and helps(release):
+        for release in sorted(self._of_the_owner(), key=lambda each: self._merit([each])):
+            if release.id not in self._chosen and any(frees(release)[resource] for resource in missing):
+                self._chosen[release.id] = release
                 added.append(release)
-                count(release)
-        if any(over > 0 for over in excess.values()):
+                missing = lacking([*place.releases, *added])
+        if missing:
             return None
-        for release in reversed(list(added)):  # a later, larger one may have made it unnecessary
-            amounts = {resource: release.frees(job.owner, resource) for resource in excess}
-            if all(excess[resource] + amounts[resource] <= 0 for resource in excess):
-                added.remove(release)
-                excess = {resource: excess[resource] + amounts[resource] for resource in excess}
+        for spared in reversed(list(added)):  # a later, larger one may have made it unnecessary
+            if not lacking([*place.releases, *(rest := [each for each in added if each is not spared])]):
+                added = rest
         return place._replace(for_limits=tuple(added))
+
+    def _of_the_owner(self) -> list[Release]:
+        """Return the releases of everything that counts against the limits of the need's owner."""
+        site, owner = self._site, self._need.job.owner
+        own = (job for job in site.index.state.job_table.active.values() if job.owner == owner)
+        instances = [instance for job in own for replica in job.replicas for instance in replica.copies]
+        instances += (each for placed in site.placed.values() for each in placed if self._owner_of(each) == owner)
+        nodes = sorted({NO_NODE, *site.claims.nodes, *site.reservations.by_node})
+        return [*self._allowed(instances), *(release for node in nodes for release in self._scope.queued(node))]
 
     def _owner_of(self, instance: Assignment) -> str:
         return self._site.index.state.jobs[instance.replica.job].owner
@@ -254,8 +253,7 @@ class Search:
         own = (each for each in site.instances_on(node) if each.replica.job == job.id and each.withdrawn)
         required = [] if job.spec.shares_nodes else self._allowed(each for each in own if not each.leaving)
         gone = [*self._gone.get(node, ()), *(each for release in required for each in release.instances)]
-        lent = site.claims.lent_by(job, node)
-        free = site.index.free[node].exchanged(gone=[*gone, *lent], added=self._taken.get(node, ()))
+        free = site.index.free[node].exchanged(gone=gone, added=self._taken.get(node, ()))
         accesses = site.reservations.accesses(job, node) if self._scope.respects_reservations else iter([Access()])
         releases = self._allowed(each for each in site.instances_on(node) if each not in gone)
         releases += (each for each in self._scope.queued(node) if each.id not in self._chosen)
@@ -263,6 +261,9 @@ class Search:
         for access in accesses if self._scope.borrows else islice(accesses, 1):
             room = _Room(site, self._need, node, free, access, [each.id for each in gone], only)
             for chosen in self._sets(room, releases):
+                # A loan is useless if its own victims were all that the lender was waiting for.
+                if access.lender and not site.reservations.by_job[access.lender].without(chosen).could_recall(job):
+                    continue
                 merit = self._merit([*required, *chosen])
                 if best is None or merit < best[0]:
                     best = merit, chosen, room, access

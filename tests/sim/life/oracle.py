@@ -260,10 +260,12 @@ class Oracle:
         is_replacement = other.spec.kind == "service" and bool(claims) and other.size <= minimum(other)
         if wait.turn is not None and is_lower and not (is_stoppable or claims or other.spec.timeout_seconds):
             turn = wait.turn
-            turn.lower = [each for each in (*turn.lower, copy) if each in present]
-            self.exercised["priority: lower work started beside the head"] += 1
             # While its owner's limits keep it waiting, other owners may use the nodes.
             rooms = None if scene.can_start(job, Horizon.PROMPT, ()) else ()
+            turn.lower = [each for each in turn.lower if each in present]
+            if rooms is None or other.owner == job.owner:
+                turn.lower.append(copy)
+            self.exercised["priority: lower work started beside the head"] += 1
             if scene.can_start(job, Horizon.SURE) and not scene.can_start(job, Horizon.SURE, rooms, turn.lower):
                 text = f"{other.name}, of lower priority and without a time limit, has taken its last possible place"
                 self._breach("priority", "head overtaken", job, turn.since, text)
