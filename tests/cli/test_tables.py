@@ -50,6 +50,10 @@ def responding(**documents: object) -> Any:
     return SimpleNamespace(client=lambda: SimpleNamespace(**methods))
 
 
+def listing(jobs: list[dict[str, Any]]) -> Any:
+    return responding(jobs=jobs, newest_jobs={"jobs": jobs, "next": None})
+
+
 def job(name: str, **fields: object) -> dict[str, Any]:
     return {
         **{"name": name, "id": f"j-{name[:10]:a<10}", "kind": "service", "state": "running", "gpus": 1},
@@ -73,7 +77,7 @@ JOBS = [
 
 @pytest.mark.parametrize("width", [80, 100, 160, None])
 def test_job_list_has_one_line_per_job_with_its_location(render: Render, width: int | None) -> None:
-    output = render(width, lambda: job_list(connection=responding(jobs=JOBS)))
+    output = render(width, lambda: job_list(connection=listing(JOBS)))
     _, llm, train, waiting, flaky = output.splitlines()
     assert "192.168.100.17:20013 +2" in llm
     assert "gpu1 +1" in train
@@ -85,19 +89,19 @@ def test_job_list_has_one_line_per_job_with_its_location(render: Render, width: 
 @pytest.mark.parametrize("width", [80, 100])
 def test_job_list_fits_long_and_duplicate_names(render: Render, width: int) -> None:
     jobs = [job("x" * 63, id=f"j-{letter * 10}", node=LONG_NAME, reason=NO_CAPACITY) for letter in "ab"]
-    lines = render(width, lambda: job_list(connection=responding(jobs=jobs))).splitlines()
+    lines = render(width, lambda: job_list(connection=listing(jobs))).splitlines()
     assert [line.split()[1] for line in lines[1:]] == [each["id"] for each in jobs]
 
 
 def test_piped_job_list_is_complete(render: Render) -> None:
     jobs = [job("x" * 63, node=LONG_NAME, reason=NO_CAPACITY)]
-    output = render(None, lambda: job_list(connection=responding(jobs=jobs)))
+    output = render(None, lambda: job_list(connection=listing(jobs)))
     assert all(part in output for part in ("x" * 63, jobs[0]["id"], LONG_NAME, f"no_capacity: {NO_CAPACITY['text']}"))
 
 
 def test_job_list_accepts_a_daemon_that_reports_no_location(render: Render) -> None:
     old = {key: value for key, value in LLM.items() if key not in ("node", "nodes", "endpoint", "crash_looping")}
-    assert render(100, lambda: job_list(connection=responding(jobs=[old]))).split()[-1] == "-"
+    assert render(100, lambda: job_list(connection=listing([old]))).split()[-1] == "-"
 
 
 def test_status_names_running_services(render: Render) -> None:

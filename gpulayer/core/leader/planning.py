@@ -187,18 +187,24 @@ class Planning:
             # These are validated when they are applied, so one that is proposed twice does no harm.
             separate = separate_commands(made, view.at_utc)
             if separate:
-                self._tried.append((inputs, Instant(now + RETRY_DELAY)))
-                self._again_at = Instant(now + RETRY_DELAY)
+                self._again_at = Instant(now + self._delay_before_repeating(made, inputs))
+                self._tried.append((inputs, self._again_at))
             return [Planned(each) for each in separate]
         if not made.placements and not made.clearings:
             if now < (at := self._reserved_at + RESERVING_PAUSE_SECONDS) and self._utc_offset is not None:
                 self._again_at = min(self._again_at, Instant(at))
                 return []
             self._reserved_at = now
-        delay = REFUSED_DELAY if made.placements else RETRY_DELAY if made.clearings else 0.0
-        self._tried.append((inputs, Instant(now + delay)))
+        self._tried.append((inputs, Instant(now + self._delay_before_repeating(made, inputs))))
         self._in_flight = checkable(command, made, state, view, inputs.placeable, digest)
         return [Planned(self._in_flight, self._must_be_there(made))]
+
+    def _delay_before_repeating(self, made: Plan, inputs: _Inputs) -> float:
+        """A stop is usually refused only because of a race, so it is tried again soon, and then ever more slowly."""
+        if made.placements:
+            return REFUSED_DELAY
+        tries = sum(tried == inputs for tried, _ in self._tried)
+        return min(REFUSED_DELAY, RETRY_DELAY * max(1, tries)) if made.clearings else 0.0
 
     def _note_when_to_repeat(self, made: Plan, view: View, now: Instant) -> None:
         self._planned_at, self._demanded = now, view.demands.keys()

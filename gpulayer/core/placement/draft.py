@@ -26,7 +26,7 @@ from gpulayer.core.placement.refusal import Refusal
 from gpulayer.core.placement.refusals import Refusals
 from gpulayer.core.placement.reservations import Reservations
 from gpulayer.core.placement.score import Score
-from gpulayer.core.placement.search import Site
+from gpulayer.core.placement.site import Site
 from gpulayer.core.placement.view import View
 from gpulayer.model.cluster import Claim, Job, without_claims
 from gpulayer.model.ids import JobId, NodeId, ReplicaId

@@ -15,7 +15,7 @@ from gpulayer.core.placement.needs import Need, Urgency, must_answer
 from gpulayer.core.placement.permanence import permanent_obstacles
 from gpulayer.core.placement.places import Place, is_borrower
 from gpulayer.core.placement.reservations import Hold
-from gpulayer.core.placement.search import Site
+from gpulayer.core.placement.site import Site
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import JobId
 from gpulayer.model.node import Node
@@ -54,7 +54,7 @@ class Entitlement:
             return None
         is_next = self._is_owners_next(job, standing)
         may_have_idle_room = site.index.has_idle_gpus or not job.spec.requirements.gpus_milli
-        if not (is_next or may_have_idle_room):
+        if not is_next and (not may_have_idle_room or site.owners.is_exhausted(job)):
             return None
         rivals = [] if standing.is_ahead and not standing.has_started else self._rivals(job)
         # The search can be saved if a rival waits for every kind of node.

@@ -15,7 +15,8 @@ from gpulayer.core.placement.needs import RESERVATIONS_LEVEL, Need
 from gpulayer.core.placement.places import Place, breaks_promise, cost_of
 from gpulayer.core.placement.releases import UNKNOWN, Release, Releases
 from gpulayer.core.placement.reservations import NO_NODE
-from gpulayer.core.placement.search import Scope, Search, Site, cheapest_place
+from gpulayer.core.placement.search import Scope, Search, cheapest_place
+from gpulayer.core.placement.site import Site
 from gpulayer.model.cluster import Job, Reservation
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.replica import Assignment

@@ -28,7 +28,7 @@ from gpulayer.core.placement.places import Place, breaks_promise, cost_of, is_bo
 from gpulayer.core.placement.promises import Promises
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
 from gpulayer.core.placement.reservations import Hold
-from gpulayer.core.placement.search import Site
+from gpulayer.core.placement.site import Site
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import JobId
 from gpulayer.model.pool import backoff_ends_utc

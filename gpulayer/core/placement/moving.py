@@ -10,7 +10,7 @@ from gpulayer.core.placement.claims import Room
 from gpulayer.core.placement.needs import CLAIMS_LEVEL, Need, Urgency
 from gpulayer.core.placement.places import Place
 from gpulayer.core.placement.releases import UNKNOWN
-from gpulayer.core.placement.search import Site
+from gpulayer.core.placement.site import Site
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.quota import milli_of

@@ -74,6 +74,11 @@ class Owners:
             return {}
         return _excess(self._against_limits(job, replicas, self._holds_on_limits(job)))
 
+    def is_exhausted(self, job: Job) -> bool:
+        """Return whether nothing is left of some limit that the job needs."""
+        limits = self._against_limits(job, 1, self._holds_on_limits(job)) if self._limits_of(job.owner) else ()
+        return any(each.used_milli + each.reserved_milli >= each.quota_milli for each in limits)
+
     def excess_in_the_end(self, job: Job, replicas: int) -> dict[Limited, int]:
         """Like `excess`, if the owner's reserved jobs had all started, and nothing had ended."""
         holds = self._holds_on_limits(job)

@@ -13,30 +13,22 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from itertools import islice
 from typing import NamedTuple, TypeAlias
 
-from msgspec.structs import replace
-
-from gpulayer.core.placement.claims import Claims
-from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.gangs import domains
-from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import Need
-from gpulayer.core.placement.owners import Owners
+from gpulayer.core.placement.node_room import NodeRoom
 from gpulayer.core.placement.places import Place, Spot, breaks_promise, cost_of, wait_for
 from gpulayer.core.placement.releases import GUESSED_SECONDS_MIN, UNKNOWN, Release
-from gpulayer.core.placement.reservations import NO_NODE, Access, Reservations, usable
-from gpulayer.core.placement.view import View
-from gpulayer.model.cluster import Claim, Job
+from gpulayer.core.placement.reservations import NO_NODE, Access
+from gpulayer.core.placement.site import Site
+from gpulayer.model.cluster import Claim
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.node import Node
 from gpulayer.model.pool import surplus
 from gpulayer.model.quota import Limited
-from gpulayer.model.replica import Assignment, DeviceShare
-from gpulayer.model.units import MILLI
+from gpulayer.model.replica import Assignment
 
 # A place that is free only later is chosen among this many of the most promising nodes. Its loss can still be reduced
 # when its time comes, by the search for places that are free at once, which visits every node.
@@ -44,46 +36,6 @@ LATER_CHOICES_MAX = 4
 
 _Merit: TypeAlias = tuple[bool, float, int, tuple[float, ...]]
 """Lower is better: whether it breaks a promise, its cost, its victims' highest priority, and a tie-breaker."""
-
-
-@dataclass(frozen=True, slots=True)
-class Site:
-    """The cluster as one plan has left it so far."""
-
-    index: Index
-    view: View
-    closed: Collection[NodeId]
-    claims: Claims
-    reservations: Reservations
-    owners: Owners
-    placed: Mapping[NodeId, Sequence[Assignment]]
-    """The instances that the plan has placed."""
-    stopped: dict[AttemptId, Release]
-    """Those that it stops or moves, each with its release."""
-    visits: Counter[NodeId] = field(default_factory=Counter)
-    """How often its searches have examined each node."""
-
-    def instances_on(self, node: NodeId) -> Iterable[Assignment]:
-        return (*self.index.held_on(node), *self.placed.get(node, ()))
-
-    def open_nodes(self, need: Need, among: Iterable[NodeId] | None = None) -> list[NodeId]:
-        """Return the nodes that could take another replica of the job if they had room."""
-        job, known = need.job, self.index.state.nodes
-        nodes = known if among is None else (node for node in among if node in known)
-        if job.spec.node is not None:
-            nodes = (node for node in list(nodes) if known[node].name == job.spec.node)
-        taken: Collection[NodeId] = ()
-        if not job.spec.shares_nodes:
-            taken = {
-                *(node for node in need.own_nodes if not self._is_leaving(job, node)),
-                *(room.node for room in self.claims.of(job)),
-            }
-        elif job.tasks is not None:
-            taken = need.own_nodes  # those that refuse its image
-        return [node for node in nodes if node not in self.closed and node not in taken]
-
-    def _is_leaving(self, job: Job, node: NodeId) -> bool:
-        return all(each.withdrawn or each.leaving for each in self.instances_on(node) if each.replica.job == job.id)
 
 
 class Scope(NamedTuple):
@@ -147,28 +99,23 @@ class Search:
         else:  # the excess already counts on the instances that the owner's other reservations are waiting for
             spoken_for = {each.id for hold in site.reservations.on_limits(job).holds for each in hold.place.releases}
 
-        def frees(release: Release) -> dict[Limited, int]:
-            return {each: 0 if release.id in spoken_for else release.frees(job.owner, each) for each in excess}
-
-        def lacking(releases: Iterable[Release]) -> list[Limited]:
-            freed = [frees(release) for release in releases]
-            return [resource for resource, over in excess.items() if sum(each[resource] for each in freed) < over]
-
-        if not (missing := lacking(place.releases)):
+        shortfall = _Shortfall(job.owner, excess, spoken_for)
+        for release in place.releases:
+            shortfall.count(release)
+            self._chosen[release.id] = release
+        if shortfall.is_covered:
             return place
-        self._chosen |= {release.id: release for release in place.releases}
         added: list[Release] = []
         for release in sorted(self._of_the_owner(), key=lambda each: self._merit([each])):
-            if release.id not in self._chosen and any(frees(release)[resource] for resource in missing):
+            if release.id not in self._chosen and shortfall.is_reduced_by(release):
+                shortfall.count(release)
                 self._chosen[release.id] = release
                 added.append(release)
-                missing = lacking([*place.releases, *added])
-        if missing:
+        if not shortfall.is_covered:
             return None
-        for spared in reversed(list(added)):  # a later, larger one may have made it unnecessary
-            if not lacking([*place.releases, *(rest := [each for each in added if each is not spared])]):
-                added = rest
-        return place._replace(for_limits=tuple(added))
+        # A later, larger one may have made an earlier one unnecessary.
+        needed = [release for release in reversed(added) if not shortfall.spares(release)]
+        return place._replace(for_limits=tuple(needed))
 
     def _of_the_owner(self) -> list[Release]:
         """Return the releases of everything that counts against the limits of the need's owner."""
@@ -257,9 +204,9 @@ class Search:
         accesses = site.reservations.accesses(job, node) if self._scope.respects_reservations else iter([Access()])
         releases = self._allowed(each for each in site.instances_on(node) if each not in gone)
         releases += (each for each in self._scope.queued(node) if each.id not in self._chosen)
-        best: tuple[_Merit, list[Release], _Room, Access] | None = None
+        best: tuple[_Merit, list[Release], NodeRoom, Access] | None = None
         for access in accesses if self._scope.borrows else islice(accesses, 1):
-            room = _Room(site, self._need, node, free, access, [each.id for each in gone], only)
+            room = NodeRoom(site, self._need, node, free, access, [each.id for each in gone], only)
             for chosen in self._sets(room, releases):
                 # A loan is useless if its own victims were all that the lender was waiting for.
                 if access.lender and not site.reservations.by_job[access.lender].without(chosen).could_recall(job):
@@ -272,7 +219,7 @@ class Search:
         merit, chosen, room, access = best
         return merit, Spot(node, room.devices_after(chosen), (*required, *chosen), access.lender)
 
-    def _sets(self, room: _Room, releases: Sequence[Release]) -> Iterator[list[Release]]:
+    def _sets(self, room: NodeRoom, releases: Sequence[Release]) -> Iterator[list[Release]]:
         """Yield the releases that lose least for each length of the wait, while a longer wait could cost less."""
         if room.fits_after(()):
             yield []
@@ -342,77 +289,30 @@ def _age_rank(release: Release) -> tuple[float, ...]:
     return tuple(sign * each for each in age)
 
 
-class _Room:
-    """Tests whether one rank fits on one node after some releases."""
+class _Shortfall:
+    """How much of each of an owner's limits is still lacking. A negative amount has been freed beyond the need."""
 
-    def __init__(
-        self,
-        site: Site,
-        need: Need,
-        node: NodeId,
-        free: Free,
-        access: Access,
-        gone: Collection[AttemptId],
-        only: Collection[str] | None,
-    ) -> None:
-        self._needs, self._node = need.job.spec.requirements, site.index.state.nodes[node]
-        self._index = site.index
-        self._free, self._access, self._gone, self._only = free, access, gone, only
+    def __init__(self, owner: str, excess: Mapping[Limited, int], spoken_for: Collection[AttemptId]) -> None:
+        self._owner, self._lacking, self._spoken_for = owner, dict(excess), spoken_for
 
-    def sufficient_sets(self, releases: list[Release]) -> Iterator[list[Release]]:
-        """Yield sets that make room, and of which no member is unnecessary. `releases` are sorted by their loss."""
-        if self.fits_after(releases[:1]):
-            yield releases[:1]
-            return
-        if not self.fits_after(releases):
-            return
-        chosen = releases
-        for spared in reversed(releases):
-            rest = [each for each in chosen if each is not spared]
-            if self.fits_after(rest):
-                chosen = rest
-        yield chosen
-        # One large victim can lose less than the several small ones that remain.
-        if len(chosen) > 1 and (single := next((each for each in releases if self.fits_after([each])), None)):
-            yield [single]
+    @property
+    def is_covered(self) -> bool:
+        return all(amount <= 0 for amount in self._lacking.values())
 
-    def fits_after(self, releases: Iterable[Release]) -> bool:
-        return self._devices(self._free_after(releases)) is not None
+    def is_reduced_by(self, release: Release) -> bool:
+        return any(amount > 0 and self._frees(release, resource) for resource, amount in self._lacking.items())
 
-    def devices_after(self, releases: Sequence[Release]) -> tuple[DeviceShare, ...]:
-        """Choose the devices, with as few idle ones as possible, because those would stay idle until the start."""
-        free = self._free_after(releases)
-        devices = self._devices(free)
-        assert devices is not None
-        freed = {share.uuid for release in releases for each in release.instances for share in each.devices}
-        for uuid in sorted(free.gpu_milli.keys() - freed, reverse=True) if freed else ():
-            if free.gpu_milli[uuid] > 0:
-                without = replace(free, gpu_milli={**free.gpu_milli, uuid: 0})
-                if (others := self._devices(without)) is not None:
-                    free, devices = without, others
-        return devices
+    def count(self, release: Release, sign: int = 1) -> None:
+        for resource in self._lacking:
+            self._lacking[resource] -= sign * self._frees(release, resource)
 
-    def _free_after(self, releases: Iterable[Release]) -> Free:
-        node = self._node.id
-        gone = [instance for release in releases for instance in release.instances if instance.node == node]
-        free = self._free.exchanged(gone=gone)
-        if self._access.holds:
-            free = usable(node, free, self._access, [*self._gone, *(each.id for each in gone)])
-        if self._only is not None and not _is_divided(self._node):
-            free = replace(
-                free, gpu_milli={uuid: free.gpu_milli[uuid] for uuid in self._only if uuid in free.gpu_milli}
-            )
-        return free
+    def spares(self, release: Release) -> bool:
+        """Stop counting on a release if the others are enough. Return whether they are."""
+        self.count(release, -1)
+        if self.is_covered:
+            return True
+        self.count(release)
+        return False
 
-    def _devices(self, free: Free) -> tuple[DeviceShare, ...] | None:
-        needs = self._needs
-        each_milli = min(needs.gpus_milli, MILLI)
-        # This rules out most sets, much faster than fit().
-        if sum(each_milli for milli in free.gpu_milli.values() if milli >= each_milli) < needs.gpus_milli:
-            return None
-        return self._index.devices(needs, self._node.id, free)
-
-
-def _is_divided(node: Node) -> bool:
-    """Return whether a node has MIG instances. Hiding one of its devices would make the related ones look used."""
-    return any(device.parent for device in node.capabilities.accelerators)
+    def _frees(self, release: Release, resource: Limited) -> int:
+        return 0 if release.id in self._spoken_for else release.frees(self._owner, resource)
