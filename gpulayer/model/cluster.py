@@ -232,6 +232,8 @@ class Reservation(Struct, frozen=True, kw_only=True):
     """The latest time at which the job is placed. None if work without a time limit is in the way."""
     is_announced: bool = False
     """Whether the jobs concerned have been told that it leaves GPUs idle."""
+    disturbed_at_utc: float | None = None
+    """Since when a fault of one of its nodes or GPUs has made the place unusable."""
 
 
 def without_claims(claims: Iterable[Claim], nodes: Iterable[NodeId]) -> tuple[Claim, ...]:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from gpulayer.core.cluster.commands import CommitPlan, Defragment, MakeRoom
+from gpulayer.core.cluster.commands import CommitPlan, Defragment, MakeRoom, SetQuota
+from gpulayer.core.leader.core import PlaceableChanged
 from gpulayer.core.leader.plan_check import can_be_checked, difference
 from gpulayer.core.placement.draft import Draft
 from gpulayer.core.placement.plan import Planner
@@ -105,6 +106,28 @@ def test_a_time_limit_counts_from_the_start_of_the_command():
     world._set_status(instance, state="starting", started_at_utc=EPOCH_UTC + 55)
     world.run(1)
     assert round(world.job("next").reservation.start_by_utc - EPOCH_UTC) == 55 + 1000 + 20
+
+
+def test_a_job_above_its_owners_limit_gets_a_start_from_the_owners_own_time_limit():
+    world = World(2, 2)
+    world.do(SetQuota(owner="ann", gpus_milli=2000))
+    start(world, batch("first", gpus=2, timeout_seconds=300), batch("second", gpus=1), seconds=299, owner="ann")
+    start(world, batch("other", gpus=1, completions=99), seconds=HOUR, owner="bob")
+    assert round(world.job("second").reservation.start_by_utc - EPOCH_UTC) == 320
+    assert world.running() == ["first", "other", "other"]
+    world.run(300)
+    assert round(placed_at(world, "second")[0]) == 299
+
+
+@pytest.mark.parametrize(("away_seconds", "is_kept"), [(5, True), (90, False)])
+def test_a_gang_keeps_the_gpus_that_it_has_collected_while_a_node_is_briefly_away(away_seconds, is_kept):
+    world = World(2, 2)
+    start(world, batch("running", gpus=1, replicas=2, timeout_seconds=1000), seconds=900)
+    start(world, batch("gang", gpus=2, nodes=2, replicas=2), batch("sweep", gpus=1, completions=99), seconds=HOUR)
+    for reason, seconds in (("suspect", away_seconds), ("", 900)):
+        world._step(PlaceableChanged(placeable={"n-n1": reason, "n-n2": ""}), world._leader)
+        world.run(seconds)
+    assert (world.running() == ["gang", "gang"]) == is_kept
 
 
 def test_a_gang_with_a_short_time_limit_fills_reserved_nodes():

@@ -13,7 +13,7 @@ from gpulayer.core.placement.finder import Finder
 from gpulayer.core.placement.fit import left_of
 from gpulayer.core.placement.needs import Need, Urgency, must_answer
 from gpulayer.core.placement.permanence import permanent_obstacles
-from gpulayer.core.placement.places import Place, is_borrower
+from gpulayer.core.placement.places import Place, cost_of, is_borrower
 from gpulayer.core.placement.reservations import Hold
 from gpulayer.core.placement.site import Site
 from gpulayer.model.cluster import Job
@@ -23,6 +23,10 @@ from gpulayer.model.quota import limits_of
 
 # How many needs have a reservation at a time. Services that must answer may have as many again.
 RESERVATIONS_MAX = 16
+# Every plan examines each reserved rank, so other jobs reserve nothing further once there are this many.
+RANKS_MAX = 64
+# For this long, a job does not settle for a much worse place while its weights are on their way to a better one.
+FETCH_SECONDS = 1800.0
 
 
 class Standing(NamedTuple):
@@ -50,6 +54,9 @@ class Entitlement:
         slots = RESERVATIONS_MAX * (2 if must_answer(job) else 1)
         if len(site.reservations.by_job) >= slots or site.claims.of(job):
             return None
+        peers = (hold for hold in site.reservations.by_job.values() if hold.job.spec.priority == job.spec.priority)
+        if sum(hold.ranks for hold in peers) >= RANKS_MAX and not must_answer(job):
+            return None
         if need.urgency is Urgency.DORMANT and job.reservation is None:
             return None
         is_next = self._is_owners_next(job, standing)
@@ -70,7 +77,17 @@ class Entitlement:
         passes_a_rival = any(
             self._could_use(rival, node) and self.could_start(rival) for rival in rivals for node in nodes
         )
-        return place if has_reason and not passes_a_rival else None
+        return place if has_reason and not passes_a_rival and not self._awaits_weights(need, finder, place) else None
+
+    def _awaits_weights(self, need: Need, finder: Finder, place: Place) -> bool:
+        """Return whether a node that lacks only the job's weights would have room much sooner."""
+        now_utc = self._site.view.at_utc
+        if not need.job.spec.requirements.weights or now_utc >= need.since_utc + FETCH_SECONDS:
+            return False
+        if (better := finder.without_weights().later(may_queue=False)) is None:
+            return False
+        cost, better_cost = (cost_of(each.releases, need.wait_cost, now_utc) for each in (place, better))
+        return cost > 2 * better_cost + FETCH_SECONDS * need.wait_cost
 
     def may_keep(self, need: Need, place: Place) -> bool:
         """A service whose clients have left keeps only room that takes long to collect."""

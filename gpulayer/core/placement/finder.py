@@ -10,6 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 
+from msgspec.structs import replace
+
+from gpulayer.core.placement.fit import without_weights
 from gpulayer.core.placement.moving import Moving, Relocation
 from gpulayer.core.placement.needs import RESERVATIONS_LEVEL, Need
 from gpulayer.core.placement.places import Place, breaks_promise, cost_of
@@ -17,7 +20,7 @@ from gpulayer.core.placement.releases import UNKNOWN, Release, Releases
 from gpulayer.core.placement.reservations import NO_NODE
 from gpulayer.core.placement.search import Scope, Search, cheapest_place
 from gpulayer.core.placement.site import Site
-from gpulayer.model.cluster import Job, Reservation
+from gpulayer.model.cluster import Claim, Job, Reservation
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.replica import Assignment
 
@@ -35,6 +38,11 @@ class Finder:
         self._site, self._need, self._now_utc = site, need, site.view.at_utc
         self._moving, self._promised_utc = moving, promised_utc
         self._has_reservations = site.index.state.feature_level >= RESERVATIONS_LEVEL
+
+    def without_weights(self) -> Finder:
+        """Return a finder for the same need, as if every node had its weights."""
+        job = replace(self._need.job, spec=without_weights(self._need.job.spec))
+        return Finder(self._site, self._need._replace(job=job), self._moving, self._promised_utc)
 
     # --- now ------------------------------------------------------------------------------------------------------
 
@@ -177,7 +185,15 @@ class Finder:
 
     def _over_limit(self, scope: Scope, nodes: Collection[NodeId]) -> Place | None:
         places = (cheapest_place(self._site, self._need, each, nodes) for each in self._own_first(scope))
-        return self._best_within_limits(scope, places)
+        found = self._best_within_limits(scope, places)
+        if found is None or found.spots or self._need.ranks > 1:
+            return found
+        # The GPUs of the work that it waits for are as good as idle ones, cost other owners nothing, and are certain.
+        going = [each for release in found.for_limits for each in release.instances if each.node in nodes]
+        devices = tuple(share for each in going if each.node == going[0].node for share in each.devices)
+        rooms = [Claim(node=going[0].node, devices=devices)] if devices else []
+        instead = Search(self._site, self._need, scope).place_on(rooms) if rooms else None
+        return self._best_within_limits(scope, [instead, Place(())])
 
     def _own_first(self, scope: Scope) -> list[Scope]:
         """Return the scopes to try for a need above its owner's limits, whose own instances free both kinds of room."""

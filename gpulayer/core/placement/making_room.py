@@ -24,12 +24,12 @@ from gpulayer.core.placement.finder import Finder
 from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.moving import FindRoom, Moving, Relocation
 from gpulayer.core.placement.needs import RESERVATIONS_LEVEL, Need, Urgency, is_scavenger
-from gpulayer.core.placement.places import Place, breaks_promise, cost_of, is_borrower
+from gpulayer.core.placement.places import Place, Spot, breaks_promise, cost_of, is_borrower
 from gpulayer.core.placement.promises import Promises
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
 from gpulayer.core.placement.reservations import Hold
 from gpulayer.core.placement.site import Site
-from gpulayer.model.cluster import Job
+from gpulayer.model.cluster import Job, Reservation
 from gpulayer.model.ids import JobId
 from gpulayer.model.pool import backoff_ends_utc
 
@@ -60,6 +60,8 @@ class RoomMaker:
         self._moving, self._entitlement = Moving(site, find_room), Entitlement(site)
         self._unrestored = sorted(site.index.queue.reserving.values(), key=_seniority, reverse=True)
         self._free_when_restored: dict[JobId, list[Free]] = {}
+        self._disturbed: set[JobId] = set()
+        """The jobs that are waiting for a fault of their place to pass."""
         self._again_at_utc = UNKNOWN
         self._searches = self._rooms = 0
 
@@ -81,11 +83,26 @@ class RoomMaker:
                 continue  # its claims stand for it, or it has been placed
             has_slot = len(site.reservations.by_job) < 2 * RESERVATIONS_MAX
             need = need_for(job) if has_slot and job.id in site.index.queue.jobs else None
-            if need is None or (place := self.finder(need).reserved(reservation)) is None:
+            place = None if need is None else self.finder(need).reserved(reservation)
+            if need is not None and place is not None:
+                site.reservations.add(Hold(job, need.ranks, place, self._now_utc))
+                self._free_when_restored[job.id] = [site.index.free[spot.node] for spot in place.spots]
+            elif need is not None and self._has_fault(reservation) and self.promises.outlasts_fault(job, reservation):
+                spots = tuple(Spot(room.node, room.devices, ()) for room in reservation.rooms)
+                site.reservations.add(Hold(job, need.ranks, Place(spots), self._now_utc))
+                self._disturbed.add(job.id)
+            else:
                 self.promises.drop(job)
-                continue
-            site.reservations.add(Hold(job, need.ranks, place, self._now_utc))
-            self._free_when_restored[job.id] = [site.index.free[spot.node] for spot in place.spots]
+
+    def _has_fault(self, reservation: Reservation) -> bool:
+        """Return whether a part of a place has a fault that may pass. A single GPU is not worth waiting for."""
+        nodes = [self._state.nodes.get(room.node) for room in reservation.rooms]
+        uuids = {share.uuid for room in reservation.rooms for share in room.devices}
+        if len(uuids) < 2 or any(node is None or node.closed or node.lost_at_utc is not None for node in nodes):
+            return False
+        devices = (each for node in filter(None, nodes) for each in node.capabilities.accelerators)
+        is_node_away = any(room.node in self._site.closed for room in reservation.rooms)
+        return is_node_away or any(each.uuid in uuids and (each.unhealthy or each.foreign_milli) for each in devices)
 
     def note_placement(self, job: Job) -> None:
         self._site.reservations.note_placement(job)
@@ -96,6 +113,8 @@ class RoomMaker:
     def make_room(self, need: Need, count: int, standing: Standing) -> bool:
         """Claim room for up to `count` replicas, or reserve a place. Return whether the need got either."""
         site, job = self._site, need.job
+        if job.id in self._disturbed and job.id in site.reservations.by_job:
+            return True
         hold = site.reservations.remove(job)
         has_done_enough = self._rooms >= ROOMS_MAX or (self.clearings and site.visits.total() >= VISITS_MAX)
         if hold is None and (has_done_enough or self._searches >= SEARCHES_MAX):

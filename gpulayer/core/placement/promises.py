@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from gpulayer.core.placement.places import ROUNDING_SECONDS, Place, start_by_utc
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN
 from gpulayer.model.cluster import Claim, ClusterState, Job, Reservation
@@ -17,6 +19,8 @@ from gpulayer.model.ids import JobId
 ANNOUNCE_SECONDS = 3600.0
 # A promise that was missed is renewed for at least this long, so that a stuck stop does not fill the log.
 RENEWAL_SECONDS_MIN = 60.0
+# A place survives a fault of this length, such as a missed probe, so that its job keeps the room that it has collected.
+FAULT_SECONDS_MAX = 60.0
 _STEP_SECONDS = 0.0001
 
 
@@ -50,6 +54,12 @@ class Promises:
     def drop(self, job: Job) -> None:
         self._decided[job.id] = None
 
+    def outlasts_fault(self, job: Job, reservation: Reservation) -> bool:
+        """Keep a reservation whose place has a fault, unless that has lasted too long. Return whether it is kept."""
+        since_utc = reservation.disturbed_at_utc or self._now_utc
+        self._decided[job.id] = replace(reservation, disturbed_at_utc=since_utc)
+        return self._now_utc < since_utc + FAULT_SECONDS_MAX
+
     def make(self, job: Job, place: Place, *, is_continued: bool, leaves_room_idle: bool) -> None:
         """`is_continued` means that the place follows from the job's reservation, even if its devices differ."""
         now_utc, old = self._now_utc, self._before(job)
@@ -79,6 +89,7 @@ class Promises:
         reservations = [each for each in self._decided.values() if each is not None]
         times = [each.since_utc + ANNOUNCE_SECONDS for each in reservations if not each.is_announced]
         times += (each.start_by_utc for each in reservations if each.start_by_utc is not None)
+        times += (each.disturbed_at_utc + FAULT_SECONDS_MAX for each in reservations if each.disturbed_at_utc)
         return min((at_utc for at_utc in times if at_utc > self._now_utc), default=UNKNOWN)
 
     def _next_since_utc(self) -> float:

@@ -3,8 +3,8 @@
 A replica is placed only on a node that already has its weights, so no GPU waits for a download. These rules bring the
 weights to where a job will run (docs/weights.md):
 
-- A waiting job gets them on nodes that have room now. If there are too few, it also gets them on nodes where it could
-  displace other work, and on nodes where other work ends by itself.
+- A waiting job gets them on nodes that have room now. If there are too few, it also gets them at the place that it
+  would take if every node had them, on nodes where it could displace other work, and where other work ends by itself.
 - An update gets them on the nodes of its old replicas.
 - A service gets a second copy, and an autoscaled one further copies, where there is space.
 - An upload exists nowhere else, so it needs two copies.
@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.fit import Choice, count_fitting, fit, left_of
+from gpulayer.core.placement.fit import Choice, count_fitting, fit, left_of, without_weights
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.placement.refusal import MissingWeights, NotAllAtOnce, Refusal
 from gpulayer.core.placement.score import Score
@@ -67,7 +67,7 @@ class Wants:
         A value of `failed` is whether the copy was required. A node without space for a spare copy can still make room.
         """
         self._planner, self._state, self._placeable = planner, state, placeable
-        self._under_way, self._failed = set(under_way), failed
+        self._fetching, self._under_way, self._failed = frozenset(under_way), set(under_way), failed
         self._open = [
             node for node in state.nodes.values() if not (placeable.get(node.id) or node.closed or node.lost_at_utc)
         ]
@@ -96,13 +96,33 @@ class Wants:
             job, waiting = group[-1], [(each.id, index) for each in group for index in each.waiting_replicas()]
             self._want(job, [placed[each] for each in waiting if each in placed], is_required=True)
             refusals = next(filter(None, map(plan.refusals.get, reversed(waiting))), ())
-            if count := self._where_room_is(job, refusals, sum(each not in placed for each in waiting), len(group)):
+            unplaced = sum(each not in placed for each in waiting)
+            # The nodes with room may be in different racks, so only the planner can choose for such a job.
+            count = unplaced if job.spec.same else self._where_room_is(job, refusals, unplaced, len(group))
+            if count and position < WAITING_REQUIRED_MAX:
+                self._want(job, self._planned_nodes(group[0]), is_required=True)
+            if count and not job.spec.same:
                 # The nodes with room are among the best again, but are already meant for other replicas.
                 count += sum(isinstance(each, MissingWeights) for each in refusals)
                 want = partial(self._want, job, is_required=position < WAITING_REQUIRED_MAX)
                 want(self._best(job, self._after(job, partial(_may_displace, job)), count))
                 turning = self._after(job, lambda other: other.spec.kind == "batch" or _may_yield(other))
                 want(self._best(job, turning, count + 1) or self._best(job, self._able(job), 1))
+
+    def _planned_nodes(self, job: Job) -> Sequence[NodeId]:
+        """Return where a waiting job has its place, or would have it if every node had its weights."""
+        rooms = job.claims or (job.reservation.rooms if job.reservation is not None else ())
+        if rooms:
+            return [room.node for room in rooms if room.node in self._state.nodes]
+        able, weights = self._able(job), job.spec.requirements.weights
+        lacking = (node for node in able if self._distance(job, node))
+        fetching = [node for node in lacking if any((each, node) in self._fetching for each in weights)]
+        if len(fetching) >= job.at_once:
+            return fetching  # the best place keeps changing, and a download should not follow it
+        closed = {**self._placeable, **{node: "unable" for node in self._state.nodes.keys() - set(able)}}
+        outlook = self._planner.outlook(self._state, replace(job, spec=without_weights(job.spec)), closed)
+        self._planner.index.follow(self._state)
+        return () if outlook is None else outlook.nodes
 
     def _where_room_is(self, job: Job, refusals: Sequence[Refusal], count: int, jobs: int) -> int:
         """Want the weights on nodes that lack nothing else, and return how many replicas remain without room."""
