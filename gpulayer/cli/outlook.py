@@ -21,7 +21,7 @@ _VERBS = {
     "stopping": "is stopping",
     "ends": "ends",
     "yields": "yields",
-    "preempted": "is preempted",
+    "preempted": "would be preempted",
     "moves": "moves",
     "stays": "does not end",
 }

@@ -322,8 +322,10 @@ def _print_dry_run(found: "DryRunJson", *, json: bool) -> int:
         first, *others = group
         indexes = f"{first['index']}-{others[-1]['index']}" if others else first["index"]
         devices = ",".join(device["uuid"] for device in first["devices"])
-        print_line(pairs(replica=indexes, node=first["node"] or "none", devices=devices or None))
-        for line in refusal_lines(first["refusals"]):
+        # A node on which the job would preempt is the one that it would get. The summary names the victims.
+        cleared = next((each["node"] for each in first["refusals"] if each["code"] == "preempting"), None)
+        print_line(pairs(replica=indexes, node=first["node"] or cleared or "none", devices=devices or None))
+        for line in refusal_lines([] if cleared else first["refusals"]):
             print_line(f"  {line}")
     print_line(found["summary"])
     outlook = found.get("outlook")  # absent before 0.4.0

@@ -54,7 +54,7 @@ def test_a_waiting_job_learns_who_is_in_its_way_and_its_gpus_are_not_shown_as_fr
     assert daemon.client().job("big").explain()["outlook"] == outlook
     explained = daemon.cli("job", "explain", "big").stdout
     assert all(each in explained for each in ("queue: position 1 of 1", "reserved: n1", "in the way: train.0"))
-    assert "waiting for its GPUs: big" in daemon.cli("job", "status", "train").stdout
+    assert "its GPUs are reserved next for: big" in daemon.cli("job", "status", "train").stdout
 
     behind = daemon.job(daemon.batch(["true"], gpus=1))["outlook"]
     assert (behind["position"], behind["waiting"], [each["name"] for each in behind["behind"]]) == (2, 2, ["big"])

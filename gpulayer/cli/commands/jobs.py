@@ -70,7 +70,7 @@ _TASKS_SHOWN_MAX = 8
 _TASK_STATES: Final = ("succeeded", "failed", "cancelled", "running", "waiting")
 _LIMITS = {
     "max_replicas": "the service is at --max-replicas",
-    "no_capacity": "no capacity is free for a replica that it needs; any that run continue",
+    "no_capacity": "it needs another replica, and no node has room for one",
     "failing": "no replica is added until one of the failing replicas is ready",
 }
 
@@ -235,7 +235,7 @@ def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()
     elif at_utc := found.get("expected_start_utc"):  # all that release 0.3.0 reports
         print_line(f"expected start: {start_by_text(at_utc)}")
     if waiting := found.get("reserved_for"):
-        print_line(f"waiting for its GPUs: {job_names(waiting)}")
+        print_line(f"its GPUs are reserved next for: {job_names(waiting)}")
     if (tasks := found.get("tasks")) and (indices := found["task_indices"]):
         _print_array(found, tasks, indices)
         return

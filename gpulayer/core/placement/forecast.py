@@ -51,10 +51,13 @@ def outlook_of(draft: Draft, job: Job, position: int) -> Outlook:
     holds = (hold for hold in site.reservations.by_job.values() if hold.binds(job))
     holds = (hold for hold in holds if hold.job.spec.priority >= job.spec.priority)
     is_over_limit = bool(site.owners.excess(job, need.ranks))
+    # A reservation is also in the way if it is all that keeps the job from a node now.
+    with_room = {node for node in site.reservations.by_node if site.index.offer(job.spec.requirements, node)}
+    wanted = nodes | with_room.intersection(site.open_nodes(need))
     behind = tuple(
         hold.job.id
         for hold in holds
-        if not nodes.isdisjoint(hold.rooms) or (is_over_limit and hold.job.owner == job.owner)
+        if not wanted.isdisjoint(hold.rooms) or (is_over_limit and hold.job.owner == job.owner)
     )
     if place is not None:
         return replace(unknown, nodes=_nodes(place), in_the_way=_going(draft, job, place.releases), behind=behind)

@@ -64,7 +64,7 @@ def _beside_permanent_work(index: Index, spec: JobSpec, owner: str) -> Reason | 
     listed = ", ".join(names[:NAMES_SHOWN]) + (f" and {len(names) - NAMES_SHOWN} more" if names[NAMES_SHOWN:] else "")
     return Reason(
         code="blocked",
-        text=f"it cannot start while {listed} {'runs' if len(names) == 1 else 'run'}, which no rule stops or moves",
+        text=f"the job cannot start beside {listed}: such a service never yields, and cannot be moved away",
         hint="request less, add a node, or have those services stopped or given --min-replicas 0",
     )
 

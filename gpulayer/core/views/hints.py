@@ -127,7 +127,7 @@ HINTS: dict[str, str] = {
     "checkpoint_lost": "`RERUN` starts without a checkpoint; --checkpoint-every keeps a copy on another node",
     "waiting_for_ranks": "wait; `gpulayer job status JOB` shows what the other ranks are doing",
     "parked": "resume it with `gpulayer job scale JOB 1`",
-    "idle": "no action needed: the next request through the gateway starts a replica",
+    "idle": "the next request through the gateway starts a replica, once there is room for it",
     "scaled_down": "no action needed: the other replicas keep running; `gpulayer job scale JOB N` scales up again",
 }
 # The remedies that need a shell on the node.

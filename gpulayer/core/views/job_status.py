@@ -34,7 +34,7 @@ from gpulayer.model.inventory import CONFIRM_SECONDS
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Node
 from gpulayer.model.node_view import NodeState, NodeView
-from gpulayer.model.pool import backoff_ends_utc, max_wait_seconds, measured_start
+from gpulayer.model.pool import backoff_ends_utc, measured_start
 from gpulayer.model.replica import (
     CRASH_LOOP_RUNS,
     HOST_FAULT_REASONS,
@@ -593,10 +593,7 @@ def _reason_of_waking(job: Job, lack: Reason) -> Reason:
         at_utc = backoff_ends_utc(job)
         pause = f"no other model yields to it before {format_time(at_utc, seen_from_utc=at_utc)}"
         return replace(failed, code=lack.code, text=f"{failed.text}; {pause}; {lack.text}")
-    hint = (
-        f"another model yields when it is idle or, once a request has waited {format_duration(max_wait_seconds(job))}, "
-        "when it has started and served for a while; `gpulayer status` shows which jobs hold the GPUs"
-    )
+    hint = f"`gpulayer job explain {job.name}` shows which jobs are in its way, and until when"
     return replace(lack, hint=hint)
 
 

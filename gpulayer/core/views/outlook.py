@@ -40,35 +40,38 @@ def advice_for(outlook: Outlook) -> Advice:
                 "request less, add a node, or have those services stopped or given --min-replicas 0",
             )
         case "never":
-            return Advice("the cluster has no place for it as it is")  # the job's reason has the details and a hint
+            return Advice("it exceeds what the nodes or its owner's limits allow")  # the job's reason has a hint
         case _:
             assert_never(outlook.start)
 
 
 def _why_unknown(outlook: Outlook) -> Advice:
     open_ended = {each.how for each in outlook.in_the_way if each.gone_by_utc is None}
+    borrowing = "with --preemptible or a short --timeout, a job may use reserved room meanwhile"
     if "ends" in open_ended:
-        return Advice(
-            "jobs without a time limit are in the way",
-            "ask their owners when they end; jobs with --timeout give those behind them a start time",
-        )
+        hint = borrowing if outlook.behind else "jobs with --timeout give those behind them a start time"
+        return Advice("jobs without a time limit are in the way", hint)
     if open_ended:
         return Advice("it is not known when the jobs in the way give up their room")
     if outlook.behind:
-        return Advice(
-            "the room that it needs is reserved for other jobs",
-            "a job with --preemptible or a short --timeout may use reserved room meanwhile",
-        )
-    if outlook.position > 1:
-        return Advice("it depends on the jobs ahead of it in the queue")
-    return Advice("no time limit tells when its room is free")
+        return Advice("the room that it needs is reserved for other jobs", borrowing)
+    if outlook.is_reserved:
+        return Advice("it waits for room in its owner's limits, and for a node only after that")
+    return Advice("it has no reservation yet, so other jobs may still go first")
 
 
 def with_outlook(view: JobView, outlook: Outlook | None) -> JobView:
     """Remove the advice to wait from the view of a job that waiting does not help. The outlook has the hint."""
-    if outlook is None or outlook.start != "never" or not outlook.in_the_way or view.rollout is not None:
+    if outlook is None or outlook.start != "never" or view.rollout is not None:
         return view
+    if not outlook.in_the_way:
+        return replace(view, replicas=tuple(map(_as_above_limit, view.replicas)))
     return replace(view, reason=_without_hint(view.reason), replicas=tuple(map(_as_blocked, view.replicas)))
+
+
+def _as_above_limit(replica: ReplicaView) -> ReplicaView:
+    is_above_limit = replica.reason is not None and replica.reason.code == "quota"
+    return replace(replica, next="starts only if its owner's limit is raised") if is_above_limit else replica
 
 
 def _as_blocked(replica: ReplicaView) -> ReplicaView:

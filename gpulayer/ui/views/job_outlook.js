@@ -9,7 +9,7 @@ const HOW = {
   stopping: "is stopping",
   ends: "ends",
   yields: "yields",
-  preempted: "is preempted",
+  preempted: "would be preempted",
   moves: "moves",
   stays: "does not end",
 };
