@@ -4,8 +4,10 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import trio
 
 import gpulayer as gl
+import gpulayer.aio
 from gpulayer.api.routes.owner_jobs import JOBS_PER_REQUEST
 from tests.terminal_output import on_terminal
 
@@ -59,3 +61,16 @@ def test_a_user_cancels_only_the_jobs_that_they_submitted_as_a_user(daemon):
     with pytest.raises(gl.PermissionDenied):
         user.cancel_jobs("ann")
     assert daemon.job(privileged["id"])["state"] == "waiting"
+
+
+def test_the_async_client_cancels_the_jobs_of_an_owner(daemon):
+    user = client_of(daemon, "kim", "user")
+    ids = [user.submit_document(gl.batch(["true"], labels=NOWHERE))["id"] for _ in range(2)]
+    steps = []
+
+    async def cancel():
+        async with gpulayer.aio.connect(f"unix://{daemon.socket}") as client:
+            return await client.cancel_jobs("kim", progress=lambda *counts: steps.append(counts))
+
+    assert [each["id"] for each in trio.run(cancel)] == ids[::-1]
+    assert steps == [(2, 2)]
