@@ -197,3 +197,15 @@ def test_a_queue_of_jobs_that_all_differ_is_skipped_but_the_one_that_fits_starts
     world.submit(batch("fits", gpus=1, memory_mib=1000), HOUR)
     world.run(5)
     assert world.running() == ["fits", "holder", "tiny"]
+
+
+def test_a_job_above_its_owners_whole_limit_reserves_nothing_behind_a_job_of_that_owner():
+    """The other job's part of the limit counted as freed, although a preemptible job had not been charged for it."""
+    world = World(2, 4)
+    world.do(SetQuota(owner="ann", gpus_milli=2000))
+    start(world, batch("running", gpus=1, node="n1"), seconds=HOUR, owner="ann")
+    start(world, batch("urgent", gpus=2, node="n1", priority=90), owner="ann")
+    start(world, batch("large", gpus=3, preemptible=True), owner="ann")
+    assert world.job("urgent").reservation is not None
+    assert world.job("large").reservation is None
+    assert world.planner.outlook(world.state, world.job("large"), {}).start == "never"

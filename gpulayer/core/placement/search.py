@@ -93,13 +93,15 @@ class Search:
         job, site = self._need.job, self._site
         if not (excess := site.owners.excess(job, self._need.ranks)):
             return place
-        spoken_for: set[AttemptId] = set()
+        holds, spoken_for = site.reservations.on_limits(job).holds, set[AttemptId]()
         if self._scope.waits:
             excess = site.owners.excess_in_the_end(job, self._need.ranks)
         else:  # the excess already counts on the instances that the owner's other reservations are waiting for
-            spoken_for = {each.id for hold in site.reservations.on_limits(job).holds for each in hold.place.releases}
+            spoken_for = {each.id for hold in holds for each in hold.place.releases}
+        # A reservation that the need may borrow from is no part of the excess, so its job's end does not reduce that.
+        uncharged = site.reservations.by_job.keys() - {hold.job.id for hold in holds}
 
-        shortfall = _Shortfall(job.owner, excess, spoken_for)
+        shortfall = _Shortfall(job.owner, excess, spoken_for, uncharged)
         for release in place.releases:
             shortfall.count(release)
             self._chosen[release.id] = release
@@ -292,8 +294,11 @@ def _age_rank(release: Release) -> tuple[float, ...]:
 class _Shortfall:
     """How much of each of an owner's limits is still lacking. A negative amount has been freed beyond the need."""
 
-    def __init__(self, owner: str, excess: Mapping[Limited, int], spoken_for: Collection[AttemptId]) -> None:
-        self._owner, self._lacking, self._spoken_for = owner, dict(excess), spoken_for
+    def __init__(
+        self, owner: str, excess: Mapping[Limited, int], spoken_for: Collection[AttemptId], uncharged: Collection[JobId]
+    ) -> None:
+        self._owner, self._lacking = owner, dict(excess)
+        self._spoken_for, self._uncharged = spoken_for, uncharged
 
     @property
     def is_covered(self) -> bool:
@@ -315,4 +320,5 @@ class _Shortfall:
         return False
 
     def _frees(self, release: Release, resource: Limited) -> int:
-        return 0 if release.id in self._spoken_for else release.frees(self._owner, resource)
+        is_uncharged = release.is_queued and release.job.id in self._uncharged
+        return 0 if is_uncharged or release.id in self._spoken_for else release.frees(self._owner, resource)
