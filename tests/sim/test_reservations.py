@@ -209,3 +209,23 @@ def test_a_job_above_its_owners_whole_limit_reserves_nothing_behind_a_job_of_tha
     assert world.job("urgent").reservation is not None
     assert world.job("large").reservation is None
     assert world.planner.outlook(world.state, world.job("large"), {}).start == "never"
+
+
+def test_a_later_job_does_not_use_up_the_surplus_that_a_reservation_counts_on():
+    """The later job took the model's other replica, and the reserved one then had to stay as the minimum."""
+    world = World(2, 2)
+    start(
+        world, service("web", gpus=1, node="n1"), batch("timed", gpus=1, node="n2", timeout_seconds=1000), seconds=990
+    )
+    start(world, model("chat", min_replicas=1, max_replicas=2, target_concurrency=1))
+    for _ in range(4):
+        world.request("chat", 200)
+    for at in range(100, 2000, 100):
+        for _ in range(2):
+            world.after(at, world.request, "chat", 100)
+    world.run(120)
+    assert world.running() == ["chat", "chat", "timed", "web"]
+    start(world, batch("large", gpus=2), batch("small", gpus=1), seconds=HOUR)
+    promised_utc = world.job("large").reservation.start_by_utc
+    world.run(promised_utc - EPOCH_UTC - world.now)
+    assert "large" in world.running()

@@ -263,7 +263,7 @@ class Search:
         most = service.spare if release.is_spare else surplus(service, during_updates=True)
         if service.size == 1:
             return most
-        promised = site.reservations.awaited_by_others(self._need.job) if self._scope.waits else ()
+        promised = site.reservations.awaited_by_others(self._need.job)
         heads = (each.assignment.id for each in service.wanted if each.assignment is not None)
         going = [id for id in heads if id in self._chosen or id in site.stopped or id in promised]
         return most - sum(id != release.id for id in going)
