@@ -229,3 +229,17 @@ def test_a_later_job_does_not_use_up_the_surplus_that_a_reservation_counts_on():
     promised_utc = world.job("large").reservation.start_by_utc
     world.run(promised_utc - EPOCH_UTC - world.now)
     assert "large" in world.running()
+
+
+def test_a_group_whose_head_has_stopped_is_not_expected_to_drain():
+    """Its other ranks were taken to be busy, and the job that waited for them looked for another place."""
+    world = World(1, 1, stop_seconds=8)
+    start(world, model("group", nodes=2))
+    world.request("group")
+    world.run(120)
+    head, other = (replica.assignment for replica in world.job("group").replicas)
+    world.submit(batch("next", gpus=1, priority=90, node=world.state.nodes[other.node].name))
+    world.run(2)
+    world._stopped(world.instances[head.id])
+    (in_the_way,) = world.planner.outlook(world.state, world.job("next"), {}).in_the_way
+    assert in_the_way.gone_by_utc - EPOCH_UTC - world.now <= 20

@@ -226,8 +226,10 @@ class Releases:
         return release
 
     def _stopping(self, other: Job, replica: Replica, instance: Assignment) -> Release:
-        seconds = other.spec.stop_seconds
-        if other.is_draining(instance) and self._view.offer(other, other.peers(instance)[0]).usage == "busy":
+        seconds, first = other.spec.stop_seconds, other.peers(instance)[0]
+        # Only a group's head has requests, so nothing is left to drain once it is gone.
+        has_head = first.replica.index == other.head_of(first.replica.index)
+        if has_head and other.is_draining(instance) and self._view.offer(other, first).usage == "busy":
             seconds += other.drain_seconds_of(instance.revision)
         # Without claims, this is what gives each job the room that was made for it.
         is_for_another = bool(replica.preempted_by) and replica.preempted_by != self._need.job.name
