@@ -764,8 +764,8 @@ QUEUE = (
         file="core/placement/making_room.py",
         old="while self._unrestored and self._unrestored[-1].spec.priority >= priority:",
         new="while False:",
-        test="core/placement/test_owners.py::test_a_reservation_holds_against_owners_who_come_to_hold_less_but_a_backlog_gets_no_second",
-        fails_at='cluster.held == {"ann": 5}',
+        test="sim/test_reservations.py::test_a_gang_keeps_the_gpus_that_it_has_collected_while_a_node_is_briefly_away",
+        fails_at="== is_kept",
     ),
     Mutant(
         name="loan-outlasts-the-reservation",
