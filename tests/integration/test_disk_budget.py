@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import subprocess
 import time
 from contextlib import ExitStack, closing, suppress
@@ -9,6 +10,8 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 import gpulayer as gl
+from gpulayer.core.disk.schedule import CHANGED_SECONDS
+from gpulayer.node.disk.keeper import POLL_SECONDS
 from gpulayer.runtime.process.reused_directories import kept_in_place
 from tests.client.peers import port_of
 from tests.fakes.webhook import Receiver
@@ -113,6 +116,21 @@ def test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most(small_
     assert "removed for lack of room" in leader.cli("job", "status", "first").stdout
     assert leader.output(first.id) == ["trained"]
     assert "removed" in leader.cli("job", "cp", "first:model", str(tmp_path / "copy")).stderr
+
+
+def test_a_sandbox_becomes_a_result_also_if_the_leader_is_slow_to_learn_of_its_end(small_disks, tmp_path):
+    leader, node = small_disks(2).all
+    script = f"head -c {5 * MIB} /dev/zero > model; until [ -e {tmp_path}/end ]; do sleep 0.05; done"
+    job = leader.client().submit(gl.batch(["sh", "-c", script], name="late", node="n2"))
+    wait_for(lambda: (node.data_dir / "sandboxes" / f"{job.id}.0.1" / "work" / "model").exists())
+    os.kill(leader.pid, signal.SIGSTOP)
+    try:
+        (tmp_path / "end").touch()
+        # The node surveys its disk in this time, while the attempt is over but still assigned to it.
+        time.sleep(CHANGED_SECONDS + POLL_SECONDS)
+    finally:
+        os.kill(leader.pid, signal.SIGCONT)
+    wait_for(lambda: parts(node).get("results") == (5, 5), what=lambda: parts(node))
 
 
 def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disks):

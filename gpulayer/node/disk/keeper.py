@@ -111,8 +111,9 @@ class DiskKeeper:
     def _changes(self) -> tuple[object, ...]:
         """Return a value that changes when the reports are likely to be out of date."""
         node = self._node()
-        attempts, sets = node.replicas.supervisor.attempts_changed, len(self._stores.weights.sets)
-        return attempts, sets, node.cluster.leader
+        # A sandbox becomes a result when both its supervision and its assignment have ended, in either order.
+        attempts = node.replicas.supervisor.attempts_changed, frozenset(node.replicas.orders())
+        return attempts, len(self._stores.weights.sets), node.cluster.leader
 
     async def _read_spaces(self) -> dict[str, Space]:
         # Another disk may be on a network, and hang. For the data directory alone, a thread would cost more than this.
