@@ -32,3 +32,16 @@ def test_the_five_properties_hold_while_traffic_flows():
         exercised += oracle.exercised
     rare = {name: exercised[name] for name in SITUATIONS if exercised[name] < len(seeds) / 4}
     assert rare == {}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(83, id="a loan of an owner's limit runs out while its borrower waits"),
+        pytest.param(235, id="a claimant is placed beside the devices that it has claimed"),
+    ],
+)
+def test_a_rare_life(seed):
+    world, oracle = live(seed)
+    assert not oracle.breaches, trace(world, oracle.breaches[0])

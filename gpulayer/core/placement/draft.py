@@ -422,7 +422,7 @@ class Draft:
             devices=found.devices,
             score=score,
             next_best=tuple((other, found.loss_milli) for found, other in others),
-            borrowed_from=access[0].lender or lender_of(job, node) or self.owners.lender(job),
+            borrowed_from=access[0].lender or lender_of(job, node) or self.owners.lender(job, starts_now=True),
         )
         instance = replace(
             job.assignment_on(node, found.devices),

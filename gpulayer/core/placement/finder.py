@@ -126,10 +126,14 @@ class Finder:
         nodes = [room.node for room in reservation.rooms]
         if len(nodes) != need.ranks or len(site.open_nodes(need, among=nodes)) != len(nodes):
             return None
-        scopes = self._own_first(scope) if site.owners.excess(need.job, need.ranks) else [scope]
-        return self._best_within_limits(
-            scope, (Search(site, need, each).place_on(reservation.rooms) for each in scopes)
-        )
+        if not site.owners.excess(need.job, need.ranks):
+            return Search(site, need, scope).place_on(reservation.rooms)
+        # A need that waits only for stops starts before its owner's older reservations, and is not charged for them.
+        for each in (self._only_stopping(), scope):
+            places = (Search(site, need, own).place_on(reservation.rooms) for own in self._own_first(each))
+            if (place := self._best_within_limits(each, places)) is not None and (place.spots or each is scope):
+                return place
+        return None
 
     def shrunk(self, place: Place) -> Place:
         """Use room that has become free elsewhere in place of instances that the need is waiting for."""
@@ -164,6 +168,12 @@ class Finder:
             return (release for release in self._queued(node) if after is None or release.job.id in after)
 
         return Scope(certain, self.first_stop_utc, waits=True, queued=queued)
+
+    def _only_stopping(self) -> Scope:
+        def stopping(instance: Assignment) -> Iterator[Release]:
+            return (release for release in self.releases.of(instance) if release.how == "stopping")
+
+        return Scope(stopping, self.first_stop_utc, waits=False)
 
     def _queued(self, node: NodeId) -> Iterator[Release]:
         """Yield the releases of the room that other jobs have reserved or claimed on a node, or only in the limits."""

@@ -59,17 +59,20 @@ class Owners:
         """Return how many more replicas of the job, up to `most`, are within its owner's limits."""
         if not self._limits_of(job.owner):
             return most
-        return min([most, *(each.room for each in self._against_limits(job, 1, self._holds_on_limits(job)))])
+        holds = self._reservations.on_limits(job, starts_now=True).holds
+        return min([most, *(each.room for each in self._against_limits(job, 1, holds))])
 
-    def lender(self, job: Job) -> JobId | None:
+    def lender(self, job: Job, *, starts_now: bool) -> JobId | None:
         """Return the job whose reserved part of the limits the next replica would borrow, if any."""
-        if not self._limits_of(job.owner) or (access := self._reservations.on_limits(job)).lender is None:
+        if not self._limits_of(job.owner):
+            return None
+        if (access := self._reservations.on_limits(job, starts_now=starts_now)).lender is None:
             return None
         holds = [*access.holds, self._reservations.by_job[access.lender]]
         return None if all(each.room for each in self._against_limits(job, 1, holds)) else access.lender
 
     def excess(self, job: Job, replicas: int) -> dict[Limited, int]:
-        """Return how much of each limit must be released before these replicas are within it."""
+        """Return how much of each limit must be released before these replicas, which wait, are within it."""
         if not self._limits_of(job.owner) or self._is_exempt(job):
             return {}
         return _excess(self._against_limits(job, replicas, self._holds_on_limits(job)))
@@ -118,7 +121,7 @@ class Owners:
 
     def refusal(self, job: Job, replicas: int, node: str = "") -> OverQuota:
         """Return the refusal for this many replicas that start together."""
-        limits = self._against_limits(job, replicas, self._holds_on_limits(job))
+        limits = self._against_limits(job, replicas, self._reservations.on_limits(job, starts_now=True).holds)
         return replace(min(limits, key=lambda each: each.room), node=node)
 
     def _is_exempt(self, job: Job) -> bool:

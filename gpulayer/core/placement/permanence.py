@@ -89,7 +89,7 @@ class _Question:
     def _in_domain(self, nodes: Collection[NodeId]) -> list[Assignment] | None:
         free: list[NodeId] = []
         blocked: list[tuple[NodeId, list[Assignment]]] = []
-        lacking = self._ranks
+        lacking, movable = self._ranks, 0
         for id in nodes:
             staying = list(self._staying(self._index.held_on(id)))
             if count := self._count(id, staying):
@@ -97,7 +97,10 @@ class _Question:
                 if (lacking := lacking - count) <= 0:
                     return None
             if staying and self._count(id, ()) > count:
-                blocked.append((id, self._fewest(id, staying, count + 1)))
+                blocked.append((id, in_the_way := self._fewest(id, staying, count + 1)))
+                movable += all(map(self._may_move, in_the_way))
+                if movable > max(_TRIED_MAX, self._ranks):
+                    return None
         blocked.sort(key=lambda each: (len(each[1]), self._state.nodes[each[0]].name))
         if sum(self._count(id, ()) for id in {*free, *(id for id, _ in blocked)}) < self._ranks:
             return []

@@ -45,7 +45,7 @@ from gpulayer.model.replica import Assignment, DeviceShare, Reason
 # How many placements of earlier jobs an explanation works through.
 EXPLAINED_AHEAD_MAX = 4 * PLACEMENTS_MAX
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
-RULES = 15
+RULES = 16
 
 
 class Plan(Struct, frozen=True, kw_only=True):

@@ -54,6 +54,12 @@ class Hold:
         outranks = job.is_waking and is_scavenger(self.job) and job.spec.priority == self.job.spec.priority
         return job.id != self.job.id and job.id not in self.after and not outranks
 
+    def stop_queuing_behind(self, job: JobId) -> None:
+        """The job may have been placed on other devices than expected, so its stand-ins no longer free anything."""
+        if job in self.after:
+            self.after.remove(job)
+            self.awaited = {id: each for id, each in self.awaited.items() if id.replica.job != job or each.attempt}
+
     @property
     def loan_seconds(self) -> float:
         """The longest that a borrower with a time limit may run, including its stop."""
@@ -97,7 +103,18 @@ class Hold:
     def withheld(self, resource: Limited) -> int:
         """Return how much of its owner's limit must stay unused for it."""
         freed = sum(release.frees(self.job.owner, resource) for release in self.place.releases)
-        return max(0, int(getattr(self.job.spec.requirements, resource)) * self.ranks - freed)
+        return max(0, self._needed(resource) - freed)
+
+    def counted_on(self, resource: Limited) -> Iterator[Release]:
+        """Yield the releases that give it its part of its owner's limit: the last ones, which it awaits anyway."""
+        lacking = self._needed(resource)
+        for release in sorted(self.place.releases, key=lambda each: -each.earliest_utc):
+            if lacking > 0:
+                lacking -= release.frees(self.job.owner, resource)
+                yield release
+
+    def _needed(self, resource: Limited) -> int:
+        return int(getattr(self.job.spec.requirements, resource)) * self.ranks
 
 
 class Access(NamedTuple):
@@ -141,7 +158,7 @@ class Reservations:
         """A placement ends the job's reservation, and its right to go before those that queue behind it."""
         self.remove(job)
         for hold in self.by_job.values():
-            hold.after.discard(job.id)
+            hold.stop_queuing_behind(job.id)
 
     def accesses(self, job: Job, node: NodeId) -> Iterator[Access]:
         """Yield the ways in which a job may use a node, beginning with the one that borrows nothing."""
@@ -160,12 +177,15 @@ class Reservations:
                     [hold for hold in lasting if hold is not lender], is_loan=True, lender=lender.job.id, passed=passed
                 )
 
-    def on_limits(self, job: Job) -> Access:
-        """Return how a job may use its owner's limits."""
+    def on_limits(self, job: Job, *, starts_now: bool = False) -> Access:
+        """Return how a job may use its owner's limits.
+
+        A time limit earns a loan only at once. A job that first waits for room might no longer end in time.
+        """
         holds = [hold for hold in self.by_job.values() if hold.job.owner == job.owner and hold.binds(job)]
         if not self._lends:
             return Access(holds)
-        lasting = [hold for hold in holds if not hold.ends_in_time(job)]
+        lasting = [hold for hold in holds if not (starts_now and hold.ends_in_time(job))]
         lender = next((hold for hold in lasting if hold.could_recall(job)), None)
         return Access(
             [hold for hold in lasting if hold is not lender], lender=None if lender is None else lender.job.id

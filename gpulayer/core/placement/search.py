@@ -97,7 +97,7 @@ class Search:
         if self._scope.waits:
             excess = site.owners.excess_in_the_end(job, self._need.ranks)
         else:  # the excess already counts on the instances that the owner's other reservations are waiting for
-            spoken_for = {each.id for hold in holds for each in hold.place.releases}
+            spoken_for = {each.id for hold in holds for resource in excess for each in hold.counted_on(resource)}
         # A reservation that the need may borrow from is no part of the excess, so its job's end does not reduce that.
         uncharged = site.reservations.by_job.keys() - {hold.job.id for hold in holds}
 
