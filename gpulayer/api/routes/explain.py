@@ -1,6 +1,6 @@
 """Explain where a job's replicas are placed, or would be, and why other nodes refuse them."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Annotated
 
@@ -46,6 +46,7 @@ from gpulayer.wire.api.schema import doc
 
 # Each replay recomputes a plan from a state that may be a thousand log entries old.
 REPLAYED_MAX = 8
+_NAMES_SHOWN = 5
 
 
 class _Query(Struct, frozen=True):
@@ -107,33 +108,11 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     state = node.cluster.state
     job = _as_submitted(state, spec, owner)
     explained = node.planner.explain(state, replace(job, awaited=()), node.placeable.now())
-    refused = [
-        verdict.refusal
-        for each in explained
-        if each.node is None
-        for verdict in each.verdicts
-        if verdict.refusal is not None
-    ]
-    preempting = [each for each in refused if isinstance(each, Preempting)]
-    names = sorted({_node_name(state, each.node) for each in explained if each.node} | {e.node for e in preempting})
-    starting = sum(each.node is not None for each in explained) + len(preempting)
-    fits = starting == len(explained) or (job.tasks is not None and starting > 0)
-    if fits:
-        what = str(starting) if job.tasks is None else f"{starting} of {counted(job.size, 'task')}"
-        verdict_text = f"fits now: {what} on {', '.join(names[:5])}" + (" and others" if len(names) > 5 else "")
-        if victims := sorted({name for each in preempting for name in each.stopping}):
-            verdict_text += f", after preempting {', '.join(victims[:5])}" + (" and others" if len(victims) > 5 else "")
-    else:
-        refused = [each for each in refused if not isinstance(each, Preempting)]
-        why = summary(refused) if refused or not state.nodes else "earlier jobs are still being placed"
-        verdict_text = f"{job.size - starting // spec.ranks} of {job.size} would wait: {why}"
+    fits, verdict_text = _verdict(state, job, explained)
     # With `after`, the queue will be another one by the time that the job joins it.
     outlook = None if fits or job.awaited else node.planner.outlook(state, job, node.placeable.now())
     if job.awaited:
-        ended = [name for id, name in job.awaited if not state.jobs[id].is_live]
-        waits = f"wait for {job.awaited[0][1]} to {'succeed' if job.awaited[0][0] in spec.after else 'end'}"
-        first = f"fail, because {ended[0]} did not succeed" if ended else waits
-        fits, verdict_text = False, f"would {first}; otherwise, {verdict_text}"
+        fits, verdict_text = False, f"would {_effect_of_dependencies(state, job)}; otherwise, {verdict_text}"
     # A derived name may be that of a running job, which the planner would then take for this one.
     warning = node.planner.obstacle(node.cluster.observed_state, replace(spec, name=job.id), owner)
     return {
@@ -151,6 +130,35 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
         "warning": reason_to_json(warning),
         "outlook": outlook_to_json(state, job, outlook),
     }
+
+
+def _verdict(state: ClusterState, job: Job, explained: Sequence[ReplicaExplained]) -> tuple[bool, str]:
+    """Return whether the job would start now, and that in words."""
+    unplaced = (each for each in explained if each.node is None)
+    refused = [verdict.refusal for each in unplaced for verdict in each.verdicts if verdict.refusal is not None]
+    preempting = [each for each in refused if isinstance(each, Preempting)]
+    starting = sum(each.node is not None for each in explained) + len(preempting)
+    has_starting_task = job.tasks is not None and starting > 0
+    if starting < len(explained) and not has_starting_task:
+        refused = [each for each in refused if not isinstance(each, Preempting)]
+        why = summary(refused) if refused or not state.nodes else "earlier jobs are still being placed"
+        return False, f"{job.size - starting // job.spec.ranks} of {job.size} would wait: {why}"
+    what = str(starting) if job.tasks is None else f"{starting} of {counted(job.size, 'task')}"
+    nodes = {_node_name(state, each.node) for each in explained if each.node} | {each.node for each in preempting}
+    victims = {name for each in preempting for name in each.stopping}
+    after = f", after preempting {_first_names(victims)}" if victims else ""
+    return True, f"fits now: {what} on {_first_names(nodes)}{after}"
+
+
+def _first_names(names: Collection[str]) -> str:
+    return ", ".join(sorted(names)[:_NAMES_SHOWN]) + (" and others" if len(names) > _NAMES_SHOWN else "")
+
+
+def _effect_of_dependencies(state: ClusterState, job: Job) -> str:
+    if ended := [name for id, name in job.awaited if not state.jobs[id].is_live]:
+        return f"fail, because {ended[0]} did not succeed"
+    id, name = job.awaited[0]
+    return f"wait for {name} to {'succeed' if id in job.spec.after else 'end'}"
 
 
 @operation("GET", "/v1/jobs/{job}/explain", role="read", users="all", served_by="leader_unless_stale", errors=(404,))

@@ -1,6 +1,6 @@
 """Submit, list, inspect, watch, cancel, restart and scale jobs."""
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from secrets import token_bytes
 from time import perf_counter
@@ -344,10 +344,7 @@ async def _status(
     view = with_outlook(view, outlook)
     placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt and replica.node_id}
     owners = {attempt: replica.node_id or current.node.node_id for attempt, replica in placed.items()}
-    wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)]
-    if job.tasks is not None:
-        wanted = [each for each in wanted if (each.replica.index in also if also else placed[each].state == "ended")]
-    del wanted[REPLICAS_WITH_LINES_MAX if job.tasks is None else TASKS_WITH_LINES_MAX :]
+    wanted = _attempts_with_lines(job, placed, also)
     # A node's record changes only with a check's outcome, so the node is asked for the latest result.
     checked = [attempt for attempt, replica in placed.items() if replica.check and replica.pid and is_latest_wanted]
     asked: dict[AttemptId, tuple[NodeId, int | None]] = {attempt: (owners[attempt], None) for attempt in checked}
@@ -372,6 +369,16 @@ async def _status(
         last_lines={each.replica.index: list(details[each].lines) or _missing(details[each]) for each in wanted},
     )
     return with_check_output(status) if caller.may_enter(job) else without_private(status)
+
+
+def _attempts_with_lines(job: Job, placed: Mapping[AttemptId, ReplicaView], also: Sequence[int]) -> list[AttemptId]:
+    """Return the attempts whose last output the status shows. Of an array, those asked for, or else the ended ones."""
+    wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)]
+    if job.tasks is None:
+        return wanted[:REPLICAS_WITH_LINES_MAX]
+    if also:
+        return [each for each in wanted if each.replica.index in also][:TASKS_WITH_LINES_MAX]
+    return [each for each in wanted if placed[each].state == "ended"][:TASKS_WITH_LINES_MAX]
 
 
 def _is_about_to_be_placed(current: ClusterView, job: Job, view: JobView) -> bool:

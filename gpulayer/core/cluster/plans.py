@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Container, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import reduce
 
@@ -74,10 +74,29 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
     if command.based_on < state.claimed_at:
         return Applied(state=replace(state, planned_at=command.based_on), result=Accepted(dropped=command.placements))
     held = _held(state, {placement.node for placement in command.placements})
+    changed, dropped, events = _placed_replicas(state, command, held)
+    broken = {placement.job for placement in dropped} & set(command.together) & changed.keys()
+    broken |= {id for id, replicas in changed.items() if not _are_whole_gangs(state.jobs[id], replicas)}
+    if broken:
+        return _commit_without(state, command, broken)
+    for id, replicas in changed.items():
+        nodes = (each.node for each in command.placements if each.job == id and each not in dropped)
+        state = with_job(state, _as_placed(state, state.jobs[id], replicas, nodes))
+    state, made_room = _make_room(state, command, held)
+    return Applied(
+        state=replace(state, planned_at=command.based_on),
+        result=Accepted(dropped=tuple(dropped)),
+        events=(*events, *made_room),
+    )
+
+
+def _placed_replicas(
+    state: ClusterState, command: cmd.CommitPlan, held: _Held
+) -> tuple[dict[JobId, dict[int, Replica]], list[cmd.Placement], list[Event]]:
+    """Return the replicas with their new instances, the placements that no longer hold, and the events."""
     changed: dict[JobId, dict[int, Replica]] = {}
     waiting: dict[JobId, frozenset[int]] = {}
-    dropped = []
-    events = []
+    dropped, events = [], []
     for placement in command.placements:
         job = state.jobs.get(placement.job)
         node = state.nodes.get(placement.node)
@@ -97,36 +116,47 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
             assignment = replace(assignment, master_port=free_master_port(state, held.ports[node.id]))
         held.add(assignment)
         held.by_owner[job.owner] += job.spec.requirements.gpus_milli
-        replica = replace(replica, attempts=placement.attempt, weighed=placement.weighed, carried_restarts=0)
-        if replica.assignment is None:
-            replica = with_primary(replica, assignment)
-        else:  # a move: the old instance keeps running until the new one is ready
-            last_attempt = replica.assignment.attempt if state.feature_level >= level_of("Replica.last_attempt") else 0
-            replica = replace(replica, others=(*replica.others, assignment), last_attempt=last_attempt)
-        replicas[placement.replica] = replica
         changed[job.id] = replicas
+        replicas[placement.replica] = _with_instance(state, replica, placement, assignment)
         events.append(_assigned_event(state, job, assignment, node))
-    broken = {placement.job for placement in dropped} & set(command.together) & changed.keys()
-    broken |= {id for id, replicas in changed.items() if not _are_whole_gangs(state.jobs[id], replicas)}
-    if broken:
-        rest = tuple(placement for placement in command.placements if placement.job not in broken)
-        made = commit_plan(state, replace(command, placements=rest))
-        assert isinstance(made.result, Accepted)
-        gone = tuple(placement for placement in command.placements if placement.job in broken)
-        return replace(made, result=Accepted(dropped=made.result.dropped + gone))
-    for id, replicas in changed.items():
-        job = _with_replicas(state.jobs[id], replicas)
-        if job.claims:
-            nodes = (each.node for each in command.placements if each.job == id and each not in dropped)
-            job = trimmed(replace(job, claims=without_claims(job.claims, nodes)))
-        if state.feature_level >= _RESERVATIONS_LEVEL:
-            job = replace(job, reservation=None, turn_at_utc=state.time_utc)
-        for first in sorted(replicas)[:: job.spec.nodes] if job.spec.nodes else ():
-            job = with_rendezvous(state, job, first)
-        state = with_job(state, job)
+    return changed, dropped, events
+
+
+def _with_instance(state: ClusterState, replica: Replica, placement: cmd.Placement, assignment: Assignment) -> Replica:
+    replica = replace(replica, attempts=placement.attempt, weighed=placement.weighed, carried_restarts=0)
+    if replica.assignment is None:
+        return with_primary(replica, assignment)
+    # This is a move: the old instance keeps running until the new one is ready.
+    last_attempt = replica.assignment.attempt if state.feature_level >= level_of("Replica.last_attempt") else 0
+    return replace(replica, others=(*replica.others, assignment), last_attempt=last_attempt)
+
+
+def _commit_without(state: ClusterState, command: cmd.CommitPlan, broken: Container[JobId]) -> Applied:
+    """Commit a plan without the jobs that must start together and of which a part no longer holds."""
+    rest = tuple(placement for placement in command.placements if placement.job not in broken)
+    made = commit_plan(state, replace(command, placements=rest))
+    assert isinstance(made.result, Accepted)
+    gone = tuple(placement for placement in command.placements if placement.job in broken)
+    return replace(made, result=Accepted(dropped=made.result.dropped + gone))
+
+
+def _as_placed(state: ClusterState, job: Job, replicas: Mapping[int, Replica], nodes: Iterable[NodeId]) -> Job:
+    """Return the job with these replicas, and without the claims and the reservation that they have used."""
+    job = _with_replicas(job, replicas)
+    if job.claims:
+        job = trimmed(replace(job, claims=without_claims(job.claims, nodes)))
+    if state.feature_level >= _RESERVATIONS_LEVEL:
+        job = replace(job, reservation=None, turn_at_utc=state.time_utc)
+    for first in sorted(replicas)[:: job.spec.nodes] if job.spec.nodes else ():
+        job = with_rendezvous(state, job, first)
+    return job
+
+
+def _make_room(state: ClusterState, command: cmd.CommitPlan, held: _Held) -> tuple[ClusterState, list[Event]]:
+    """Apply what a plan does for the jobs that still wait: its stops, claims and reservations."""
     stuck = {id for id in {each.job for each in command.preemptions} if _waits_for_quota(state, id, held, command)}
     state, preempted = preempt(state, [each for each in command.preemptions if each.job not in stuck], command.claims)
-    events += preempted
+    events = list(preempted)
     for clearing in command.clearings:
         cleared = making_room.clear(state, clearing)  # one that is rejected changes nothing
         state = cleared.state
@@ -137,9 +167,7 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
     for reservation in command.reservations:
         state, announced = making_room.reserve(state, reservation)
         events += announced
-    return Applied(
-        state=replace(state, planned_at=command.based_on), result=Accepted(dropped=tuple(dropped)), events=tuple(events)
-    )
+    return state, events
 
 
 def _are_whole_gangs(job: Job, placed: Collection[int]) -> bool:

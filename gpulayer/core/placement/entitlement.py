@@ -50,34 +50,46 @@ class Entitlement:
 
     def new_place(self, need: Need, finder: Finder, standing: Standing) -> Place | None:
         """Return the place that a need may reserve, if any."""
-        site, job = self._site, need.job
-        slots = RESERVATIONS_MAX * (2 if must_answer(job) else 1)
-        if len(site.reservations.by_job) >= slots or site.claims.of(job):
-            return None
-        peers = (hold for hold in site.reservations.by_job.values() if hold.job.spec.priority == job.spec.priority)
-        if sum(hold.ranks for hold in peers) >= RANKS_MAX and not must_answer(job):
-            return None
-        if need.urgency is Urgency.DORMANT and job.reservation is None:
-            return None
-        is_next = self._is_owners_next(job, standing)
-        may_have_idle_room = site.index.has_idle_gpus or not job.spec.requirements.gpus_milli
-        if not is_next and (not may_have_idle_room or site.owners.is_exhausted(job)):
-            return None
-        rivals = [] if standing.is_ahead and not standing.has_started else self._rivals(job)
-        # The search can be saved if a rival waits for every kind of node.
-        is_over_limit = bool(rivals) and bool(site.owners.excess(job, need.ranks))
-        if not is_over_limit and any(self._waits_for_every_node(rival) and self.could_start(rival) for rival in rivals):
-            return None
-        if (place := finder.later(may_queue=is_next)) is None:
+        job = need.job
+        if not self._has_slot(need):
             return None
         # An owner's next job reserves for the sake of its expected start, or because it has the right to go first.
         # Any other reserves only where later jobs would take the room that it has begun to collect.
+        is_next = self._is_owners_next(job, standing)
+        if not is_next and not self._may_have_idle_room(job):
+            return None
+        rivals = [] if standing.is_ahead and not standing.has_started else self._rivals(job)
+        if self._passes_a_rival_anywhere(need, rivals):
+            return None
+        if (place := finder.later(may_queue=is_next)) is None:
+            return None
         has_reason = (is_next and (standing.is_ahead or not place.is_unknown)) or self.has_idle_room(need, place)
+        if not has_reason or self._passes_a_rival(place, rivals) or self._awaits_weights(need, finder, place):
+            return None
+        return place
+
+    def _has_slot(self, need: Need) -> bool:
+        job, holds = need.job, self._site.reservations.by_job.values()
+        if self._site.claims.of(job) or (need.urgency is Urgency.DORMANT and job.reservation is None):
+            return False
+        if must_answer(job):
+            return len(holds) < 2 * RESERVATIONS_MAX
+        reserved_ranks = sum(hold.ranks for hold in holds if hold.job.spec.priority == job.spec.priority)
+        return len(holds) < RESERVATIONS_MAX and reserved_ranks < RANKS_MAX
+
+    def _may_have_idle_room(self, job: Job) -> bool:
+        is_anything_idle = self._site.index.has_idle_gpus or not job.spec.requirements.gpus_milli
+        return is_anything_idle and not self._site.owners.is_exhausted(job)
+
+    def _passes_a_rival_anywhere(self, need: Need, rivals: list[Job]) -> bool:
+        """Return whether a rival waits for every kind of node, which saves the search."""
+        if not rivals or self._site.owners.excess(need.job, need.ranks):
+            return False  # room in its owner's limits is no rival's
+        return any(self._waits_for_every_node(rival) and self.could_start(rival) for rival in rivals)
+
+    def _passes_a_rival(self, place: Place, rivals: list[Job]) -> bool:
         nodes = [self._state.nodes[spot.node] for spot in place.spots]
-        passes_a_rival = any(
-            self._could_use(rival, node) and self.could_start(rival) for rival in rivals for node in nodes
-        )
-        return place if has_reason and not passes_a_rival and not self._awaits_weights(need, finder, place) else None
+        return any(self._could_use(rival, node) and self.could_start(rival) for rival in rivals for node in nodes)
 
     def _awaits_weights(self, need: Need, finder: Finder, place: Place) -> bool:
         """Return whether a node that lacks only the job's weights would have room much sooner."""

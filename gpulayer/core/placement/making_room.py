@@ -128,24 +128,13 @@ class RoomMaker:
         kept = None if hold is None else self._still_reserved(hold, finder)
         most = min(count // need.ranks, max(1, ROOMS_MAX - self._rooms))
         at_once, moves = finder.now(most, by_utc=UNKNOWN if kept is None else self.promises.start_by_utc(job))
-        if kept is not None and kept.spots:
-            later: Place | None = finder.shrunk(kept)
-        else:
-            standing = standing._replace(is_ahead=standing.is_ahead or kept is not None)
-            later = self._entitlement.new_place(need, finder, standing)
-            if later is None and kept is not None and kept.for_limits and self._entitlement.could_start(job):
-                later = kept  # it goes on collecting room in its owner's limits
+        later = self._later_place(need, finder, kept, standing)
 
         # 2. Take room now, unless waiting costs less. The reserved place itself may be due.
-        is_due = later is not None and later.is_due(self._now_utc) and not later.has_moves
-        if later is not None:
-            first_only = at_once[:1] if is_due else at_once
-            cheaper = list(takewhile(lambda place: not self._is_worth_waiting(need, later, place), first_only))
-            at_once = at_once if is_due and cheaper else cheaper
-        if at_once:
-            self._clear(need, at_once, moves, count)
+        if better := self._better_than_waiting(need, at_once, later):
+            self._clear(need, better, moves, count)
             return True
-        if later is not None and is_due:
+        if later is not None and self._is_due(later):
             self._clear(need, [later], (), count)
             return True
 
@@ -192,6 +181,29 @@ class RoomMaker:
             return hold.place
         assert job.reservation is not None
         return finder.reserved(job.reservation, after=hold.after)
+
+    def _later_place(self, need: Need, finder: Finder, kept: Place | None, standing: Standing) -> Place | None:
+        """Return the place for which the need would wait: the one that it has reserved, or else a new one."""
+        if kept is None:
+            return self._entitlement.new_place(need, finder, standing)
+        if kept.spots:
+            return finder.shrunk(kept)
+        # So far it has reserved only room in its owner's limits, and goes on collecting that until it gets a place.
+        found = self._entitlement.new_place(need, finder, standing._replace(is_ahead=True))
+        if found is None and kept.for_limits and self._entitlement.could_start(need.job):
+            return kept
+        return found
+
+    def _is_due(self, later: Place) -> bool:
+        return later.is_due(self._now_utc) and not later.has_moves
+
+    def _better_than_waiting(self, need: Need, at_once: list[Place], later: Place | None) -> list[Place]:
+        """Return those of the places that can be had now which the need takes instead of `later`."""
+        if later is None:
+            return at_once
+        cheaper = list(takewhile(lambda place: not self._is_worth_waiting(need, later, place), at_once))
+        # A place that is due involves no wait, and serves only one need. The further replicas take theirs in any case.
+        return at_once if cheaper and self._is_due(later) else cheaper
 
     def _is_worth_waiting(self, need: Need, later: Place, now: Place) -> bool:
         if later.is_unknown or later.has_moves:

@@ -25,11 +25,19 @@ class Occupancy(NamedTuple):
     untimed: tuple[int, ...]
     """The batch work without one, largest first."""
 
+    @property
+    def is_all_permanent(self) -> bool:
+        return not (self.stopping or self.stoppable or self.timed or self.untimed)
+
     def seconds_until(self, lacking_milli: int, now_utc: float, guessed_seconds: float) -> float:
         """Return a lower bound on the wait until batch work has released this much, or infinity if it never has."""
+        if lacking_milli <= 0:
+            return 0.0
         least = math.inf
         for at_utc, milli in ((now_utc, 0), *self.timed):
             lacking_milli -= milli
+            if lacking_milli > 0 and not self.untimed:
+                continue
             seconds, left = max(0.0, at_utc - now_utc), lacking_milli
             for untimed in self.untimed:
                 if left > 0:

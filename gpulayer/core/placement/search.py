@@ -175,6 +175,8 @@ class Search:
         lacking = self._needed_milli - site.index.idle_milli[node] - occupancy.stopping
         if scope.moves:
             lacking -= occupancy.permanent + occupancy.stoppable
+        elif lacking <= 0 and occupancy.is_all_permanent:
+            return 0.0 if site.index.offer(self._need.job.spec.requirements, node) else math.inf
         if not scope.waits:
             stoppable = occupancy.stoppable if scope.first_stop_utc <= now_utc else 0
             return 0.0 if lacking <= stoppable else math.inf
