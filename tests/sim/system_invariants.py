@@ -73,7 +73,7 @@ class Across:
         self._planner = Planner()
         self._planned: set[tuple[int, int, int]] = set()
         self._followed: dict[NodeId, OrderStamp] = {}
-        self._ordered_to_stop: set[AttemptId] = set()
+        self._ordered_to_stop: dict[AttemptId, Obeying] = {}
         self._executed: dict[ReplicaId, list[tuple[Machine, Execution]]] = defaultdict(list)
         self._tries: dict[NodeId, list[tuple[float, NodeId, bool]]] = defaultdict(list)
         self._losses: dict[tuple[NodeId, int], list[tuple[float, NodeId, int]]] = defaultdict(list)
@@ -172,7 +172,8 @@ class Across:
         self._followed[obeying.node] = stamp
         agreed = all_orders(self._state_at(stamp)).get(obeying.node, {})
         own = {order.assignment.id: order for order in orders}
-        self._ordered_to_stop |= {attempt for attempt, order in own.items() if order.assignment.withdrawn is not None}
+        withdrawn = (attempt for attempt, order in own.items() if order.assignment.withdrawn is not None)
+        self._ordered_to_stop |= dict.fromkeys(withdrawn, obeying)
         assert own == agreed, f"{obeying.process} follows what was not agreed at {stamp}"
 
     def orders_say(self, obeying: Obeying, effect: AttemptEffect) -> None:
@@ -193,7 +194,10 @@ class Across:
         if not isinstance(stop, StopRun) or order is None or box is None or (run := box.last) is None:
             return False
         is_ordered = order.assignment.may_drain and effect.attempt in self._ordered_to_stop
-        return is_ordered and run.start.run == stop.run and run.draining_since is not None and not run.stopping
+        # Without a drain, a run is still unlisted for a moment first. A later daemon knows nothing of that wait.
+        is_unlisted = is_ordered and not order.spec.drain_seconds and self._ordered_to_stop[effect.attempt] is obeying
+        has_waited = run.draining_since is not None or is_unlisted
+        return is_ordered and has_waited and run.start.run == stop.run and not run.stopping
 
     # --- the leader -----------------------------------------------------------------------------------------------
 
