@@ -103,7 +103,7 @@ def _end_streams(case: schemathesis.Case) -> None:
 
 
 def _spare_what_is_needed(case: schemathesis.Case) -> None:
-    if case.path.endswith(("/cancel", "/restart", "/update", "/rollback", "/hold")):
+    if "{job}" in case.path and case.path.endswith(("/cancel", "/restart", "/update", "/rollback", "/hold")):
         given = str(case.path_parameters["job"]).partition(".")[0]
         if any(word.startswith(given) for word in LIVE_JOB):
             case.path_parameters["job"] = ENDED_JOB

@@ -173,10 +173,10 @@ def test_the_next_model_waits_until_the_victims_memory_is_free(make_daemon, tmp_
     daemon.wait_ready("a")
     nvml.processes(0, {daemon.replica("a")["pid"]: 70_000})
     daemon.submit(SERVER, name="b", **FROM_ZERO)
-    daemon.batch(SLEEP, gpus=1, priority=90)
     port = gateway_port(daemon)
     with ThreadPoolExecutor(1) as client:
         daemon.wait_replica("a", lambda replica: (replica["reason"] or {}).get("code") == "devices_not_clear")
+        daemon.batch(SLEEP, gpus=1, priority=90)  # it must not take the room that is being freed for b
         held = client.submit(request, port, "GET", "/s/b/")
         assert daemon.job("b")["state"] == "waiting"
         nvml.processes(0, {})

@@ -122,7 +122,8 @@ class Across:
         """
         requeued, lost = set[AttemptId](), set[AttemptId]()
         for before, command, applied in replayed(self._working.promises.whole_log(state)):
-            if isinstance(command, StopDrained | MakeRoom) or (isinstance(command, CommitPlan) and command.preemptions):
+            is_preempting = isinstance(command, CommitPlan) and bool(command.preemptions or command.clearings)
+            if is_preempting or isinstance(command, StopDrained | MakeRoom):
                 requeued |= withdrawn(applied.state) - withdrawn(before)
             elif isinstance(command, MarkLost):
                 lost |= requeued & (withdrawn(before) - withdrawn(applied.state))
