@@ -19,15 +19,15 @@ import math
 import types
 import typing
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from hashlib import sha256
 from io import BytesIO
-from threading import RLock
 from typing import Any, Literal, NewType, NoReturn, TypeAlias, TypeGuard, TypeVar, Union, cast, overload
 
 import cbor2
 from msgspec import NODEFAULT, UNSET, Struct
 
-from gpulayer.model.wire_names import wire_fields, wire_name
+from gpulayer.model.wire_names import WireField, wire_fields, wire_name
 
 T = TypeVar("T")
 _Coder = Callable[[Any], Any]
@@ -190,28 +190,32 @@ def _shortened(text: str) -> str:
 class _Record:
     """The encoder and decoder of one struct. `compile` is a separate step, because a class may contain itself."""
 
-    __slots__ = ("_readers", "_required", "_writers", "kind", "name")
-
     def __init__(self, kind: type[Struct]) -> None:
         self.kind = kind
         self.name = wire_name(kind)
-        self._writers: list[tuple[str, str, _Coder, object, object]] = []
-        self._readers: dict[str, tuple[str, _Coder]] = {}
-        self._required: tuple[str, ...] = ()
 
-    def compile(self) -> None:
-        required = []
-        for field in wire_fields(self.kind):
-            write, read = _coders(field.hint, f"{self.name}.{field.name}")
+    # A daemon uses few of the types that its messages could hold, so each is compiled when a value of it comes up.
+    @cached_property
+    def _fields(self) -> list[tuple[WireField, _Coder, _Coder]]:
+        return [(field, *_coders(field.hint, f"{self.name}.{field.name}")) for field in wire_fields(self.kind)]
+
+    @cached_property
+    def _writers(self) -> list[tuple[str, str, _Coder, object, object]]:
+        writers = []
+        for field, write, _ in self._fields:
             default = UNSET if field.default is NODEFAULT else field.default
-            if default is UNSET:
-                required.append(field.name)
             written_default = UNSET if default is UNSET else write(default)
-            self._writers.append((field.name, field.attribute, write, default, written_default))
-            self._readers[field.name] = field.attribute, read
-        # Sort once into canonical CBOR order: by length, then by bytes.
-        self._writers.sort(key=lambda writer: (len(writer[0].encode()), writer[0].encode()))
-        self._required = tuple(required)
+            writers.append((field.name, field.attribute, write, default, written_default))
+        # Canonical CBOR order is by length, then by bytes.
+        return sorted(writers, key=lambda writer: (len(writer[0].encode()), writer[0].encode()))
+
+    @cached_property
+    def _readers(self) -> dict[str, tuple[str, _Coder]]:
+        return {field.name: (field.attribute, read) for field, _, read in self._fields}
+
+    @cached_property
+    def _required(self) -> tuple[str, ...]:
+        return tuple(field.name for field, _, _ in self._fields if field.default is NODEFAULT)
 
     def encode(self, value: object) -> dict[str, Any]:
         if type(value) is not self.kind:
@@ -276,30 +280,12 @@ class _Record:
             raise DecodeError(_shortened(f"{self.name}: {exc}")) from exc
 
 
-_compiled: dict[type[Struct], _Record] = {}
-_compiling: dict[type[Struct], _Record] = {}
 _compiled_choices: dict[object, _Coder] = {}
-_lock = RLock()
+_records: dict[type[Struct], _Record] = {}
 
 
 def _record(kind: type[Struct]) -> _Record:
-    record = _compiled.get(kind)
-    if record is not None:
-        return record
-    with _lock:
-        record = _compiled.get(kind) or _compiling.get(kind)
-        if record is not None:
-            return record
-        outermost = not _compiling
-        record = _compiling[kind] = _Record(kind)
-        try:
-            record.compile()
-            if outermost:  # publish to other threads only once every nested class is complete
-                _compiled.update(_compiling)
-        finally:
-            if outermost:
-                _compiling.clear()
-        return record
+    return _records.get(kind) or _records.setdefault(kind, _Record(kind))
 
 
 def _choices(kind: Any) -> _Coder:
