@@ -1,6 +1,6 @@
 """The entry point of the command line.
 
-For a fast start, only the requested command is imported, and the command lists and an ordinary submit do without
+For a fast start, only the requested command is imported, and the command lists and an ordinary call do without
 cyclopts, whose import takes 75 ms.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from gpulayer import __version__
-from gpulayer.cli import errors
+from gpulayer.cli import errors, plain_arguments
 from gpulayer.cli.argv import with_command_marked, with_globals_last
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
 
@@ -32,6 +32,7 @@ def make_app() -> App:
     """Build the command tree without importing any command."""
     from cyclopts import App, Parameter
 
+    from gpulayer.cli.for_cyclopts import import_path
     from gpulayer.cli.help import Pages
 
     app = App(
@@ -45,11 +46,11 @@ def make_app() -> App:
         result_action="return_value",
     )
     for name, (where, _) in COMMANDS.items():
-        app.command(f"gpulayer.cli.commands.{where}", name=name)
+        app.command(import_path(where), name=name)
     for name, (line, commands) in GROUPS.items():
         group = App(name=name, help=line)
         for child, (where, _) in commands.items():
-            group.command(f"gpulayer.cli.commands.{where}", name=child)
+            group.command(import_path(where), name=child)
         app.command(group)
     return app
 
@@ -97,12 +98,10 @@ def _run(arguments: list[str]) -> int:
         print(page)
         return 0
     tokens = with_command_marked(with_globals_last(arguments))
-    if tokens[:1] == ["submit"]:
-        from gpulayer.cli import plain_submit, submission
-
-        if (parsed := plain_submit.parse(tokens[1:])) is not None:
-            return submission.submit(*parsed[0], **parsed[1])
-    code = make_app()(tokens, exit_on_error=False, print_error=False)
+    if (call := plain_arguments.parse(tokens)) is not None:
+        code = call.command(*call.arguments, **call.options)
+    else:
+        code = make_app()(tokens, exit_on_error=False, print_error=False)
     return code if isinstance(code, int) else 0
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from typing import Any
 
 # Command -> (function in gpulayer.cli.commands, summary), in the order in which the help lists them.
 COMMANDS = {
@@ -171,6 +173,13 @@ _NOT_A_COMMAND = {
         "gpulayer job update JOB changes a service and gpulayer submit creates a job; both take --file job.toml",
     ),
 }
+
+
+def function_at(where: str) -> Callable[..., Any]:
+    """Import the command that the table has at `where`."""
+    module, _, name = where.partition(":")
+    function: Callable[..., Any] = getattr(import_module(f"gpulayer.cli.commands.{module}"), name)
+    return function
 
 
 def command_names(arguments: Sequence[str]) -> list[str]:

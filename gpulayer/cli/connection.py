@@ -1,31 +1,96 @@
-"""The options that select a daemon and a token, shared by every command that contacts one."""
+"""Find and connect to the daemon that --url, --token and --data-dir select. for_cyclopts.py has their help."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Annotated
+import gc
+import os
+import time
+from typing import TYPE_CHECKING
 
-from cyclopts import Group, Parameter
+if TYPE_CHECKING:
+    from gpulayer.client.sync import Client
 
-from gpulayer.cli.daemon_choice import DaemonChoice
+# A daemon creates its socket about 0.1 s after its data directory, or later if it has a large log to read.
+_START_SECONDS_MAX = 15.0
+_START_POLL_SECONDS = 0.05
 
-_GROUP = Group("Connection", sort_key=100)
 
+class Connection:
+    def __init__(self, url: str | None = None, token: str | None = None, data_dir: str | None = None) -> None:
+        self.url, self.token, self.data_dir = url, token, data_dir
 
-@Parameter(name="*", group=_GROUP)
-@dataclass(frozen=True)
-class Connection(DaemonChoice):
-    """The defaults are $GPULAYER_URL, then this user's local daemon, then the cluster that this user is logged in
-    to."""
+    def names_a_daemon(self) -> bool:
+        """Return whether a URL or a login selects a daemon, or the local socket exists.
 
-    url: Annotated[
-        str | None,
-        Parameter(help="https://HOST:7450, http://127.0.0.1:7450 or unix:///path/gpulayer.sock ($GPULAYER_URL)."),
-    ] = None
-    token: Annotated[str | None, Parameter(help="API token, for http and https ($GPULAYER_TOKEN).")] = None
-    data_dir: Annotated[
-        str | None, Parameter(help="Data directory of the daemon on this host ($GPULAYER_DATA_DIR).")
-    ] = None
+        Inside a job it is true, so that a submit never falls back to a local run on the job's own resources.
+        """
+        from gpulayer.client.address import UnixSocket
+        from gpulayer.client.discovery import find_address
+
+        address = find_address(self.url, self.data_dir, os.environ)
+        if not isinstance(address, UnixSocket) or self.url or (os.environ.get("GPULAYER_URL") and not self.data_dir):
+            return True
+        try:
+            os.stat(address.path)
+        except (FileNotFoundError, NotADirectoryError):
+            return bool(os.environ.get("GPULAYER_JOB_ID"))
+        except OSError:
+            pass  # connecting will report the permission problem
+        return True
+
+    def starting_daemon(self) -> int | None:
+        """Return the pid of a daemon that has locked the data directory, and may not have created its socket yet."""
+        from gpulayer.client.address import UnixSocket
+        from gpulayer.client.discovery import find_address
+
+        address = find_address(self.url, self.data_dir, os.environ)
+        if not isinstance(address, UnixSocket) or self.url:
+            return None
+        lock = os.path.join(os.path.dirname(address.path), "lock")
+        try:
+            with open(lock) as file:
+                pid = int(file.read(32))
+            # The pid may be stale. Trying the lock instead could keep a starting daemon from getting it.
+            held = [os.path.join(f"/proc/{pid}/fd", name) for name in os.listdir(f"/proc/{pid}/fd")]
+            return pid if any(os.path.realpath(path) == os.path.realpath(lock) for path in held) else None
+        except (OSError, ValueError):
+            return None
+
+    def wait_for_start(self) -> bool:
+        """Wait for the socket of a daemon that is starting. Returns False if there is none."""
+        from gpulayer.cli.render import note
+
+        pid = self.starting_daemon()
+        if pid is None:
+            return False
+        note(f"note: waiting for the daemon (pid {pid}) to start")
+        deadline = time.monotonic() + _START_SECONDS_MAX
+        while time.monotonic() < deadline and not self.names_a_daemon():
+            if self.starting_daemon() is None:
+                return False
+            time.sleep(_START_POLL_SECONDS)
+        return True
+
+    def client(self, *, meanwhile: str = "the job keeps running; Ctrl-C stops waiting") -> Client:
+        """Connect to the daemon. `meanwhile` is added to the note that reports an outage."""
+        from gpulayer.cli.render import note
+        from gpulayer.client.stream import OutageReporter
+        from gpulayer.client.sync import connect
+
+        def report_outage(is_away: bool) -> None:
+            if is_away:
+                note(f"no daemon responds; waiting for it to come back ({meanwhile})")
+            else:
+                note("the daemon is back")
+
+        if not gc.isenabled():
+            gc.freeze()  # otherwise the first collection would traverse everything that was imported
+            gc.enable()
+        if not self.names_a_daemon():
+            self.wait_for_start()
+        client = connect(self.url, self.token, self.data_dir)
+        client.absence = OutageReporter(report_outage)
+        return client
 
 
 LOCAL = Connection()

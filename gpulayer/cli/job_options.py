@@ -1,7 +1,7 @@
 """The job options of `submit` and `job update`, derived from the declarations in model/job.py.
 
 Values are passed around as `keys`: a mapping by option name with underscores, as in a job file. cyclopts is imported
-only where it is used, because plain_submit.py does without it.
+only where it is used, because plain_arguments.py does without it.
 """
 
 # No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.

@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
 from gpulayer.model.address import split_host_port
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.locations import API_PORT
@@ -28,6 +26,8 @@ def refresh(connection: Connection, nodes: Iterable[NodeJson]) -> None:
 
     The original endpoint stays first, because it may be a DNS name that no node knows.
     """
+    from msgspec.structs import replace
+
     from gpulayer.client.address import Secure
     from gpulayer.client.discovery import find_address
     from gpulayer.client.logins import read_logins, save

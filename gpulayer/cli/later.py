@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from gpulayer.cli.daemon_choice import DaemonChoice
+from gpulayer.cli.connection import Connection
 from gpulayer.cli.job_options import request_from_keys
 from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.render import note, print_json, print_line
@@ -25,7 +25,7 @@ def shown_time(at_utc: float, timezone: str | None) -> str:
 
 
 def submit_later(
-    keys: Mapping[str, Any], connection: DaemonChoice, submit_request: Callable[..., int], *, dry_run: bool, json: bool
+    keys: Mapping[str, Any], connection: Connection, submit_request: Callable[..., int], *, dry_run: bool, json: bool
 ) -> int:
     """`submit_request` is that of submission.py."""
     cron, begin, zone = keys.get("cron"), keys.get("begin"), keys.get("timezone")

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Literal
 
-from gpulayer.cli.daemon_choice import DaemonChoice
+from gpulayer.cli.connection import Connection
 from gpulayer.cli.follow import FollowStart, until_ended, until_ready
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.preflight import warn_before_submit
@@ -49,7 +49,7 @@ _BAD_COMMAND_HINT = (
 
 
 def run_locally(
-    connection: DaemonChoice,
+    connection: Connection,
     request: JobRequest,
     wait_seconds: float | None,
     *,
@@ -93,7 +93,7 @@ def run_locally(
 
 
 @contextmanager
-def local_client(connection: DaemonChoice, *, needs_engine: bool) -> Iterator[Client]:
+def local_client(connection: Connection, *, needs_engine: bool) -> Iterator[Client]:
     """Start a private node for queries such as a dry run."""
     with Signals() as signals, private_node(connection, signals, 0.0, needs_engine=needs_engine) as client:
         yield client

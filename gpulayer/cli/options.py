@@ -8,8 +8,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Annotated
 
-from cyclopts import Parameter
-
+from gpulayer.cli.parameter import Parameter
 from gpulayer.client.calls import is_model_name
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.units import parse_duration

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from gpulayer.cli.daemon_choice import DaemonChoice
+from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import note
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.sync import Client, connect
@@ -72,7 +72,7 @@ class Signals:
 
 @contextmanager
 def private_node(
-    connection: DaemonChoice, signals: Signals, grace_seconds: float, *, needs_engine: bool
+    connection: Connection, signals: Signals, grace_seconds: float, *, needs_engine: bool
 ) -> Iterator[Client]:
     """Run a private node for the block. Stopping it and its replicas may take a little over `grace_seconds`."""
     signals.on_first(lambda: None)  # checked below

@@ -1,6 +1,6 @@
 """Build a request from options or a job file, submit it, and follow the job.
 
-This module does not import cyclopts. commands/submit.py and plain_submit.py both derive their options from `submit`.
+This module does not import cyclopts. commands/submit.py and plain_arguments.py both derive their options from `submit`.
 """
 
 # No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from msgspec.structs import replace
 
 from gpulayer.cli.argv import is_prompt
-from gpulayer.cli.daemon_choice import DaemonChoice
+from gpulayer.cli.connection import Connection
 from gpulayer.cli.errors import Interrupted, SubmitFailed
 from gpulayer.cli.job_options import given_keys, request_from_keys
 from gpulayer.cli.preflight import warn_before_submit
@@ -49,7 +49,7 @@ def submit(
     detach: bool = False,
     dry_run: bool = False,
     json: bool = False,
-    connection: DaemonChoice,
+    connection: Connection,
     **options: Any,
 ) -> int:
     """Submit a job: gpulayer submit [options] -- CMD ARG…
@@ -129,7 +129,7 @@ def wait_seconds_of(wait: str | None, *, detach: bool) -> float | None:
 
 def submit_request(
     request: JobRequest,
-    connection: DaemonChoice,
+    connection: Connection,
     client: Client | None,
     wait_seconds: float | None,
     *,
@@ -166,7 +166,7 @@ def submit_request(
     return code
 
 
-def is_local(target: Literal["remote", "local"] | None, connection: DaemonChoice, *, detach: bool) -> bool:
+def is_local(target: Literal["remote", "local"] | None, connection: Connection, *, detach: bool) -> bool:
     if target == "local" and connection.url:
         raise InvalidRequest("--url and --target local cannot be combined", hint="remove one of them")
     if target == "local" and detach:
@@ -195,7 +195,7 @@ def is_local(target: Literal["remote", "local"] | None, connection: DaemonChoice
 
 def _submit_locally(
     request: JobRequest,
-    connection: DaemonChoice,
+    connection: Connection,
     wait_seconds: float | None,
     *,
     dry_run: bool,

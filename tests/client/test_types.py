@@ -21,7 +21,7 @@ PACKAGE = Path(gl.__file__).parent
 RESULT_TYPES = [getattr(types, name) for name in types.__all__]
 # These handle options, request bodies, files or undecoded JSON, whose keys no type describes.
 WITH_UNTYPED_DICTS = {
-    *(f"cli/{name}" for name in ("check_options", "job_file", "job_options", "plain_submit")),
+    *(f"cli/{name}" for name in ("check_options", "job_file", "job_options", "plain_arguments")),
     *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "systemd", "updates")),
     *(f"client/{name}" for name in ("model_calls", "weight_upload")),
     *(f"cli/doctor/{name}" for name in ("gpu_test", "report")),

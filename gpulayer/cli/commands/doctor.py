@@ -7,10 +7,9 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
-from cyclopts import Parameter
-
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json, print_line, print_wrapped
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.locations import SOCKET_NAME

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from cyclopts import Parameter
-
 from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.commands.jobs import job_handle
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import JobName, Json, whole_job
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json, print_line, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.sync import Job

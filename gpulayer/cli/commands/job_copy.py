@@ -6,10 +6,9 @@ import re
 import time
 from typing import Annotated
 
-from cyclopts import Parameter
-
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, job_and_replica
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, print_json
 from gpulayer.client.sync import Job

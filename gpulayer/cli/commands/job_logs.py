@@ -6,13 +6,13 @@ import sys
 from contextlib import closing
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
-from cyclopts import Parameter
 from msgspec.structs import asdict, replace
 
 from gpulayer.cli.commands.jobs import check_replica
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job

@@ -6,10 +6,9 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
-from cyclopts import Parameter
-
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, needing_current_version
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, note, print_json, print_table
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import format_latency

@@ -13,8 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, TypeAlias
 
-from cyclopts import Parameter
-
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_line
 from gpulayer.cli.systemd_unit import own_command, unit_text
 from gpulayer.files.atomic import NewFile

@@ -7,12 +7,11 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from cyclopts import Parameter
-
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.key_limits import NO_LIMITS, LimitOptions, limits_text
 from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.options import Json
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table, utc
 from gpulayer.client.address import Loopback, Secure, is_loopback, parse_url
 from gpulayer.client.sync import Client

@@ -10,11 +10,10 @@ import webbrowser
 from contextlib import suppress
 from typing import Annotated
 
-from cyclopts import Parameter
-
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, needing_current_version
 from gpulayer.cli.page_relay import LINK_SECONDS, PageRelay
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json, print_now
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import format_duration

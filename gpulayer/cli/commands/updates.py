@@ -5,14 +5,13 @@ import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 
-from cyclopts import Parameter
-
 from gpulayer.cli.check_options import CHECK_OPTIONS, check_keys, validate_change
 from gpulayer.cli.commands.job_control import follow_change, wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.preflight import comma_notes, secret_notes
 from gpulayer.cli.render import Row, ago, note, print_json, print_table, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter

@@ -7,10 +7,9 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
-from cyclopts import Parameter
-
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, needing_current_version, parse_time
+from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table, print_wrapped
 from gpulayer.cli.spreadsheet import csv_line
 from gpulayer.cli.token_report import print_token_csv, print_token_table

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from gpulayer.cli.daemon_choice import DaemonChoice
+from gpulayer.cli.connection import Connection
 from gpulayer.cli.model_access import ModelAccess
 from gpulayer.cli.render import note
 from gpulayer.cli.serving.report import print_access
@@ -35,7 +35,7 @@ class LocalModel(NamedTuple):
     """The data directory of its private node."""
 
 
-def local_models(connection: DaemonChoice) -> Iterator[LocalModel]:
+def local_models(connection: Connection) -> Iterator[LocalModel]:
     """Yield the models that `serve` commands of this user are running in the foreground."""
     if connection.url:
         return
@@ -53,7 +53,7 @@ def access_of(status: JobStatusJson) -> ModelAccess:
     return ModelAccess(f"http://{next(each['endpoint'] for each in status['replicas'] if each['endpoint'])}/v1")
 
 
-def follow(client: Client, job: Job, *, connection: DaemonChoice, plan: ModelPlanJson, json: bool) -> None:
+def follow(client: Client, job: Job, *, connection: Connection, plan: ModelPlanJson, json: bool) -> None:
     """Wait for the model of this command, and print how to call it."""
     try:
         status = ModelStart(client, job).until_ready(None)
@@ -72,7 +72,7 @@ def follow(client: Client, job: Job, *, connection: DaemonChoice, plan: ModelPla
         note(f"to see its log: {shlex.join(['gpulayer', 'job', 'logs', '-f', job.name, '--data-dir', own.directory])}")
 
 
-def show_if_running(connection: DaemonChoice, plan: ModelPlanJson, wait_seconds: float | None, *, json: bool) -> bool:
+def show_if_running(connection: Connection, plan: ModelPlanJson, wait_seconds: float | None, *, json: bool) -> bool:
     """Print how to call the model if the same command runs in another terminal, and return whether it does.
 
     Raises Refused if another command runs it there, because only that command can stop it.
@@ -103,5 +103,5 @@ def _private(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NOFOLLOW, 0o600)
 
 
-def _data_dir(connection: DaemonChoice) -> str:
+def _data_dir(connection: Connection) -> str:
     return os.path.abspath(os.path.expanduser(connection.data_dir or default_data_dir(os.environ, os.getuid())))
