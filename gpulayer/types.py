@@ -36,6 +36,7 @@ from gpulayer.wire.api.jobs import (
     SuccessorInstance,
     TaskIndicesJson,
     TasksJson,
+    WakeJson,
 )
 from gpulayer.wire.api.limits import LimitsJson
 from gpulayer.wire.api.node_types import (
@@ -288,6 +289,7 @@ __all__ = [
     "UsageJson",
     "UsageRow",
     "VersionGroup",
+    "WakeJson",
     "WeightTransfer",
     "WeightsJson",
 ]

@@ -227,6 +227,7 @@ def service(
     same: str | None = None,
     notify: str | None = None,
     software: str | None = None,
+    cache: str | None = None,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -249,6 +250,7 @@ def service(
     - `nodes` makes each replica a group of ranks on that many nodes. They all have one value of the label `same`.
     - `notify` names a destination that is told when the job ends, is crash-looping or is rolled back.
     - `reuse` is a key: a replica starts with the files of a stopped sandbox that had the same key.
+    - `cache` names a directory, $GPULAYER_CACHE, that lasts from one job to the next. Compilers use it by default.
     - `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs.
     - `expose`, `model` (one name or several) and `expose_port` put the service on the gateway; see `job.url()`.
     - `max_replicas` turns on autoscaling, which needs an exposed service.
@@ -331,6 +333,7 @@ def batch(
     same: str | None = None,
     notify: str | None = None,
     software: str | None = None,
+    cache: str | None = None,
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 

@@ -1,4 +1,4 @@
-"""Describe models for OpenAI's and Anthropic's clients, with the context length that each engine reports."""
+"""Describe models for OpenAI's and Anthropic's clients, with their readiness and the context length of each."""
 
 from __future__ import annotations
 
@@ -102,7 +102,22 @@ class ContextLengths:
         created_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(spec.created_at_utc))
         document = {"id": name, "object": "model", "created": spec.created_at_utc, "owned_by": spec.name}
         document |= {"type": "model", "display_name": name, "created_at": created_at}
+        document["gpulayer"] = _readiness([service for service, _ in targets])
         return document | ({"max_model_len": min(lengths)} if lengths else {})
+
+
+def _readiness(services: Sequence[Service]) -> dict[str, Any]:
+    """Describe what a request would meet. A route answers from any of its services that is ready."""
+    service = next((each for each in services if each.has_replica), services[0])
+    spec = service.spec
+    wait: int | None
+    if service.has_replica:
+        state, wait = "ready", 0
+    elif spec.is_idle or spec.is_parked:
+        state, wait = "stopped", None
+    else:
+        state, wait = "loading", service.expected_wait()
+    return {"state": state, "expected_wait_seconds": wait, "start_seconds": spec.start_seconds or None}
 
 
 class _Question(Connection):

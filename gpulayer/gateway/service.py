@@ -32,6 +32,7 @@ from gpulayer.gateway.upstream import Pool, probe
 from gpulayer.model.address import Address
 from gpulayer.model.autoscaling import TARGET_CONCURRENCY
 from gpulayer.model.gateway import Route, ServiceLoad
+from gpulayer.model.ids import JobId
 from gpulayer.model.units import format_duration
 
 HELD_MAX = 1000
@@ -163,6 +164,14 @@ class Service:
         held = [call.arrived_at for call in self.held if call.is_counted]
         busy = {call.pool.target.replica for call in self._leased if call.is_counted and call.pool is not None}
         return self.meter.report(now, len(held), now - min(held, default=now), tuple(sorted(busy)))
+
+    def unlisted(self) -> list[tuple[JobId, int, int]]:
+        """Return the awaited instances at which no call is, or is on its way."""
+        if not self.spec.awaited:
+            return []
+        pools = {*self.pools.values(), *(call.pool for call in self._leased)}
+        in_use = {(pool.target.replica, pool.target.attempt) for pool in pools if pool is not None}
+        return [(self.spec.job, *each) for each in self.spec.awaited if each not in in_use]
 
     def demand(self) -> dict[str, int]:
         """Return the foreground and background calls by which the gateways divide a shared model's slots."""
@@ -443,7 +452,7 @@ class Service:
         self.held.add(call)
         if self.held.size > HELD_MAX:
             text = f"{HELD_MAX} requests are already waiting for a replica of {self.spec.name}"
-            retry_seconds = self._expected_wait() or RETRY_AFTER_SECONDS
+            retry_seconds = self.expected_wait() or RETRY_AFTER_SECONDS
             self.held.surplus().refuse(Refusal(429, "queue_full", text, "try again later", retry_seconds))
 
     def _refuse(self, call: Call, refusal: Refusal) -> None:
@@ -451,13 +460,13 @@ class Service:
             self.meter.refused()
         call.refuse(refusal)
 
-    def _expected_wait(self) -> int | None:
+    def expected_wait(self) -> int | None:
         """Return the seconds until a replica should be ready; None if that is unknown."""
         left = math.ceil(self.spec.ready_at_utc - time.time())
         return left if left > 0 else None
 
     def _retry_seconds(self) -> int:
-        if (expected := self._expected_wait()) is not None:
+        if (expected := self.expected_wait()) is not None:
             return expected
         # A service at zero gets an estimate once this request has woken it, and one that is starting may be ready soon.
         has_news_soon = self.spec.is_idle or self.route.is_starting or self.spec.ready_at_utc > 0
@@ -465,7 +474,7 @@ class Service:
         return UNKNOWN_WAIT_RETRY_SECONDS if waits_for_room else RETRY_AFTER_SECONDS
 
     def _timed_out(self, waited: float, hint: str) -> Refusal:
-        spec, expected = self.spec, self._expected_wait()
+        spec, expected = self.spec, self.expected_wait()
         text = f"no replica of {spec.name} became ready within {format_duration(min(waited, spec.hold_seconds))}"
         if spec.failed_start:
             text += f"; its last start failed: {spec.failed_start}"

@@ -170,6 +170,7 @@ class Worker:
                 models=models,
                 relayed_ports=tuple(self._relays),
                 version=1,
+                unlisted=tuple(each for service in services for each in service.unlisted()),
             )
             self._daemon.send(status)
 

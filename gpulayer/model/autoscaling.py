@@ -22,6 +22,20 @@ KEEP_SECONDS_MAX = 1800.0
 KEEP_LAST_SECONDS_MIN = 300.0
 
 
+class Wake(Struct, frozen=True, kw_only=True):
+    """The phases from a request for a service at zero until its replica was ready, in their order."""
+
+    ready_at_utc: float
+    queue_seconds: float
+    """Until room was free or began to be freed."""
+    stop_seconds: float
+    """Until the jobs in that room had stopped."""
+    prepare_seconds: float
+    """From the placement to the start of the command."""
+    command_seconds: float
+    """From then until it was ready."""
+
+
 class Measurements(Struct, frozen=True, kw_only=True):
     """The measured properties of a service's replicas. None until measured."""
 
@@ -29,6 +43,7 @@ class Measurements(Struct, frozen=True, kw_only=True):
     """From placement to readiness."""
     throughput: float | None = None
     """The requests per second that one replica completes when it is fully used."""
+    last_wake: Wake | None = None
 
 
 class Decision(Struct, frozen=True, kw_only=True):

@@ -258,6 +258,9 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(level=3, name="a GPU limit for everyone", formats=("SetOwnerLimits.changes=max_gpus",)),
     Feature(level=3, name="cancelling many jobs at once", formats=("StopJobs",)),
+    Feature(level=3, name="lasting caches", formats=("JobSpec.cache",)),
+    Feature(level=3, name="timing of wakes", formats=("Measurements.last_wake",)),
+    Feature(level=3, name="quick wakes", formats=("GatewayUnlisted", "AllUnlisted", "WeightsAwaited")),
     # Add new features above this line.
 )
 

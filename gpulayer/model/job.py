@@ -683,6 +683,15 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             default_text="an empty directory",
         ),
     ] = None
+    cache: Annotated[
+        str | None,
+        option(
+            "name",
+            "Keep $GPULAYER_CACHE, and compiled kernels in it, for your later jobs with this name on the same node.",
+            group="process",
+            added=True,
+        ),
+    ] = None
     setup: Annotated[
         str | None,
         option(
@@ -936,6 +945,8 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         checked_name(self.name)
         if self.node is not None:
             checked_name(self.node, "node")
+        if self.cache is not None:
+            checked_name(self.cache, "cache")
         if self.reuse is not None:
             checked_name(self.reuse, "reuse")
             if self.workdir is not None:

@@ -305,6 +305,7 @@ class Daemon:
                 self._blobs,
                 self._use,
                 self._gateway.take_use,
+                self._host,
                 nursery,
             )
             if sockets.port is not None:

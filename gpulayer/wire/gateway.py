@@ -90,6 +90,8 @@ class WorkerStatus(Struct, frozen=True, kw_only=True, tag=True):
     relayed_ports: tuple[int, ...] = ()
     version: int = 0
     """1 if it understands UseGiven."""
+    unlisted: tuple[tuple[JobId, int, int], ...] = ()
+    """The job, index and attempt of each awaited instance to which it has no request, and will send none."""
 
 
 class Notice(Struct, frozen=True, kw_only=True, tag=True):

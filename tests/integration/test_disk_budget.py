@@ -133,6 +133,17 @@ def test_a_sandbox_becomes_a_result_also_if_the_leader_is_slow_to_learn_of_its_e
     wait_for(lambda: parts(node).get("results") == (5, 5), what=lambda: parts(node))
 
 
+def test_an_unused_cache_of_a_job_goes_when_room_is_short_and_one_in_use_stays(small_disks):
+    node = small_disks()[1]
+    fill = f"head -c {20 * MIB} /dev/zero > $GPULAYER_CACHE/kernels; echo $GPULAYER_CACHE"
+    jobs = node.batch(["sh", "-c", fill], cache="a"), node.batch(["sh", "-c", f"{fill}; exec sleep 600"], cache="b")
+    unused, in_use = (wait_for(lambda job=job: node.output(job))[0] for job in jobs)
+    wait_for(lambda: parts(node).get("caches", (0, 0))[1] == 20, what=lambda: parts(node))
+    leave_free(node, 18)
+    wait_for(lambda: not os.path.exists(unused))
+    assert os.listdir(in_use) == ["kernels"]
+
+
 def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disks):
     node = small_disks()[1]
     ann = client_of(node, "ann")

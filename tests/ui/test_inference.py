@@ -81,6 +81,27 @@ def test_the_playground_revokes_its_key_on_a_reload(make_daemon, page):
         wait_for(lambda: not daemon.client().tokens())
 
 
+def test_the_playground_shows_the_wait_for_a_stopped_model_and_its_page_the_wake(make_daemon, page, tmp_path):
+    daemon = make_daemon().start()
+    (gate := tmp_path / "gate").touch()
+    command = ["sh", "-c", f'until test -e {gate}; do sleep 0.02; done; exec "$@"', "sh", *ENGINE]
+    scaling = {"min_replicas": 0, "max_replicas": 1, "scale_down_after_seconds": 0.5}
+    daemon.submit(command, name="llm", model="org/llm", env=ENV, **scaling)
+    daemon.wait_job("llm", lambda status: status["state"] == "idle" and not status["replicas"])
+    gate.unlink()
+    with relay(daemon) as served:
+        page.goto(served["link"])
+        follow(page, "Models")
+        follow(page, "Playground")
+        page.get_by_label("Message").fill("Hello")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("log")).to_contain_text("The model is starting. The expected wait is")
+        gate.touch()
+        expect(page.get_by_role("log")).to_contain_text("3 tokens")
+        page.goto(f"{served['url']}/jobs/llm")
+        expect(page.get_by_role("main")).to_contain_text("for the command to be ready")
+
+
 def test_the_playground_says_where_to_paste_a_key(make_daemon, page):
     daemon = make_daemon().start()
     daemon.wait_ready(daemon.submit(ENGINE, name="llm", model="org/llm", env=ENV))

@@ -170,6 +170,8 @@ async def _new_plan(
     # Upgraded nodes may report their software before the cluster can store a job that requires it.
     if node.cluster.state.feature_level < level_of("Requirements.software") and "software" not in options:
         spec.pop("software", None)
+    if node.cluster.state.feature_level < level_of("JobSpec.cache") and "cache" not in options:
+        spec.pop("cache", None)
     if spec.get("nodes") is None:
         spec.pop("same", None)
     return {

@@ -20,11 +20,13 @@ from gpulayer.client.sync import Client
 from gpulayer.core.serving.model_job import name_for
 from gpulayer.model.errors import GpulayerError, NotFound, PermissionDenied, Unreachable, escaped
 from gpulayer.model.model_names import served_name
+from gpulayer.model.units import format_duration
 
 KEY_VARIABLE = "GPULAYER_KEY"
 # A request is held while its model starts.
 _SILENCE_SECONDS_MAX = 3600.0
 _ERROR_BYTES_MAX = 2**16
+_LISTING_SECONDS_MAX = 5.0
 
 
 def chat(model: str, /, *message: str, system: str | None = None, connection: Connection = LOCAL) -> None:
@@ -73,8 +75,25 @@ def _talk(access: ModelAccess, model: str, system: str | None, lines: Iterator[s
         trust_env=False,
     ) as gateway:
         for line in lines:
+            if wait := _wait_text(gateway, model):
+                note(wait)
             history.append({"role": "user", "content": line})
             history.append({"role": "assistant", "content": _answer(gateway, model, history)})
+
+
+def _wait_text(gateway: httpx.Client, model: str) -> str:
+    """Describe the wait for a model that is not ready. If there is any problem, the message itself will report it."""
+    with suppress(httpx.HTTPError, ValueError, LookupError, TypeError):
+        models = gateway.get("models", timeout=_LISTING_SECONDS_MAX).json()["data"]
+        about = {each["id"]: each for each in models}[model]["gpulayer"]  # absent before 0.4.0
+        wait, start = about["expected_wait_seconds"], about["start_seconds"]
+        if about["state"] == "loading":
+            return f"{model} is starting; the expected wait is {format_duration(wait) if wait else 'unknown'}"
+        if about["state"] == "stopped":
+            return f"{model} is stopped" + (
+                f"; it starts in {format_duration(start)} once it has room" if start else ""
+            )
+    return ""
 
 
 def _find_in_foreground(connection: Connection, wanted: str, otherwise: NotFound | None) -> tuple[ModelAccess, str]:
@@ -105,8 +124,6 @@ def _find(client: Client, wanted: str) -> tuple[list[str], str]:
         status = client.job(name).status()
         models = gateway["models"] if (gateway := status.get("gateway")) else []
         if wanted in models or (models and name == wanted):
-            if not status["ready"]:
-                note(f"{name} has no ready replica, so the first answer waits for one")
             return [name], wanted if wanted in models else models[0]
         served += models
     others = f"use one of {', '.join(dict.fromkeys(served)):.400}; or " if served else ""

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
         ReplicaJson,
         TaskIndicesJson,
         TasksJson,
+        WakeJson,
     )
     from gpulayer.wire.api.outlook import OutlookJson
     from gpulayer.wire.api.responses.endpoints import ReadyEndpoint
@@ -293,6 +294,8 @@ def _print_autoscaling(scaling: AutoscalingJson) -> None:
     start_text = "unknown" if start is None else format_duration(round(start, 1))
     throughput_text = "unknown" if throughput is None else f"{throughput:.3g} requests/s per replica"
     print_line(f"  measured: start time {start_text}, throughput {throughput_text}")
+    if wake := scaling.get("last_wake"):  # absent before 0.4.0
+        print_line(f"  last wake: {_wake_text(wake)}")
     if scaling.get("spare_replicas"):  # absent from the responses of earlier releases
         print_line(
             f"  warm: {counted(scaling['spare_replicas'], 'unneeded replica')}, until another job needs the room"
@@ -303,6 +306,21 @@ def _print_autoscaling(scaling: AutoscalingJson) -> None:
         print_line("  expected wait for a request: unknown")
     if last := scaling["last_decision"]:
         print_line(f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {last['text']}")
+
+
+def _wake_text(wake: WakeJson) -> str:
+    phases = {
+        "in the queue": wake["queue_seconds"],
+        "for other jobs to stop": wake["stop_seconds"],
+        "to prepare": wake["prepare_seconds"],
+        "for the command to be ready": wake["command_seconds"],
+    }
+
+    def length(seconds: float) -> str:
+        return f"{seconds:.2f}s" if seconds < 1 else format_duration(seconds)
+
+    parts = (f"{length(seconds)} {what}" for what, seconds in phases.items() if round(seconds, 2))
+    return f"{length(wake['seconds'])}, {ago(wake['ready_at_utc'])} ago: {', '.join(parts)}"
 
 
 def _gateway_text(gateway: JobGateway) -> str:

@@ -1,6 +1,6 @@
 """Decide what a node removes from its disk. Pure.
 
-There is one rule for sandboxes, weights, setups and bundles:
+There is one rule for sandboxes, weights, setups, caches and bundles:
 
 1. While there is room, only what has outlived its retention goes.
 2. When room is short, items go in the order of their `Cost`, and the least recently used first.

@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-Kind: TypeAlias = Literal["running", "results", "checkpoints", "weights", "uploads", "setups", "bundles"]
+Kind: TypeAlias = Literal["running", "results", "checkpoints", "weights", "uploads", "setups", "caches", "bundles"]
 Unit: TypeAlias = Literal["bytes", "inodes", "count"]
 
 

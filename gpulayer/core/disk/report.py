@@ -13,7 +13,7 @@ from gpulayer.core.disk.levels import Space
 from gpulayer.model.disk import DiskPart, DiskUse
 
 MIB = 2**20
-PARTS = ("running", "checkpoints", "kept", "results", "uploads", "weights", "setups", "bundles", "other")
+PARTS = ("running", "checkpoints", "kept", "results", "uploads", "weights", "setups", "caches", "bundles", "other")
 
 
 class Report(Struct, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.keys import KeyRules
 from gpulayer.model.node_view import Table
 from gpulayer.model.plan_record import engine_of
-from gpulayer.model.pool import ready_at_utc
+from gpulayer.model.pool import measured_start, ready_at_utc
 from gpulayer.model.replica import Endpoint
 from gpulayer.model.token_counts import HOUR_SECONDS
 
@@ -62,6 +62,7 @@ def _exposed(job: Job, is_shared: bool) -> ExposedService:
         check_path=_check_path(job),
         is_idle=job.is_idle,
         awaited=_awaited(job),
+        start_seconds=math.ceil(measured_start(job) or 0),
         ready_at_utc=_ready_at_utc(job),
         failed_start="" if failed is None else failed.reason.text.encode()[:TEXT_BYTES_MAX].decode(errors="ignore"),
         owner=job.owner,

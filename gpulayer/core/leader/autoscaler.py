@@ -31,6 +31,7 @@ from gpulayer.core.cluster.commands import Autoscale
 from gpulayer.core.leader.core import NodeReported, Propose, StateAdvanced
 from gpulayer.core.leader.load_estimate import LoadEstimate, Sample
 from gpulayer.core.leader.reports import SETTLE_SECONDS, SILENT_GRACE_SECONDS, LoadObserved, is_serving
+from gpulayer.core.leader.wakes import Waking
 from gpulayer.core.views.job_status import why_restarted
 from gpulayer.model.autoscaling import (
     START_SECONDS,
@@ -42,6 +43,7 @@ from gpulayer.model.autoscaling import (
     StartFailure,
     Surplus,
     Use,
+    Wake,
     keep_seconds,
     target_concurrency,
     within_range,
@@ -120,6 +122,8 @@ class _Service:
     wanted_until: float = -math.inf
     """Until then, a client is assumed to be waiting for a replica."""
     was_refused: bool = False
+    waking: Waking | None = None
+    last_wake: Wake | None = None
 
     @property
     def record(self) -> Autoscaling:
@@ -138,7 +142,8 @@ class _Service:
 
     @property
     def measured(self) -> Measurements:
-        return Measurements(start_seconds=self.start_seconds, throughput=self.estimate.throughput)
+        throughput = self.estimate.throughput
+        return Measurements(start_seconds=self.start_seconds, throughput=throughput, last_wake=self.last_wake)
 
 
 class Autoscaler:
@@ -210,6 +215,7 @@ class Autoscaler:
             job=job,
             estimate=LoadEstimate(record.measured.throughput),
             start_seconds=record.measured.start_seconds,
+            last_wake=record.measured.last_wake,
             sampled_at=now,
             may_commit_surplus=is_inherited,
             use=record.use,
@@ -248,9 +254,14 @@ class Autoscaler:
         for attempt in report.ready:
             service = self._services.get(attempt.replica.job)
             placed_at = None if service is None else service.placed_at.pop(attempt, None)
-            if service is not None and placed_at is not None and not report.statuses[attempt].restarts:
+            if service is None or placed_at is None:
+                continue
+            status, waking, service.waking = report.statuses[attempt], service.waking, None
+            if not status.restarts:
                 seconds = now - placed_at
                 service.start_seconds = (seconds + (service.start_seconds or seconds)) / 2
+                if waking is not None:
+                    service.last_wake = waking.finished(placed_at, status, now, now + self._utc_offset)
 
     def _is_any_gateway_silent(self, now: Instant) -> bool:
         assert self._state is not None
@@ -309,6 +320,9 @@ class Autoscaler:
             return None
         service.wanted_until = max(service.wanted_until, now + ABANDONED_SECONDS)
         service.load = replace(service.load, in_flight=in_flight)
+        if self._state is not None and self._state.feature_level >= level_of("Measurements.last_wake"):
+            held_since = (at - load.held_seconds for at, load in service.reports.values() if now - at < SETTLE_SECONDS)
+            service.waking = Waking(requested_at=min(held_since, default=now))
         return _scale(service, within_range(service.job.spec, 1), "request", now)
 
     def _decide(self, service: _Service, grace_seconds: float, now: Instant) -> Autoscale | None:
@@ -361,6 +375,9 @@ def _follow_job(service: _Service, old: Job | None, job: Job, now: Instant) -> N
     service.job, service.retry_at = job, -math.inf
     if old is not None and job.size != old.size:
         service.was_refused, service.spare = False, job.spare
+        service.waking = service.waking if job.size else None
+    if service.waking is not None and service.waking.claimed_at is None and job.claims:
+        service.waking.claimed_at = now
     if old is None or job.size > old.size:
         service.needs.add(now, job.size)
     earlier = {copy.id for replica in old.replicas for copy in replica.copies} if old is not None else set()
@@ -440,7 +457,7 @@ def _news(service: _Service, surplus: Surplus | None, now: Instant) -> Autoscale
 
 def _is_news(measured: Measurements, stored: Measurements) -> bool:
     """Return whether measurements deserve an entry of their own. Otherwise the next decision stores them."""
-    if measured.throughput is not None and stored.throughput is None:
+    if measured.last_wake != stored.last_wake or (measured.throughput is not None and stored.throughput is None):
         return True
     new, old = measured.start_seconds, stored.start_seconds
     return new is not None and (old is None or max(new, old) > START_CHANGE * min(new, old))

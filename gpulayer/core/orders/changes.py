@@ -56,10 +56,14 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
             outcome_known=replica.outcome is not None and not _serves_its_head(job, copy),
             next_image=job.next_image(copy),
             secrets=assigned_secrets(state, job, job.spec_of(copy.revision)),
-            owner=job.owner if is_cached(job.spec_of(copy.revision).setup) else "",
+            owner=job.owner if _has_cache(job.spec_of(copy.revision)) else "",
         )
         for copy in replica.copies
     ]
+
+
+def _has_cache(spec: JobSpec) -> bool:
+    return spec.cache is not None or is_cached(spec.setup)
 
 
 def _serves_its_head(job: Job, copy: Assignment) -> bool:

@@ -10,6 +10,7 @@ Gateways close their idle connections to an unlisted replica, so an open connect
 from __future__ import annotations
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.replica import Reason
@@ -20,6 +21,7 @@ UNLISTED_SECONDS = 2.0
 # One more second lets gossip carry the unlisting to every gateway.
 SETTLE_SECONDS = UNLISTED_SECONDS + 1.0
 # Requests are waiting for a replica that yields, so the leader unlists it in the catalog, which needs no gossip.
+# It waits this long only if some gateway does not confirm that.
 YIELD_SETTLE_SECONDS = 0.25
 
 
@@ -30,6 +32,11 @@ class Drain(Struct, frozen=True, kw_only=True):
     timeout_seconds: float
     connections: int | None = None
     """None until they have been counted."""
+    is_yield: bool = False
+
+    def confirmed(self, now: Instant) -> Drain:
+        """Return the drain once every gateway has unlisted the run. Only a yield does not wait for other clients."""
+        return replace(self, settled_at=min(self.settled_at, now)) if self.is_yield else self
 
     @property
     def stop_at(self) -> Instant:
@@ -47,7 +54,7 @@ def begin(timeout_seconds: float, now: Instant, *, elapsed_seconds: float = 0.0,
     """Begin a drain, or resume one that a previous daemon began `elapsed_seconds` ago and may not have gossiped."""
     since = Instant(now - elapsed_seconds)
     settled_at = Instant(now + (YIELD_SETTLE_SECONDS if is_yield else SETTLE_SECONDS))
-    return Drain(since=since, settled_at=settled_at, timeout_seconds=timeout_seconds)
+    return Drain(since=since, settled_at=settled_at, timeout_seconds=timeout_seconds, is_yield=is_yield)
 
 
 def timeout_of(order: Order) -> float:

@@ -18,11 +18,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from gpulayer.core.replica.polling import poll_seconds
 from gpulayer.model.check import CheckResult, CheckStage, CheckStatus, HealthCheck
 from gpulayer.model.replica import Reason
 from gpulayer.model.units import NEVER, Instant
 
 STARTING_INTERVAL_SECONDS = 0.5
+# A run for which requests may be waiting gets a request up to this often. A command is too costly for that.
+AWAITED_SECONDS_MIN = 1 / 64
 # A server may leave requests unanswered while it loads, so a further request is sent beside the pending ones.
 # Commands never overlap: slow ones would compete for the CPU until all of them timed out.
 STARTING_OVERLAP_SECONDS = 1.0
@@ -34,8 +37,8 @@ TRIAL_GRACE_SECONDS = 30.0
 class Health:
     """The checks of one run under one check definition."""
 
-    def __init__(self, check: HealthCheck, stage: CheckStage, now: Instant) -> None:
-        self.check = check
+    def __init__(self, check: HealthCheck, stage: CheckStage, now: Instant, *, is_awaited: bool = False) -> None:
+        self.check, self._is_awaited = check, is_awaited
         self.status = CheckStatus(stage=stage)
         self._created_at = now
         self._began_at: Instant | None = None
@@ -51,7 +54,10 @@ class Health:
         if self.status.stage != "starting":
             return NEVER if self._in_flight else Instant(self._began_at + self.check.interval_seconds)
         if not self._in_flight:
-            return Instant(self._began_at + min(STARTING_INTERVAL_SECONDS, self.check.interval_seconds))
+            seconds = STARTING_INTERVAL_SECONDS
+            if self._is_awaited and self.check.command is None:
+                seconds = poll_seconds(self._began_at - self._created_at, least=AWAITED_SECONDS_MIN)
+            return Instant(self._began_at + min(seconds, self.check.interval_seconds))
         may_overlap = self.check.command is None and len(self._in_flight) < STARTING_IN_FLIGHT_MAX
         return Instant(self._began_at + STARTING_OVERLAP_SECONDS) if may_overlap else NEVER
 

@@ -196,6 +196,8 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     next_pull: str = ""
     grace_seconds_max: float | None = None
     """The assignment's limit on the duration of a stop."""
+    is_unlisted: bool = False
+    """Every gateway has confirmed that it sends no further request."""
     kill_at: Instant = NEVER
     """The latest time at which the run gets SIGKILL, once it is being stopped."""
     cut_at: Instant = NEVER
@@ -240,6 +242,10 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
 
 
 Step: TypeAlias = tuple[Lifecycle, list[msg.ReplicaEffect]]
+_OfTheAttempt: TypeAlias = (
+    msg.Withdrawn | msg.Unlisted | msg.RestartRequested | msg.OrderAmended | msg.PullProgressed | Tick
+)
+"""The events that belong to no particular run."""
 
 # --- entry points -----------------------------------------------------------------------------------------------
 
@@ -318,10 +324,7 @@ def refuse(order: msg.Order, reason: Reason, now: Instant, *, advertise: str) ->
 
 
 def step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
-    if (
-        not isinstance(event, msg.Withdrawn | msg.RestartRequested | msg.OrderAmended | msg.PullProgressed | Tick)
-        and _run_of(event) != life.run
-    ):
+    if not isinstance(event, _OfTheAttempt) and _run_of(event) != life.run:
         return life, []  # a late event from an older run
     stepped = _step(life, event, now)
     return _finish_step(life, stepped, now)
@@ -363,6 +366,8 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
         case msg.Withdrawn(reason=reason, drain_seconds=seconds, grace_seconds_max=limit):
             life = replace(life, grace_seconds_max=limit)
             return _drained(life, reason, seconds, now) if seconds else _withdrawn(life, reason, now)
+        case msg.Unlisted():
+            return _unlisted(life, now)
         case msg.ConnectionsCounted(count=count):
             return _connections_counted(life, count, now)
         case msg.RestartRequested(serial=serial):
@@ -741,6 +746,7 @@ def _drained(life: Lifecycle, reason: Reason, seconds: float, now: Instant) -> S
     match life.phase:
         case Ready(process=process) | Unready(process=process) | Starting(process=process, is_adopted=True):
             draining = drain.begin(seconds, now, is_yield=reason.code == "yielded")
+            draining = draining.confirmed(now) if life.is_unlisted else draining
             return _begin_drain(life, process, reason, draining, now)
         case Stopping(drain=Drain() as draining) as phase:
             return _with_drain(life, phase, replace(draining, timeout_seconds=seconds), now)
@@ -755,6 +761,14 @@ def _begin_drain(life: Lifecycle, process: Process, reason: Reason, draining: Dr
         _announce(life, "replica.draining", text, reason=reason.code),
     ]
     return _after(effects, _with_drain(life, Stopping(process=process, reason=reason, cancelled=True), draining, now))
+
+
+def _unlisted(life: Lifecycle, now: Instant) -> Step:
+    life, phase = replace(life, is_unlisted=True), life.phase
+    if not isinstance(phase, Stopping) or phase.drain is None or phase.drain.confirmed(now) == phase.drain:
+        return life, []
+    count_now = msg.WatchConnections(run=life.run, after_seconds=0.0)
+    return _after([count_now], _with_drain(life, phase, phase.drain.confirmed(now), now))
 
 
 def _connections_counted(life: Lifecycle, count: int, now: Instant) -> Step:

@@ -144,6 +144,10 @@ class Withdrawn(Struct, frozen=True, kw_only=True):
     """The assignment's limit on the duration of the stop."""
 
 
+class Unlisted(Struct, frozen=True, kw_only=True):
+    """Every gateway has confirmed that it sends nothing more to this instance. This may overtake `Withdrawn`."""
+
+
 class RestartRequested(Struct, frozen=True, kw_only=True):
     """A user requested a restart. `serial` is the assignment's restart_serial."""
 
@@ -174,6 +178,7 @@ ReplicaEvent: TypeAlias = (
     | PullProgressed
     | StartDelayed
     | Withdrawn
+    | Unlisted
     | RestartRequested
     | Tick
 )
@@ -335,7 +340,7 @@ class Order(Struct, frozen=True, kw_only=True):
     secrets: tuple[AssignedSecret, ...] = ()
     """The encrypted values for `spec.secrets`."""
     owner: str = ""
-    """Set only for a cached setup, whose key has it."""
+    """Set only for a cache or a cached setup, whose keys have it."""
 
 
 class OrdersChanged(Struct, frozen=True, kw_only=True):

@@ -106,6 +106,8 @@ _IN_ORDER_OF_PREFERENCE = (
         },
         accelerators=("cuda", "rocm"),
         program="vllm",
+        # It then keeps the result of its memory measurement in its cache, and skips that at the next start.
+        env={"VLLM_ENABLE_STARTUP_PLAN": "1"},
         memory="pool",
         cache_rules="vllm",
         concurrency=32,
@@ -165,9 +167,10 @@ _IN_ORDER_OF_PREFERENCE = (
         env={"LLAMA_ARG_ENDPOINT_SLOTS": "0"},
         cache_rules="llama.cpp",
         context_option="--ctx-size",
-        cpu_arguments=_LLAMA_HOST_LIMITS,
+        # Its own fitting loads the model's layout once more. On a GPU, the warm-up stays: it shows a missing kernel.
+        cpu_arguments=f"{_LLAMA_HOST_LIMITS} --fit off --no-warmup",
         # Otherwise it leaves layers on the CPU when the neighbours have filled their shares.
-        share_arguments="--gpu-layers all",
+        share_arguments="--gpu-layers all --fit off",
         projector_arguments="--mmproj {projector}",
         spill_arguments=f"--fit on {_LLAMA_HOST_LIMITS}",
     ),

@@ -72,6 +72,7 @@ def job_for(
         "min_replicas": 0,
         "max_replicas": min(REPLICAS_MAX, max(1, fitting)) if size.gpus_milli else 1,
         "keep_warm": True,
+        "cache": name_for(names[0]),
         "target_concurrency": concurrency_of(engine, size),
         "env": {**_QUIET, **engine.env},
     }

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -83,6 +84,7 @@ class Stores:
         in_sandboxes = [result_of(each, needs.standings, now_utc) for each in ended]
         in_sandboxes += self._in_use(others, reserved_mib, needs.standings, now)
         in_sandboxes += setups.items([self.sandboxes.path(each) for each in reserved_mib], now_utc)
+        in_sandboxes += self.sandboxes.caches.items(partial(self.sandboxes.fate_of, reserved_mib.__contains__))
         # The working directories below running/ count towards their sandboxes.
         copies = Size(*usage_below([self._checkpoints.root], without=("running",)))
         return self._grouped(
@@ -156,6 +158,8 @@ class Stores:
                     weight_usage.remove(self.weights, item)
                 case "setups":
                     self.sandboxes.setups.remove(item)
+                case "caches":
+                    self.sandboxes.caches.remove(item)
                 case "bundles":
                     self.chunks.remove(item)
         if has_removed_sandbox:

@@ -26,8 +26,9 @@ from gpulayer.gateway.listeners import listen
 from gpulayer.model.address import Address
 from gpulayer.model.features import level_of
 from gpulayer.model.gateway import GatewayFacts
+from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.job import PORTS_MAX
-from gpulayer.model.keys import UseReport, UseUpdate
+from gpulayer.model.keys import UseUpdate
 from gpulayer.model.node_view import Table
 from gpulayer.node.config import Config
 from gpulayer.node.gateway.catalog_store import CatalogStore
@@ -36,7 +37,7 @@ from gpulayer.node.node_context import NodeContext
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.watch import Watch
 from gpulayer.wire import gateway as wire
-from gpulayer.wire.peer.messages import LoadReported
+from gpulayer.wire.peer.messages import GatewayUnlisted, LoadReported, PeerFrame
 
 log = structlog.get_logger()
 
@@ -55,6 +56,7 @@ WARNING_SECONDS = 600.0
 # A smaller range of service ports has none to spare for the chooser.
 SPARE_PORT_FROM = 100
 _USE_LEVEL = level_of("UseReport")
+_UNLISTED_LEVEL = level_of("GatewayUnlisted")
 
 
 class Gateway:
@@ -83,6 +85,7 @@ class Gateway:
         self._hung_at = self._closed_until = -math.inf
         self._inherited_ports: frozenset[int] = frozenset()
         self._facts = GatewayFacts()
+        self._unlisted: frozenset[tuple[JobId, int, int]] = frozenset()
 
     async def run(self) -> None:
         """Run until cancelled. The workers keep running."""
@@ -220,7 +223,7 @@ class Gateway:
 
     def _receive(self, message: wire.FromWorker) -> None:
         if isinstance(message, wire.UseTaken):
-            self._report_use(message.report)
+            self._send_to_leader(message.report, _USE_LEVEL)
             return
         if isinstance(message, wire.Notice):
             log.warning(f"gateway.{message.event}", **message.details)
@@ -229,13 +232,22 @@ class Gateway:
         self._traffic.add_models(message.models)
         if message.loads and (leader := self._context.leader) is not None:
             self._context.send(leader, LoadReported(worker=message.pid, loads=message.loads))
+        self._report_unlisted()
         self._publish()
 
-    def _report_use(self, report: UseReport) -> None:
+    def _report_unlisted(self) -> None:
+        """Confirm the instances that all workers have unlisted. A retiring worker may still have clients too."""
+        of_workers = [frozenset(each.status.unlisted if each.status else ()) for each in self._workers]
+        before, self._unlisted = self._unlisted, frozenset.intersection(*of_workers)
+        if self._unlisted - before:
+            attempts = tuple(AttemptId(ReplicaId(job, index), number) for job, index, number in sorted(self._unlisted))
+            self._send_to_leader(GatewayUnlisted(attempts=attempts), _UNLISTED_LEVEL)
+
+    def _send_to_leader(self, frame: PeerFrame, level: int) -> None:
         if (leader := self._context.leader) is not None:
             facts = self._context.record(leader).facts
-            if leader == self._context.own or (facts is not None and facts.supported_level >= _USE_LEVEL):
-                self._context.send(leader, report)
+            if leader == self._context.own or (facts is not None and facts.supported_level >= level):
+                self._context.send(leader, frame)
 
     def take_use(self, update: UseUpdate) -> None:
         for worker in self._workers:

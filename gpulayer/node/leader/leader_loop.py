@@ -47,6 +47,7 @@ from gpulayer.core.leader.node_loss import (
 )
 from gpulayer.core.leader.reports import LoadObserved
 from gpulayer.core.leader.timetable import Timetable
+from gpulayer.core.leader.unlistings import Unlistings
 from gpulayer.core.membership.joining import renewal_names
 from gpulayer.core.orders.messages import (
     LeaseGiven,
@@ -59,10 +60,12 @@ from gpulayer.core.orders.messages import (
 )
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.placement.view import View
+from gpulayer.core.weights.warming import newly_claimed
 from gpulayer.model import ids
 from gpulayer.model.activity import Activity
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.model.record import NodeFacts
@@ -82,8 +85,10 @@ from gpulayer.runtime.drive import Inbox, drive, now
 from gpulayer.runtime.pki import x509
 from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.peer.messages import (
+    AllUnlisted,
     CertificateGiven,
     CertificateWanted,
+    GatewayUnlisted,
     HostTryAnswered,
     HostTryWanted,
     JoinForwardAnswered,
@@ -93,6 +98,7 @@ from gpulayer.wire.peer.messages import (
     LoadReported,
     PeerFrame,
     TrustHeld,
+    WeightsAwaited,
 )
 
 log = structlog.get_logger()
@@ -108,6 +114,7 @@ PAUSE_PER_LATENESS = 4.0
 PLAN_PAUSE_SECONDS_MAX = 0.2
 # As many as one node forwards at a time. Admission validates only a few concurrently.
 FORWARDED_MAX = 64
+_WARMING_LEVEL = level_of("WeightsAwaited")
 _BUSY = JoinRejected(
     code="no_leader", message=f"{FORWARDED_MAX} hosts are already joining", hint="the join is retried automatically"
 )
@@ -178,6 +185,7 @@ class LeaderLoop:
         """The number of forwarded join requests in progress."""
         self.notifier = Notifier(raft, callbacks.secret)
         self._crash_loops = CrashLoops()
+        self._unlistings = Unlistings()
         self.ca_rotator = CaRotator(raft, callbacks.send)
         self._has_reports = False
         """Whether a node has reported on a replica since the cores got the last state."""
@@ -234,6 +242,9 @@ class LeaderLoop:
                 observed = LoadObserved(node=node, worker=worker, loads=loads)
                 self._inbox.put_nowait(observed)
                 self._autoscaler_inbox.put_nowait(observed)
+            case GatewayUnlisted(attempts=attempts):
+                for instance in self._unlistings.confirm(self.raft.state.value, node, attempts):
+                    self._callbacks.send(instance.node, AllUnlisted(attempt=instance.id))
             case CertificateWanted():
                 self._certify(node, frame)
             case TrustHeld():
@@ -309,6 +320,9 @@ class LeaderLoop:
                 await trio.sleep(min(PAUSE_PER_LATENESS * late_seconds, PLAN_PAUSE_SECONDS_MAX))
             state, self._has_reports = self.raft.state.value, False
             ring_is_new = seen is not None and seen.key_ring.version != state.key_ring.version
+            if seen is not None and state.feature_level >= _WARMING_LEVEL:
+                for node, references in newly_claimed(seen, state).items():
+                    self._callbacks.send(node, WeightsAwaited(references=tuple(references)))
             seen = state
             self._inbox.put_nowait(StateAdvanced(state=state))
             self._losses_inbox.put_nowait(StateAdvanced(state=state))

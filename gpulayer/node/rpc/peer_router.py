@@ -18,11 +18,13 @@ from gpulayer.node.membership.certificates import Certificates
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.rpc.peer_http import PeerApi
 from gpulayer.node.worker.event_relay import keep_events
+from gpulayer.node.worker.replica_host import ReplicaHost
 from gpulayer.runtime.net.blob_links import BlobLinks
 from gpulayer.runtime.net.frame_stream import FrameStream
 from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.wire.peer.messages import (
     ActivityReported,
+    AllUnlisted,
     CatalogGiven,
     CertificateGiven,
     CertificateWanted,
@@ -34,6 +36,7 @@ from gpulayer.wire.peer.messages import (
     JoinForwarded,
     PeerFrame,
     TrustGiven,
+    WeightsAwaited,
 )
 
 log = structlog.get_logger()
@@ -53,12 +56,13 @@ class PeerRouter:
         blobs: BlobLinks,
         use: UseCollector,
         on_use: Callable[[UseUpdate], None],
+        host: ReplicaHost,
         nursery: trio.Nursery,
     ) -> None:
         self._context, self._node, self._leadership = context, context.own, leadership
         self._certificates, self._events, self._nursery = certificates, events, nursery
         self._on_catalog, self._activity, self._blobs = on_catalog, activity, blobs
-        self._use, self._on_use = use, on_use
+        self._use, self._on_use, self._host = use, on_use, host
         self._peer_api: PeerApi | None = None
         self._peers_served = trio.Event()
 
@@ -85,6 +89,12 @@ class PeerRouter:
             case UseUpdate():
                 if is_of_leader:
                     self._on_use(frame)
+            case AllUnlisted(attempt=attempt):
+                if is_of_leader:
+                    self._host.note_unlisted(attempt)
+            case WeightsAwaited(references=references):
+                if is_of_leader:
+                    self._host.warm(references)
             case EventsAck():
                 if self._context.relay is not None and is_of_leader:
                     self._context.relay.kept(frame)

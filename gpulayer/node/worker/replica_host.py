@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 
 import structlog
@@ -17,7 +17,15 @@ from gpulayer.core.agent.gpu_mask import masks_of
 from gpulayer.core.metrics.service_counts import ServiceCounts
 from gpulayer.core.orders.messages import FollowOrders
 from gpulayer.core.orders.reports import LogReport, merged, report_of
-from gpulayer.core.replica.messages import AgentEffect, Announce, AttemptsFound, Order, OrdersChanged
+from gpulayer.core.replica.messages import (
+    AgentEffect,
+    Announce,
+    AttemptEvent,
+    AttemptsFound,
+    Order,
+    OrdersChanged,
+    Unlisted,
+)
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import DeviceShare
@@ -214,6 +222,12 @@ class ReplicaHost:
         self.agent_loop.put_nowait(OrdersChanged(orders=message.orders, is_current=message.is_current))
         self.supervisor.follow_timeouts()
 
+    def note_unlisted(self, attempt: AttemptId) -> None:
+        self.agent_loop.put_nowait(AttemptEvent(attempt=attempt, event=Unlisted()))
+
+    def warm(self, references: Iterable[str]) -> None:
+        self._weights.warmer.want(references)
+
     def _assigned_devices(self) -> Mapping[AttemptId, tuple[DeviceShare, ...]]:
         """Return the devices that each assignment holds. The result is cached, because it is polled every second."""
         orders = self._context.orders
@@ -231,6 +245,8 @@ class ReplicaHost:
             is_logged = done.kind in ("replica.ended", "replica.refused") and effect.order is not None
             self._own_events.announce(effect.attempt, done, to_feed=not is_logged)
             self.service_counts.announced(effect.attempt, done)
+            if done.kind == "replica.ready":
+                self.supervisor.note_ready(effect.attempt, effect.order)
         else:
             self.supervisor.perform(effect)
 

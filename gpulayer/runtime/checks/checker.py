@@ -29,8 +29,9 @@ class Checker:
         publish: Callable[[CheckStatus], None],
         save: Callable[[CheckStage], None],
         count: Callable[[CheckOutcome], None],
+        is_awaited: bool = False,
     ) -> None:
-        self._health = Health(check, stage, _now())
+        self._health = Health(check, stage, _now(), is_awaited=is_awaited)
         self._target, self._publish, self._save, self._count = target, publish, save, count
         self._stage: Watch[CheckStage] = Watch(stage)
         self._scope = trio.CancelScope()

@@ -13,7 +13,8 @@ from gpulayer.runtime.checks import sock_diag
 
 log = structlog.get_logger()
 
-POLL_SECONDS = 0.1
+# The first counts follow each other closely: a server needs a moment to close what a gateway has just closed.
+FIRST_POLL_SECONDS, POLL_SECONDS = 0.002, 0.1
 # A connection in the accept queue is established. One in its handshake will be soon. A client that has closed only its
 # sending side is still waiting for the response.
 _OPEN = (sock_diag.ESTABLISHED, sock_diag.SYN_RECV, sock_diag.CLOSE_WAIT)
@@ -37,6 +38,7 @@ def count_connections(port: int) -> int:
 async def watch_connections(port: int, report: Callable[[int], None], is_over: Callable[[], bool]) -> None:
     """Report the number of connections whenever it changes, until `is_over`."""
     reported: int | None = None
+    pause = FIRST_POLL_SECONDS
     while not is_over():
         try:
             count = await trio.to_thread.run_sync(count_connections, port, abandon_on_cancel=True)
@@ -46,7 +48,8 @@ async def watch_connections(port: int, report: Callable[[int], None], is_over: C
         else:
             if count != reported:
                 report(reported := count)
-        await trio.sleep(POLL_SECONDS)
+        await trio.sleep(pause)
+        pause = min(2 * pause, POLL_SECONDS)
 
 
 def traffic(port: int) -> list[Traffic]:

@@ -8,6 +8,7 @@ table is sufficient proof, so one dump of the table checks any number of runs. E
 from __future__ import annotations
 
 import ipaddress
+import math
 import os
 import socket
 import struct
@@ -23,6 +24,7 @@ from msgspec import Struct
 
 from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.messages import AttemptEvent, ListenerFound, ListenerMissing
+from gpulayer.core.replica.polling import poll_seconds
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Endpoint, Reason
 from gpulayer.runtime.checks import sock_diag
@@ -38,8 +40,8 @@ log = structlog.get_logger()
 CHECK_INTERVAL_SECONDS = 1.0
 # Extra checks after a start, so that a service that listens after 40 ms is detected after 50 ms.
 FIRST_CHECKS_SECONDS = (0.02, 0.05, 0.1, 0.2, 0.4, 0.7)
-# Until it listens, a run that requests may be waiting for is checked this often.
-AWAITED_INTERVAL_SECONDS = 0.2
+# Until it listens, a run that requests may be waiting for is checked up to this often (core/replica/polling.py).
+AWAITED_SECONDS_MIN = 1 / 128
 # A full listen queue delays a connect until the retransmission, one second later.
 CONNECT_SECONDS_MAX = 1.0
 # Look a new socket up this many times before treating it as foreign, because the tree may fork during a lookup.
@@ -245,7 +247,9 @@ class _Watched:
     tree: Callable[[], Iterable[int]]
     first_checks: list[float]
     """The trio times of the extra checks after a start, soonest last."""
-    is_awaited: bool = False
+    since: float = 0.0
+    next_look: float = math.inf
+    """When the table is next searched for its port, without explaining why nothing listens there."""
     found_inode: int = 0
     reported: object = None
     """The last reported outcome: True if listening, a Reason if not, or None before the first report."""
@@ -291,7 +295,13 @@ class ListenerChecks:
             self._last_round = now
         checks = [now + seconds for seconds in reversed(FIRST_CHECKS_SECONDS)] if fresh else [now]
         self._watched[attempt] = _Watched(
-            attempt=attempt, run=run, port=port, tree=pids, first_checks=checks, is_awaited=is_awaited
+            attempt=attempt,
+            run=run,
+            port=port,
+            tree=pids,
+            first_checks=checks,
+            since=now,
+            next_look=next_tick_at(AWAITED_SECONDS_MIN) if is_awaited else math.inf,
         )
         self._changed.set()
 
@@ -313,14 +323,7 @@ class ListenerChecks:
                 is_round = now >= self._next_round
                 if is_round:
                     self._next_round = now + CHECK_INTERVAL_SECONDS
-                succeeded = self._check(
-                    [
-                        watched
-                        for watched in self._watched.values()
-                        if is_round or (watched.first_checks and watched.first_checks[-1] <= now)
-                    ],
-                    nursery,
-                )
+                succeeded = self._check(nursery, is_round=is_round)
                 if is_round and succeeded:
                     self._last_round = now
 
@@ -328,16 +331,21 @@ class ListenerChecks:
         if not self._watched:
             return float("inf")
         first_checks = [watched.first_checks[-1] for watched in self._watched.values() if watched.first_checks]
-        return min([self._next_round, *first_checks])
+        return min([self._next_round, *first_checks, *(watched.next_look for watched in self._watched.values())])
 
-    def _check(self, due: list[_Watched], nursery: trio.Nursery) -> bool:
+    def _check(self, nursery: trio.Nursery, *, is_round: bool) -> bool:
         """Check the due runs against one table dump, with slow work in the background. False if it fails."""
         now = trio.current_time()
-        for watched in due:
+        due, awaited = [], []
+        for watched in self._watched.values():
+            if is_round or (watched.first_checks and watched.first_checks[-1] <= now):
+                due.append(watched)
+            elif watched.next_look <= now:
+                awaited.append(watched)
             while watched.first_checks and watched.first_checks[-1] <= now:
                 watched.first_checks.pop()
-            if watched.is_awaited and watched.listener is None and not watched.first_checks:
-                watched.first_checks.append(next_tick_at(AWAITED_INTERVAL_SECONDS))
+            if watched.next_look <= now:
+                watched.next_look = next_tick_at(poll_seconds(now - watched.since, least=AWAITED_SECONDS_MIN))
         try:
             failpoint("listeners.before_look")
             table = listening()
@@ -348,6 +356,8 @@ class ListenerChecks:
         by_port: dict[int, list[ListeningSocket]] = {}
         for each in table:
             by_port.setdefault(each.port, []).append(each)
+        # A socket that is known to be another program's waits for the round, because naming its owner is costly.
+        due += (each for each in awaited if any(s.inode not in each.lookups for s in by_port.get(each.port, ())))
         for watched in due:
             candidates = accepting(by_port.get(watched.port, ()), self._advertise)
             # The same inode is the same socket, and any holder inherited it from the tree.
@@ -480,6 +490,7 @@ class ListenerChecks:
         watched.reported = outcome
         if reason is None:
             watched.first_checks.clear()
+            watched.next_look = math.inf
             event: ListenerFound | ListenerMissing = ListenerFound(run=watched.run, at_utc=time.time())
         else:
             event = ListenerMissing(run=watched.run, reason=reason)

@@ -103,13 +103,20 @@ def _cpu_ticks() -> tuple[int, int]:
     return sum(fields) - idle, sum(fields)
 
 
-def _memory() -> tuple[int, int]:
+def memory_figures() -> dict[str, int]:
+    """Return the sizes in /proc/meminfo, in bytes; none if it cannot be read."""
     try:
         lines = Path("/proc/meminfo").read_text().splitlines()
-        kib = {name: int(rest.split()[0]) for name, _, rest in (line.partition(":") for line in lines) if rest}
-        return kib["MemTotal"] - kib["MemAvailable"], kib["MemTotal"]
-    except (OSError, ValueError, KeyError, IndexError):
+        return {name: int(rest.split()[0]) * 1024 for name, _, rest in (line.partition(":") for line in lines) if rest}
+    except (OSError, ValueError, IndexError):
+        return {}
+
+
+def _memory() -> tuple[int, int]:
+    figures = memory_figures()
+    if "MemTotal" not in figures or "MemAvailable" not in figures:
         return 0, 0
+    return (figures["MemTotal"] - figures["MemAvailable"]) // 1024, figures["MemTotal"] // 1024
 
 
 def _disk(path: Path) -> tuple[int, int]:

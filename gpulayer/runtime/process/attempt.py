@@ -130,8 +130,15 @@ class AttemptShell:
             publish=lambda status: emit(messages.CheckReported(run=effect.run, check=check, status=status)),
             save=partial(self._services.sandboxes.save_check_stage, self.id, effect.run),
             count=partial(self._services.count_check, self.id),
+            is_awaited=order.spec.min_replicas == 0,
         )
         self._context.start_soon(self._checker.run)
+
+    def note_ready(self) -> None:
+        """Record that the latest run has started well with its cache."""
+        if (run := self._tracker.run) is not None:
+            note = self._services.sandboxes.caches.note_ready
+            self._context.start_soon(trio.to_thread.run_sync, note, self._context.directory, run.number)
 
     def watch_connections(self, effect: messages.WatchConnections) -> None:
         """Count the connections of a draining run until it is stopped or exits."""

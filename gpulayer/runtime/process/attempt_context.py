@@ -84,6 +84,7 @@ class Services:
     weights: WeightFetcher | None = None
     checkpoints: Restorer | None = None
     isolates_gpus: bool = False
+    is_local_run: bool = False
     cgroup_base: CgroupBase | None = None
     limit_groups: LimitGroups = field(default_factory=LimitGroups)
     leased_since: float = 0.0  # when the last granted lease renewal was requested (CLOCK_BOOTTIME)

@@ -32,7 +32,8 @@ from gpulayer.runtime.containers.commands import (
     streams_of_session,
 )
 from gpulayer.runtime.process.attempt_context import AttemptContext
-from gpulayer.runtime.process.run_setup import cache_directories
+from gpulayer.runtime.process.run_cache import cache_of
+from gpulayer.runtime.process.run_setup import setup_directories
 from gpulayer.runtime.process.shim_link import Json
 from gpulayer.shim import deadline
 from gpulayer.shim.account import Account
@@ -141,7 +142,8 @@ class RunContainer:
             path: Mount(os.path.realpath(path), path, is_read_only=True)
             for path in context.weight_directories(self._order)
         }
-        mounts |= {path: Mount(os.path.realpath(path), path) for path in cache_directories(context, self._order)}
+        caches = *setup_directories(context, self._order), *cache_of(context, self._order)
+        mounts |= {path: Mount(os.path.realpath(path), path) for path in caches}
         nvidia, files = [], dict[str, None]()
         for share in context.shares:
             if (device := inventory.device(share.uuid)) is not None and device.kind == "cuda":

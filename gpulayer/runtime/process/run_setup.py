@@ -83,7 +83,7 @@ def _fill(context: AttemptContext, build: Path, files: dict[str, bytes], has_ima
             path.chmod(0o777)
 
 
-def cache_directories(context: AttemptContext, order: Order | None) -> list[str]:
+def setup_directories(context: AttemptContext, order: Order | None) -> list[str]:
     """Return the directory that the attempt's account or container must see, if it has one."""
     if order is None or not is_cached(order.spec.setup):
         return []
@@ -91,8 +91,8 @@ def cache_directories(context: AttemptContext, order: Order | None) -> list[str]
     return [] if build is None else [str(build / "files")]
 
 
-def with_cache(context: AttemptContext, order: Order, env: dict[str, str]) -> dict[str, str]:
-    for directory in cache_directories(context, order):
+def with_setup(context: AttemptContext, order: Order, env: dict[str, str]) -> dict[str, str]:
+    for directory in setup_directories(context, order):
         env[CACHE_VARIABLE] = f"{directory}/env"
         if order.spec.image is None:
             env["PATH"] = f"{directory}/env/bin:{env['PATH']}"
@@ -101,7 +101,7 @@ def with_cache(context: AttemptContext, order: Order, env: dict[str, str]) -> di
 
 def setup_line(context: AttemptContext, order: Order) -> str:
     """Return the shell line of the setup's run."""
-    for directory in cache_directories(context, order):
+    for directory in setup_directories(context, order):
         if is_done(Path(directory).parent):
             return "echo 'gpulayer: the setup is cached on this node' >&2"
         return f'cd "${{{CACHE_VARIABLE}%/env}}/source" || exit; unset {_OF_THE_TASK}; {order.spec.setup}'

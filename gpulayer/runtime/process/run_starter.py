@@ -31,13 +31,14 @@ from gpulayer.runtime.process.ports import NoPort, choose_port
 from gpulayer.runtime.process.reused_directories import link_in
 from gpulayer.runtime.process.run_account import NO_ACCOUNT
 from gpulayer.runtime.process.run_bundle import RunBundle
+from gpulayer.runtime.process.run_cache import cache_of, claim_cache, with_cache_variables
 from gpulayer.runtime.process.run_confinement import confinement
 from gpulayer.runtime.process.run_container import RunContainer, check_volumes, open_to_any_user, write_group_file
 from gpulayer.runtime.process.run_gate import pass_gate
 from gpulayer.runtime.process.run_image import RunImage
 from gpulayer.runtime.process.run_inputs import place_inputs
 from gpulayer.runtime.process.run_notes import RunNotes
-from gpulayer.runtime.process.run_setup import cache_directories, prepare_setup, setup_line, with_cache
+from gpulayer.runtime.process.run_setup import prepare_setup, setup_directories, setup_line, with_setup
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.run_work_path import PATH_IN_USE, choose_work_path, make_temporary_directory
 from gpulayer.runtime.process.sandbox_account import hand_over
@@ -114,13 +115,16 @@ class RunStarter:
                 return failure
             if context.content.get("work_path") == MOUNTED:
                 await trio.to_thread.run_sync(make_temporary_directory, context)
-            if failure := await prepare_setup(context, effect, order, self.image.local.id if self.image.local else ""):
+            image_id = self.image.local.id if self.image.local else ""
+            if failure := await prepare_setup(context, effect, order, image_id):
                 return failure
             if not effect.is_setup and (failure := await self._pass_gate(effect.run, order)):
                 if failure.code not in REFUSALS:
                     return failure
                 context.emit(StartRefused(run=effect.run, reason=failure))
                 return None
+            for text in await claim_cache(context, effect, order, image_id):
+                await self._notes.write(link, text)
             has_image_user = self.image.local is not None and not self.image.local.runs_as_root
             if has_image_user and not os.geteuid() and context.runs_as.account is None:
                 await trio.to_thread.run_sync(open_to_any_user, self._services.sandboxes.work(context.id))
@@ -171,6 +175,8 @@ class RunStarter:
                 problem = error.message
             text = f"{node} no longer has the weights of {parse_reference(reference).name}: {problem}"
             return Reason(code="weights_unavailable", text=text, hint="no action needed: they are fetched again")
+        if weights is not None:
+            weights.warmer.want(order.spec.requirements.weights)
         return None
 
     async def _choose_account(self, run: int, order: Order) -> Reason | None:
@@ -212,7 +218,8 @@ class RunStarter:
         context = self._context
         if (account := context.runs_as.account) is None:
             return {}
-        paths = [*context.content.get("weights", ()), *cache_directories(context, self._services.order(context.id))]
+        order = self._services.order(context.id)
+        paths = [*context.content.get("weights", ()), *setup_directories(context, order), *cache_of(context, order)]
         shared = {"shared": paths} if paths else {}
         return {"account": account._asdict(), "sandbox": str(context.directory), **shared}
 
@@ -436,7 +443,7 @@ class RunStarter:
             gpus=run.gpus or self._gpu_names(order),
             interface=None if order.assignment.gang is None else gang_interface(self._services.advertise),
         )
-        return with_cache(self._context, order, env)
+        return with_cache_variables(self._context, order, with_setup(self._context, order, env))
 
     def _gpu_names(self, order: Order) -> GpuNames:
         services, shares = self._services, self._context.shares

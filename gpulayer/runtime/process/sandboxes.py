@@ -27,11 +27,12 @@ from gpulayer.files.atomic import atomic_write, sync_directory
 from gpulayer.model.check import CheckStage
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
-from gpulayer.model.replica import SandboxState
+from gpulayer.model.replica import Exit, SandboxState
 from gpulayer.model.retention import RETENTION_SECONDS
 from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
 from gpulayer.runtime.process.sandbox_account import account_in, hand_over
+from gpulayer.runtime.storage.job_caches import Fate, JobCaches
 from gpulayer.runtime.storage.removal import usage_below
 from gpulayer.runtime.storage.setup_cache import SetupCache
 from gpulayer.shim import linux, notes
@@ -43,6 +44,7 @@ FORMAT = 1
 # The files are under 2 KiB, so a larger one was not written by gpulayer.
 JSON_BYTES_MAX = 1024 * 1024
 CHECK_FILE_BYTES = 64
+_STOPS_FOR_SIZE = ("stop:sandbox_full", "stop:filling_disk")
 
 _NAME = re.compile(r"(j-[a-z0-9]{1,32})\.(0|[1-9][0-9]{0,8})\.([1-9][0-9]{0,8})")
 
@@ -58,6 +60,7 @@ class Sandboxes:
         self.root = data_dir / "sandboxes"
         self.reused = ReusedDirectories(self.root)
         self.setups = SetupCache(self.root)
+        self.caches = JobCaches(self.root)
         self.states: dict[AttemptId, SandboxState] = {}
         """Whether each attempt with --reuse got a stopped sandbox's directory. Reading this does not block."""
 
@@ -205,8 +208,26 @@ class Sandboxes:
         return found
 
     def sizes(self, attempts: Iterable[AttemptId]) -> dict[AttemptId, int]:
-        """Return the bytes that each attempt has stored. Its logs have a limit of their own."""
-        return {each: usage_below(self.directories(each), without=("logs",))[0] for each in attempts}
+        """Return the bytes that each attempt has stored, also in its cache. Its logs have a limit of their own."""
+        found = {}
+        for attempt in attempts:
+            cache = self.caches.files_of(self.path(attempt))
+            found[attempt] = usage_below(self.directories(attempt), without=("logs",))[0]
+            found[attempt] += 0 if cache is None else usage_below([cache])[0]
+        return found
+
+    def fate_of(self, is_assigned: Callable[[AttemptId], bool], name: str, run: int) -> Fate:
+        """Return what has become of a run of the sandbox with this name."""
+        if (attempt := attempt_id(name)) is None:
+            return Fate.FAILED
+        if is_assigned(attempt):
+            return Fate.UNFINISHED
+        record = next((each for each in self.runs(attempt) if each.run == run), None)
+        if record is None or record.exit is None:
+            return Fate.UNFINISHED if (self.path(attempt) / "shim.json").exists() else Fate.FAILED
+        ended_by = str(record.exit.get("ended_by"))
+        is_to_blame = Exit(run=run, ended_by=ended_by).is_own_fault or ended_by in _STOPS_FOR_SIZE
+        return Fate.FAILED if is_to_blame and not has_exited_well(record) else Fate.WENT_WELL
 
     def ended_at_utc(self, attempt: AttemptId) -> float:
         runs = self.runs(attempt)

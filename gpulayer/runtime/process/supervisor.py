@@ -158,6 +158,7 @@ class Supervisor:
         self._services = Services(
             sandboxes=Sandboxes(data_dir.absolute()),
             spawner=Spawner(nofile, tethered=tethered),
+            is_local_run=tethered,
             ports=self.ports,
             checks=checks,
             emit=lambda attempt, event: self._publish(AttemptEvent(attempt=attempt, event=event)),
@@ -222,6 +223,10 @@ class Supervisor:
             self._attempts[effect.attempt].watch_connections(effect.effect)
         elif isinstance(effect.effect, PullNext) and effect.attempt in self._attempts:
             self._attempts[effect.attempt].pull_next(effect.effect)
+
+    def note_ready(self, attempt: AttemptId, order: Order | None) -> None:
+        if order is not None and order.spec.cache is not None and attempt in self._attempts:
+            self._attempts[attempt].note_ready()
 
     def follow_timeouts(self) -> None:
         """Pass each batch job's current timeout on to its shims."""

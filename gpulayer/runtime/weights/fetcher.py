@@ -26,6 +26,7 @@ from gpulayer.runtime.weights import environments
 from gpulayer.runtime.weights.hub import Hub
 from gpulayer.runtime.weights.neighbours import clone_environment
 from gpulayer.runtime.weights.store import WeightStore, hash_file
+from gpulayer.runtime.weights.warmer import WeightWarmer
 from gpulayer.wire.peer.weights import FetchOrder, FetchReport
 
 T = TypeVar("T")
@@ -76,7 +77,7 @@ class WeightFetcher:
         make_room: MakeRoom,
         on_change: Callable[[], None],
     ) -> None:
-        self.store, self.hub = store, Hub(env)
+        self.store, self.hub, self.warmer = store, Hub(env), WeightWarmer(store)
         self._links, self._env, self._make_room, self._on_change = links, env, make_room, on_change
         self._admission = trio.Lock()
         self._fetches: dict[str, _Fetch] = {}
@@ -87,7 +88,7 @@ class WeightFetcher:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as self._nursery:
             task_status.started()
-            await trio.sleep_forever()
+            await self.warmer.run()
 
     def start_soon(self, task: Callable[..., Awaitable[None]], *args: object) -> None:
         assert self._nursery is not None

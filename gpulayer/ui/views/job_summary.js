@@ -47,6 +47,18 @@ export function summaryTab({ id }, signal) {
   };
 }
 
+function wakePhases(wake) {
+  const phases = [
+    [wake.queue_seconds, "in the queue"],
+    [wake.stop_seconds, "for other jobs to stop"],
+    [wake.prepare_seconds, "to prepare"],
+    [wake.command_seconds, "for the command to be ready"],
+  ];
+  const time = (seconds) => (seconds < 60 ? latency(seconds) : duration(seconds));
+  const parts = phases.filter(([seconds]) => seconds >= 0.005).map(([seconds, what]) => `${time(seconds)} ${what}`);
+  return [`${time(wake.seconds)}: ${parts.join(", ")} `, muted(ago(wake.ready_at_utc))];
+}
+
 function summary(job, address) {
   const scaling = job.autoscaling;
   const wait = scaling?.expected_wait_seconds;
@@ -74,6 +86,7 @@ function summary(job, address) {
       Load: scaling?.load && `${scaling.load.in_flight} in flight, ${scaling.load.held} held`,
       "Kept warm": scaling?.spare_replicas > 0 && `${scaling.spare_replicas} unneeded, until the room is needed`,
       "Expected wait": wait === null ? "unknown" : wait > 0 && duration(Math.ceil(wait)),
+      "Last wake": scaling?.last_wake && wakePhases(scaling.last_wake),
       "Waiting for its GPUs": job.reserved_for?.length > 0 && otherJobs(job.reserved_for),
       "Last scaling": scaling?.last_decision && [
         scaling.last_decision.text,

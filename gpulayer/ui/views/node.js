@@ -100,6 +100,7 @@ const DISK_PARTS = {
   uploads: "Uploaded weights",
   weights: "Downloaded weights and engines",
   setups: "Cached setups",
+  caches: "Caches of jobs",
   bundles: "Bundles",
   other: "Other files",
 };

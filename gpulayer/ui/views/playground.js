@@ -1,8 +1,8 @@
 // Chat with a served model, and show its speed. The model's output only ever becomes text.
 
-import { poll, request, stream } from "../api.js";
+import { jobPath, poll, request, stream } from "../api.js";
 import { h, redraw } from "../dom.js";
-import { commandLine, latency, number } from "../format.js";
+import { commandLine, duration, latency, number } from "../format.js";
 import { live } from "../live.js";
 import { param, setParam } from "../router.js";
 import { hasRole, session } from "../session.js";
@@ -57,6 +57,13 @@ export function playgroundTab(signal) {
     return keys.get(scope).token;
   }
 
+  async function noteWait(answer, job) {
+    answer.isStarting = true;
+    const status = await request("GET", jobPath(job.id)).catch(() => null);
+    answer.waitSeconds = status?.autoscaling?.expected_wait_seconds;
+    redraw();
+  }
+
   async function send(event, model, served) {
     event.preventDefault();
     if (running || !values.message.trim()) return;
@@ -65,6 +72,7 @@ export function playgroundTab(signal) {
     const messages = [...(values.system ? [{ role: "system", content: values.system }] : []), ...turns, question];
     const stop = (running = new AbortController());
     [turns, values.message, error] = [[...turns, question, answer], "", null];
+    if (!served.job.ready) noteWait(answer, served.job);
     try {
       const body = {
         model,
@@ -152,7 +160,12 @@ export function playgroundTab(signal) {
   };
 }
 
-function turn({ role, model, content, reasoning, parts, tokens = parts, firstSeconds, lastSeconds }) {
+function waiting({ isStarting, waitSeconds }) {
+  if (!isStarting) return "Waiting for the model…";
+  return `The model is starting. The expected wait is ${waitSeconds ? duration(Math.ceil(waitSeconds)) : "unknown"}.`;
+}
+
+function turn({ role, model, content, reasoning, parts, tokens = parts, firstSeconds, lastSeconds, ...wait }) {
   const speed = lastSeconds > firstSeconds && `, ${number((tokens - 1) / (lastSeconds - firstSeconds))} tokens/s`;
   return h(
     "div.turn",
@@ -161,6 +174,6 @@ function turn({ role, model, content, reasoning, parts, tokens = parts, firstSec
     reasoning && h("p.muted", reasoning),
     h("p", content),
     role === "assistant" &&
-      muted(parts ? [`${tokens} tokens, the first after ${latency(firstSeconds)}`, speed] : "Waiting for the model…"),
+      muted(parts ? [`${tokens} tokens, the first after ${latency(firstSeconds)}`, speed] : waiting(wait)),
   );
 }

@@ -12,6 +12,7 @@ from gpulayer.model.autoscaling import (
     Autoscaling,
     Cause,
     CurrentLoad,
+    Wake,
     describe_decision,
     keep_seconds,
     replica_range,
@@ -220,6 +221,15 @@ class ScalingDecision(TypedDict):
     text: str
 
 
+class WakeJson(TypedDict):
+    ready_at_utc: Utc
+    seconds: Annotated[float, doc("From the request until a replica was ready: the sum of the four phases.")]
+    queue_seconds: Annotated[float, doc("Until room was free or began to be freed.")]
+    stop_seconds: Annotated[float, doc("Until the jobs in that room had stopped.")]
+    prepare_seconds: Annotated[float, doc("From the placement to the start of the command, including a setup.")]
+    command_seconds: Annotated[float, doc("From the start of the command until it was ready.")]
+
+
 class AutoscalingJson(TypedDict):
     min_replicas: Count
     max_replicas: Positive
@@ -229,6 +239,7 @@ class AutoscalingJson(TypedDict):
     throughput: Annotated[float | None, doc("The measured requests per second of one fully used replica.")]
     load: Annotated[ScalingLoad | None, doc("null unless the leader responds.")]
     last_decision: ScalingDecision | None
+    last_wake: Annotated[WakeJson | None, doc("The latest start from zero for a request.")]
     keep_warm: bool
     spare_replicas: Annotated[Count, doc("Unneeded replicas that are kept warm until another job needs their room.")]
     max_wait_seconds: Annotated[float, doc("How long a held request waits before a busy replica elsewhere yields.")]
@@ -395,6 +406,7 @@ def autoscaling_to_json(
         "expected_wait_seconds": 0.0 if ready else expected_wait_seconds(job, now_utc, outlook),
         "start_seconds": record.measured.start_seconds,
         "throughput": record.measured.throughput,
+        "last_wake": None if record.measured.last_wake is None else _wake_to_json(record.measured.last_wake),
         "load": None
         if load is None
         else {
@@ -413,6 +425,17 @@ def autoscaling_to_json(
             "cause": decision.cause,
             "text": describe_decision(decision),
         },
+    }
+
+
+def _wake_to_json(wake: Wake) -> WakeJson:
+    return {
+        "ready_at_utc": wake.ready_at_utc,
+        "seconds": round(wake.queue_seconds + wake.stop_seconds + wake.prepare_seconds + wake.command_seconds, 3),
+        "queue_seconds": wake.queue_seconds,
+        "stop_seconds": wake.stop_seconds,
+        "prepare_seconds": wake.prepare_seconds,
+        "command_seconds": wake.command_seconds,
     }
 
 

@@ -13,7 +13,7 @@ from gpulayer.model.activity import Activity, HistoryIndex
 from gpulayer.model.address import Address
 from gpulayer.model.event import Event
 from gpulayer.model.gateway import Catalog, ServiceLoad
-from gpulayer.model.ids import NodeId
+from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.keys import UseReport, UseUpdate
 from gpulayer.model.member import Run
 from gpulayer.model.node import Capabilities
@@ -218,6 +218,24 @@ class LoadReported(Struct, frozen=True, kw_only=True):
     loads: tuple[ServiceLoad, ...]
 
 
+class GatewayUnlisted(Struct, frozen=True, kw_only=True):
+    """The instances that others are waiting for, and to which no worker of this node has or will send a request."""
+
+    attempts: tuple[AttemptId, ...]
+
+
+class AllUnlisted(Struct, frozen=True, kw_only=True):
+    """From the leader to an instance's node, once every node has reported GatewayUnlisted for it."""
+
+    attempt: AttemptId
+
+
+class WeightsAwaited(Struct, frozen=True, kw_only=True):
+    """From the leader to a node on which room is being freed for a job with these weights."""
+
+    references: tuple[str, ...]
+
+
 # --- activity ---
 
 
@@ -332,6 +350,9 @@ PeerFrame: TypeAlias = (
     | HostTryAnswered
     | CatalogGiven
     | LoadReported
+    | GatewayUnlisted
+    | AllUnlisted
+    | WeightsAwaited
     | UseReport
     | UseUpdate
     | ActivityReported

@@ -11,6 +11,7 @@ from gpulayer.core.replica.messages import (
     ConnectionsCounted,
     ListenerMissing,
     StopRun,
+    Unlisted,
     WatchConnections,
     Withdrawn,
 )
@@ -74,6 +75,18 @@ def test_an_idle_replica_waits_until_clients_know() -> None:
     assert stops(story) == []
     story.wait(0.2)
     assert stops(story) == ["moved"]
+
+
+@pytest.mark.parametrize("overtakes", [False, True])
+@pytest.mark.parametrize(("code", "stopped"), [("yielded", ["yielded"]), ("moved", [])])
+def test_only_a_yield_stops_as_soon_as_the_gateways_have_confirmed(code, stopped, overtakes):
+    story = Story(service(expose=True))
+    story.ready()
+    events = [Withdrawn(reason=Reason(code=code), drain_seconds=60.0), Unlisted()]
+    story.observe(*(events[::-1] if overtakes else events), ConnectionsCounted(run=1, count=1))
+    assert stops(story) == []
+    story.observe(ConnectionsCounted(run=1, count=0))
+    assert stops(story) == stopped
 
 
 def test_the_timeout_ends_a_drain_with_an_event() -> None:

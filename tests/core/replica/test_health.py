@@ -1,5 +1,7 @@
 """The schedule and the thresholds of a run's health checks."""
 
+from itertools import pairwise
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -29,6 +31,16 @@ def test_while_starting_it_is_checked_twice_a_second_and_no_failure_counts():
     assert (health.status.stage, health.status.failures, health.status.restart_due) == ("starting", 0, False)
     passed_at, _ = probe(health, True)
     assert (health.status.stage, health.deadline) == ("healthy", passed_at + 5.0)
+
+
+def test_an_awaited_run_is_checked_often_at_first_unless_the_check_is_a_command():
+    health, times = Health(CHECK, "starting", 0.0, is_awaited=True), [0.0]
+    while times[-1] < 600:
+        times.append(probe(health, False)[0])
+    assert all(after - before <= max(1 / 64, before / 400) for before, after in pairwise(times))
+    assert times[-1] - times[-2] == 0.25
+    health = Health(HealthCheck(command="true"), "starting", 0.0, is_awaited=True)
+    assert [probe(health, False)[0] for _ in range(3)] == [0.0, 0.5, 1.0]
 
 
 def test_unanswered_requests_during_the_load_delay_nothing_and_count_for_nothing():

@@ -86,6 +86,7 @@ class Specification(TypedDict):
     socket_idle_seconds: float | None
     node: str | None
     reuse: str | None
+    cache: str | None
     setup: str | None
     pre_stop: str | None
     pre_stop_timeout_seconds: float

@@ -1,0 +1,42 @@
+"""Decide which weights are read into the page cache ahead of their engine, and how much of them. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.ids import NodeId
+from gpulayer.model.shared_map import differences
+
+# This part of the memory is left for the engine itself, and for running jobs that grow.
+RESERVE_PART = 0.1
+
+
+class Memory(NamedTuple):
+    """In bytes."""
+
+    total: int
+    free: int
+    inactive_files: int
+    """The part of the page cache that nothing has used lately. Running jobs keep their files in the other part."""
+    limit: int
+    """The total, or less if the daemon runs in a container. What it reads counts against that."""
+
+
+def readable_bytes(memory: Memory) -> int:
+    """Return how much can be read without displacing anything that is in use."""
+    spare = memory.free + memory.inactive_files - RESERVE_PART * memory.total
+    # The host's figures say nothing about a container, where the running jobs may need the other half.
+    most = memory.limit // 2 if memory.limit < (1 - RESERVE_PART) * memory.total else memory.total
+    return max(0, min(int(spare), most))
+
+
+def newly_claimed(before: ClusterState, after: ClusterState) -> dict[NodeId, list[str]]:
+    """Return, by node, the weights of the jobs for which room has begun to be freed there."""
+    found: dict[NodeId, list[str]] = {}
+    for old, new in differences(before.jobs, after.jobs):
+        if new is not None and new.claims and new.spec.requirements.weights:
+            known = {claim.node for claim in old.claims} if old is not None else set()
+            for node in {claim.node for claim in new.claims} - known:
+                found.setdefault(node, []).extend(new.spec.requirements.weights)
+    return found
