@@ -117,7 +117,7 @@ def _readiness(services: Sequence[Service]) -> dict[str, Any]:
         state, wait = "stopped", None
     else:
         state, wait = "loading", service.expected_wait()
-    return {"state": state, "expected_wait_seconds": wait, "start_seconds": spec.start_seconds or None}
+    return {"state": state, "expected_wait_seconds": wait, "start_seconds": spec.measured_start_seconds or None}
 
 
 class _Question(Connection):

@@ -58,7 +58,9 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     awaited: tuple[tuple[int, int], ...] = ()
     """The index and attempt of each stopping instance whose room another replica is waiting for."""
     start_seconds: int = 0
-    """The measured time from a placement to readiness; 0 if unknown. A start may first have to wait for its GPUs."""
+    """Only a leader of release 0.3.0 sets it. It is ignored, because a start may have to wait for its GPUs."""
+    measured_start_seconds: int = 0
+    """From a placement to readiness; 0 if unknown. Unlike the above, no worker takes it for the expected wait."""
     ready_at_utc: int = 0
     """When its first replica should be ready, or was; 0 if that is unknown."""
     failed_start: str = ""

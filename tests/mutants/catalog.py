@@ -788,7 +788,7 @@ QUEUE = (
         file="runtime/storage/job_caches.py",
         old="            if must_be_ready:",
         new="            if False:",
-        test="integration/test_caches.py::test_a_damaged_cache_spoils_one_start[hangs]",
+        test="integration/test_caches.py::test_a_damaged_cache_spoils_one_start",
         fails_at="wait_ready(second)",
     ),
     Mutant(

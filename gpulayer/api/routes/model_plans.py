@@ -45,7 +45,7 @@ from gpulayer.wire.api.schema import doc
 
 ADAPTERS_MAX = 16
 # The keys of a plan's specification that are newer than release 0.3.0.
-_ADDED_KEYS = frozenset({"software"})
+_ADDED_KEYS = frozenset({"software", "cache"})
 
 
 class ModelPlanRequestBody(ModelSource, frozen=True):

@@ -62,7 +62,7 @@ def _exposed(job: Job, is_shared: bool) -> ExposedService:
         check_path=_check_path(job),
         is_idle=job.is_idle,
         awaited=_awaited(job),
-        start_seconds=math.ceil(measured_start(job) or 0),
+        measured_start_seconds=math.ceil(measured_start(job) or 0),
         ready_at_utc=_ready_at_utc(job),
         failed_start="" if failed is None else failed.reason.text.encode()[:TEXT_BYTES_MAX].decode(errors="ignore"),
         owner=job.owner,
