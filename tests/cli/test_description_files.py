@@ -55,6 +55,7 @@ gpu-ids = "index"
 ports = 3
 node = "n2"
 reuse = "earlier"
+cache = "kernels"
 setup = {ODD}
 pre-stop = {ODD}
 pre-stop-timeout = "1100ms"

@@ -147,6 +147,7 @@ def test_the_list_has_hundreds_of_adapters_with_the_engines_context_length(gatew
     listed = gateway.get("/v1/models").json
     assert Counter(each.get("max_model_len") for each in listed["data"]) == {4096: 301, None: 1}
     assert json.dumps(listed["data"][-1]).endswith(
-        '"type": "model", "display_name": "z", "created_at": "1970-01-01T00:00:00Z"}'
+        '"type": "model", "display_name": "z", "created_at": "1970-01-01T00:00:00Z", '
+        '"gpulayer": {"state": "loading", "expected_wait_seconds": null, "start_seconds": null}}'
     )
     assert (listed["has_more"], listed["last_id"]) == (False, "z")

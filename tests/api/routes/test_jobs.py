@@ -107,6 +107,7 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         "gpu_ids": None,
         "node": None,
         "reuse": None,
+        "cache": None,
         "setup": None,
         "bundle": None,
         "weights": [],
