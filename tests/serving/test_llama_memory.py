@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
+from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.serving.kv_cache import cache_of
 from gpulayer.files.gguf_header import read_metadata
 from gpulayer.files.model_shapes import shape_of_gguf
@@ -35,10 +36,11 @@ def facts_of(path, **more):
 
 
 @contextmanager
-def running(plan, directory, *arguments):
+def running(plan, directory, *arguments, program=None):
     """Run the plan's command, and yield its endpoint. Its output goes to the file `log`."""
     port = free_port()
     env = os.environ | {"GPULAYER_WEIGHTS": str(directory), "GPULAYER_HOST": "127.0.0.1", "GPULAYER_PORT": str(port)}
+    env |= BUILT_IN["llama.cpp"].env | ({"PATH": f"{os.path.dirname(program)}:{env['PATH']}"} if program else {})
     command = ["sh", "-c", plan.script, "llama.cpp", *arguments, "--threads", "1", "--log-verbosity", "4"]
     with open(directory / "log", "w") as log:
         process = subprocess.Popen(command, env=env, stdout=log, stderr=log)
@@ -109,3 +111,25 @@ def test_llama_server_takes_the_arguments_of_a_spill(tmp_path):
         planned = cache_of(facts.shape, "llama.cpp", pending_tokens=512).of(plan.size.context)
         assert allocated(tmp_path, "KV") == pytest.approx(planned, rel=0.01)
     assert plan.size.host_memory_mib > 0
+
+
+@pytest.mark.parametrize("where", ["cpu", "gpu", "share"])
+def test_a_build_of_august_2025_accepts_every_plan(tmp_path, where):
+    if not os.path.exists(program := os.environ.get("GPULAYER_TEST_OLD_LLAMA_SERVER", "")):
+        pytest.skip("needs an old llama-server; `.ci/run full` installs it")
+    facts = facts_of(random_gguf.write(tmp_path / "m.gguf", "llama", context_length=4096))
+    plan = sized(facts, CPU if where == "cpu" else gpus(1, 24), gpus_milli=500 if where == "share" else None)
+    with running(plan, tmp_path, program=program) as endpoint:
+        assert ask(endpoint, "/v1/models")[0] == 200
+
+
+def test_a_start_on_a_cpu_skips_what_the_plan_has_done(tmp_path):
+    facts = facts_of(random_gguf.write(tmp_path / "m.gguf", "llama", context_length=4096))
+
+    def steps(*arguments):
+        with running(sized(facts, CPU), tmp_path, *arguments):
+            log = (tmp_path / "log").read_text()
+        return ["fitting params" in log, "warming up" in log, "prompt cache is enabled" in log]
+
+    assert steps("--fit", "on", "--warmup", "--cache-ram", "1") == [True, True, True]
+    assert steps() == [False, False, False]

@@ -58,7 +58,18 @@ def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size:
         (True, '"$@"'),
     )
     template = " ".join(text for applies, text in pieces if applies and text)
-    return filled(template, _placeholders(parts, names, engine, size))
+    return filled(_with_variables(template, engine), _placeholders(parts, names, engine, size))
+
+
+def _with_variables(template: str, engine: Engine) -> str:
+    """Turn the options of `option_variables` into variables. One that the job has set keeps its value."""
+    exports = ""
+    for option, variable in engine.option_variables.items():
+        with_value = re.compile(rf" {re.escape(option)} (\S+)")
+        if values := with_value.findall(template):
+            exports += f'export {variable}="${{{variable}-{values[-1]}}}"; '
+            template = with_value.sub("", template)
+    return exports + template
 
 
 def _context_arguments(facts: ModelFacts, engine: Engine, size: Size) -> str:

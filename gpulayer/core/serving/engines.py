@@ -13,6 +13,7 @@ INSTALLED = "installed"
 """The value of the node label that has an engine's name."""
 
 _LowestVersion: TypeAlias = Annotated[str, Meta(pattern=r"^((>=)?[0-9]{1,3}(\.[0-9]{1,3})?)?\Z")]
+_Variable: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z_][A-Za-z0-9_]*\Z")]
 CacheRules: TypeAlias = Literal["plain", "vllm", "sglang", "llama.cpp"]
 
 
@@ -37,6 +38,9 @@ class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     compute_capability: _LowestVersion = ""
     """The lowest compute capability that its images and packages need of an NVIDIA GPU, such as `8.0`."""
     env: dict[str, str] = {}
+    option_variables: dict[str, _Variable] = {}
+    """Options with a value that are passed as these variables. An older build ignores a variable that it does not know,
+    whereas it would refuse the option."""
     check: str = "/health"
     check_timeout_seconds: float = 10.0
     memory: Literal["pool", "context"] = "context"
@@ -153,8 +157,7 @@ _IN_ORDER_OF_PREFERENCE = (
         name="llama.cpp",
         # Its image has the program in /app.
         command=f'PATH="$PATH:/app" exec llama-server --model {{weights}} {_ADDRESS} --alias {{model}} '
-        # In a unified cache, requests that fit one by one fail when they run together.
-        "--parallel {sequences} --no-kv-unified",
+        "--parallel {sequences}",
         formats=("gguf",),
         tasks={
             "chat": "",
@@ -163,14 +166,23 @@ _IN_ORDER_OF_PREFERENCE = (
             "rerank": "--reranking --batch-size {batch} --ubatch-size {batch}",
         },
         program="llama-server",
-        # /slots shows the requests of others. Its other management paths are off unless an argument turns them on.
-        env={"LLAMA_ARG_ENDPOINT_SLOTS": "0"},
+        env={
+            # /slots shows the requests of others. Its other management paths are off unless an argument turns them on.
+            "LLAMA_ARG_ENDPOINT_SLOTS": "0",
+            # In a unified cache, requests that fit one by one fail when they run together.
+            "LLAMA_ARG_KV_UNIFIED": "0",
+        },
+        option_variables={
+            "--fit": "LLAMA_ARG_FIT",
+            "--cache-ram": "LLAMA_ARG_CACHE_RAM",
+            "--ctx-checkpoints": "LLAMA_ARG_CTX_CHECKPOINTS",
+        },
         cache_rules="llama.cpp",
         context_option="--ctx-size",
         # Its own fitting loads the model's layout once more. On a GPU, the warm-up stays: it shows a missing kernel.
         cpu_arguments=f"{_LLAMA_HOST_LIMITS} --fit off --no-warmup",
-        # Otherwise it leaves layers on the CPU when the neighbours have filled their shares.
-        share_arguments="--gpu-layers all --fit off",
+        # Otherwise it leaves layers on the CPU when the neighbours have filled their shares. Older builds lack `all`.
+        share_arguments="--gpu-layers 999 --fit off",
         projector_arguments="--mmproj {projector}",
         spill_arguments=f"--fit on {_LLAMA_HOST_LIMITS}",
     ),

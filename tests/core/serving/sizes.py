@@ -1,6 +1,7 @@
 """Size a model for one engine on one kind of hardware."""
 
 import shlex
+import subprocess
 from typing import NamedTuple
 
 from gpulayer.core.serving.command import Part, concurrency_of, script_of
@@ -25,6 +26,11 @@ class Sized(NamedTuple):
         """Return what the plan passes for an option, or None."""
         words = shlex.split(self.script)
         return words[words.index(option) + 1] if option in words else None
+
+    def variable(self, name):
+        """Return what the plan sets a variable to, or None."""
+        exports = self.script.partition("PATH=")[0]
+        return subprocess.check_output(["sh", "-c", f'{exports} printf %s "${name}"'], env={}, text=True) or None
 
     def words(self, directory):
         """Return the arguments of the engine's program, for weights in this directory."""

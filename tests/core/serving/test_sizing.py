@@ -129,7 +129,7 @@ def test_the_users_context_for_llama_cpp_is_that_of_all_slots(arguments, context
 
 def test_a_gguf_model_that_is_too_large_spills_to_reserved_host_memory():
     plan = sized(model(DENSE, 40, format="gguf"), gpus(1, 24))
-    assert (plan.size.rank, plan.value("--fit"), plan.value("--gpu-layers")) == (Rank.SPILLED, "on", None)
+    assert (plan.size.rank, plan.variable("LLAMA_ARG_FIT"), plan.value("--gpu-layers")) == (Rank.SPILLED, "on", None)
     assert 40 - 24 < plan.size.host_memory_mib / 1024 < 30
     assert "stay in host memory" in plan.notes[0]
     assert sized(model(DENSE, 40, format="gguf"), gpus(1, 24, host_gib=16)) is None
