@@ -62,6 +62,26 @@ def test_a_damaged_cache_spoils_one_start(daemon, effect):
     assert [line for line in daemon.output(second) if line.isdigit()] == ["2", "1"]
 
 
+@pytest.mark.shared_daemon
+def test_a_service_that_is_cancelled_while_it_loads_keeps_the_cache_but_not_twice_in_a_row(daemon):
+    def cancel_while_loading():
+        job = daemon.submit(sh(f"{COUNT}; exec sleep 600"), cache="loading")
+        count = wait_for(lambda: [line for line in daemon.output(job) if line.isdigit()])[0]
+        daemon.cancel(job)
+        daemon.wait_ended(job)
+        return count
+
+    assert [cancel_while_loading() for _ in range(3)] == ["1", "2", "1"]
+
+
+@pytest.mark.shared_daemon
+@pytest.mark.parametrize("replacement", ["touch", "ln -s gone", 'ln -s "$PWD"'])
+def test_a_cache_that_its_job_has_replaced_starts_empty(daemon, replacement):
+    name = f"replaced-{len(replacement)}"
+    script = f'{COUNT}; echo > runs; rm -r "$GPULAYER_CACHE"; {replacement} "$GPULAYER_CACHE"'
+    assert [runs_seen(daemon, script, cache=name), runs_seen(daemon, cache=name)] == [1, 1]
+
+
 def test_a_run_without_a_daemon_leaves_the_compilers_their_own_caches(make_daemon):
     script = 'test -d "$GPULAYER_CACHE" && echo "${TRITON_CACHE_DIR-at home}"'
     done = make_daemon().cli("submit", "--target", "local", "--cache", "a", "--", *sh(script))

@@ -189,6 +189,17 @@ def registries():
     }
 
 
+def startup_plan(variables):
+    """Return whether vLLM keeps its measurement of the memory with these variables, and in which file."""
+    from unittest.mock import patch
+
+    from vllm import envs
+    from vllm.v1.worker.startup_plan import _plan_path
+
+    with patch.dict(os.environ, variables):
+        return [envs.VLLM_ENABLE_STARTUP_PLAN, _plan_path("fingerprint")]
+
+
 def transcribes(architecture):
     command_line()
     from vllm import ModelRegistry

@@ -301,7 +301,7 @@ def _print_autoscaling(scaling: AutoscalingJson) -> None:
             f"  warm: {counted(scaling['spare_replicas'], 'unneeded replica')}, until another job needs the room"
         )
     if wait := scaling.get("expected_wait_seconds"):
-        print_line(f"  expected wait for a request: {format_duration(math.ceil(wait))}")
+        print_line(f"  expected wait for a request: up to {format_duration(math.ceil(wait))}")
     elif wait is None and "expected_wait_seconds" in scaling:
         print_line("  expected wait for a request: unknown")
     if last := scaling["last_decision"]:

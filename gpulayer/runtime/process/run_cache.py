@@ -14,7 +14,7 @@ from gpulayer.runtime.storage.job_caches import Claimed
 
 CACHE_VARIABLE = "GPULAYER_CACHE"
 # The variable of each compiler's cache, and its directory below $GPULAYER_CACHE.
-_COMPILERS = {
+COMPILERS = {
     "TORCHINDUCTOR_CACHE_DIR": "inductor",
     "TRITON_CACHE_DIR": "triton",
     "CUDA_CACHE_PATH": "cuda",
@@ -75,7 +75,7 @@ def with_cache_variables(context: AttemptContext, order: Order, env: dict[str, s
 def _compiler_variables(context: AttemptContext, order: Order, directory: str) -> dict[str, str]:
     if context.services.is_local_run:
         return {}  # its cache ends with it, whereas the compilers' own in the home directory last
-    found = {name: f"{directory}/{below}" for name, below in _COMPILERS.items()}
+    found = {name: f"{directory}/{below}" for name, below in COMPILERS.items()}
     if order.spec.image is not None:
         # An image may come without bytecode, and what Python writes into a container is lost with it.
         found["PYTHONPYCACHEPREFIX"] = f"{directory}/bytecode"

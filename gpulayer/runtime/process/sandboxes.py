@@ -227,7 +227,10 @@ class Sandboxes:
             return Fate.UNFINISHED if (self.path(attempt) / "shim.json").exists() else Fate.FAILED
         ended_by = str(record.exit.get("ended_by"))
         is_to_blame = Exit(run=run, ended_by=ended_by).is_own_fault or ended_by in _STOPS_FOR_SIZE
-        return Fate.FAILED if is_to_blame and not has_exited_well(record) else Fate.WENT_WELL
+        if is_to_blame:
+            return Fate.WENT_WELL if has_exited_well(record) else Fate.FAILED
+        # Someone who restarts a run that is not ready has probably seen it hang.
+        return Fate.WENT_WELL if ended_by == "stop:restart_requested" else Fate.DISPLACED
 
     def ended_at_utc(self, attempt: AttemptId) -> float:
         runs = self.runs(attempt)

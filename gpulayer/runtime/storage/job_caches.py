@@ -3,12 +3,14 @@
     sandboxes/caches/<key>.<number>/files/     what the job sees
     sandboxes/caches/<key>.<number>/user       a symlink that names the latest run, until that run has been judged
     sandboxes/caches/<key>.<number>/unproven   that run is a service's, and has not been ready yet
+    sandboxes/caches/<key>.<number>/doubted    the run before it was displaced before it was ready
     sandboxes/<attempt>/cache                  a symlink to the cache that the attempt uses
 
 Invariants:
 
 - A cache serves one run at a time, so its programs need no locks. A key has as many caches as it has had runs at once.
 - A cache is used again only if its last run is known to have gone well. A damaged one therefore fails one run at most.
+  A service that was displaced while it loaded is excused, but not twice in a row: it may have been hanging.
 - A cache in use never moves, because compilers record its path.
 """
 
@@ -37,6 +39,8 @@ class Fate(Enum):
     UNFINISHED = auto()
     """It may still be running, or its attempt may run again."""
     WENT_WELL = auto()
+    DISPLACED = auto()
+    """It was stopped for a reason that is not its own, such as a cancellation or a preemption."""
     FAILED = auto()
     """This includes a run whose end is unknown, as after a crash of the host."""
 
@@ -65,18 +69,18 @@ class JobCaches:
             return None
 
     def claim(self, key: str, sandbox: Path, run: int, fate_of: FateOf, *, must_be_ready: bool) -> Claimed:
-        """Give a run the key's most recently used cache that is free, or a new one. Raises OSError."""
+        """Give a run the key's first free cache, which has seen the most runs, or a new one. Raises OSError."""
         with self._lock:
             self._root.mkdir(mode=0o700, exist_ok=True)
             fates = {each: self._judge(each, fate_of) for each in self._root.glob(f"{key}.*")}
-            free = [each for each, fate in fates.items() if fate is Fate.WENT_WELL and (each / "files").is_dir()]
+            free = [each for each, fate in fates.items() if fate is Fate.WENT_WELL]
             if free:
-                cache = max(free, key=lambda each: each.stat().st_mtime)
+                cache = min(free, key=lambda each: (len(each.name), each.name))
             else:
                 numbered = (self._root / f"{key}.{number}" for number in itertools.count())
                 cache = next(each for each in numbered if fates.get(each) is not Fate.UNFINISHED)
-                cache.mkdir(mode=0o700, exist_ok=True)
-                (cache / "files").mkdir(mode=0o700, exist_ok=True)
+                cache.mkdir(mode=0o700)
+                (cache / "files").mkdir(mode=0o700)
             if must_be_ready:
                 (cache / "unproven").touch()
             (cache / "user").symlink_to(f"{sandbox.name}.{run}")
@@ -91,17 +95,26 @@ class JobCaches:
                 (files.parent / "unproven").unlink()
 
     def _judge(self, cache: Path, fate_of: FateOf) -> Fate:
-        """Free a cache whose run went well, and discard one whose run failed. Raises OSError."""
+        """Free a cache whose run went well, and discard one whose run failed. Never DISPLACED. Raises OSError."""
         user = _user_of(cache)
         fate = Fate.WENT_WELL if user is None else fate_of(*user)
-        if fate is Fate.WENT_WELL and (cache / "unproven").exists():
-            fate = Fate.FAILED
-        if fate is Fate.FAILED:
+        if fate is Fate.UNFINISHED:
+            return fate
+        files, unproven, doubted = cache / "files", cache / "unproven", cache / "doubted"
+        is_excused = fate is Fate.DISPLACED and not doubted.exists()
+        # The job may have removed or replaced the directory itself.
+        is_intact = files.is_dir() and not files.is_symlink()
+        if fate is Fate.FAILED or not is_intact or (unproven.exists() and not is_excused):
             # Removing it could take minutes, and is left to the disk budget.
             cache.rename(self._root / f"{_DISCARDED}{secrets.token_hex(8)}")
-        elif fate is Fate.WENT_WELL:
-            (cache / "user").unlink(missing_ok=True)  # this also sets the time of its last use
-        return fate
+            return Fate.FAILED
+        if user is not None:
+            if unproven.exists():
+                unproven.rename(doubted)
+            else:
+                doubted.unlink(missing_ok=True)
+            (cache / "user").unlink()  # this also sets the time of its last use
+        return Fate.WENT_WELL
 
     def items(self, fate_of: FateOf) -> list[Item]:
         """List the caches for the disk budget."""
