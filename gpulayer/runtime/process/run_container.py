@@ -123,48 +123,62 @@ class RunContainer:
             spec = replace(spec, mounts=(*spec.mounts, Mount(path, SECRETS_PATH, is_read_only=True)))
         return self._engine.run(spec, (*self._wrapper, *argv), streams=streams)
 
-    def _spec(self, mark: Mark, env: Mapping[str, str], argv: Sequence[str]) -> ContainerSpec:
-        context, spec = self._context, self._order.spec
-        services, inventory = context.services, context.services.devices.inventory
+    def _mounts(self, work_as_seen: str) -> tuple[Mount, ...]:
+        """Raises Refused."""
+        context, requirements = self._context, self._order.spec.requirements
+        account = context.runs_as.account
         # With --reuse, `work` is a link, and programs may have recorded either path.
-        work = services.sandboxes.work(context.id)
+        work = context.services.sandboxes.work(context.id)
         real = os.path.realpath(work)
-        seen = context.content.get("work_path", real)
-        mounts = {target: Mount(real, target) for target in (real, str(work), seen)}
-        account, has_volumes = context.runs_as.account, bool(spec.requirements.volumes)
-        for volume, name in zip(spec.requirements.volumes, spec.requirements.volume_names, strict=True):
-            if (path := services.volumes.get(name)) is not None:
+        mounts = {target: Mount(real, target) for target in (real, str(work), work_as_seen)}
+        for volume, name in zip(requirements.volumes, requirements.volume_names, strict=True):
+            if (path := context.services.volumes.get(name)) is not None:
                 if account is not None and (problem := self._volume_problems.get(name, "it has not been checked")):
                     hint = "run the job without --image, or ask an administrator to fix that (docs/accounts.md)"
                     raise Refused(f"cannot mount the volume {name} for {account.name}: {problem}", hint=hint)
                 mounts[path] = Mount(path, path, is_read_only=volume.endswith(READ_ONLY))
-        mounts |= {
-            path: Mount(os.path.realpath(path), path, is_read_only=True)
-            for path in context.weight_directories(self._order)
-        }
-        caches = *setup_directories(context, self._order), *cache_of(context, self._order)
-        mounts |= {path: Mount(os.path.realpath(path), path) for path in caches}
+        for path in context.weight_directories(self._order):
+            mounts[path] = Mount(os.path.realpath(path), path, is_read_only=True)
+        for path in (*setup_directories(context, self._order), *cache_of(context, self._order)):
+            mounts[path] = Mount(os.path.realpath(path), path)
+        if account is not None:
+            # The engine would look up a numeric group by name first, in a file that the image controls.
+            mounts["/etc/group"] = Mount(str(context.directory / "group"), "/etc/group", is_read_only=True)
+        return tuple(mounts.values())
+
+    def _devices(self) -> tuple[list[str], list[str]]:
+        """Return the UUIDs of the run's NVIDIA GPUs, and the files of its devices. Raises Refused."""
+        inventory, account = self._context.services.devices.inventory, self._context.runs_as.account
         nvidia, files = [], dict[str, None]()
-        for share in context.shares:
+        for share in self._context.shares:
             if (device := inventory.device(share.uuid)) is not None and device.kind == "cuda":
                 nvidia.append(cuda_uuid(share.uuid))
             elif not inventory.device_files(share.uuid):
                 raise Refused(f"no driver reports the device files of {share.uuid}", hint="run the job without --image")
             files |= dict.fromkeys(inventory.device_files(share.uuid))
-        # An image's own program may depend on the image's working directory.
-        uses_sandbox = has_program(tuple(argv)) or spec.bundle is not None or spec.reuse is not None
-        if account is not None and has_volumes:
+        if account is not None and self._engine.kind == "docker" and (closed := list(filter(needs_group, files))):
+            text = f"Docker cannot safely give {account.name} the group that may open {closed[0]}"
+            raise Refused(text, hint="use podman on this node, or run the job without --image")
+        return nvidia, list(files)
+
+    def _workdir(self, argv: Sequence[str], work_as_seen: str) -> str | None:
+        """Return None for the image's own working directory. Raises Refused."""
+        spec = self._order.spec
+        if self._context.runs_as.account is not None and spec.requirements.volumes:
             # The runtime enters the directory as root, which could take it past a volume's permissions.
             if spec.workdir:
                 text = "a container that runs under an account cannot have both --workdir and --volume"
                 raise Refused(text, hint="omit --workdir, and use sh -c 'cd DIR && …'")
-            uses_sandbox = True
-        if account is not None:
-            # The engine would look up a numeric group by name first, in a file that the image controls.
-            mounts["/etc/group"] = Mount(str(context.directory / "group"), "/etc/group", is_read_only=True)
-        if account is not None and self._engine.kind == "docker" and (closed := list(filter(needs_group, files))):
-            text = f"Docker cannot safely give {account.name} the group that may open {closed[0]}"
-            raise Refused(text, hint="use podman on this node, or run the job without --image")
+            return work_as_seen
+        # An image's own program may depend on the image's working directory.
+        uses_sandbox = has_program(tuple(argv)) or spec.bundle is not None or spec.reuse is not None
+        return spec.workdir or (work_as_seen if uses_sandbox else None)
+
+    def _spec(self, mark: Mark, env: Mapping[str, str], argv: Sequence[str]) -> ContainerSpec:
+        context, spec, inventory = self._context, self._order.spec, self._context.services.devices.inventory
+        work_as_seen = context.content.get("work_path", os.path.realpath(context.services.sandboxes.work(context.id)))
+        mounts = self._mounts(work_as_seen)
+        nvidia, files = self._devices()
         uses_cdi = self._engine.kind == "podman" or not nvidia or self._engine.has_cdi_for(nvidia)
         # systemd does not know the devices that the hook adds, and revokes them at its next daemon-reload.
         readings = () if uses_cdi else filter(None, (inventory.reading(share.uuid) for share in context.shares))
@@ -175,8 +189,8 @@ class RunContainer:
             image=self._image,
             job=f"{self._order.job_name}.{context.id.replica.index}",
             env=env,
-            mounts=tuple(mounts.values()),
-            workdir=spec.workdir or (seen if uses_sandbox else None),
+            mounts=mounts,
+            workdir=self._workdir(argv, work_as_seen),
             nvidia_uuids=tuple(nvidia),
             uses_cdi=uses_cdi,
             device_files=tuple(files),

@@ -64,76 +64,32 @@ class RunStarter:
         """Return once the start has been sent to the shim or has failed, so that a stop cannot overtake it."""
         previous = self._tracker.run
         if order is None:
-            failure: Reason | None = Reason(code="spawn_failed", text="the assignment no longer exists")
+            failure: Reason | StartRefused | None = Reason(code="spawn_failed", text="the assignment no longer exists")
         elif previous is not None and not previous.is_gone:
             failure = Reason(code="spawn_failed", text=f"processes of run {previous.number} are still alive")
         else:
             failure = await self._start(effect, order)
-        if failure is not None:
+        if isinstance(failure, StartRefused):
+            self._context.emit(failure)
+        elif failure is not None:
             self._tracker.fail_start(effect.run, failure)
 
-    async def _start(self, effect: StartRun, order: Order) -> Reason | None:
-        context, devices, node = self._context, self._services.devices, self._services.node_name
-        if failure := await self._choose_account(effect.run, order):
-            if failure.code != NO_ACCOUNT:
-                return failure
-            context.emit(StartRefused(run=effect.run, reason=failure))
-            return None
-        if failure := self._services.limit_groups.obstacle(order.spec.requirements, node):
-            context.emit(StartRefused(run=effect.run, reason=failure))
-            return None
-        if failure := await self._check_weights(order):
-            context.emit(StartRefused(run=effect.run, reason=failure))
-            return None
-        if failure := self._services.secret_keys.open(order.spec.secrets, order.secrets).failure:
+    async def _start(self, effect: StartRun, order: Order) -> Reason | StartRefused | None:
+        """Each step returns None to go on, a Reason if the run fails, or a refusal if it cannot run here or yet."""
+        node = self._services.node_name
+        if failure := await self._gather(effect.run, order):
             return failure
-        if failure := await self.bundle.fetch(order.spec.bundle, effect.run):
+        if failure := await self._lock_devices(effect.run, order):
             return failure
-        if order.spec.image is not None and (failure := await self._prepare_image(effect.run, order)):
-            if failure.code not in IMAGE_FAILURES:
-                return failure
-            context.emit(StartRefused(run=effect.run, reason=failure))
-            return None
-        context.shares = order.assignment.devices
-        fds_before = devices.shared_fds(context.id)
-        refused = await devices.take(context.id, context.shares)
-        if devices.shared_fds(context.id) != fds_before:
-            self._connection.locks.holder = None
-        if refused is not None:
-            self._log.warning("run.refused", run=effect.run, text=refused.reason.text)
-            context.emit(StartRefused(run=effect.run, reason=refused.reason, observed=refused.observed))
-            return None
-        if self._services.is_withdrawn(context.id):  # while the devices were being locked
-            return Reason(code="cancelled", text="the assignment was withdrawn before the start")
         try:
             link = await self._ensure_shim(order)
             if (gpus := self._gpu_names(order)).error is not None:
                 return gpus.error
-            if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
+            if failure := await self._fill_sandbox(effect, order, link):
                 return failure
-            if failure := await place_inputs(context, order.spec, effect.run):
-                return failure
-            if context.content.get("work_path") == MOUNTED:
-                await trio.to_thread.run_sync(make_temporary_directory, context)
-            image_id = self.image.local.id if self.image.local else ""
-            if failure := await prepare_setup(context, effect, order, image_id):
-                return failure
-            if not effect.is_setup and (failure := await self._pass_gate(effect.run, order)):
-                if failure.code not in REFUSALS:
-                    return failure
-                context.emit(StartRefused(run=effect.run, reason=failure))
-                return None
-            for text in await claim_cache(context, effect, order, image_id):
-                await self._notes.write(link, text)
-            has_image_user = self.image.local is not None and not self.image.local.runs_as_root
-            if has_image_user and not os.geteuid() and context.runs_as.account is None:
-                await trio.to_thread.run_sync(open_to_any_user, self._services.sandboxes.work(context.id))
             await self._connection.locks.share(link)
-            if order.spec.stop_after_seconds is not None:
-                if effect.run == 1 or order.spec.setup is None:  # the command inherits the first lease of its setup
-                    self._first_start_at = boottime() if effect.run == 1 else None
-                await self.set_lease(link, order.spec.stop_after_seconds, self._first_start_at)
-            port = None if effect.is_setup else choose_port(self._services.ports, context.id, order)
+            await self._give_first_lease(effect, order, link)
+            port = None if effect.is_setup else choose_port(self._services.ports, self._context.id, order)
         except NoPort as error:
             return Reason(code=error.reason.code, text=f"{error.reason.text} (on {node})", hint=error.reason.hint)
         except (SpawnFailed, ShimGone, ShimSilent) as error:
@@ -142,9 +98,9 @@ class RunStarter:
             return Reason(code=code, text=text, hint=START_HINTS[code].format(node=node))
         except OSError as error:
             code = "disk_full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "spawn_failed"
-            text = f"cannot prepare the sandbox {context.directory} on {node}: {error.strerror or error}"
+            text = f"cannot prepare the sandbox {self._context.directory} on {node}: {error.strerror or error}"
             return Reason(code=code, text=text, hint=START_HINTS[code].format(node=node))
-        run_id = run_id_of(context.id, effect.run, self._services.boot_id)
+        run_id = run_id_of(self._context.id, effect.run, self._services.boot_id)
         run = Run(number=effect.run, run_id=run_id, port=port, gpus=gpus)
         try:
             command = self._command(run, order, link.shim.pid, is_setup=effect.is_setup)
@@ -152,9 +108,67 @@ class RunStarter:
             self._tracker.release_port(run)
             return Reason(code="bad_command", text=f"{error.message} (on {node})", hint=error.hint)
         self._tracker.run = run
-        assert context.nursery is not None
-        await context.nursery.start(self._launch, link, run, effect, order, command)
+        assert self._context.nursery is not None
+        await self._context.nursery.start(self._launch, link, run, effect, order, command)
         return None
+
+    async def _gather(self, run: int, order: Order) -> Reason | StartRefused | None:
+        """Get what the run needs of this node. That may take long, so the devices are not locked yet."""
+        if failure := await self._choose_account(run, order):
+            return StartRefused(run=run, reason=failure) if failure.code == NO_ACCOUNT else failure
+        if failure := self._services.limit_groups.obstacle(order.spec.requirements, self._services.node_name):
+            return StartRefused(run=run, reason=failure)
+        if failure := await self._check_weights(order):
+            return StartRefused(run=run, reason=failure)
+        if failure := self._services.secret_keys.open(order.spec.secrets, order.secrets).failure:
+            return failure
+        if failure := await self.bundle.fetch(order.spec.bundle, run):
+            return failure
+        if order.spec.image is not None and (failure := await self._prepare_image(run, order)):
+            return StartRefused(run=run, reason=failure) if failure.code in IMAGE_FAILURES else failure
+        return None
+
+    async def _lock_devices(self, run: int, order: Order) -> Reason | StartRefused | None:
+        context, devices = self._context, self._services.devices
+        context.shares = order.assignment.devices
+        fds_before = devices.shared_fds(context.id)
+        refused = await devices.take(context.id, context.shares)
+        if devices.shared_fds(context.id) != fds_before:
+            self._connection.locks.holder = None
+        if refused is not None:
+            self._log.warning("run.refused", run=run, text=refused.reason.text)
+            return StartRefused(run=run, reason=refused.reason, observed=refused.observed)
+        if self._services.is_withdrawn(context.id):  # while the devices were being locked
+            return Reason(code="cancelled", text="the assignment was withdrawn before the start")
+        return None
+
+    async def _fill_sandbox(self, effect: StartRun, order: Order, link: ShimLink) -> Reason | StartRefused | None:
+        """Provide the bundle, the inputs, the setup, the checkpoint and the cache. Raises OSError."""
+        context, image = self._context, self.image.local
+        if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
+            return failure
+        if failure := await place_inputs(context, order.spec, effect.run):
+            return failure
+        if context.content.get("work_path") == MOUNTED:
+            await trio.to_thread.run_sync(make_temporary_directory, context)
+        image_id = image.id if image else ""
+        if failure := await prepare_setup(context, effect, order, image_id):
+            return failure
+        if not effect.is_setup and (failure := await self._pass_gate(effect.run, order)):
+            return StartRefused(run=effect.run, reason=failure) if failure.code in REFUSALS else failure
+        for text in await claim_cache(context, effect, order, image_id):
+            await self._notes.write(link, text)
+        has_image_user = image is not None and not image.runs_as_root
+        if has_image_user and not os.geteuid() and context.runs_as.account is None:
+            await trio.to_thread.run_sync(open_to_any_user, self._services.sandboxes.work(context.id))
+        return None
+
+    async def _give_first_lease(self, effect: StartRun, order: Order, link: ShimLink) -> None:
+        if order.spec.stop_after_seconds is None:
+            return
+        if effect.run == 1 or order.spec.setup is None:  # the command inherits the first lease of its setup
+            self._first_start_at = boottime() if effect.run == 1 else None
+        await self.set_lease(link, order.spec.stop_after_seconds, self._first_start_at)
 
     async def _pass_gate(self, run: int, order: Order) -> Reason | None:
         lines: list[str] = []
