@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Set
 from hashlib import blake2b
 
 from gpulayer.core.serving.engines import BUILT_IN
@@ -10,7 +11,7 @@ from gpulayer.core.views.gossiped_jobs import KnownJob, known_jobs
 from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState, Job, Token
 from gpulayer.model.gateway import AWAITED_MAX, TEXT_BYTES_MAX, Catalog, ExposedService, GatewayKey, Route, Target
-from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.keys import KeyRules
 from gpulayer.model.node_view import Table
 from gpulayer.model.plan_record import engine_of
@@ -98,7 +99,22 @@ def _awaited(job: Job) -> tuple[tuple[int, int], ...]:
     return tuple((copy.replica.index, copy.attempt) for copy in stopping[:AWAITED_MAX])
 
 
-def routes_of(catalog: Catalog, table: Table) -> tuple[Route, ...]:
+def withdrawn_instances(catalog: Catalog, table: Table, before: Set[AttemptId]) -> frozenset[AttemptId]:
+    """Return the instances that a catalog has withdrawn, for as long as gossip lists them.
+
+    The catalog forgets an instance when it has ended. Gossip may still call it ready then, although its port may
+    already belong to another service.
+    """
+    awaited = {
+        AttemptId(ReplicaId(service.job, index), attempt)
+        for service in catalog.services
+        for index, attempt in service.awaited
+    }
+    listed = (each for each in before if any(each in node.replicas for node in table.nodes.values()))
+    return frozenset((*awaited, *listed))
+
+
+def routes_of(catalog: Catalog, table: Table, withdrawn: Set[AttemptId] = frozenset()) -> tuple[Route, ...]:
     """Return each exposed service with its listed replicas and the gateway that chooses among them."""
     jobs = known_jobs(table)
     choosers = {
@@ -113,16 +129,24 @@ def routes_of(catalog: Catalog, table: Table) -> tuple[Route, ...]:
                 key = str(Endpoint(address=node.facts.advertise, port=reported.status.port))
                 lost.setdefault(attempt.replica.job, []).append(key)
     return tuple(
-        _route(each, jobs.get(each.job), _chooser(each.job, choosers), tuple(lost.get(each.job, ())))
+        _route(each, jobs.get(each.job), _chooser(each.job, choosers), tuple(lost.get(each.job, ())), withdrawn)
         for each in catalog.services
     )
 
 
-def _route(service: ExposedService, job: KnownJob | None, chooser: Address | None, lost: tuple[str, ...]) -> Route:
+def _route(
+    service: ExposedService,
+    job: KnownJob | None,
+    chooser: Address | None,
+    lost: tuple[str, ...],
+    withdrawn: Set[AttemptId],
+) -> Route:
     replicas = [
         (index, replica)
         for index, replica in sorted(job.replicas.items() if job is not None else ())
-        if replica.node.state not in ("lost", "left") and (index, replica.attempt) not in service.awaited
+        if replica.node.state not in ("lost", "left")
+        and (index, replica.attempt) not in service.awaited
+        and replica.reported.status.attempt not in withdrawn
     ]
     targets = {
         endpoint: Target(

@@ -20,12 +20,12 @@ import trio
 
 from gpulayer import __version__
 from gpulayer.api.components.changes import Changes
-from gpulayer.core.gateway.catalog import routes_of
+from gpulayer.core.gateway.catalog import routes_of, withdrawn_instances
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.gateway.listeners import listen
 from gpulayer.model.address import Address
 from gpulayer.model.features import level_of
-from gpulayer.model.gateway import GatewayFacts
+from gpulayer.model.gateway import Catalog, GatewayFacts, Route
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.job import PORTS_MAX
 from gpulayer.model.keys import UseUpdate
@@ -86,6 +86,7 @@ class Gateway:
         self._inherited_ports: frozenset[int] = frozenset()
         self._facts = GatewayFacts()
         self._unlisted: frozenset[tuple[JobId, int, int]] = frozenset()
+        self._withdrawn: frozenset[AttemptId] = frozenset()
 
     async def run(self) -> None:
         """Run until cancelled. The workers keep running."""
@@ -125,7 +126,7 @@ class Gateway:
         while True:
             began, seen, catalog = perf_counter(), self._changes.version, self._store.catalog.value
             routes = wire.Routes(
-                routes=routes_of(catalog, self._table()) if catalog.services else (),
+                routes=self._routes_of(catalog),
                 keys=catalog.keys,
                 has_leader=self._context.session.is_current,
                 model_routes=catalog.routes,
@@ -137,6 +138,13 @@ class Gateway:
             await trio.sleep(min(POLL_SECONDS, (perf_counter() - began) * PAUSE_FACTOR))
             with trio.move_on_after(POLL_SECONDS):
                 await self._changes.wait(seen)
+
+    def _routes_of(self, catalog: Catalog) -> tuple[Route, ...]:
+        if not catalog.services:
+            return ()
+        table = self._table()
+        self._withdrawn = withdrawn_instances(catalog, table, self._withdrawn)
+        return routes_of(catalog, table, self._withdrawn)
 
     # --- workers ---
 

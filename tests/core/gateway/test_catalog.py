@@ -5,7 +5,7 @@ from msgspec.structs import asdict, replace
 
 from gpulayer.core.cluster.commands import StopJob
 from gpulayer.core.cluster.exposure import OLD_MODELS_MAX, catalog_overflow
-from gpulayer.core.gateway.catalog import catalog_of, routes_of
+from gpulayer.core.gateway.catalog import catalog_of, routes_of, withdrawn_instances
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model import gateway
 from gpulayer.model.address import Address
@@ -134,3 +134,15 @@ def test_a_replica_that_yields_is_unlisted_before_gossip_says_so():
     (attempt,) = there.replicas
     yielded = Catalog(services=(ExposedService(job="j-0", name="web", awaited=((0, attempt.attempt),)),))
     assert [len(routes_of(each, table(there))[0].targets) for each in (catalog(1), yielded)] == [1, 0]
+
+
+def test_a_replica_that_has_yielded_and_ended_is_not_listed_again_by_old_gossip():
+    there = node("a", 0)
+    (attempt,) = there.replicas
+    yielded = Catalog(services=(ExposedService(job="j-0", name="web", awaited=((0, attempt.attempt),)),))
+    withdrawn = withdrawn_instances(yielded, table(there), frozenset())
+
+    withdrawn = withdrawn_instances(catalog(1), table(there), withdrawn)
+
+    assert routes_of(catalog(1), table(there), withdrawn)[0].targets == ()
+    assert not withdrawn_instances(catalog(1), table(replace(there, replicas={})), withdrawn)
