@@ -68,8 +68,12 @@ def leave_free(node, mib):
         file.write(bytes(shutil.disk_usage(node.data_dir).free - mib * MIB))
 
 
+def disks_of(asked, name):
+    return asked.client().node(name)["disks"]
+
+
 def parts(node):
-    disks = node.client().node(node.name)["disks"]
+    disks = disks_of(node, node.name)
     return {part["name"]: (part["used_mib"], part["freeable_mib"]) for disk in disks for part in disk["parts"]}
 
 
@@ -116,6 +120,24 @@ def test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most(small_
     assert "removed for lack of room" in leader.cli("job", "status", "first").stdout
     assert leader.output(first.id) == ["trained"]
     assert "removed" in leader.cli("job", "cp", "first:model", str(tmp_path / "copy")).stderr
+
+
+def test_a_node_without_results_surveys_its_disk_without_the_leader(tmp_path):
+    """A new leader would otherwise get a further link from every node."""
+    hosts = Hosts(tmp_path, 2)
+    try:
+        leader, node = hosts.start().all
+
+        def streams_opened():
+            metrics = node.request("GET", "/metrics")[-1].decode()
+            return [line for line in metrics.splitlines() if "links_bulk_out" in line]
+
+        before = streams_opened()
+        leader.batch(["sh", "-c", f"head -c {5 * MIB} /dev/zero > model; exec sleep 600"], node="n2")
+        wait_for(lambda: any(part["name"] == "running" for disk in disks_of(leader, "n2") for part in disk["parts"]))
+        assert streams_opened() == before != []
+    finally:
+        hosts.end()
 
 
 def test_a_sandbox_becomes_a_result_also_if_the_leader_is_slow_to_learn_of_its_end(small_disks, tmp_path):

@@ -71,6 +71,8 @@ class DiskKeeper:
         self._quick_threads = trio.CapacityLimiter(1)
         """For reading the free space, which must not wait behind a survey."""
         self._is_requested = False
+        self._lacks_answer = False
+        """The leader did not answer a request of the latest survey."""
         self._token = trio.lowlevel.current_trio_token()
 
     @property
@@ -113,7 +115,9 @@ class DiskKeeper:
         node = self._node()
         # A sandbox becomes a result when both its supervision and its assignment have ended, in either order.
         attempts = node.replicas.supervisor.attempts_changed, frozenset(node.replicas.orders())
-        return attempts, len(self._stores.weights.sets), node.cluster.leader
+        # Otherwise every node would open a link to a new leader at once, and the load could cause the next election.
+        leader = node.cluster.leader if self._lacks_answer else None
+        return attempts, len(self._stores.weights.sets), leader
 
     async def _read_spaces(self) -> dict[str, Space]:
         # Another disk may be on a network, and hang. For the data directory alone, a thread would cost more than this.
@@ -203,11 +207,16 @@ class DiskKeeper:
         node = self._node()
         live = node.replicas.supervisor.live
         ended, others = await self._in_thread(self._stores.survey_sandboxes, live)
-        jobs = await self._in_thread(lambda: {each.job for each in ended} | {each.replica.job for each in others})
         has_weights, has_chunks = await self._in_thread(self._stores.has_weights_and_chunks)
+        jobs: set[JobId] = set()
+        # The owners of running sandboxes only decide whose results and uploads go first.
+        if ended or has_weights or also is not None:
+            jobs = await self._in_thread(lambda: {each.job for each in ended} | {each.replica.job for each in others})
         needs = await records.needs_of(
             node, jobs if also is None else jobs | {also}, has_weights=has_weights, has_chunks=has_chunks
         )
+        lacks_weights, lacks_bundles = has_weights and needs.weights is None, has_chunks and needs.bundles is None
+        self._lacks_answer = needs.standings is None or lacks_weights or lacks_bundles
         orders = node.replicas.orders()
         reserved_mib = {id: orders[id].assignment.disk_mib if id in orders else 0 for id in others if id in live}
         file_systems = await self._in_thread(self._stores.survey, ended, others, reserved_mib, needs, now())
