@@ -111,10 +111,12 @@ class NodeContext:
         """Return the other nodes that may be alive and whose records say that they vote."""
         if self.mesh is None:
             return ()
+        # Every node asks this several times a second during an election, when the whole table would cost too much.
+        peers, members = self.mesh.peers, self.mesh.gossip.members()
         return [
-            node.id
-            for node in self.mesh.table().nodes.values()
-            if node.is_voter and not node.is_self and node.state in ("alive", "suspect")
+            id
+            for id, member in members.items()
+            if id != self.own and member.state in ("alive", "suspect") and peers.is_voter(id)
         ]
 
     async def answers(self, node: NodeId) -> bool:

@@ -50,6 +50,19 @@ def test_a_starved_cluster_is_idle_again_soon_and_detects_as_fast_as_before(seed
     assert seconds_to_detect(cluster, cluster.hosts[5]) < 8.0
 
 
+def test_a_stalled_leader_slows_a_large_cluster_down_for_a_while():
+    cluster = Cluster(1, SIZE)
+    cluster.start_acquainted()
+    leader, *others = cluster.hosts
+    cluster.set_leader(leader)
+    cluster.run(3.0)
+    cluster.pause(leader, 2.8)
+    cluster.run(8.0)
+    assert {host.process.gossip.counters()["strain"] for host in others} == {Profile().strain_max}
+    cluster.run(Profile().slow_leader_life)
+    assert {host.process.gossip.counters()["strain"] for host in others} == {1}
+
+
 @pytest.mark.full
 def test_without_strain_the_storm_outlasts_its_cause():
     """This shows that the model reproduces the defect."""

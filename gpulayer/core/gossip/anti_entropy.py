@@ -8,7 +8,7 @@ Members are bucketed by id. Each bucket is summarized by one hash, and only diff
     and Deltas; SyncDigests,      →     compare(), send SyncMembers and Deltas
       is_answer
 
-Each side pushes what the other lacks. Difference also lists what this side lacks, for a caller that prefers to pull.
+Each side pushes what the other lacks. In datagrams, it only announces the records, and the other side pulls them.
 Members are ordered by (epoch, incarnation, state rank). Pure functions, called by record_sync.py.
 """
 
@@ -72,9 +72,9 @@ def differing(mine: Sequence[int], theirs: Sequence[int]) -> tuple[int, ...]:
 
 
 def digest_messages(
-    seq: int, digests: Iterable[Digest], buckets: Iterable[int], *, is_answer: bool = False
+    seq: int, digests: Iterable[Digest], buckets: Iterable[int], *, is_answer: bool = False, most: int = DIGESTS_MAX
 ) -> list[SyncDigests]:
-    """Split the digests of these buckets into messages of at most DIGESTS_MAX.
+    """Split the digests of these buckets into messages of at most `most`.
 
     A message lists the buckets that it contains completely. An oversized bucket is never listed, so its differences are
     found but its absent members are not. At 4,096 members, a bucket has about 64.
@@ -85,9 +85,9 @@ def digest_messages(
             by_bucket[bucket].append(digest)
     listed: list[tuple[list[int], list[Digest]]] = [([], [])]
     for bucket, found in by_bucket.items():
-        pieces = [found[begin : begin + DIGESTS_MAX] for begin in range(0, len(found), DIGESTS_MAX)] or [[]]
+        pieces = [found[begin : begin + most] for begin in range(0, len(found), most)] or [[]]
         for piece in pieces:
-            if len(listed[-1][1]) + len(piece) > DIGESTS_MAX:
+            if len(listed[-1][1]) + len(piece) > most:
                 listed.append(([], []))
             listed[-1][1].extend(piece)
         if len(pieces) == 1:

@@ -1,6 +1,6 @@
 """Discover and reconnect to peers, and close idle links.
 
-An isolated node contacts every seed and every former member, with exponential backoff. Otherwise it periodically
+An isolated node contacts its seeds and former members, with exponential backoff. Otherwise it periodically
 contacts one dead member or unknown seed, indefinitely, so that a partition heals even after each side has declared the
 other dead.
 """
@@ -24,6 +24,11 @@ ALONE_DELAY = 0.5
 ALONE_DELAY_MAX = 4.0
 # The most addresses contacted at once while isolated. Beyond that, each round takes a random sample.
 CALLS_MAX = 32
+# The first round has only this many, and each further one twice as many. One peer tells a node of all others, and
+# dozens of handshakes would make it miss its probes. Only after a restart are many of its addresses likely to be down.
+FIRST_CALLS = 2
+# About this many members contact a dead one in each interval. If it is only slow, more handshakes would keep it so.
+CALLERS = 8
 SEEDS_MAX = 256
 # The limit on outbound links. Beyond it, the least recently used one is closed.
 LINKS_MAX = 64
@@ -43,6 +48,8 @@ class Contacts:
         self._seeds: tuple[Address, ...] = ()
         self._alone_delay = ALONE_DELAY
         self._was_isolated = False
+        self._calls = FIRST_CALLS if members.own.run.epoch == 1 else CALLS_MAX
+        """How many addresses the next round contacts, if this node is isolated then."""
         self._next_at: Instant = NEVER
         self._links: set[NodeId] = set()
         self._ours: OrderedDict[NodeId, Instant] = OrderedDict()
@@ -96,6 +103,8 @@ class Contacts:
         elif self._next_at == NEVER and (self._seeds or self._members.gone):
             self._next_at = self._later(now)
         self._was_isolated = is_isolated
+        if not is_isolated:
+            self._calls = FIRST_CALLS
         if self._leader_at == NEVER and self._wants_leader:
             self._leader_at = Instant(now + self._leader_delay)
 
@@ -184,13 +193,15 @@ class Contacts:
         if self._was_isolated:
             live = [m.addresses[0] for n in self._members.live if (m := self._members.all[n]).addresses]
             found = sorted({*self._seeds, *gone, *live} - set(own.addresses))
-            for address in self._random.sample(found, min(CALLS_MAX, len(found))):
+            for address in self._random.sample(found, min(self._calls, len(found))):
                 self._outbox.do(Contact(address=address))
+            self._calls = min(self._calls * 2, CALLS_MAX)
             self._next_at = Instant(now + self._alone_delay * self._random.uniform(0.8, 1.2))
             self._alone_delay = min(self._alone_delay * 2, ALONE_DELAY_MAX)
         else:
             found = sorted({*gone, *(set(self._seeds) - met)})
-            if found:
+            self._calls = FIRST_CALLS
+            if self._random.random() * self._members.count < CALLERS * len(found):
                 self._outbox.do(Contact(address=self._random.choice(found)))
             self._next_at = self._later(now)
         if not found and not self._members.gone:

@@ -226,6 +226,7 @@ class Gossip:
             case msg.SetLeader(node=node):
                 self._record_sync.leader = node
                 self._contacts.set_leader(node, now)
+                self._strain.led_by(node)
             case msg.SetSeeds(addresses=addresses):
                 self._contacts.set_seeds(addresses, now)
             case msg.Suspended(seconds=seconds):
@@ -418,6 +419,8 @@ class Gossip:
             if event.run != self.own.run:
                 self._refuter.notice_double(event.run, now)
             return
+        # Only a link that joins two parts of the cluster needs a sync. A new leader cannot afford one for each link.
+        is_acquainted = self._is_acquainted_with(event.run, now)
         self._detection.saw_any_member(now)
         rumour = self._members.admit(node)
         member = self._members.get(node)
@@ -432,10 +435,16 @@ class Gossip:
         self._contacts.link_up(node, now, is_ours=event.is_ours)
         self._tcp_health.opened(now)
         self._heard(event.run, None, now)
-        if event.is_ours:
+        if event.is_ours and not is_acquainted:
             self._record_sync.meet(event.run, now)
         else:
             self._outbox.frame(node, [self._members.rumour_of(self.own.id)])
+
+    def _is_acquainted_with(self, run: Run, now: Instant) -> bool:
+        member = self._members.get(run.node)
+        if member is None or member.run != run or self._contacts.is_isolated(now):
+            return False
+        return self._members.is_live(run.node) and not self._records.is_stale(run.node)
 
     def _link_down(self, event: msg.LinkDown, now: Instant) -> None:
         if event.node is None:

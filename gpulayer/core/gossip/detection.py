@@ -90,7 +90,7 @@ class Detection:
         for suspicion in self._suspicions:
             while suspicion.pings and suspicion.pings[0] <= now:
                 suspicion.pings.popleft()
-                self._ping_as_witness(suspicion.node, now)
+                self._ping_as_witness(suspicion, now)
         if now >= self._hold_until and not self._is_deaf:
             for suspicion in self._suspicions:
                 if self._suspicions.ends_at(suspicion, self._members.count) <= now:
@@ -179,13 +179,14 @@ class Detection:
         for address in self._outbox.other_addresses_of(member.id):
             round_.sent += 1
             self._outbox.datagram(member.id, [ping], now, address)
-        self._ping_by_link(member.id, ping)
+        self._ping_by_link(member.id, ping, may_open=True)
         if round_.is_refused_by_stream:
             self._refused(member, now)
 
-    def _ping_by_link(self, node: NodeId, ping: Ping) -> None:
+    def _ping_by_link(self, node: NodeId, ping: Ping, *, may_open: bool) -> None:
         """Under overload, open no link for a probe: a handshake costs both ends as much as dozens of pings."""
-        if self._strain.lag == 1 or self._is_linked(node) or node in self._outbox.over_stream:
+        uses_link = self._is_linked(node) or node in self._outbox.over_stream
+        if uses_link or (may_open and self._strain.lag == 1):
             self._outbox.frame(node, [ping])
 
     def _end_round(self, round_: Round, now: Instant) -> None:
@@ -409,20 +410,22 @@ class Detection:
             self._outbox.note(node, f"vouched for by {witness}", now)
         return news
 
-    def _ping_as_witness(self, node: NodeId, now: Instant) -> None:
+    def _ping_as_witness(self, suspicion: Suspicion, now: Instant) -> None:
         """Ping a suspect. The packet carries the suspicion, and any response makes us vouch for it."""
-        member = self._members.get(node)
-        if member is None or not self._members.is_live(node):
+        member = self._members.get(suspicion.node)
+        if member is None or not self._members.is_live(member.id):
             return
         ping = self._members.ping_of(self.probes.next_seq(), member.run)
-        self._outbox.datagram(node, [ping], now)
-        self._ping_by_link(node, ping)
+        self._outbox.datagram(member.id, [ping], now)
+        # The suspect may only be slow, and a handshake with every witness would then keep it from refuting.
+        is_last_chance = not suspicion.pings and not suspicion.vouches
+        self._ping_by_link(member.id, ping, may_open=bool(suspicion.refused) or is_last_chance)
 
     def _ask_before_its_end(self, suspicion: Suspicion, now: Instant) -> None:
         """Ping a suspect before declaring it dead. No datagrams are arriving, so we may have missed its refutation."""
         suspicion.is_asked = True
         suspicion.timer_from = Instant(suspicion.timer_from + self._profile.probe_interval)
-        self._ping_as_witness(suspicion.node, now)
+        self._ping_as_witness(suspicion, now)
 
     def _declare_dead(self, suspicion: Suspicion, now: Instant) -> None:
         member = self._members.all[suspicion.node]
@@ -453,8 +456,11 @@ class Detection:
         self._outbox.changed(before, rumour.node, f"declared dead by {rumour.reporter}: {why}", now)
         self._outbox.do(CloseLink(node=rumour.node))
 
-    def alive_again(self, node: NodeId, now: Instant) -> None:
+    def alive_again(self, before: Member, now: Instant) -> None:
         """End the suspicion of a member that refuted it."""
+        node = before.id
+        if before.state in ("suspect", "dead"):
+            self._strain.returned(node, now - before.suspected_at, self._members.count, now)
         if self._suspicions.get(node) is not None:
             self._strain.refuted(node, now)
         self._suspicions.end(node)

@@ -27,6 +27,7 @@ UNKNOWN_ACCUSED_MAX = 64
 # The minimum interval between unsolicited notices to an accused member.
 NOTIFY_INTERVAL = 0.2
 # In members.
+NOTICES_BY_ALL_UP_TO = 16
 URGENT_JOINS_UP_TO = 32
 
 
@@ -64,14 +65,16 @@ class RumourMerger:
                 self.joined(before, node, now)
             case MergeResult.CHANGED:
                 assert before is not None
-                self._detection.alive_again(node, now)
+                self._detection.alive_again(before, now)
                 text = "alive" if before.state == "alive" else f"alive again: refuted being {before.state}"
                 self._outbox.changed(before, node, f"{text} (incarnation {alive.incarnation})", now)
                 if before.state not in ("alive", "suspect"):
                     self._detection.joined(node, now)
             case MergeResult.STALE:
                 member = self._members.all[node]
-                if source != alive.run:
+                # A suspect's witnesses tell it. In a large cluster, notices from all who get hearsay would swamp it.
+                has_witnesses = member.state == "suspect" and self._members.count > NOTICES_BY_ALL_UP_TO
+                if source != alive.run and not has_witnesses:
                     self.notify_subject(member, None, now)
             case MergeResult.CLONE:
                 assert before is not None

@@ -158,7 +158,7 @@ class Pull(Struct, frozen=True, kw_only=True):
     """Over how many datagrams the response may be split. A larger one takes a link, and so usually a handshake."""
 
 
-# --- messages: anti-entropy (over links only) -----------------------------------------------------------------------
+# --- messages: anti-entropy -----------------------------------------------------------------------------------------
 
 
 class Digest(Struct, frozen=True):

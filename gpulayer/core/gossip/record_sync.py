@@ -49,6 +49,8 @@ PULL_TRIES_BY_DATAGRAM = 3
 # Pulls sent per step. The rest pause briefly, to let the responses arrive.
 PULLS_PER_STEP = 64
 PULL_PAUSE = 0.02
+# Each may be answered with several datagrams.
+PULLS_PER_DATAGRAM = 8
 # The time that join rumours need to spread, at any supported cluster size.
 SYNC_SOON = 1.0
 # The minimum interval between syncs on new links. A peer that closes each link at once would otherwise cause a loop.
@@ -58,6 +60,10 @@ MEMBERS_PER_MESSAGE = 64
 LEADER_PUSHES = 2
 # The limit on records in one sync response. The rest is pulled.
 SYNC_RECORDS_BYTES_MAX = 4 * 1024 * 1024
+# While records change, every sync finds differences. A table of up to this many members is compared in datagrams,
+# because a link would cost each sync a handshake.
+SYNC_BY_DATAGRAM_UP_TO = 256
+DIGESTS_PER_DATAGRAM = 32
 
 
 @dataclass(slots=True)
@@ -117,8 +123,7 @@ class RecordSync:
         if self._records.deadline <= now and self._records.tick(now):
             self._announce_own_version(now)
         due = [node for node, pull in self._pulls.items() if pull.due <= now]
-        for node in due[:PULLS_PER_STEP]:
-            self._ask(node, now)
+        self._pull(due[:PULLS_PER_STEP], now)
         for node in due[PULLS_PER_STEP:]:
             self._pulls[node].due = Instant(now + PULL_PAUSE)
         if self._sync_at <= now:
@@ -194,7 +199,7 @@ class RecordSync:
         is_in_vain = pull is not None and member.state != "alive" and (pull.source == node or pull.tries > 1)
         if applied.wanted is not None and (pull is None or (is_in_vain and source not in (node, pull.source))):
             # The delay also lets a delta in the same packet be applied first.
-            self._pulls[node] = _Pull(source, Instant(now + self._jitter(node, source)))
+            self._schedule_pull(node, source, now)
         self._settle(node, applied, now)
 
     def receive_delta(self, delta: Delta, source: NodeId, now: Instant) -> None:
@@ -214,7 +219,7 @@ class RecordSync:
                 self._spread.add(delta, now, is_urgent=False, times=self._profile.delta_transmissions)
         pull = self._pulls.get(delta.node)
         if applied.wanted is not None and pull is None:
-            self._pulls[delta.node] = _Pull(source, Instant(now + self._jitter(delta.node, source)))
+            self._schedule_pull(delta.node, source, now)
         elif pull is not None and pull.tries and not applied.is_complete:
             pull.due = max(pull.due, Instant(now + PULL_RETRY))
         self._settle(delta.node, applied, now)
@@ -226,13 +231,15 @@ class RecordSync:
 
     def announce_held_version(self, node: NodeId, now: Instant) -> None:
         """Announce the version that we hold. Repeated when the owner dies, since its probes no longer announce it."""
+        if (newer := self._held_version(node)) is not None:
+            self._spread.add(newer, now, is_urgent=False)
+
+    def _held_version(self, node: NodeId) -> Newer | None:
         member = self._members.get(node)
         if member is None or member.state == "left":
-            return
+            return None
         gc_version, version = self._records.version_at(node, member.run.epoch)
-        if version:
-            newer = Newer(node=node, epoch=member.run.epoch, gc_version=gc_version, version=version)
-            self._spread.add(newer, now, is_urgent=False)
+        return Newer(node=node, epoch=member.run.epoch, gc_version=gc_version, version=version) if version else None
 
     def keep_quiet_about(self, node: NodeId) -> None:
         """Do not announce the version that we are about to get."""
@@ -260,6 +267,14 @@ class RecordSync:
             self._untold.discard(node)
             self.announce_held_version(node, now)
 
+    def _schedule_pull(self, node: NodeId, source: NodeId, now: Instant) -> None:
+        """A pull joins another that waits for the same source, so that both need one datagram."""
+        # A pull from the owner has a longer delay, which the others should not inherit.
+        waiting = (
+            pull.due for of, pull in self._pulls.items() if pull.source == source and of != source and not pull.tries
+        )
+        self._pulls[node] = _Pull(source, next(waiting, None) or Instant(now + self._jitter(node, source)))
+
     def _jitter(self, node: NodeId, source: NodeId) -> float:
         """Return the delay before a pull. It is longer for the owner, which everyone may be pulling from."""
         most = self._profile.pull_jitter * self._strain.lag
@@ -267,28 +282,33 @@ class RecordSync:
             return 0.0
         return self._random.uniform(0.0, most if source == node else most / 10)
 
-    def _ask(self, node: NodeId, now: Instant) -> None:
-        member = self._members.get(node)
-        pull = self._pulls[node]
-        if member is None or pull.tries >= PULL_TRIES_MAX:
-            del self._pulls[node]
-            return
+    def _pull(self, nodes: Iterable[NodeId], now: Instant) -> None:
+        by_source: dict[NodeId, list[Pull]] = {}
+        for node in nodes:
+            member, pull = self._members.get(node), self._pulls[node]
+            if member is None or pull.tries >= PULL_TRIES_MAX or (source := self._next_source(node, pull)) is None:
+                del self._pulls[node]
+                continue
+            pull.due = Instant(now + PULL_RETRY * 2**pull.tries * self._strain.lag)
+            pull.tries += 1
+            self._outbox.counters["pulls"] += 1
+            parts = self._profile.pull_parts if pull.tries < PULL_TRIES_BY_DATAGRAM else 1
+            request = replace(self._records.pull(node, member.run.epoch), parts=parts)
+            if pull.tries <= PULL_TRIES_BY_DATAGRAM:
+                by_source.setdefault(source, []).append(request)
+            else:
+                self._outbox.frame(source, [request])
+        for source, requests in by_source.items():
+            for begin in range(0, len(requests), PULLS_PER_DATAGRAM):
+                self._outbox.send(source, requests[begin : begin + PULLS_PER_DATAGRAM], now)
+
+    def _next_source(self, node: NodeId, pull: _Pull) -> NodeId | None:
+        """Try the announcer, then the owner, then any member."""
+        preferred = ([pull.source, node], [node], [])[min(pull.tries, 2)]
+        if (source := next(filter(self._members.is_live, preferred), None)) is not None:
+            return source
         others = self._outbox.some_live(1, without=(node,))
-        # Try the announcer, then the owner, then any member.
-        sources = ([pull.source, node], [node, *others], [*others, node])[min(pull.tries, 2)]
-        to = next((one for one in [*sources, *others] if self._members.is_live(one)), None)
-        if to is None:
-            del self._pulls[node]
-            return
-        pull.due = Instant(now + PULL_RETRY * 2**pull.tries * self._strain.lag)
-        pull.tries += 1
-        self._outbox.counters["pulls"] += 1
-        parts = self._profile.pull_parts if pull.tries < PULL_TRIES_BY_DATAGRAM else 1
-        asked = [replace(self._records.pull(node, member.run.epoch), parts=parts)]
-        if pull.tries <= PULL_TRIES_BY_DATAGRAM:
-            self._outbox.send(to, asked, now)
-        else:
-            self._outbox.frame(to, asked)
+        return next(filter(self._members.is_live, [*others, node]), None)
 
     # --- anti-entropy -------------------------------------------------------------------------------------------------
 
@@ -321,26 +341,43 @@ class RecordSync:
             self._outbox.send(to, [opening], now)
 
     def receive_buckets(self, opening: SyncBuckets, source: NodeId, at: Address | None, now: Instant) -> None:
-        mine, hashes = self._table()
-        buckets = differing(hashes, opening.hashes)
-        if buckets:
+        if buckets := differing(self._table()[1], opening.hashes):
             self._outbox.counters["syncs_differing"] += 1
-            self._give(source, digest_messages(opening.seq, mine.values(), buckets), at, now)
+            self._give_digests(source, opening.seq, buckets, at, now, is_answer=False)
 
     def receive_digests(self, listed: SyncDigests, source: NodeId, at: Address | None, now: Instant) -> None:
-        mine, _ = self._table()
-        found = compare(mine, listed.digests, listed.buckets)
-        given: list[Message] = list(self._whole(found.members_lacking))
+        found = compare(self._table()[0], listed.digests, listed.buckets)
+        members = self._whole(found.members_lacking)
+        if at is None:
+            self._give(source, [*members, *self._deltas_for(found.records_lacking)], at, now)
+        else:
+            # The peer pulls what it still lacks then. Its pulls allow a response in several datagrams.
+            versions = [self._held_version(pull.node) for pull in found.records_lacking]
+            self._give(source, members, at, now)
+            self._give(source, [each for each in versions if each is not None], at, now)
+        if not listed.is_answer and (found.members_wanted or found.records_wanted):
+            self._give_digests(source, listed.seq, listed.buckets, at, now, is_answer=True)
+
+    def _give_digests(
+        self, to: NodeId, seq: int, buckets: Iterable[int], at: Address | None, now: Instant, *, is_answer: bool
+    ) -> None:
+        digests = self._table()[0].values()
+        if at is not None and len(digests) <= SYNC_BY_DATAGRAM_UP_TO:
+            for message in digest_messages(seq, digests, buckets, is_answer=is_answer, most=DIGESTS_PER_DATAGRAM):
+                self._give(to, [message], at, now)
+        else:
+            self._give(to, digest_messages(seq, digests, buckets, is_answer=is_answer), at, now)
+
+    def _deltas_for(self, pulls: Iterable[Pull]) -> list[Delta]:
+        found: list[Delta] = []
         room = SYNC_RECORDS_BYTES_MAX
-        for pull in found.records_lacking:
+        for pull in pulls:
             if room <= 0:
                 break
             deltas = self._records.answer(pull, FRAME_ROOM)
             room -= sum(map(self._size_of, deltas))
-            given.extend(deltas)
-        if not listed.is_answer and (found.members_wanted or found.records_wanted):
-            given.extend(digest_messages(listed.seq, mine.values(), listed.buckets, is_answer=True))
-        self._give(source, given, at, now)
+            found.extend(deltas)
+        return found
 
     def _table(self) -> tuple[dict[NodeId, Digest], tuple[int, ...]]:
         """Return the table's digests and bucket hashes, cached until the table changes."""

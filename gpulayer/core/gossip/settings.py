@@ -58,6 +58,10 @@ class Profile(Struct, frozen=True, kw_only=True):
     """So do n times this many members that recently refuted a suspicion."""
     strain_life: float = 8.0
     strain_max: int = 10
+    slow_leader_above: int = 32
+    slow_leader_stall: float = 1.0
+    slow_leader_life: float = 30.0
+    """Above that many members, a leader that has stalled for that long raises the strain to its limit for this time."""
     sync_interval: float = 10.0
     reconnect_interval: float = 10.0
     refusal_grace: float = 0.1

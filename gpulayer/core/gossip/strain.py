@@ -3,11 +3,15 @@
 Without this, missed acks start indirect probes, TLS handshakes, suspicions and refutations, whose cost makes more acks
 late. Three signs count: late timers, slow acks, and suspicions that turned out to be false. One sample or one peer is
 never enough, so a single stall or a single slow host changes nothing.
+
+The exception is the leader of a large cluster. It is the first node to be overloaded, and an election makes that worse,
+because every node opens a link to the new leader. One stall of a leader is therefore enough, and counts for longer.
 """
 
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Hashable
 
 from gpulayer.core.gossip.settings import Profile
@@ -16,6 +20,8 @@ from gpulayer.model.units import Instant
 
 # How many recent timers, and acks of different peers, are considered.
 SAMPLES = 8
+# By the time that a stalled leader refutes, it has usually been replaced.
+LEADERS_KEPT = 3
 
 
 class _Recent:
@@ -48,6 +54,8 @@ class Strain:
         self._refuted = _Recent(profile.strain_max * profile.refuted_per_strain, profile.strain_life)
         self._calm_at = Instant(-math.inf)
         """When the last sign of strain expires."""
+        self._leaders: deque[NodeId] = deque(maxlen=LEADERS_KEPT)
+        self._slow_leader_until = Instant(-math.inf)
         self.lag = 1
         """From late timers and slow acks. It spaces rumours, pulls and syncs, and keeps probes from opening links."""
         self.factor = 1
@@ -63,9 +71,21 @@ class Strain:
     def refuted(self, node: NodeId, now: Instant) -> None:
         self._add(self._refuted, node, 2, now)
 
+    def led_by(self, node: NodeId | None) -> None:
+        if node is not None and node not in self._leaders:
+            self._leaders.append(node)
+
+    def returned(self, node: NodeId, seconds: float, members: int, now: Instant) -> None:
+        """Record that a member was suspect or dead for this long, although its daemon kept running."""
+        profile = self._profile
+        if node in self._leaders and members > profile.slow_leader_above and seconds >= profile.slow_leader_stall:
+            self._slow_leader_until = Instant(now + profile.slow_leader_life)
+            self._calm_at = max(self._calm_at, self._slow_leader_until)
+            self.factor = profile.strain_max
+
     def _add(self, samples: _Recent, key: Hashable, ratio: float, now: Instant) -> None:
         if ratio > 1:
-            self._calm_at = Instant(now + self._profile.strain_life)
+            self._calm_at = max(self._calm_at, Instant(now + self._profile.strain_life))
         elif now >= self._calm_at:
             self.lag = self.factor = 1
             return
@@ -73,3 +93,5 @@ class Strain:
         most = self._profile.strain_max
         self.lag = min(most, max(self._timers.second_highest(now), self._acks.second_highest(now)))
         self.factor = max(self.lag, len(self._refuted.values(now)) // self._profile.refuted_per_strain)
+        if now < self._slow_leader_until:
+            self.factor = most

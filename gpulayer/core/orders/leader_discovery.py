@@ -18,6 +18,8 @@ ANSWER_SECONDS = Duration(1.0)
 PAUSE_SECONDS = Duration(0.2)
 # In a larger cluster, the handshakes of all nodes would delay the election. They wait for it, and ask different voters.
 CROWD = 16
+# There, a node also waits twice as long after each request that was not answered, instead of dialing every voter.
+CROWD_ANSWER_SECONDS_MAX = Duration(8.0)
 
 
 class LeaderSearch:
@@ -34,6 +36,7 @@ class LeaderSearch:
         self._tried: dict[NodeId, Instant] = {}
         self._has_lost_leader = False
         self._not_before = Instant(-NEVER)
+        self._answer_seconds = ANSWER_SECONDS
         self._missed: NodeId | None = None
         """The node that was most recently unreachable."""
 
@@ -49,6 +52,7 @@ class LeaderSearch:
             return False
         self.leader, self.deadline = node, NEVER
         self._tried.clear()
+        self._answer_seconds = ANSWER_SECONDS
         return True
 
     def denied(self, node: NodeId, leader: NodeId | None) -> None:
@@ -75,6 +79,8 @@ class LeaderSearch:
             return
         if self.asked is not None:
             self.unreached(self.asked)
+            if members > CROWD:
+                self._answer_seconds = min(Duration(2 * self._answer_seconds), CROWD_ANSWER_SECONDS_MAX)
         if self._has_lost_leader and members > CROWD:
             self._not_before = Instant(now + PAUSE_SECONDS)
         self._has_lost_leader = False
@@ -96,7 +102,7 @@ class LeaderSearch:
 
         chosen = min(fresh, key=merit)
         self._tried[chosen] = now
-        self.asked, self.deadline = chosen, Instant(now + ANSWER_SECONDS)
+        self.asked, self.deadline = chosen, Instant(now + self._answer_seconds)
 
     def _ask_known_leader(self, leader: NodeId, now: Instant) -> None:
         """Ask the leader from the local log, with a pause between failures: a standby may keep naming a dead leader."""

@@ -16,7 +16,7 @@ from gpulayer.model.address import Address
 from gpulayer.model.ids import NODE_ID_PATTERN, NodeId
 from gpulayer.model.member import Member
 from gpulayer.model.node_view import Table
-from gpulayer.model.record import NodeRecord
+from gpulayer.model.record import NODE_KEY, NodeFacts, NodeRecord
 from gpulayer.runtime.storage.peer_cache import CachedPeer, PeerCache
 from gpulayer.wire.peer.record import ReadRecord, read
 
@@ -60,7 +60,7 @@ class PeerDirectory:
         """Return the name from the node's record, the registry or the peer cache, or else its id."""
         if node == self.own:
             return self._name
-        if (facts := self.record(node).facts) is not None:
+        if (facts := self._facts(node)) is not None:
             return facts.name
         if (registered := (self._access.registry or {}).get(node, node)) != node:
             return registered
@@ -79,6 +79,17 @@ class PeerDirectory:
         """Return the node's gossiped record, or an empty one."""
         found = self._records[node] = read(self._gossip.record(node), self._records.get(node))
         return found.record
+
+    def is_voter(self, node: NodeId) -> bool:
+        facts = self._facts(node)
+        return facts is not None and facts.is_voter
+
+    def _facts(self, node: NodeId) -> NodeFacts | None:
+        """Return the facts of the node's record. Unless they have changed, its replicas are not decoded for that."""
+        known = self._records.get(node)
+        if known is not None and known.values.get(NODE_KEY) == self._gossip.record(node).get(NODE_KEY):
+            return known.record.facts
+        return self.record(node).facts
 
     @property
     def is_isolated(self) -> bool:

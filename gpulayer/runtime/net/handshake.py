@@ -6,6 +6,7 @@ side that rejects a hello sends the reason in a goodbye, so both sides know it.
 
 from __future__ import annotations
 
+import select
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from ipaddress import ip_address
@@ -158,7 +159,10 @@ class Dialer:
         self, plain: trio.SocketStream, address: Address, use: Use, wanted: NodeId | None
     ) -> FrameStream:
         limits = self._config.limits
-        with trio.move_on_after(limits.hello_seconds):
+        # The acceptor may queue a connection for as long as the handshake may then take. Every node dials a new leader.
+        # If they gave up sooner, each would do so just as its turn came, and the leader would complete no handshake.
+        seconds = 2 * limits.hello_seconds if use == "peer" else limits.hello_seconds
+        with trio.move_on_after(seconds):
             try:
                 stream = await secure(
                     plain,
@@ -182,9 +186,7 @@ class Dialer:
                         )
                     )
                 raise
-        raise LinkEnded(
-            "timeout", f"{address} accepted the connection but did not respond within {limits.hello_seconds:g} s"
-        )
+        raise LinkEnded("timeout", f"{address} accepted the connection but did not respond within {seconds:g} s")
 
     async def _greet(self, stream: FrameStream, own: Hello, wanted: NodeId | None) -> None:
         try:
@@ -259,8 +261,9 @@ class Acceptor:
             with trio.move_on_after(limits.hello_seconds) as timeout:
                 # Take the per-source slot first, so that a busy source holds no global slot while it waits.
                 async with source, self._handshakes:
-                    timeout.deadline = trio.current_time() + limits.hello_seconds
-                    return await self._greeted(plain, remote)
+                    if not _has_given_up(plain):
+                        timeout.deadline = trio.current_time() + limits.hello_seconds
+                        return await self._greeted(plain, remote)
             plain.socket.close()
             return None
         except LinkEnded as ended:
@@ -387,6 +390,13 @@ async def ask_to_join(
         if stream is not None:
             stream.close()
         plain.socket.close()
+
+
+def _has_given_up(plain: trio.SocketStream) -> bool:
+    """Return whether the dialer has closed. An overloaded node must not spend its time on such handshakes."""
+    poller = select.poll()
+    poller.register(plain.socket.fileno(), select.POLLRDHUP)
+    return bool(poller.poll(0))
 
 
 def _users(limiter: trio.CapacityLimiter) -> int:

@@ -88,7 +88,7 @@ class _KnownRun:
 
 @dataclass(slots=True)
 class _HeldPacket:
-    counter: int
+    header: Header
     body: bytes
     at: Address
 
@@ -304,10 +304,10 @@ class PacketFilter:
             unknown.answered_at = now
             unknown.answered.append(header.counter)
             return Opened(replies=self._answer(header.run, body, now))
-        if header.kind != MESSAGES:
+        if header.kind not in (MESSAGES, PART):
             return self._drop("unknown_kind")
         if len(unknown.kept) < KEPT_PACKETS_MAX:
-            unknown.kept.append(_HeldPacket(header.counter, body, at))
+            unknown.kept.append(_HeldPacket(header, body, at))
             self._count("kept")
         else:
             self._count("kept_too_many")
@@ -342,13 +342,12 @@ class PacketFilter:
         for counter in (header.counter, *unknown.answered):
             window.accept(counter)
         self._learn(run, window, now, answer=header.counter)
-        received = [
-            self._read(run, each.body, each.at)
-            for each in unknown.kept
+        received: list[Received] = []
+        for each in unknown.kept:
             # A packet from another address may have been relayed by an attacker, and must not trigger a reply.
-            if each.at == at and window.accept(each.counter)
-        ]
-        return Opened(received=tuple(each for each in received if each is not None) or (_sign_of_life(run, at),))
+            if each.at == at and window.accept(each.header.counter):
+                received += self._from_known(each.header, each.body, at, now).received
+        return Opened(received=tuple(received) or (_sign_of_life(run, at),))
 
     def _read(self, run: Run, body: bytes, at: Address) -> Received | None:
         try:

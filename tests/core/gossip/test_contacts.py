@@ -62,10 +62,26 @@ def test_those_who_started_first_and_those_who_came_later_make_one_cluster() -> 
 
 def test_of_many_addresses_only_so_many_are_called_at_once() -> None:
     net = Net(4)
-    host = net.add(0)
+    host = net.add(0, epoch=2)
     net.give(host, SetSeeds(addresses=tuple(address_of(number) for number in range(1, 200))))
     called = [effect for effect in net.give(host, Tick()) if isinstance(effect, Contact)]
     assert len(called) == CALLS_MAX
+
+
+def test_a_node_that_has_just_joined_opens_few_links() -> None:
+    net = Net(4)
+    hosts = net.start(12)
+    newcomer = net.add(12)
+    net.give(newcomer, SetSeeds(addresses=tuple(host.address for host in hosts)))
+    assert net.run_until(lambda: len(newcomer.gossip.members()) == 13, 5.0) < 0.1
+    assert len(newcomer.links) + len(newcomer.opening) <= 2
+
+
+def test_a_node_that_has_just_joined_soon_finds_the_only_peer_that_is_still_up() -> None:
+    net = Net(4)
+    newcomer, _ = net.add(0), net.add(20)
+    net.give(newcomer, SetSeeds(addresses=tuple(address_of(number) for number in range(1, 33))))
+    assert net.run_until(net.is_settled, 20.0) < 10.0
 
 
 @pytest.mark.full
@@ -175,6 +191,20 @@ def test_a_link_to_who_leads_is_kept_and_opened_again() -> None:
 
 
 @pytest.mark.full
+def test_a_new_leader_is_not_asked_for_a_sync_by_every_node() -> None:
+    net = Net(4)
+    hosts = net.start(8)
+    for host in hosts:
+        net.give(host, SetOwn(values={"node": b"facts"}))
+    net.run(30.0)
+    syncs = sum(host.gossip.counters()["syncs"] for host in hosts)
+    for host in hosts:
+        net.give(host, SetLeader(node=hosts[5].id))
+    net.run(0.05)
+    assert len(hosts[5].links) == 7
+    assert sum(host.gossip.counters()["syncs"] for host in hosts) == syncs
+
+
 def test_other_links_are_closed_when_they_are_idle() -> None:
     net = Net(10)
     hosts = net.start(6)

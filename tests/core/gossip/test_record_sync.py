@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
+from gpulayer.core.base import Tick
 from gpulayer.core.gossip.messages import (
     Delta,
     Entry,
@@ -14,12 +15,14 @@ from gpulayer.core.gossip.messages import (
     LinkUp,
     Newer,
     Ping,
+    Pull,
     Received,
     RecordChanged,
     SendDatagram,
     SetLeader,
     SetOwn,
     SetRegistry,
+    SyncBuckets,
 )
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
@@ -98,6 +101,38 @@ def test_what_is_compared_is_the_table_as_it_is_now() -> None:
     for host in net.up():
         net.give(host, SetRegistry(nodes=ids))
     look()
+
+
+def test_a_sync_repairs_many_records_without_a_link() -> None:
+    net = Net(6)
+    hosts = net.start(6, settle=10.0)
+    behind, value = hosts[-1], b"1" * 2000
+    (informed, *_) = (host for host in hosts[1:-1] if host.id not in behind.links)
+    net.is_cut = lambda a, b, kind: behind in (a, b)
+    for owner in hosts[:-1]:
+        net.give(owner, SetOwn(values={KEY: value}))
+    net.run_until(lambda: all(have([informed], owner, value) for owner in hosts[:-1]), 2.0)
+
+    net.is_cut = lambda a, b, kind: kind == "stream" or (behind in (a, b) and informed not in (a, b))
+    opening = SyncBuckets(seq=1, hashes=informed.gossip._record_sync._table()[1])
+    (digests,) = net.give(behind, Received(source=informed.gossip.own.run, messages=(opening,), at=informed.address))
+    effects = net.give(informed, Received(source=behind.gossip.own.run, messages=digests.messages, at=behind.address))
+
+    assert {type(effect) for effect in effects} == {SendDatagram}
+    assert net.run_until(lambda: all(have([behind], owner, value) for owner in hosts[:-1]), 5.0) < 0.5
+
+
+def test_records_that_one_peer_has_announced_are_pulled_in_one_datagram() -> None:
+    net = Net(6)
+    asker, announcer, *owners = net.start(6, settle=10.0)
+    news = tuple(Newer(node=owner.id, epoch=1, gc_version=0, version=9) for owner in owners)
+    net.give(asker, Received(source=announcer.gossip.own.run, messages=news, at=announcer.address))
+    net.now += 0.06
+
+    sent = [effect for effect in net.give(asker, Tick()) if isinstance(effect, SendDatagram)]
+
+    pulls = [sum(isinstance(message, Pull) for message in each.messages) for each in sent]
+    assert [count for count in pulls if count] == [len(owners)]
 
 
 def test_who_leads_has_a_change_at_once() -> None:

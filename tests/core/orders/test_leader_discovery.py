@@ -107,3 +107,16 @@ def test_the_nodes_of_a_large_cluster_wait_for_the_election_and_ask_different_vo
         search.poll((A, B, C), search.deadline, 100)
         asked.add(search.asked)
     assert asked == {B, C}
+
+
+def test_the_nodes_of_a_large_cluster_wait_ever_longer_for_a_busy_leader() -> None:
+    def waits(members: int) -> list[float]:
+        search, now, found = LeaderSearch(None), START, []
+        while len(found) < 5:
+            search.poll((A, B), now, members)
+            if search.asked is not None:
+                found.append(round(search.deadline - now))
+            now = search.deadline
+        return found
+
+    assert (waits(5), waits(100)) == ([1] * 5, [1, 2, 4, 8, 8])

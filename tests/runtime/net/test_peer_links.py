@@ -611,6 +611,19 @@ async def test_no_source_fills_the_queue_of_those_that_wait(tmp_path: Path) -> N
         await wait_for(n1.heard)
 
 
+async def test_a_dialer_that_has_given_up_costs_no_handshake(tmp_path: Path) -> None:
+    client, sent = contexts_of(tmp_path / "n2", "n2").client, ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        client.wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
+    async with end(tmp_path, "n1", limits=Limits(handshakes_max=1)) as n1:
+        ahead, impatient = await connected(n1.address), await connected(n1.address)
+        await wait_for(lambda: n1.links._acceptor.arrivals == 2)
+        await impatient.send_all(sent.read())
+        await impatient.send_eof()
+        await ahead.aclose()
+        assert await rest_of(impatient) == b""
+
+
 async def test_a_peer_that_reads_nothing_is_given_up_and_costs_a_bounded_outbox(tmp_path: Path) -> None:
     limits = Limits(write_seconds=4.0, outbox_frames=20)
     contexts = contexts_of(tmp_path / "n2", "n2")

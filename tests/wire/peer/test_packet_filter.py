@@ -527,3 +527,10 @@ def test_a_payload_in_parts_is_read_once_in_any_order_and_never_in_part(here: Pa
     assert max(map(len, whole)) <= DATAGRAM_BYTES_MAX
     opened = [heard(here.open(packet, A2, 1.0)) for packet in (*incomplete[:2], *whole[::-1], *whole, incomplete[2])]
     assert opened == [[]] * 4 + [[each.seq for each in messages]] + [[]] * 4
+
+
+def test_the_parts_of_an_unknown_run_are_read_after_its_challenge(here: PacketFilter) -> None:
+    there = gate_of(N2)
+    messages = [Nack(seq=2**32 + number) for number in range(300)]
+    (challenge,) = [reply for part in there.seal_in_parts(messages, N1) for reply in here.open(part, A2, 0.0).replies]
+    assert heard(here.open(answer(there, challenge, A1, 0.0), A2, 0.0)) == [each.seq for each in messages]
