@@ -226,7 +226,7 @@ class Gossip:
             case msg.SetLeader(node=node):
                 self._record_sync.leader = node
                 self._contacts.set_leader(node, now)
-                self._strain.led_by(node)
+                self._strain.led_by(node, now)
             case msg.SetSeeds(addresses=addresses):
                 self._contacts.set_seeds(addresses, now)
             case msg.Suspended(seconds=seconds):

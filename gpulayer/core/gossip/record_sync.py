@@ -231,15 +231,14 @@ class RecordSync:
 
     def announce_held_version(self, node: NodeId, now: Instant) -> None:
         """Announce the version that we hold. Repeated when the owner dies, since its probes no longer announce it."""
-        if (newer := self._held_version(node)) is not None:
+        member = self._members.get(node)
+        if member is not None and member.state != "left" and (newer := self._held_version(member)) is not None:
             self._spread.add(newer, now, is_urgent=False)
 
-    def _held_version(self, node: NodeId) -> Newer | None:
-        member = self._members.get(node)
-        if member is None or member.state == "left":
-            return None
-        gc_version, version = self._records.version_at(node, member.run.epoch)
-        return Newer(node=node, epoch=member.run.epoch, gc_version=gc_version, version=version) if version else None
+    def _held_version(self, member: Member) -> Newer | None:
+        node, epoch = member.id, member.run.epoch
+        gc_version, version = self._records.version_at(node, epoch)
+        return Newer(node=node, epoch=epoch, gc_version=gc_version, version=version) if version else None
 
     def keep_quiet_about(self, node: NodeId) -> None:
         """Do not announce the version that we are about to get."""
@@ -352,7 +351,7 @@ class RecordSync:
             self._give(source, [*members, *self._deltas_for(found.records_lacking)], at, now)
         else:
             # The peer pulls what it still lacks then. Its pulls allow a response in several datagrams.
-            versions = [self._held_version(pull.node) for pull in found.records_lacking]
+            versions = [self._held_version(self._members.all[pull.node]) for pull in found.records_lacking]
             self._give(source, members, at, now)
             self._give(source, [each for each in versions if each is not None], at, now)
         if not listed.is_answer and (found.members_wanted or found.records_wanted):

@@ -11,17 +11,14 @@ because every node opens a link to the new leader. One stall of a leader is ther
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Hashable
 
 from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.ids import NodeId
-from gpulayer.model.units import Instant
+from gpulayer.model.units import NEVER, Instant
 
 # How many recent timers, and acks of different peers, are considered.
 SAMPLES = 8
-# By the time that a stalled leader refutes, it has usually been replaced.
-LEADERS_KEPT = 3
 
 
 class _Recent:
@@ -54,7 +51,8 @@ class Strain:
         self._refuted = _Recent(profile.strain_max * profile.refuted_per_strain, profile.strain_life)
         self._calm_at = Instant(-math.inf)
         """When the last sign of strain expires."""
-        self._leaders: deque[NodeId] = deque(maxlen=LEADERS_KEPT)
+        self._leaders: dict[NodeId, Instant] = {}
+        """Until when each counts as a leader. By the time that a stalled one refutes, it has usually been replaced."""
         self._slow_leader_until = Instant(-math.inf)
         self.lag = 1
         """From late timers and slow acks. It spaces rumours, pulls and syncs, and keeps probes from opening links."""
@@ -71,14 +69,17 @@ class Strain:
     def refuted(self, node: NodeId, now: Instant) -> None:
         self._add(self._refuted, node, 2, now)
 
-    def led_by(self, node: NodeId | None) -> None:
-        if node is not None and node not in self._leaders:
-            self._leaders.append(node)
+    def led_by(self, node: NodeId | None, now: Instant) -> None:
+        ends_at = Instant(now + self._profile.slow_leader_life)
+        self._leaders = {each: min(until, ends_at) for each, until in self._leaders.items() if now < until}
+        if node is not None:
+            self._leaders[node] = NEVER
 
     def returned(self, node: NodeId, seconds: float, members: int, now: Instant) -> None:
         """Record that a member was suspect or dead for this long, although its daemon kept running."""
         profile = self._profile
-        if node in self._leaders and members > profile.slow_leader_above and seconds >= profile.slow_leader_stall:
+        has_led_lately = now < self._leaders.get(node, now)
+        if has_led_lately and members > profile.slow_leader_above and seconds >= profile.slow_leader_stall:
             self._slow_leader_until = Instant(now + profile.slow_leader_life)
             self._calm_at = max(self._calm_at, self._slow_leader_until)
             self.factor = profile.strain_max

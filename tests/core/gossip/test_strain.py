@@ -36,14 +36,15 @@ def test_false_suspicions_slow_the_probes_but_not_the_refutations():
 
 
 def test_one_stall_of_the_leader_counts_only_in_a_large_cluster():
-    def factor_after(node, seconds, members, later=0.0):
+    def factor_after(node, seconds, members, later=0.0, since_election=5.0):
         strain = Strain(Profile())
         for leader in ("deposed", None, "next"):
-            strain.led_by(leader)
+            strain.led_by(leader, -since_election)
         strain.returned(node, seconds, members, 0.0)
         strain.timer_ran(0.0, later)
         return strain.factor
 
     assert factor_after("deposed", 2.0, 100) == factor_after("next", 2.0, 100, LIFE + 1) == Profile().strain_max
     assert factor_after("deposed", 2.0, 100, Profile().slow_leader_life) == 1
+    assert [factor_after(each, 2.0, 100, since_election=3600.0) > 1 for each in ("deposed", "next")] == [False, True]
     assert [factor_after("deposed", 2.0, 8), factor_after("deposed", 0.1, 100), factor_after("x", 2.0, 100)] == [1] * 3
