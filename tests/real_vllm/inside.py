@@ -191,13 +191,14 @@ def registries():
 
 def startup_plan(variables):
     """Return whether vLLM keeps its measurement of the memory with these variables, and in which file."""
-    from unittest.mock import patch
-
     from vllm import envs
     from vllm.v1.worker.startup_plan import _plan_path
 
-    with patch.dict(os.environ, variables):
-        return [envs.VLLM_ENABLE_STARTUP_PLAN, _plan_path("fingerprint")]
+    os.environ.update(variables)
+    found = [envs.VLLM_ENABLE_STARTUP_PLAN, _plan_path("fingerprint")]
+    for name in variables:
+        del os.environ[name]
+    return found
 
 
 def transcribes(architecture):
