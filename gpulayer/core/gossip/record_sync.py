@@ -297,6 +297,9 @@ class RecordSync:
                 by_source.setdefault(source, []).append(request)
             else:
                 self._outbox.frame(source, [request])
+                # If it is not an overload, the path drops large datagrams, and so those of a sync too.
+                if self._strain.factor == 1:
+                    self.meet(self._members.all[source].run, now)
         for source, requests in by_source.items():
             for begin in range(0, len(requests), PULLS_PER_DATAGRAM):
                 self._outbox.send(source, requests[begin : begin + PULLS_PER_DATAGRAM], now)
