@@ -52,7 +52,7 @@ def test_every_plain_option_is_parsed_alike(name):
 @st.composite
 def command_lines(draw):
     name = draw(st.sampled_from(["submit", "job logs", "job cancel", "up"]) | st.sampled_from([*SYNTAXES]))
-    spellings = st.sampled_from([*SYNTAXES[name].options])
+    spellings = st.sampled_from([*SYNTAXES[name].options] or ["--unknown"])
     values = st.just("a") | st.sampled_from(TEXTS) | st.text(max_size=3)
     pieces = st.one_of(
         st.tuples(values),

@@ -198,7 +198,9 @@ class Across:
         # Without a drain, a run is still unlisted for a moment first. A later daemon knows nothing of that wait.
         is_unlisted = is_ordered and not order.spec.drain_seconds and self._ordered_to_stop[effect.attempt] is obeying
         has_waited = run.draining_since is not None or is_unlisted
-        return is_ordered and has_waited and run.start.run == stop.run and not run.stopping
+        # The shim may have ended the run while its daemon was paused.
+        is_first_stop = run.stopping in ("", "lease_expired")
+        return is_ordered and has_waited and run.start.run == stop.run and is_first_stop
 
     # --- the leader -----------------------------------------------------------------------------------------------
 

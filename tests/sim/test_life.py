@@ -40,6 +40,7 @@ def test_the_five_properties_hold_while_traffic_flows():
     [
         pytest.param(83, id="a loan of an owner's limit runs out while its borrower waits"),
         pytest.param(235, id="a claimant is placed beside the devices that it has claimed"),
+        pytest.param(687488307, id="a gang keeps a free GPU in place of its claimed one"),
     ],
 )
 def test_a_rare_life(seed):

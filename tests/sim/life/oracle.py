@@ -394,10 +394,18 @@ class Oracle:
             on_nodes += (other.assignment_on(room.node, room.devices) for room in rooms)
             in_limits += _stand_ins(other, len(rooms))
         usable = fit.nodes_with_room(state, job, on_nodes)
+        usable = [node for node in usable if not self._has_swapped_with_a_gang(job, node.id)]
         if self._infers_reservations:
             others = [each for each in scene.needs if each.id != job.id and each.spec.priority >= job.spec.priority]
             usable = [node for node in usable if not any(self._could_keep(each, node) for each in others)]
         return len(usable) >= job.at_once and fit.is_within_limits(state, job, in_limits)
+
+    def _has_swapped_with_a_gang(self, job, node):
+        """A rank that waits for the others keeps a GPU that is already free, and leaves its claimed one to the job."""
+        rooms = job.reservation.rooms if job.reservation is not None else ()
+        reserved = {share.uuid for room in rooms if room.node == node for share in room.devices}
+        gangs = (each for each in self._scene.state.live_jobs() if each.id != job.id and each.spec.nodes)
+        return any(share.uuid in reserved for gang in gangs for claim in gang.claims for share in claim.devices)
 
     def _could_keep(self, job, node):
         scene = self._scene
