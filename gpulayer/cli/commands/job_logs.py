@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import closing
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import asdict, replace
 
@@ -15,7 +15,7 @@ from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replic
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json
 from gpulayer.client.logs import LogLine
-from gpulayer.client.sync import Job
+from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
 
@@ -64,65 +64,67 @@ def job_logs(
     if replica is not None and index is not None and replica != index:
         raise InvalidRequest(f"{job} and --replica {replica} name different replicas", hint="remove one of them")
     chosen = index if replica is None else replica
+    _check_selection(previous=previous, run=run, tail=tail)
+    since_utc = None if since is None else parse_time("since", since)
+    handle, status = _find(connection.client(), name)
+    if chosen is not None and status is not None:
+        check_replica(status, chosen)
+    is_unstarted = status is not None and _has_not_started(status, chosen)
+    has_ended = status is not None and status["state"] in ENDED_STATES
+    if is_unstarted and follow and not has_ended:
+        note(f"{job} has not started yet; waiting for its output")
+
+    which: dict[str, Any] = {"replica": chosen, "previous": previous, "run": run, "since": since_utc, "tail": tail}
+    lines = followed_lines(handle, **which) if follow and not json else handle.logs(follow=follow, **which)
+    prefixed = chosen is None and _may_have_several_replicas(status)
+    headers = _Headers(is_batch=status is not None and status["kind"] == "batch")
+    gaps = _Gaps(is_following=follow)
+    has_output = False
+    with closing(LogPrinter(sys.stdout, prefixed=prefixed, timestamps=timestamps, flushes=follow)) as printer:
+        for line in lines:
+            has_output = True
+            gaps.observe(line)
+            if json:
+                print_json(asdict(line), indent=None)
+            elif not line.unavailable:
+                if (header := headers.before(line)) is not None:
+                    printer.show(header)
+                printer.show(line)
+
+    if not has_output:
+        if is_unstarted and has_ended:
+            note(f"{job} has ended without starting, so it has no output; gpulayer job status {name} shows why")
+        elif is_unstarted and not follow:
+            note(f"{job} has not started, so it has no output yet; gpulayer job status {name} shows why")
+        elif run is not None:
+            note(f"no output of run {run} of {job} is retained; gpulayer job status {name} shows the current run")
+    gaps.raise_if_any(name)
+
+
+def _check_selection(*, previous: bool, run: int | None, tail: int | None) -> None:
     if tail is not None and tail < 0:
         raise InvalidRequest(f"tail: {tail} is not between 0 and {10**6}", hint="for example: --tail 100")
     if run is not None and run < 1:
         raise InvalidRequest(f"run: {run} is not a run number", hint="runs are numbered from 1")
     if previous and run is not None:
         raise InvalidRequest("--previous and --run cannot be combined", hint="remove one of them")
-    since_utc = None if since is None else parse_time("since", since)
-    client = connection.client()
-    status: JobStatusJson | None = None
+
+
+def _find(client: Client, name: str) -> tuple[Job, JobStatusJson | None]:
+    """Return the job and its status. The status is None if the cluster has no leader."""
     try:
         handle = client.job(name)
-        status = handle.status()
+        return handle, handle.status()
     except Unreachable as error:
         if error.code != "no_leader":
             raise
         # Without a leader, the node can still serve the logs of the replicas that it knows.
         note(f"{error.message}; showing the logs that this node knows of")
-        handle = Job(client, name, name)
-    if chosen is not None and status is not None:
-        check_replica(status, chosen)
-    prefixed = chosen is None and (status is None or len(status["replicas"]) > 1 or bool(status.get("tasks")))
-    is_unstarted = status is not None and _has_not_started(status, chosen)
-    has_ended = status is not None and status["state"] in ENDED_STATES
-    if is_unstarted and follow and not has_ended:
-        note(f"{job} has not started yet; waiting for its output")
-    which: dict[str, Any] = {"replica": chosen, "previous": previous, "run": run, "since": since_utc, "tail": tail}
-    lines = followed_lines(handle, **which) if follow and not json else handle.logs(follow=follow, **which)
-    line, is_batch = None, status is not None and status["kind"] == "batch"
-    last: dict[int, LogLine] = {}
-    with_header: set[int] = set()
-    unavailable: dict[tuple[int, int], LogLine] = {}
-    with closing(LogPrinter(sys.stdout, prefixed=prefixed, timestamps=timestamps, flushes=follow)) as printer:
-        for line in lines:
-            unavailable.pop((line.replica, line.attempt), None)  # its node has returned
-            if line.unavailable:
-                unavailable[line.replica, line.attempt] = line
-                if follow and line.unavailable == "unreachable":
-                    note(f"{line.text}; waiting for the node")
-            if json:
-                print_json(asdict(line), indent=None)
-            if json or line.unavailable:
-                continue
-            if line.unfinished_at is None:  # a preview may not be printed at all
-                before = last.get(line.replica, line)
-                # A run's start line shows whose lines follow, but must not appear under another instance's header.
-                is_marked = line.kind == "run_started" and line.replica not in with_header and not is_batch
-                if before.attempt != line.attempt and not is_marked:
-                    with_header.add(line.replica)
-                    printer.show(_whose(line, before))
-                last[line.replica] = line
-            printer.show(line)
-    if line is None and is_unstarted and has_ended:
-        note(f"{job} has ended without starting, so it has no output; gpulayer job status {name} shows why")
-    elif line is None and is_unstarted and not follow:
-        note(f"{job} has not started, so it has no output yet; gpulayer job status {name} shows why")
-    elif line is None and run is not None:
-        note(f"no output of run {run} of {job} is retained; gpulayer job status {name} shows the current run")
-    if unavailable:
-        _raise_unavailable(list(unavailable.values()), name)
+        return Job(client, name, name), None
+
+
+def _may_have_several_replicas(status: JobStatusJson | None) -> bool:
+    return status is None or len(status["replicas"]) > 1 or bool(status.get("tasks"))
 
 
 def _has_not_started(status: JobStatusJson, chosen: int | None) -> bool:
@@ -137,19 +139,54 @@ def _has_not_started(status: JobStatusJson, chosen: int | None) -> bool:
     return bool(replicas) and all(each["attempt"] == 0 for each in replicas)
 
 
-def _raise_unavailable(gaps: list[LogLine], job: str) -> NoReturn:
-    """Report every log that could not be read, and fail."""
-    *others, last = sorted(gaps, key=lambda gap: gap.unavailable == "unreachable")
-    for gap in others:
-        note(f"gpulayer: {gap.text}")
-    if last.unavailable == "unreachable":
-        raise Unreachable(last.text, hint="output is stored on the replica's node; see gpulayer node list")
-    raise NotFound(last.text, hint=f"gpulayer job status {job} still shows how the job ended")
+class _Gaps:
+    """The logs that could not be read, each with the line that says why."""
+
+    def __init__(self, *, is_following: bool) -> None:
+        self._is_following = is_following
+        self._by_attempt: dict[tuple[int, int], LogLine] = {}
+
+    def observe(self, line: LogLine) -> None:
+        # Any later line of an attempt shows that its node has returned.
+        self._by_attempt.pop((line.replica, line.attempt), None)
+        if line.unavailable:
+            self._by_attempt[line.replica, line.attempt] = line
+        if self._is_following and line.unavailable == "unreachable":
+            note(f"{line.text}; waiting for the node")
+
+    def raise_if_any(self, job: str) -> None:
+        """Report every gap. An unreachable node comes last, so that it decides the exit code."""
+        if not self._by_attempt:
+            return
+        *others, last = sorted(self._by_attempt.values(), key=lambda gap: gap.unavailable == "unreachable")
+        for gap in others:
+            note(f"gpulayer: {gap.text}")
+        if last.unavailable == "unreachable":
+            raise Unreachable(last.text, hint="output is stored on the replica's node; see gpulayer node list")
+        raise NotFound(last.text, hint=f"gpulayer job status {job} still shows how the job ended")
 
 
-def _whose(line: LogLine, before: LogLine) -> LogLine:
-    """Return a header for a change of instance, as `tail -f` prints for a change of file."""
-    # The two instances of a replica that is being moved have the same revision.
-    revisions_differ = line.revision is not None and line.revision != before.revision
-    whose = f"revision {line.revision}" if revisions_differ else f"attempt {line.attempt}"
-    return replace(line, kind="supervisor", text=f"{whose}:")
+class _Headers:
+    """Marks each change of a replica's instance, as `tail -f` marks a change of file."""
+
+    def __init__(self, *, is_batch: bool) -> None:
+        self._is_batch = is_batch
+        self._last_line: dict[int, LogLine] = {}
+        self._replicas_with_header: set[int] = set()
+
+    def before(self, line: LogLine) -> LogLine | None:
+        """Return the header to print before `line`, if it needs one."""
+        if line.unfinished_at is not None:
+            return None  # a preview may not be printed at all
+        last = self._last_line.get(line.replica, line)
+        self._last_line[line.replica] = line
+        if last.attempt == line.attempt:
+            return None
+        # A run's start line shows whose lines follow, but must not appear under another instance's header.
+        if line.kind == "run_started" and line.replica not in self._replicas_with_header and not self._is_batch:
+            return None
+        self._replicas_with_header.add(line.replica)
+        # The two instances of a replica that is being moved have the same revision.
+        revisions_differ = line.revision is not None and line.revision != last.revision
+        whose = f"revision {line.revision}" if revisions_differ else f"attempt {line.attempt}"
+        return replace(line, kind="supervisor", text=f"{whose}:")

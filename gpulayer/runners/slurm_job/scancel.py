@@ -32,25 +32,32 @@ def scancel(arguments: list[str], request: Request = daemon.request) -> int:
         running = [each for each in chosen if each.state == "RUNNING"]
         if ids and not running:
             raise CommandError(f"Kill job error on job id {ids[0]}: Job is not running")
-        if options.full:
-            target = "all"
-        elif options.batch:
-            target = "script"
-        else:
-            target = "steps"
+        body = {"signal": name, "target": _signal_target(is_full=options.full, is_batch=options.batch)}
         for each in running:
-            request("POST", f"{each.path}/signal", {"signal": name, "target": target})
+            request("POST", f"{each.path}/signal", body)
         return 0
     if ids and not records and not options.quiet:  # as in Slurm, this is no failure
         print(f"scancel: no batch job has the id {', '.join(ids)}", file=sys.stderr)
-    by_job = defaultdict(list)
-    for each in chosen:
-        by_job[each.job["id"]].append(each)
-    # A job that cancels itself can send no further request.
-    for job in sorted(by_job, key=lambda job: job == os.environ.get("GPULAYER_JOB_ID")):
-        is_whole = not options.state and (not ids or str(by_job[job][0].job["number"]) in ids)
-        _cancel(request, by_job[job], is_whole)
+    for of_job in _by_job(chosen):
+        # A state, or an id such as 12_3, selects only some tasks of an array.
+        is_named_whole = not ids or str(of_job[0].job["number"]) in ids
+        _cancel(request, of_job, is_whole=is_named_whole and not options.state)
     return 0
+
+
+def _signal_target(*, is_full: bool, is_batch: bool) -> str:
+    if is_full:
+        return "all"
+    return "script" if is_batch else "steps"
+
+
+def _by_job(records: list[Record]) -> list[list[Record]]:
+    """Group the records by job. The caller's own job is last, because it can send no request once it is cancelled."""
+    by_job = defaultdict(list)
+    for each in records:
+        by_job[each.job["id"]].append(each)
+    own = os.environ.get("GPULAYER_JOB_ID")
+    return [by_job[job] for job in sorted(by_job, key=lambda job: job == own)]
 
 
 def _cancel(request: Request, records: list[Record], is_whole: bool) -> None:
