@@ -116,6 +116,20 @@ class _Place(Struct, frozen=True, kw_only=True):
     workdir: str | None = None
 
 
+class _FoundJob(Struct, frozen=True, kw_only=True):
+    """What is needed of a job to find one of its replicas."""
+
+    id: JobId
+    name: str
+    owner: str | None
+    user: str | None
+    """The account that the job runs under, if it is a user's job."""
+    replicas: dict[int, tuple[int, NodeId | None]]
+    """The attempt and its node, by index."""
+    is_array: bool = False
+    workdir: str | None = None
+
+
 _Begin: TypeAlias = Callable[[_Place], Awaitable[Callable[[Duplex], Awaitable[Json]]]]
 
 
@@ -247,57 +261,87 @@ async def _locate(
     current: ClusterView, text: str, index: int | None, caller: Caller, needs_workdir: bool, source: str | None
 ) -> _Place:
     """Ask the leader, which also knows ended jobs. Without one, use the nodes' records. Checks the owner."""
-    workdir, is_array = None, False
     try:
-        if current.node.cluster.leads:
-            job = resolve_job(current.state, text, caller.name)
-            also = () if index is None or job.tasks is None else (index,)
-            for task in also:
-                check_replica(job, task)
-            status = full_status(current.view(job, also=also), job.spec, sandboxes={}, last_lines={})
-            workdir = job.spec.workdir if job.spec.image is None else None
-        else:
-            status = await ask_leader_about(current, text, caller=caller)
-            if status.get("tasks") and index is not None:
-                status = await ask_leader_about(current, status["id"], query=f"task={index}")
-            if needs_workdir:
-                spec = await ask_leader_about(current, status["id"], "/spec")
-                workdir = None if spec.get("image") else spec["workdir"]
-        ids = {node.name: node.id for node in current.table.nodes.values()}
-        job_id, name = JobId(status["id"]), status["name"]
-        owner = status.get("owner")
-        user = owner if status.get("user_job") else None
-        is_array = bool(status.get("tasks"))
-        found = {each["index"]: (each["attempt"], ids.get(each["node"] or "")) for each in status["replicas"]}
+        job = await _job_from_leader(current, text, index, caller, needs_workdir)
     except Unreachable:
-        if (known := known_job_for(current, text, caller)) is None:
+        recorded = _job_from_records(current, text, caller)
+        if recorded is None:
             raise
-        if (stored := current.state.jobs.get(known.id)) is None and caller.user is not None:
-            raise
-        job_id, name = known.id, known.name
-        owner, user = (None, None) if stored is None else (stored.owner, stored.spec.requirements.user)
-        found = {at: (each.attempt, each.node.id) for at, each in known.replicas.items()}
-    if caller.user not in (None, user):
-        raise not_own(caller, name, owner)
-    hint = f"see gpulayer job status {name}"
-    if index is None and is_array:
-        hint = f"use {name}.N, as in {name}.0"
-        if source is not None:
-            hint += f", or {shlex.quote(f'{name}.*:{source}')} to collect from every task"
-        raise InvalidRequest(f"{name} is an array, so a task must be named", hint=hint)
+        job = recorded
+    if caller.user not in (None, job.user):
+        raise not_own(caller, job.name, job.owner)
     if index is None:
-        index = min(found, key=lambda at: (found[at][1] is None, at), default=0)
-    if index not in found:
-        raise NotFound(f"job {name} has no replica {index}", hint=hint)
-    attempt, node = found[index]
-    if node is None and attempt and is_array:  # the task's record was dropped, and `attempt` is an upper bound
-        candidates = [AttemptId(ReplicaId(job_id, index), each) for each in range(attempt, 0, -1)[:ATTEMPTS_KEPT]]
+        index = _default_replica(job, source)
+    hint = f"see gpulayer job status {job.name}"
+    if index not in job.replicas:
+        raise NotFound(f"job {job.name} has no replica {index}", hint=hint)
+    replica = ReplicaId(job.id, index)
+    attempt, node = job.replicas[index]
+    if node is None and attempt and job.is_array:  # the task's record was dropped, and `attempt` is an upper bound
+        candidates = [AttemptId(replica, each) for each in range(attempt, 0, -1)[:ATTEMPTS_KEPT]]
         if kept := await _holders(current, candidates):
             attempt, node = max(kept).attempt, kept[max(kept)]
     if node is None or not attempt:
-        raise Refused(f"{name}.{index} is not on any node of the cluster", hint=hint)
-    attempt_id = AttemptId(ReplicaId(job_id, index), attempt)
-    return _Place(attempt=attempt_id, name=f"{name}.{index}", node=node, workdir=workdir)
+        raise Refused(f"{job.name}.{index} is not on any node of the cluster", hint=hint)
+    return _Place(attempt=AttemptId(replica, attempt), name=f"{job.name}.{index}", node=node, workdir=job.workdir)
+
+
+async def _job_from_leader(
+    current: ClusterView, text: str, index: int | None, caller: Caller, needs_workdir: bool
+) -> _FoundJob:
+    workdir = None
+    if current.node.cluster.leads:
+        job = resolve_job(current.state, text, caller.name)
+        # The status of an array lists only some of its tasks.
+        also = () if index is None or job.tasks is None else (index,)
+        for task in also:
+            check_replica(job, task)
+        status = full_status(current.view(job, also=also), job.spec, sandboxes={}, last_lines={})
+        workdir = job.spec.workdir if job.spec.image is None else None
+    else:
+        status = await ask_leader_about(current, text, caller=caller)
+        if status.get("tasks") and index is not None:
+            status = await ask_leader_about(current, status["id"], query=f"task={index}")
+        if needs_workdir:
+            spec = await ask_leader_about(current, status["id"], "/spec")
+            workdir = None if spec.get("image") else spec["workdir"]
+    node_ids = {node.name: node.id for node in current.table.nodes.values()}
+    return _FoundJob(
+        id=JobId(status["id"]),
+        name=status["name"],
+        owner=status.get("owner"),
+        user=status.get("owner") if status.get("user_job") else None,
+        replicas={each["index"]: (each["attempt"], node_ids.get(each["node"] or "")) for each in status["replicas"]},
+        is_array=bool(status.get("tasks")),
+        workdir=workdir,
+    )
+
+
+def _job_from_records(current: ClusterView, text: str, caller: Caller) -> _FoundJob | None:
+    known = known_job_for(current, text, caller)
+    if known is None:
+        return None
+    stored = current.state.jobs.get(known.id)
+    if stored is None and caller.user is not None:
+        return None  # only the replicated state can show that the job is this user's
+    return _FoundJob(
+        id=known.id,
+        name=known.name,
+        owner=None if stored is None else stored.owner,
+        user=None if stored is None else stored.spec.requirements.user,
+        replicas={index: (each.attempt, each.node.id) for index, each in known.replicas.items()},
+    )
+
+
+def _default_replica(job: _FoundJob, source: str | None) -> int:
+    """Return the lowest index that is on a node, or else the lowest."""
+    if job.is_array:
+        hint = f"use {job.name}.N, as in {job.name}.0"
+        if source is not None:
+            hint += f", or {shlex.quote(f'{job.name}.*:{source}')} to collect from every task"
+        raise InvalidRequest(f"{job.name} is an array, so a task must be named", hint=hint)
+    placed = [index for index, (_, node) in job.replicas.items() if node is not None]
+    return min(placed or job.replicas, default=0)
 
 
 async def _other_attempt(current: ClusterView, place: _Place, number: int) -> _Place:

@@ -41,6 +41,7 @@ from gpulayer.wire.api.responses.models import (
     RemovedWeightsJson,
     WeightListJson,
     WeightsJson,
+    WeightTransfer,
     WeightUploadJson,
 )
 from gpulayer.wire.api.schema import doc
@@ -98,56 +99,67 @@ async def weights(request: Request) -> WeightListJson:
 async def _listed(node: NodeFacade, caller: Caller) -> list[WeightsJson]:
     directory, state = node.weight_directory, node.cluster.state
     directory.follow(state)
-    held: dict[str, list[NodeId]] = {}
+    holders: dict[str, list[NodeId]] = {}
     for each in state.nodes.values():
         for key in each.capabilities.weights:
-            held.setdefault(key, []).append(each.id)
-    described = directory.described = {key: each for key, each in directory.described.items() if key in held}
-    for id, seen in node.peers.table().nodes.items():
-        if seen.state == "alive" and any(id in nodes and key not in described for key, nodes in held.items()):
-            with suppress(GpulayerError):
-                found = _held(node) if seen.is_self else await ask(node, id, "GET", SETS_PATH, list[HeldSet])
-                described |= {key_of(each.reference): each for each in found}
+            holders.setdefault(key, []).append(each.id)
+    described = await _describe_held(node, holders)
+    held = {each.reference for key, each in described.items() if key in holders}
     users, listed = directory.users_of(), list[WeightsJson]()
-    references = {each.reference for key, each in described.items() if key in held}
-    for reference in sorted({*references, *users, *directory.pulls}):
-        known, manifest = described.get(key_of(reference)), directory.manifests.get(reference)
+    for reference in sorted({*held, *users, *directory.pulls}):
         is_private = not directory.is_public(reference)
         jobs, pull = users.get(reference, []), directory.pulls.get(reference)
         owners = {*(job.owner for job in jobs), *([pull.owner] if pull else [])}
         is_own = caller.name in owners or reference.startswith(f"upload://{caller.name}/")
         if is_private and caller.user is not None and not is_own:
             continue
-        if known:
+        if known := described.get(key_of(reference)):
             size_bytes = known.size_bytes
-        elif manifest:
+        elif manifest := directory.manifests.get(reference):
             size_bytes = sum(manifest.blobs.values())
         else:
             size_bytes = 0
-        transfers = [(id, each) for (of, id), each in directory.transfers.progress.items() if of == reference]
         listed.append(
             {
                 "reference": reference,
                 "name": parse_reference(reference).name,
                 "size_bytes": size_bytes,
                 "private": is_private,
-                "nodes": sorted(state.nodes[id].name for id in held.get(key_of(reference), ())),
+                "nodes": sorted(state.nodes[id].name for id in holders.get(key_of(reference), ())),
                 "jobs": sorted(job.name for job in jobs),
-                "transfers": [
-                    {
-                        "node": state.nodes[id].name,
-                        "done_bytes": each.done_bytes,
-                        "total_bytes": each.total_bytes,
-                        "bytes_per_second": round(each.bytes_per_second),
-                        "seconds_left": each.seconds_left,
-                        "failure": reason_to_json(each.failure),
-                    }
-                    for id, each in transfers
-                    if id in state.nodes
-                ],
+                "transfers": _transfers_of(node, reference),
             }
         )
     return listed
+
+
+async def _describe_held(node: NodeFacade, holders: dict[str, list[NodeId]]) -> dict[str, HeldSet]:
+    """Return the held sets by key. The replicated state has only their keys, so a holder is asked once for the rest."""
+    directory = node.weight_directory
+    described = directory.described = {key: each for key, each in directory.described.items() if key in holders}
+    for id, seen in node.peers.table().nodes.items():
+        holds_unknown_set = any(id in nodes and key not in described for key, nodes in holders.items())
+        if seen.state == "alive" and holds_unknown_set:
+            with suppress(GpulayerError):
+                found = _held(node) if seen.is_self else await ask(node, id, "GET", SETS_PATH, list[HeldSet])
+                described |= {key_of(each.reference): each for each in found}
+    return described
+
+
+def _transfers_of(node: NodeFacade, reference: str) -> list[WeightTransfer]:
+    nodes = node.cluster.state.nodes
+    return [
+        {
+            "node": nodes[id].name,
+            "done_bytes": each.done_bytes,
+            "total_bytes": each.total_bytes,
+            "bytes_per_second": round(each.bytes_per_second),
+            "seconds_left": each.seconds_left,
+            "failure": reason_to_json(each.failure),
+        }
+        for (of, id), each in node.weight_directory.transfers.progress.items()
+        if of == reference and id in nodes
+    ]
 
 
 @operation("POST", "/v1/weights/pull", role="submit", users="all", status=202, errors=(404, 409))
