@@ -11,7 +11,7 @@ from gpulayer.core.placement.needs import Need, Urgency
 from gpulayer.core.placement.permanence import permanent_obstacles
 from gpulayer.core.placement.places import Place, start_by_utc
 from gpulayer.core.placement.releases import UNKNOWN, Release, Releases
-from gpulayer.model.ids import NodeId
+from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Decision
 from gpulayer.model.scheduling.outlook import IN_THE_WAY_MAX, InTheWay, Outlook
@@ -42,29 +42,44 @@ def outlook_of(draft: Draft, job: Job, position: int) -> Outlook:
         return _of_reserved(draft, need, draft.rooms.finder(need).releases, unknown)
     if (staying := permanent_obstacles(site.index, job)) is not None:
         return replace(unknown, start="never", in_the_way=_staying(staying))
-    # It has no place of its own yet. The one that it would have, if no other job were waiting, says who is in the way.
+    return _of_unreserved(draft, need, unknown)
+
+
+def _of_unreserved(draft: Draft, need: Need, unknown: Outlook) -> Outlook:
+    """The job has no place yet. The one that it would have, if no other job were waiting, says who is in the way."""
+    site, job = draft.site, need.job
     if need.urgency is Urgency.DORMANT:
         need = need._replace(urgency=Urgency.ORDINARY)
     finder = draft.rooms.finder(need)
     place = finder.later(may_queue=False) or finder.later(may_queue=False, respects_reservations=False)
-    nodes = set(site.open_nodes(need)) if place is None else {spot.node for spot in place.spots}
-    reservations = (each for each in site.reservations.by_job.values() if each.binds(job))
-    reservations = (each for each in reservations if each.job.spec.priority >= job.spec.priority)
+    if place is not None:
+        behind = _reserved_ahead(draft, need, set(_nodes(place)))
+        return replace(unknown, nodes=_nodes(place), in_the_way=_going(draft, job, place.releases), behind=behind)
+    nodes = set(site.open_nodes(need))
+    behind = _reserved_ahead(draft, need, nodes)
+    staying = (each for node in sorted(nodes) for each in site.index.held_on(node) if not finder.releases.of(each))
+    # An instance without GPUs is not in the way of a job that only needs GPUs.
+    needs = job.spec.requirements
+    competing = (each for each in staying if each.devices or not needs.gpus_milli or needs.exclusive)
+    return replace(unknown, in_the_way=_staying(sorted(competing, key=lambda each: each.id)), behind=behind)
+
+
+def _reserved_ahead(draft: Draft, need: Need, nodes: set[NodeId]) -> tuple[JobId, ...]:
+    """Return the jobs whose reservations keep this one from `nodes`, or from its owner's share."""
+    site, job = draft.site, need.job
     is_over_limit = bool(site.owners.excess(job, need.ranks))
     # A reservation is also in the way if it is all that keeps the job from a node now.
     with_room = {node for node in site.reservations.by_node if site.index.offer(job.spec.requirements, node)}
     wanted = nodes | with_room.intersection(site.open_nodes(need))
-    behind = tuple(
-        each.job.id
-        for each in reservations
-        if not wanted.isdisjoint(each.rooms) or (is_over_limit and each.job.owner == job.owner)
-    )
-    if place is not None:
-        return replace(unknown, nodes=_nodes(place), in_the_way=_going(draft, job, place.releases), behind=behind)
-    instances = (each for node in sorted(nodes) for each in site.index.held_on(node) if not finder.releases.of(each))
-    needs = job.spec.requirements
-    competing = (each for each in instances if each.devices or not needs.gpus_milli or needs.exclusive)
-    return replace(unknown, in_the_way=_staying(sorted(competing, key=lambda each: each.id)), behind=behind)
+    ahead = []
+    for each in site.reservations.by_job.values():
+        if not each.binds(job) or each.job.spec.priority < job.spec.priority:
+            continue
+        takes_a_node = not wanted.isdisjoint(each.rooms)
+        takes_the_share = is_over_limit and each.job.owner == job.owner
+        if takes_a_node or takes_the_share:
+            ahead.append(each.job.id)
+    return tuple(ahead)
 
 
 def _of_reserved(draft: Draft, need: Need, releases: Releases, unknown: Outlook) -> Outlook:

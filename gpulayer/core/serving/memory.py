@@ -22,7 +22,7 @@ CHECKPOINTS = 2
 
 # Engines repack these in memory.
 _WEIGHT_FACTORS: Mapping[str, float] = {"mxfp4": 1.10, "Llama4ForConditionalGeneration": 1.06}
-_USUAL_WEIGHT_FACTOR = 1.01
+USUAL_WEIGHT_FACTOR = 1.01
 # vLLM runs three Python processes, each with PyTorch.
 _CPU_POOL_WORKING = 3 * GIB
 
@@ -77,7 +77,7 @@ def need_of(
     load: Load = Load(),  # noqa: B008  (immutable)
 ) -> Need:
     """`gpus` is 0 on a CPU. `is_tight` means without CUDA graphs."""
-    factor = _WEIGHT_FACTORS.get(facts.quantization) or _WEIGHT_FACTORS.get(facts.architecture, _USUAL_WEIGHT_FACTOR)
+    factor = _WEIGHT_FACTORS.get(facts.quantization) or _WEIGHT_FACTORS.get(facts.architecture, USUAL_WEIGHT_FACTOR)
     weights = int(facts.weight_bytes * factor / max(1, gpus))
     if (shape := facts.shape) is None:
         return Need(weights, GIB, Cache())
