@@ -25,7 +25,7 @@ SITUATIONS = {
 
 @pytest.mark.randomized
 def test_the_five_properties_hold_while_traffic_flows():
-    seeds, exercised = suite.simulator_seeds(gate=4, full=24), Counter()
+    seeds, exercised = suite.simulator_seeds(gate=2, full=24), Counter()
     for seed in seeds:
         world, oracle = live(seed)
         assert not oracle.breaches, f"python -m tests.sim.life --seed {seed}\n{trace(world, oracle.breaches[0])}"

@@ -835,6 +835,7 @@ def _captured(cluster: Cluster, seconds: float) -> list[Captured]:
     return packets
 
 
+@pytest.mark.full
 def test_a_replayed_capture_changes_nothing() -> None:
     cluster = settled(43, 8)
     packets = _captured(cluster, 60.0)

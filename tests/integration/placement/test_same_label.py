@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests import suite
 from tests.fakes.hub import chat_model
 from tests.integration.conftest import ONE_GPU, cancel_live_jobs
 from tests.integration.daemon import Daemon
@@ -40,7 +41,9 @@ def nodes_of(status):
     return sorted(each["node"] for each in status["replicas"])
 
 
-@pytest.mark.parametrize(("label", "nodes"), [("switch", ["n2", "n3"]), ("rack", ["n1", "n3"])])
+@pytest.mark.parametrize(
+    ("label", "nodes"), suite.gate_runs_first(1, [("switch", ["n2", "n3"]), ("rack", ["n1", "n3"])])
+)
 def test_a_group_and_a_gang_stay_within_one_value_of_the_label(daemon, label, nodes):
     job = daemon.submit(SLEEP, port=False, gpus=1, nodes=2, same=label)
     assert nodes_of(daemon.wait_job(job, lambda found: found["ready"] == 1)) == nodes
