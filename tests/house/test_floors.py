@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
-PACKAGE = ROOT / "gpulayer"
+from tests.house.sources import PACKAGE, ROOT, nodes_of
 
 BELOW: dict[str, frozenset[str]] = {
     "model": frozenset(),
@@ -75,7 +74,7 @@ def named(path: Path) -> str:
 
 def imports(path: Path) -> Iterator[tuple[int, str, str]]:
     """(line, module, name taken from it or empty) of every import, those within functions too."""
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in nodes_of(path):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name, ""
@@ -132,7 +131,7 @@ def test_a_pure_floor_has_no_clock_no_chance_and_no_io(floor: str) -> None:
     wrong += [
         f"{named(path)}:{node.lineno}: {node.func.id}()"
         for path in sorted((PACKAGE / floor).rglob("*.py"))
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in nodes_of(path)
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in ("open", "print", "input")
     ]
     assert not wrong, "\n".join(wrong)

@@ -4,23 +4,11 @@ from __future__ import annotations
 
 import ast
 import importlib
-from functools import cache
-from pathlib import Path
 
 import gpulayer
+from tests.house.sources import PACKAGE, ROOT, nodes_of, parsed, python_files
 
-ROOT = Path(__file__).parents[2]
-PACKAGE = ROOT / "gpulayer"
 LOG_METHODS = frozenset({"exception", "error", "warning", "critical"})
-
-
-def python_files(*folders: str) -> list[Path]:
-    return [path for folder in folders for path in sorted((ROOT / folder).rglob("*.py"))]
-
-
-@cache
-def parsed(path: Path) -> ast.Module:
-    return ast.parse(path.read_text())
 
 
 def test_every_module_says_what_it_is_for() -> None:
@@ -88,7 +76,7 @@ def test_nothing_is_caught_in_silence() -> None:
     silent = [
         f"{path.relative_to(ROOT)}:{handler.lineno}"
         for path in python_files("gpulayer")
-        for node in ast.walk(parsed(path))
+        for node in nodes_of(path)
         if isinstance(node, ast.Try)
         for handler in node.handlers
         if catches_everything(handler) and not is_honest(node, handler)
@@ -100,7 +88,7 @@ def test_tests_use_the_real_thing() -> None:
     wrong = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in python_files("tests")
-        for node in ast.walk(parsed(path))
+        for node in nodes_of(path)
         if (isinstance(node, ast.ImportFrom) and (node.module or "").startswith("unittest"))
         or (isinstance(node, ast.Import) and any(alias.name.startswith("unittest") for alias in node.names))
     ]
@@ -112,7 +100,7 @@ def test_every_reader_of_a_test_folder_finds_named_behaviour() -> None:
     terse = [
         f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
         for path in python_files("tests")
-        for node in ast.walk(parsed(path))
+        for node in nodes_of(path)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         and node.name.startswith("test_")
         and len(node.name.split("_")) < 4
@@ -150,7 +138,7 @@ def test_no_expression_nests_conditionals_or_calculates_with_a_condition() -> No
     packed = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in python_files("gpulayer")
-        for node in ast.walk(parsed(path))
+        for node in nodes_of(path)
         if is_packed(node)
     ]
     assert not packed
