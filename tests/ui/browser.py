@@ -12,9 +12,13 @@ from urllib.parse import urlsplit
 
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from tests import suite
 from tests.integration.daemon import SECONDS_MAX, Daemon
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+_BROWSERS = ("chromium", "chromium-browser", "google-chrome")
+# The headless shell has the same engine, and needs less CPU time. The full suite uses the browser that people use.
+_PROGRAMS = _BROWSERS if suite.IS_FULL else ("chromium-headless-shell", *_BROWSERS)
+CHROMIUM = next(filter(None, map(shutil.which, _PROGRAMS)), None)
 DESKTOP = {"width": 1360, "height": 900}
 PHONE = {"width": 375, "height": 740}
 
