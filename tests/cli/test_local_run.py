@@ -212,6 +212,7 @@ def test_a_batch_that_cannot_start_exits_125(host: Host) -> None:
     assert host.is_clean()
 
 
+@pytest.mark.full
 def test_replicas_share_the_machine_and_their_lines_are_prefixed(host: Host) -> None:
     done = host.submit(
         *("--target", "local", "--replicas", "2", "--spread", "any"), *("--", "sh", "-c", "echo I am $GPULAYER_REPLICA")
@@ -221,6 +222,7 @@ def test_replicas_share_the_machine_and_their_lines_are_prefixed(host: Host) -> 
     assert host.is_clean()
 
 
+@pytest.mark.full
 def test_a_wildcard_bind_address_does_not_prevent_a_local_run(host: Host) -> None:
     """The private node reads the daemon's configuration, but cannot advertise 0.0.0.0."""
     done = host.submit("--target", "local", "--", "echo", "out", env={"GPULAYER_BIND": "0.0.0.0"})
@@ -319,6 +321,7 @@ def test_a_stale_lock_file_is_not_a_starting_daemon(host: Host) -> None:
         assert "(pid " not in done.stderr
 
 
+@pytest.mark.full
 def test_the_path_hint_does_not_mention_a_daemon(host: Host) -> None:
     done = host.submit("--target", "local", "--", "no-such-program")
     assert done.returncode != 0
@@ -875,6 +878,7 @@ def test_a_read_only_disk_is_reported_with_a_hint(host: Host) -> None:
         subprocess.run(["umount", str(host.data_dir)], check=True)
 
 
+@pytest.mark.full
 def test_an_invalid_configuration_is_a_usage_error(tmp_path: Path) -> None:
     for host in _hosts(tmp_path, "[log]\n"):
         done = host.submit("--target", "local", "--service", "--", "true")

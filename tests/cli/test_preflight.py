@@ -87,6 +87,7 @@ def test_every_row_of_the_table_is_tried() -> None:
 
 
 @row("`sh -c 'conda activate x && python serve.py'`")
+@pytest.mark.full
 def test_conda_activate_is_explained_at_submit_and_at_the_end(daemon: Daemon) -> None:
     pinned_note(daemon, *SERVICE, "--name", "conda", "--", "sh", "-c", "conda activate x && python serve.py")
     reason = daemon.job("conda")["replicas"][0]["reason"]
@@ -126,6 +127,7 @@ def test_a_command_that_is_not_a_program_gets_a_note_and_a_reason(daemon: Daemon
 
 
 @row("`python -m http.server '$PORT'`, `a '&&' b`, `--model=~/x`")
+@pytest.mark.full
 def test_shell_syntax_without_a_shell_is_explained(daemon: Daemon) -> None:
     output = submit(daemon, *SERVICE, "--name", "literal", "--", "python3", "-m", "http.server", "$PORT")
     assert output.startswith("note: ")
@@ -135,6 +137,7 @@ def test_shell_syntax_without_a_shell_is_explained(daemon: Daemon) -> None:
 
 
 @row("`uvicorn app:app --port $PORT`")
+@pytest.mark.full
 def test_a_port_expanded_by_the_submitting_shell_gets_a_note(daemon: Daemon) -> None:
     for command in (["true", "--port"], ["true", "--port=", "--x"], ["sh", "-c", "true --port  --host x"]):
         assert "$PORT" in pinned_note(daemon, *SERVICE, "--wait", "2s", "--", *command)
@@ -163,6 +166,7 @@ def test_overriding_cuda_visible_devices_gets_a_note(daemon: Daemon) -> None:
 
 
 @row("`ssh host python serve.py`")
+@pytest.mark.full
 def test_ssh_gets_a_note(daemon: Daemon) -> None:
     assert "ssh" in pinned_note(daemon, *SERVICE, "--", "ssh", "-o", "BatchMode=yes", "-p", "1", "127.0.0.1", "true")
 
@@ -248,6 +252,7 @@ def test_a_wait_that_hides_how_its_programs_ended_is_explained(daemon: Daemon) -
 
 
 @row("`docker run -d …`, `systemctl start …`, `tmux new -d …`, `nginx`")
+@pytest.mark.full
 def test_programs_that_detach_get_a_note(daemon: Daemon, tmp_path: Path) -> None:
     """The stand-in daemonizes, as nginx does by default."""
     nginx = tmp_path / "nginx"
@@ -349,6 +354,7 @@ def test_python_output_is_unbuffered(daemon: Daemon) -> None:
 
 
 @row("`--gpu-model A100`")
+@pytest.mark.full
 def test_an_unknown_gpu_model_gets_a_suggestion(daemon: Daemon) -> None:
     words = ("--gpus", "1", "--gpu-model", "A100", "--", "true")
     meant = "did you mean --gpu-model 'NVIDIA A100-SXM4-40GB'?"

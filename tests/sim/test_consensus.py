@@ -21,7 +21,7 @@ from tests.suite import simulator_seeds
 
 
 @pytest.mark.randomized
-@pytest.mark.parametrize("seed", simulator_seeds(gate=3, full=12))
+@pytest.mark.parametrize("seed", simulator_seeds(gate=1, full=12))
 def test_hosts_that_agree_lose_nothing_and_tell_no_client_what_is_not_so(seed: int) -> None:
     try:
         life(seed)

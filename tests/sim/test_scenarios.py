@@ -117,6 +117,7 @@ def _start_again(cluster: Cluster, host: Host) -> None:
     cluster.start(host)
 
 
+@pytest.mark.full
 def test_a_restarted_node_has_one_live_entry_of_its_new_run_everywhere_within_two_seconds() -> None:
     cluster = settled(5, 16)
     host = cluster.hosts[7]
@@ -131,6 +132,7 @@ def test_a_restarted_node_has_one_live_entry_of_its_new_run_everywhere_within_tw
     cluster.wait_for(is_new_everywhere, 2.0)
 
 
+@pytest.mark.full
 def test_nobody_probes_the_former_run_of_a_node_that_restarted() -> None:
     cluster = settled(6, 8)
     host = cluster.hosts[3]
@@ -275,6 +277,7 @@ def test_all_but_a_few_leave_and_start_again_at_once() -> None:
     cluster.settle(10.0)
 
 
+@pytest.mark.full
 def test_a_daemon_that_was_told_to_stop_says_so_and_is_unsupervised_at_once() -> None:
     cluster = settled(14, 16)
     host = cluster.hosts[3]
@@ -331,6 +334,7 @@ def test_a_suspended_host_accuses_nobody_and_is_back_soon() -> None:
     assert others == [], opinions.told(others)
 
 
+@pytest.mark.full
 def test_a_host_that_cannot_send_accuses_nobody_and_is_known_to_be_gone() -> None:
     cluster = settled(18, 12)
     opinions, host = Opinions(cluster), cluster.hosts[4]
@@ -346,6 +350,7 @@ def test_a_host_that_cannot_send_accuses_nobody_and_is_known_to_be_gone() -> Non
     cluster.settle(15.0)
 
 
+@pytest.mark.full
 def test_a_host_that_cannot_send_buries_nobody_by_the_word_of_others() -> None:
     """The host receives a suspicion. By the time that is refuted, the others consider it dead and send it nothing."""
     cluster = settled(18, 12)
@@ -591,6 +596,7 @@ def test_a_one_way_partition_that_heals_becomes_one_view() -> None:
     cluster.settle(15.0)
 
 
+@pytest.mark.full
 def test_nodes_find_each_other_again_after_their_tombstones_are_over() -> None:
     cluster = settled(31, 6, Profile(tombstone=20.0), has_registry=False)
     excuse_all(cluster, 240.0)
@@ -618,6 +624,7 @@ def test_a_changed_record_is_everywhere_within_two_seconds(size: int) -> None:
     cluster.wait_for(lambda: _everyone_has(cluster, host, "r/0", b"x" * size), 2.0)
 
 
+@pytest.mark.full
 def test_a_changed_record_is_at_the_leader_at_once() -> None:
     cluster = settled(33, 20)
     host = cluster.hosts[9]
@@ -796,6 +803,7 @@ def test_an_expelled_node_is_unknown_until_it_is_admitted_again_and_only_its_own
     assert member.run.epoch == epoch + 1
 
 
+@pytest.mark.full
 def test_a_node_that_was_off_during_a_whole_key_rotation_reads_and_is_read() -> None:
     cluster = settled(41, 6)
     away = cluster.hosts[4]
@@ -846,6 +854,7 @@ def test_a_replayed_capture_changes_nothing() -> None:
     assert [_table(process) for process in cluster.processes()] == before
 
 
+@pytest.mark.full
 def test_what_was_sent_before_a_host_slept_is_a_recording_when_it_wakes() -> None:
     """Regression: the sender's clock had stopped, so an old packet looked fresh to a new daemon."""
     faults = (

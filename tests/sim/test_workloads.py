@@ -47,6 +47,7 @@ BACK_SECONDS = 20.0
 # --- nothing moves ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_nothing_moves_when_the_leader_changes_five_times_in_a_minute() -> None:
     working = at_work("flaps", 4, service("web", replicas=4), long_batch())
     before = working.across.counts["runs"]
@@ -64,6 +65,7 @@ def long_batch() -> JobSpec:
     return with_command(batch("train"), lasts=1000.0)
 
 
+@pytest.mark.full
 def test_a_leader_that_hardly_runs_gives_up_nobody() -> None:
     working = at_work("busy", 5, service("web", replicas=5))
     led = working.leading()
@@ -214,6 +216,7 @@ def test_a_batch_that_is_drained_runs_elsewhere_when_nothing_of_it_is_left() -> 
 # --- assignments ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_a_node_that_another_one_has_sent_to_the_leader_stays_with_it() -> None:
     """Regression: the node searched for a leader again every second."""
     working = at_work("sent", 7, voters=5)
@@ -233,6 +236,7 @@ def test_a_node_that_another_one_has_sent_to_the_leader_stays_with_it() -> None:
     assert not asked, asked
 
 
+@pytest.mark.full
 def test_a_node_follows_nobody_who_knows_less_than_it_has_heard() -> None:
     """After a recovery on one node, the old cluster carries on and reaches a node that knows the new generation."""
     # With one seed in four, the old leader gives way before that node asks it for orders.
@@ -260,6 +264,7 @@ def test_a_node_follows_nobody_who_knows_less_than_it_has_heard() -> None:
 # --- returning hosts --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_a_host_that_was_cut_off_is_back_by_itself_with_one_copy_of_all() -> None:
     working = at_work("cut", 4, service("web", replicas=2), service("quiet", port=False))
     host = elsewhere(working, "web")

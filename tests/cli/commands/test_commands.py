@@ -196,6 +196,7 @@ def test_a_waiting_batch_reports_its_reason_and_honours_wait(daemon: Daemon) -> 
     daemon.cli("job", "cancel", "big")
 
 
+@pytest.mark.full
 def test_several_jobs_are_waited_for_together(daemon: Daemon) -> None:
     daemon.batch(["true"], name="good")
     daemon.batch(["sh", "-c", "exit 3"], name="bad")
@@ -478,6 +479,7 @@ def test_events_are_sorted_by_time_unless_offsets_are_shown(capsys: pytest.Captu
         assert [line.split()[-1] for line in capsys.readouterr().out.splitlines()] == order
 
 
+@pytest.mark.full
 def test_replicas_with_the_same_waiting_reason_share_one_line(daemon: Daemon) -> None:
     job = daemon.cli("submit", "--detach", "--replicas", "20", "--gpus", "1", "--", "true").stdout.strip()
     shown = daemon.cli("job", "status", job).stdout
@@ -487,6 +489,7 @@ def test_replicas_with_the_same_waiting_reason_share_one_line(daemon: Daemon) ->
     assert "\ntask=0-19 state=ended" in daemon.cli("job", "status", job).stdout
 
 
+@pytest.mark.full
 def test_job_list_fits_a_terminal_and_is_complete_in_a_pipe(daemon: Daemon) -> None:
     name = "wide-" + "x" * 40
     daemon.cli("submit", "--detach", "--name", name, "--gpus", "1", "--", "true")
@@ -572,6 +575,7 @@ def test_previous_logs_exclude_the_current_run(daemon: Daemon) -> None:
     assert daemon.cli("job", "logs", "second", "--previous").stdout.count("run of ") == 2
 
 
+@pytest.mark.full
 def test_a_service_that_is_ready_quickly_prints_one_line(daemon: Daemon) -> None:
     done = daemon.cli("submit", "--service", "--name", "swift", "--", *SERVE)
     assert done.returncode == 0
@@ -600,6 +604,7 @@ def test_two_replicas_on_one_node_get_the_spread_hint(daemon: Daemon) -> None:
     daemon.cli("job", "cancel", "apart", "apart-too", "--wait", "60s")
 
 
+@pytest.mark.full
 def test_an_attached_batch_that_never_fits_shows_how_to_cancel_it(daemon: Daemon) -> None:
     done = daemon.cli("submit", "--name", "stuck", "--gpus", "64", "--wait", "2s", "--", "true")
     daemon.cli("job", "cancel", "stuck")
@@ -808,6 +813,7 @@ def test_several_jobs_are_cancelled_or_none_where_a_name_is_wrong(daemon: Daemon
     assert again.returncode == 5
 
 
+@pytest.mark.full
 def test_a_suggestion_prefers_live_jobs(daemon: Daemon) -> None:
     daemon.cli("submit", "--name", "serve-one", "true")
     assert daemon.cli("submit", "--name", "serving-one", *SLEEP).returncode == 0
@@ -823,6 +829,7 @@ def test_a_missing_token_names_the_flag_and_the_variable(daemon: Daemon) -> None
     assert re.search(r"^hint: .*--token.*GPULAYER_TOKEN", done.stderr, re.MULTILINE)
 
 
+@pytest.mark.full
 def test_a_wrong_declaration_names_its_file_and_the_nearest_key(tmp_path: Path) -> None:
     own = Daemon(tmp_path, config='[[accelerators]]\nkind = "cuda"\nmodle = "H100"\nmemory = "80GiB"\n')
     done = own.cli("up", "--config", str(own.config_path), "--data-dir", str(own.data_dir))

@@ -99,6 +99,7 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
 # --- detection ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_eight_gpus_fit_a_terminal_and_each_can_be_found_by_its_uuid(machine: Machine) -> None:
     fake = fake_of(machine)
     fake.add(6)
@@ -112,6 +113,7 @@ def test_eight_gpus_fit_a_terminal_and_each_can_be_found_by_its_uuid(machine: Ma
     pin(*re.findall(r"^nvlink +0-7.*$", shown, re.MULTILINE))
 
 
+@pytest.mark.full
 def test_the_host_is_shown_with_its_capacity_for_jobs(machine: Machine) -> None:
     machine.configure('[resources]\ncpus = 0.5\nmemory = "1GiB"\n')
     shown = machine.detect()
@@ -164,6 +166,7 @@ def test_the_document_has_every_key(machine: Machine) -> None:
     }
 
 
+@pytest.mark.full
 def test_long_names_are_shortened_in_the_table_and_whole_in_the_document(machine: Machine) -> None:
     fake = fake_of(machine)
     fake.gpus[0].model = LONG_MODEL
@@ -173,6 +176,7 @@ def test_long_names_are_shortened_in_the_table_and_whole_in_the_document(machine
     assert machine.devices()[0]["model"] == LONG_MODEL
 
 
+@pytest.mark.full
 def test_links_are_listed_one_by_one_where_not_all_have_one(machine: Machine) -> None:
     fake = fake_of(machine)
     fake.add(2)
@@ -194,6 +198,7 @@ def test_mig_instances_are_listed_under_their_unusable_gpu(machine: Machine) -> 
     assert {each["parent"] for each in machine.devices()[1:3]} == {fake.uuids[0]}
 
 
+@pytest.mark.full
 def test_declared_devices_are_listed_behind_the_others(machine: Machine) -> None:
     machine.configure('[[accelerators]]\nkind = "rocm"\nmodel = "MI300X"\nmemory = "192GiB"\ncount = 2\n')
     shown = machine.detect()
@@ -228,6 +233,7 @@ def test_a_process_on_a_gpu_is_named_with_user_command_and_memory(
     assert user["command"].endswith("--batch 64")
 
 
+@pytest.mark.full
 def test_allowed_foreign_processes_are_listed_and_leave_the_gpu_usable(
     machine: Machine, process: subprocess.Popen[bytes]
 ) -> None:
@@ -238,6 +244,7 @@ def test_allowed_foreign_processes_are_listed_and_leave_the_gpu_usable(
     assert f"pid {process.pid} " in shown
 
 
+@pytest.mark.full
 def test_of_very_many_processes_some_are_named_and_the_others_counted(machine: Machine) -> None:
     fake_of(machine).flood(0, 1_000_000)
     shown = machine.detect()
@@ -293,11 +300,13 @@ def test_a_machine_without_a_driver_has_no_gpus_and_no_fault(bare: Machine) -> N
     assert (found["gpu_detect"], found["devices"], found["drivers"]) == ("none", [], {})
 
 
+@pytest.mark.full
 def test_declared_devices_need_no_driver(bare: Machine) -> None:
     bare.configure('[[accelerators]]\nkind = "cuda"\nmodel = "H100"\nmemory = "80GiB"\n')
     assert re.search(r"^cuda-h100-1 +H100 +80GiB +- +- +yes, declared$", bare.detect(), re.MULTILINE)
 
 
+@pytest.mark.full
 def test_a_driver_without_gpus_is_not_an_error(machine: Machine) -> None:
     fake = fake_of(machine)
     fake.gpus = []
@@ -331,6 +340,7 @@ def test_a_driver_failure_is_reported_with_a_fix(machine: Machine, fault: str) -
         assert "reboot" in shown
 
 
+@pytest.mark.full
 def test_an_invalid_configuration_is_a_usage_error(machine: Machine) -> None:
     machine.configure("[devices]\nexclud = []\n")
     done = machine.run()

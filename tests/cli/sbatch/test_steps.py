@@ -81,6 +81,7 @@ def test_a_step_that_cannot_be_supported_fails_the_job_before_the_next_command(p
     assert "--multi-prog" in lines(job)[-1]
 
 
+@pytest.mark.full
 def test_a_loop_around_srun_keeps_its_input(project):
     found = project.run("""#!/bin/bash
 printf 'a\\nb\\n' > list
@@ -90,6 +91,7 @@ cat list | while read line; do srun echo pipe $line; done
     assert found == ["file a", "file a", "file b", "file b", "pipe a", "pipe b"]
 
 
+@pytest.mark.full
 def test_a_step_has_the_scripts_functions_and_outlasts_its_reader_and_a_signal_to_the_group(project):
     found = project.run(f"""{HEAD}work() {{ seq 3; sleep 0.5; echo more; touch done-$SLURM_PROCID; }}
 export -f work

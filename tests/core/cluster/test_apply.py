@@ -50,6 +50,7 @@ from tests.core.cluster.states import (
     submit,
     succeeded,
 )
+from tests.suite import sized
 from tests.wording import pin
 
 WEB = JobId("j-web")
@@ -698,7 +699,7 @@ def test_more_events_than_an_entry_has_numbers_for_are_folded() -> None:
     pin(events[-1].text)
 
 
-@settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=sized(gate=50, full=150), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories(), st.integers(0, 1000))
 def test_any_history_keeps_what_must_hold_whatever_the_order_of_the_mappings(history: list[Act], seed: int) -> None:
     """Nothing raises, check() holds after each entry, and a rejected command changes only the index, term and time.

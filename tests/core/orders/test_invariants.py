@@ -46,6 +46,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.units import Instant
 from tests.core.cluster.states import Act, Cluster, admit, gpu, histories
 from tests.core.orders.reference import orders_of
+from tests.suite import sized
 
 HERE = NodeId("n-n1")
 LEADERS = (NodeId("n-l1"), NodeId("n-l2"))
@@ -194,7 +195,7 @@ class World:
         assert not self.acted[1]
 
 
-@settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=sized(gate=50, full=150), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories(), st.integers(0, 2**32))
 def test_a_node_is_never_taken_back_and_right_in_the_end(history: list[Act], seed: int) -> None:
     world = World(Random(seed))

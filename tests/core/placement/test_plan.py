@@ -44,6 +44,7 @@ from tests.core.cluster.states import (
     succeeded,
 )
 from tests.core.placement.placements import where
+from tests.suite import sized
 from tests.wording import pin
 
 
@@ -436,7 +437,7 @@ def test_shares_fill_what_others_leave_of_a_gpu() -> None:
     assert [placed.devices[0].uuid for placed in made.placements] == ["g0", "g0", "g1"]
 
 
-@settings(max_examples=120, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=sized(gate=50, full=120), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(states(), st.integers(0, 1000), st.sets(st.sampled_from(["n-0", "n-1", "n-2"])))
 def test_a_plan_is_a_function_keeps_every_bound_and_answers_everyone(
     state: ClusterState, seed: int, closed: set[str]
