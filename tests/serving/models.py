@@ -50,9 +50,9 @@ def fifo(path):
     return path
 
 
-def ask(endpoint, path, body=None):
+def ask(endpoint, path, body=None, *, seconds=SECONDS_MAX):
     """Return the status and the JSON body of one request."""
-    connection = http.client.HTTPConnection(endpoint, timeout=SECONDS_MAX)
+    connection = http.client.HTTPConnection(endpoint, timeout=seconds)
     try:
         connection.request("GET" if body is None else "POST", path, body, {"Content-Type": "application/json"})
         response = connection.getresponse()

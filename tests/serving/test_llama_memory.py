@@ -27,6 +27,8 @@ pytestmark = [
     ),
 ]
 MIB = 2**20
+# One thread needs over a minute for a whole context while other tests use both cores.
+WHOLE_CONTEXT_SECONDS_MAX = 300
 
 
 def facts_of(path, **more):
@@ -88,7 +90,9 @@ def test_long_prompts_run_together_at_the_concurrency_that_is_let_through(tmp_pa
     options = {"n_predict": 100, "ignore_eos": True, "grammar": 'root ::= "a"+'}
     bodies = [json.dumps({"prompt": [10 + number] * (context - 101)} | options) for number in range(requests)]
     with running(plan, tmp_path) as endpoint, ThreadPoolExecutor(requests) as pool:
-        answers = list(pool.map(lambda body: ask(endpoint, "/completion", body), bodies))
+        answers = list(
+            pool.map(lambda body: ask(endpoint, "/completion", body, seconds=WHOLE_CONTEXT_SECONDS_MAX), bodies)
+        )
         announced = ask(endpoint, "/props")[1]["default_generation_settings"]["n_ctx"]
     assert [(status, answer.get("tokens_predicted")) for status, answer in answers] == [(200, 100)] * requests
     assert (announced, plan.concurrency) == (context, 4)
@@ -100,7 +104,8 @@ def test_an_embedding_of_the_announced_length_works(tmp_path, pooling, context):
     path = random_gguf.write(tmp_path / "m.gguf", "llama", context_length=4096, pooling_type=pooling)
     plan = sized(facts_of(path, task="embedding"), CPU)
     with running(plan, tmp_path) as endpoint:
-        status, answer = ask(endpoint, "/v1/embeddings", json.dumps({"input": [10] * (plan.size.context - 1)}))
+        body = json.dumps({"input": [10] * (plan.size.context - 1)})
+        status, answer = ask(endpoint, "/v1/embeddings", body, seconds=WHOLE_CONTEXT_SECONDS_MAX)
     assert (status, plan.size.context) == (200, context), answer
 
 
