@@ -85,7 +85,10 @@ def test_the_official_clients_tokens_equal_llama_servers_own_counts_when_the_lea
     openai, anthropic = (pytest.importorskip(name, reason=HOW_TO_INSTALL) for name in ("openai", "anthropic"))
     server, hosts = llama_server(), cluster(3)
     command = Server([*server.program, "--metrics"], server.model).command()
-    (endpoint,) = hosts[1].wait_ready(hosts[1].submit(command, name="llm", model="smol", check={"path": "/health"}))
+    # On the killed node, the replica would be replaced after a minute, and two servers would share the counts.
+    follower = next(node for node in hosts.all if node is not hosts.leader())
+    job = hosts[1].submit(command, name="llm", model="smol", check={"path": "/health"}, node=follower.name)
+    (endpoint,) = hosts[1].wait_ready(job)
     key, ports = hosts[1].client().create_token("invoke")["token"], [gateway_port(node) for node in hosts.all]
     for port in ports:
         wait_for(lambda port=port: request(port, "GET", "/s/llm/health", None, {"Api-Key": key}).status == 200)
