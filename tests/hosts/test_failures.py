@@ -85,7 +85,7 @@ def test_a_daemon_that_is_told_to_stop_says_so_before_it_goes(cluster: Cluster, 
     node = cluster[2]
     assert node.stop() == 0
     cluster.wait_until_seen(node, "unsupervised", by=others(cluster, node))
-    assert "restart" in cluster[1].nodes()["n2"]["reason"]
+    assert "start the daemon again" in cluster[1].nodes()["n2"]["reason"]
 
 
 @pytest.mark.full
