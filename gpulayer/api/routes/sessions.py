@@ -141,7 +141,7 @@ async def exec_in_replica(request: Request, body: ExecBody) -> Response:
     terminal = None if body.term is None else (body.term, body.rows, body.columns)
 
     async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
-        where = _surroundings(request, place)
+        where = await _surroundings(request, place)
         # Only the program: its arguments may be secret.
         what = "opened a terminal" if terminal else f"ran {program_name(body.command[0])[:80]!r}"
         _announce(request, place, "replica.exec", what)
@@ -155,7 +155,8 @@ async def attach_to_terminal(request: Request, body: AttachBody) -> Response:
     """Attach to the terminal of an interactive job, in place of any other client."""
 
     async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
-        if (terminal := _surroundings(request, place, code="replica_ended").terminal) is None:
+        where = await _surroundings(request, place, code="replica_ended")
+        if (terminal := where.terminal) is None:
             hint = f"use gpulayer job shell {place.name}"
             raise Refused(f"{place.name} has no terminal, because it was not submitted with -it", hint=hint)
         _announce(request, place, "replica.exec", "attached to the terminal")
@@ -193,7 +194,7 @@ async def forward_port(request: Request, body: ForwardBody) -> Response:
     """Relay one TCP connection to a port on a replica's node."""
 
     async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
-        where = _surroundings(request, place)
+        where = await _surroundings(request, place)
         if (port := body.port or where.port) is None:
             raise Refused(f"{place.name} has no port of its own", hint="name one, as in 8888:6006")
         _announce(request, place, "replica.port_forwarded", f"forwarded port {port}", is_frequent=True)
@@ -360,12 +361,15 @@ async def _holders(current: ClusterView, attempts: list[AttemptId]) -> dict[Atte
     return {attempt: each.node for attempt, each in kept.items()}
 
 
-def _surroundings(request: Request, place: _Place, code: str | None = None) -> Surroundings:
-    where = node_of(request).replicas.supervisor.surroundings(place.attempt)
-    if where is None:
-        hint = f"see gpulayer job status {place.name}; gpulayer job cp also works after the end"
-        raise Refused(f"{place.name} has not started yet, or has ended", hint=hint, code=code)
-    return where
+async def _surroundings(request: Request, place: _Place, code: str | None = None) -> Surroundings:
+    supervisor = node_of(request).replicas.supervisor
+    if (where := supervisor.surroundings(place.attempt)) is not None:
+        return where
+    hint = f"see gpulayer job status {place.name}"
+    files = supervisor.sandbox_path(place.attempt) / "work"
+    if await trio.to_thread.run_sync(os.path.isdir, files, abandon_on_cancel=True):
+        hint += "; gpulayer job cp also works after the end"
+    raise Refused(f"{place.name} has not started yet, or has ended", hint=hint, code=code)
 
 
 async def _prepare_copy(

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import shutil
 from contextlib import suppress
 from functools import partial
 
@@ -79,6 +80,24 @@ def test_the_hints_about_an_ended_job_and_about_anothers_model_can_be_followed(d
     daemon.wait_ended(bob.client.submit(gl.batch(["true"], name="over")).id)
     assert bob.refused_steps(bob.hint_of("job cp over:/etc/passwd ."), "over") == []
     assert bob.refused_steps(bob.hint_of("submit --service --detach --model taken -- sleep 600"), "hers") == []
+
+
+@pytest.mark.full
+def test_a_copy_is_offered_only_while_the_replica_has_files(daemon):
+    """A job that is cancelled just after its placement never gets a directory."""
+    bob = Person(daemon, "user", "bob")
+    job = bob.client.submit(gl.batch(["true"], name="bare"))
+    daemon.wait_ended(job.id)
+
+    def hint():
+        with pytest.raises(gl.Refused) as refused:
+            job.exec(["true"])
+        return refused.value.hint
+
+    assert "gpulayer job cp" in hint()
+    (directory,) = daemon.data_dir.glob(f"sandboxes/{job.id}.*/work")
+    shutil.rmtree(directory)
+    assert hint() == "see gpulayer job status bare.0"
 
 
 def calls_about(client, name):
