@@ -85,7 +85,8 @@ def test_a_daemon_that_is_told_to_stop_says_so_before_it_goes(cluster: Cluster, 
     node = cluster[2]
     assert node.stop() == 0
     cluster.wait_until_seen(node, "unsupervised", by=others(cluster, node))
-    assert "start the daemon again" in cluster[1].nodes()["n2"]["reason"]
+    # The reason changes from "is stopping" to "stopped". Both have this clause, which a killed daemon's lacks.
+    assert "replicas that it left keep running" in cluster[1].nodes()["n2"]["reason"]
 
 
 @pytest.mark.full
