@@ -245,3 +245,25 @@ def test_a_group_whose_head_has_stopped_is_not_expected_to_drain():
     world._stopped(world.instances[head.id])
     (in_the_way,) = Explainer(world.planner).outlook(world.state, world.job("next"), {}).in_the_way
     assert in_the_way.gone_by_utc - EPOCH_UTC - world.now <= 20
+
+
+def test_a_borrower_that_starts_on_another_node_of_the_reservation_is_still_a_borrower():
+    """It claims room on one node of a gang's place, and the other node is free before that room is."""
+    world = World(2, 2, stop_seconds=8)
+    for name in ("second", "first"):
+        start(world, model(name, gpus=2, scale_down_after_seconds=30))
+        world.run(120)
+    start(world, batch("running", gpus=2, timeout_seconds=HOUR), seconds=200, owner="bob")
+    ends_at = placed_at(world, "running")[0] + 200
+    start(world, batch("gang", gpus=2, nodes=2, replicas=2), seconds=10, owner="ann")
+    world.run(ends_at - 40 - world.now)
+    world.request("first")
+    world.run(ends_at - 4 - world.now)
+    world.request("second")
+    world.run(1)
+    (claim,) = world.job("second").claims
+    assert claim.borrowed_from == "j-gang"
+    world.run(5)
+    instance = world.job("second").replicas[0].assignment
+    assert instance.node != claim.node
+    assert instance.borrowed_from == "j-gang"

@@ -19,7 +19,7 @@ from gpulayer.core.placement.owners import Owners
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, DeviceShare
 from gpulayer.model.scheduling.quota import is_exempt
-from gpulayer.model.state.cluster import Claim, Job
+from gpulayer.model.state.cluster import Claim, ClusterState, Job
 
 
 class Room(NamedTuple):
@@ -150,6 +150,15 @@ class Claims:
         return None
 
 
-def lender_of(job: Job, node: NodeId) -> JobId | None:
-    """Return the job from whose reservation a job's claim on a node is borrowed."""
-    return next((claim.borrowed_from for claim in job.claims if claim.node == node), None)
+def lender_of(state: ClusterState, job: Job, node: NodeId) -> JobId | None:
+    """Return the job from whose reservation a job with claims borrows, if it is placed on this node."""
+    for claim in job.claims:
+        if claim.node == node:
+            return claim.borrowed_from
+    # A reservation lets its borrower pass on all its nodes, and another one may be free before the claimed one.
+    for claim in job.claims:
+        lender = None if claim.borrowed_from is None else state.jobs.get(claim.borrowed_from)
+        reservation = None if lender is None else lender.reservation
+        if reservation is not None and any(room.node == node for room in reservation.rooms):
+            return claim.borrowed_from
+    return None

@@ -439,6 +439,7 @@ class Draft:
             free = unreserved
         found = fit(job.spec.requirements, self._state.nodes[node], free)
         assert isinstance(found, Choice), f"the index says that {job.id} fits {node}, but it does not"
+        lender = access[0].lender or lender_of(self._state, job, node)
         placed = Placed(
             job=job.id,
             revision=job.revision,
@@ -448,7 +449,7 @@ class Draft:
             devices=found.devices,
             score=score,
             next_best=tuple((other, found.loss_milli) for found, other in others),
-            borrowed_from=access[0].lender or lender_of(job, node) or self.owners.lender(job, starts_now=True),
+            borrowed_from=lender or self.owners.lender(job, starts_now=True),
         )
         instance = replace(
             job.assignment_on(node, found.devices),
