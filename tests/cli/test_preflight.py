@@ -342,7 +342,6 @@ def test_a_script_that_cannot_be_executed_says_what_is_wrong_with_it(daemon: Dae
 def test_python_output_is_unbuffered(daemon: Daemon) -> None:
     program = "import os, time; print('loading', os.environ.get('PYTHONUNBUFFERED')); time.sleep(300)"
     job = daemon.submit(["python3", "-c", program], port=False)
-    # Each word is written separately, and the log shows partial lines.
     wait_for(lambda: daemon.output(job) == ["loading 1"], what=lambda: daemon.output(job))
     daemon.cancel(job)
     job = daemon.batch(["python3", "-c", program.replace("300", "0")], env={"PYTHONUNBUFFERED": ""})

@@ -338,7 +338,17 @@ class Daemon:
         return [json.loads(line) for line in content.splitlines() if line.strip()]
 
     def output(self, job: str, query: str = "") -> list[str]:
-        return [line["text"] for line in self.log_lines(job, query) if line["kind"] == "output"]
+        """Return the job's lines, without those that it is still writing: Python's `print` writes word by word."""
+
+        def read() -> list[Json]:
+            return [line for line in self.log_lines(job, query) if line["kind"] == "output"]
+
+        lines = read()
+        if lines and lines[-1].get("partial") and self.job(job)["state"] in ENDED:
+            return [line["text"] for line in read()]  # it may have ended after the first reading
+        while lines and lines[-1].get("partial"):
+            lines.pop()
+        return [line["text"] for line in lines]
 
     def differences(self) -> list[Json]:
         return list(self.call("GET", "/v1/audit")["differences"])

@@ -74,6 +74,16 @@ os.write(1, b"\\nthat was all\\n")
 
 
 @pytest.mark.shared_daemon
+def test_a_line_that_is_still_being_written_is_marked_as_partial(daemon: Daemon, tmp_path: Path) -> None:
+    job = daemon.batch(sh(f"printf 'step 1\\nstep '; until [ -e {tmp_path}/go ]; do sleep 0.05; done; echo 2"))
+    begun = wait_for(lambda: [line["text"] for line in daemon.log_lines(job) if line.get("partial")])
+    assert (begun, daemon.output(job)) == (["step "], ["step 1"])
+    (tmp_path / "go").touch()
+    daemon.wait_ended(job)
+    assert daemon.output(job) == ["step 1", "step 2"]
+
+
+@pytest.mark.shared_daemon
 def test_the_last_line_before_a_death_is_there_even_without_its_newline(daemon: Daemon) -> None:
     job = daemon.batch(sh("printf 'the last words'; kill -9 $$"))
     status = daemon.wait_ended(job)
