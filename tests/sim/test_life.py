@@ -44,6 +44,7 @@ def test_the_five_properties_hold_while_traffic_flows():
         pytest.param(687488307, id="a gang keeps a free GPU in place of its claimed one"),
         pytest.param(646954491, id="one plan makes a claim and a reservation behind it"),
         pytest.param(415883795, id="a borrower starts on another node of its lender's place"),
+        pytest.param(900039, id="a gang borrows on only one of its nodes"),
     ],
 )
 def test_a_rare_life(seed):

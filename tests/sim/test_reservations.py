@@ -267,3 +267,23 @@ def test_a_borrower_that_starts_on_another_node_of_the_reservation_is_still_a_bo
     instance = world.job("second").replicas[0].assignment
     assert instance.node != claim.node
     assert instance.borrowed_from == "j-gang"
+
+
+@pytest.mark.parametrize("lending", ["n1", "n2"])
+@pytest.mark.parametrize(
+    "borrower",
+    [
+        pytest.param(batch("borrower", gpus=1, nodes=2, replicas=2, preemptible=True), id="gang"),
+        pytest.param(service("borrower", gpus=1, nodes=2, preemptible=True), id="group"),
+    ],
+)
+def test_a_job_that_borrows_on_one_of_its_nodes_is_recalled_whole(borrower, lending):
+    world = World(2, 2)
+    start(world, batch("running", gpus=1, node=lending, timeout_seconds=HOUR), seconds=300)
+    start(world, batch("large", gpus=2, node=lending), seconds=10, owner="ann")
+    start(world, borrower, seconds=HOUR if borrower.kind == "batch" else 10, owner="bob")
+    lenders = {replica.assignment.borrowed_from for replica in world.job("borrower").replicas}
+    assert lenders == {"j-large", None}
+    world.run(300)
+    assert placed_at(world, "large")
+    assert placed_at(world, "large")[0] < 330

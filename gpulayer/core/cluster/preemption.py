@@ -19,7 +19,7 @@ from gpulayer.core.cluster.scaling import without_replicas
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment, Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Decision
-from gpulayer.model.scheduling.pool import is_settled, may_preempt, may_yield
+from gpulayer.model.scheduling.pool import is_settled, may_preempt, may_yield, preempted_together
 from gpulayer.model.scheduling.quota import held_by_owner, is_exempt, limits_of, milli_of, stopping_by_owner
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
@@ -36,6 +36,7 @@ def preempt(
 ) -> tuple[ClusterState, list[Event]]:
     """Stop a plan's victims that still consent, for the jobs that still wait."""
     events, victims, served = list[Event](), set[JobId](), set[JobId]()
+    before = state
     for each in preemptions:
         found, other = running(state, _unit(state, each.victim)), state.jobs.get(each.job)
         if found is None or other is None or not other.waiting_replicas():
@@ -43,7 +44,7 @@ def preempt(
         job, replica, instance = found
         if job.spare and is_settled(replica) and job.id != other.id:
             state, more = _yielded(state, instance, other.id, "warm", "because it was only kept warm")
-        elif may_preempt(other, job, instance):
+        elif _is_preemptible(before, instance, by=other):
             state, more = preempted(state, instance, other.id, _why_preempted(other, job))
         else:
             continue
@@ -75,7 +76,7 @@ def stopped_for(state: ClusterState, job: Job, clear: Clear) -> Applied:
         is_outranked = victim.spare or victim.spec.priority <= job.spec.priority
         if is_outranked and may_yield(victim, replica, during_updates=_has_reservations(state)):
             after, more = _yielded(after, instance, job.id, clear.cause, why)
-        elif may_preempt(job, victim, instance, has_requests=has_requests):
+        elif _is_preemptible(state, instance, by=job, has_requests=has_requests):
             text = f"preempted by {job.name}, {why}" if has_requests else _why_preempted(job, victim)
             after, more = preempted(after, instance, job.id, text)
         else:
@@ -83,6 +84,13 @@ def stopped_for(state: ClusterState, job: Job, clear: Clear) -> Applied:
         events += more
     after = with_gangs_stopped(after, {attempt.replica.job for attempt in clear.victims})
     return Applied(state=after, result=Accepted(), events=tuple(events))
+
+
+def _is_preemptible(before: ClusterState, instance: Assignment, *, by: Job, has_requests: bool = False) -> bool:
+    """A gang stops whole, so it is enough that one rank has borrowed. `before` has none of its ranks stopped yet."""
+    victim = before.jobs[instance.replica.job]
+    together = preempted_together(victim, instance) if _has_reservations(before) else (instance,)
+    return any(may_preempt(by, victim, each, has_requests=has_requests) for each in together)
 
 
 def _has_reservations(state: ClusterState) -> bool:

@@ -253,11 +253,11 @@ class Releases:
     def _preempted(self, other: Job, replica: Replica, instance: Assignment) -> Release:
         now_utc, seconds = self._now_utc, other.spec.stop_seconds
         loss = self._lost_work(other, replica, instance) + self._passed_on(other.spec.priority)
-        instances = _preempted_together(other, instance)
+        instances = pool.preempted_together(other, instance)
         return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, seconds, loss)
 
     def _lost_work(self, other: Job, replica: Replica, instance: Assignment) -> float:
-        instances = _preempted_together(other, instance)
+        instances = pool.preempted_together(other, instance)
         if other.spec.kind == "service":
             waiting_seconds = max(pool.start_seconds(other), self._view.offer(other, instances[0]).loss_seconds)
             return waiting_seconds * GPU_SECONDS_PER_WAIT + RESTART_SECONDS * _gpus(instances)
@@ -385,15 +385,6 @@ def _task_seconds(job: Job) -> float:
     exits = (each.exit for each in outcomes if each is not None and each.result == "succeeded")
     measured = next((each.uptime_seconds for each in exits if each is not None), 0.0)
     return measured or job.spec.timeout_seconds or GUESSED_SECONDS_MIN
-
-
-def _preempted_together(job: Job, instance: Assignment) -> tuple[Assignment, ...]:
-    if job.spec.has_groups:
-        return tuple(job.peers(instance)) or (instance,)
-    if not job.starts_together:
-        return (instance,)
-    running = (each for replica in job.replicas if replica.outcome is None for each in replica.instances)
-    return tuple(each for each in running if not each.withdrawn) or (instance,)
 
 
 def _gpus(instances: Collection[Assignment]) -> float:

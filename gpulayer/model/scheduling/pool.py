@@ -169,6 +169,16 @@ def may_preempt(job: Job, victim: Job, instance: Assignment, *, has_requests: bo
     return victim.spec.priority < job.spec.priority or instance.borrowed_from == job.id
 
 
+def preempted_together(job: Job, instance: Assignment) -> tuple[Assignment, ...]:
+    """Return the instances that stop if this one is preempted, including itself."""
+    if job.spec.has_groups:
+        return tuple(job.peers(instance)) or (instance,)
+    if not job.starts_together:
+        return (instance,)
+    running = (each for replica in job.replicas if replica.outcome is None for each in replica.instances)
+    return tuple(each for each in running if not each.withdrawn) or (instance,)
+
+
 def may_move_for_room(job: Job, mover: Job, replica: Replica) -> bool:
     """Return whether a replica may be moved so that `job` fits. A service must be able to run twice for a while."""
     spec = mover.spec
