@@ -120,7 +120,7 @@ class RoomMaker:
         if reservation is None and (has_done_enough or self._searches >= SEARCHES_MAX):
             return False
         if standing.has_started:
-            need = need._replace(since_utc=self._now_utc)
+            need = need._replace(since_utc=self._now_utc, has_started=True)
         finder = self.finder(need)
         self._note_deadlines(need, finder)
 

@@ -44,6 +44,8 @@ class Need(NamedTuple):
     """The nodes that already have an instance of the job."""
     urgency: Urgency
     since_utc: float
+    has_started: bool = False
+    """The plan has just placed another replica of its job, which `job` does not show yet."""
 
     @property
     def patient_until_utc(self) -> float:

@@ -368,7 +368,8 @@ class Releases:
             return None
         unused_utc = now_utc if need.urgency is Urgency.REPLACEMENT else overdue_utc
         # A second replica is worth less than another service's busy one.
-        is_answering = job.spec.kind == "service" and any(each.assignment for each in job.replicas)
+        has_replica = need.has_started or any(each.assignment for each in job.replicas)
+        is_answering = job.spec.kind == "service" and has_replica
         return _YieldTimes(unused=unused_utc, idle=None, busy=None if is_answering else overdue_utc)
 
     def _age_seconds(self, other: Job, instance: Assignment) -> float:
