@@ -65,9 +65,12 @@ class Promises:
         now_utc, old = self._now_utc, self._before(job)
         self.places[job.id] = place
         rooms = tuple(Claim(node=spot.node, devices=spot.devices) for spot in place.spots)
-        is_continued = is_continued or (old is not None and old.rooms == rooms)
+        ahead = [release.job for release in place.releases if release.is_queued]
+        # Coming back to the same rooms is as good as staying, unless a younger reservation has got in meanwhile.
+        if old is not None and old.rooms == rooms and not any(self._is_younger(other, job) for other in ahead):
+            is_continued = True
         # The age of a reservation decides who goes first, so one that newly queues behind another begins again.
-        begins_again = not is_continued and any(release.is_queued for release in place.releases)
+        begins_again = not is_continued and bool(ahead)
         since_utc = self._next_since_utc() if old is None or begins_again else old.since_utc
         is_overdue = leaves_room_idle and now_utc >= since_utc + ANNOUNCE_SECONDS
         self._decided[job.id] = Reservation(
@@ -91,6 +94,13 @@ class Promises:
         times += (each.start_by_utc for each in reservations if each.start_by_utc is not None)
         times += (each.disturbed_at_utc + FAULT_SECONDS_MAX for each in reservations if each.disturbed_at_utc)
         return min((at_utc for at_utc in times if at_utc > self._now_utc), default=UNKNOWN)
+
+    def _is_younger(self, other: Job, job: Job) -> bool:
+        """Return whether the next plan would put the job's reservation before the other's, because of its age."""
+        theirs, own = self.of(other), self._before(job)
+        if theirs is None or own is None or other.claims or other.spec.priority != job.spec.priority:
+            return False
+        return theirs.since_utc > own.since_utc
 
     def _next_since_utc(self) -> float:
         """Return the present, but later than for any other reservation, so that the next plan keeps their order."""
