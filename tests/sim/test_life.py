@@ -45,6 +45,9 @@ def test_the_five_properties_hold_while_traffic_flows():
         pytest.param(646954491, id="one plan makes a claim and a reservation behind it"),
         pytest.param(415883795, id="a borrower starts on another node of its lender's place"),
         pytest.param(900039, id="a gang borrows on only one of its nodes"),
+        pytest.param(910031, id="one plan places a service's first replica and reserves for its second"),
+        pytest.param(910034, id="a service's minimum is a replica that is between two nodes"),
+        pytest.param(910040, id="a reservation waits for its owner's limits while a younger one takes its rooms"),
     ],
 )
 def test_a_rare_life(seed):

@@ -114,6 +114,7 @@ class Scene:
             if job.spec.kind == "batch":
                 fixed += (copy for copy in copies if not _batch_releases(job, copy, need, horizon))
                 continue
+            leaving = [copy for copy in copies if copy.leaving]
             if horizon >= Horizon.ALLOWED:
                 copies = [copy for copy in copies if not copy.leaving]
             by_replica = {}
@@ -121,6 +122,10 @@ class Scene:
                 by_replica.setdefault((job.head_of(copy.replica.index), copy.attempt), []).append(copy)
             replicas = list(by_replica.values())
             yielding = _yielding(job, replicas, need, horizon)
+            if horizon == Horizon.EVER:
+                # A replica that is between two nodes counts toward the minimum, and nobody knows yet where it will be.
+                between = {job.head_of(copy.replica.index) for copy in leaving} - {head for head, _ in by_replica}
+                yielding = max(yielding, len(replicas) + len(between) - minimum(job))
             if yielding < len(replicas):
                 choices.append((replicas, len(replicas) - yielding))
         return fixed, choices
