@@ -287,3 +287,25 @@ def test_a_job_that_borrows_on_one_of_its_nodes_is_recalled_whole(borrower, lend
     world.run(300)
     assert placed_at(world, "large")
     assert placed_at(world, "large")[0] < 330
+
+
+@pytest.mark.parametrize(
+    ("borrower", "limit"),
+    [
+        pytest.param(batch("borrower", gpus=1, node="n2", preemptible=True), 2, id="one node"),
+        pytest.param(
+            batch("borrower", gpus=1, nodes=2, replicas=2, exclude_node=("n1",), preemptible=True), 3, id="gang"
+        ),
+    ],
+)
+def test_no_job_borrows_a_node_from_one_job_and_its_owners_limit_from_another(borrower, limit):
+    world = World(2, 2, 1)
+    world.do(SetQuota(owner="ann", gpus_milli=1000 * limit))
+    start(world, batch("brief", gpus=1, node="n1"), seconds=300, owner="eve")
+    start(world, batch("long", gpus=1, node="n2"), seconds=HOUR, owner="eve")
+    start(world, batch("wide", gpus=2, node="n2"), owner="bob")
+    start(world, batch("own", gpus=2, node="n1"), owner="ann")
+    start(world, borrower, seconds=HOUR, owner="ann")
+    world.run(200)
+    assert placed_at(world, "own")
+    assert placed_at(world, "own")[0] < 330

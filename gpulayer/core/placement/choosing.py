@@ -26,7 +26,7 @@ from gpulayer.core.placement.refusal import (
 )
 from gpulayer.core.placement.reservations import UNRESERVED, Access, Reservations, usable
 from gpulayer.core.placement.score import Score
-from gpulayer.model.ids import NodeId
+from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.job import Requirements
 from gpulayer.model.nodes.accounts import reuse_key
 from gpulayer.model.nodes.node import Node
@@ -49,6 +49,8 @@ class NodeChoice:
         """The caller appends to `changed` every node whose free resources change."""
         self._index, self._closed, self._reservations, self._changed = index, closed, reservations, changed
         self._preferred: dict[tuple[str, str, Requirements], PreferredNodes] = {}
+        self.limits_lenders: dict[JobId, JobId | None] = {}
+        """Whose part of its owner's limits each job borrows. It is set once per turn, so that a ranking stays valid."""
 
     @cached_property
     def by_name(self) -> list[Node]:
@@ -59,7 +61,7 @@ class NodeChoice:
         free = self._index.free[node]
         if not self._reservations.by_node.get(node):
             return UNRESERVED, free
-        for access in self._reservations.accesses(job, node):
+        for access in self._reservations.accesses(job, node, self.limits_lenders.get(job.id)):
             left = usable(node, free, access)
             if self._index.devices(job.spec.requirements, node, left) is not None:
                 return access, left

@@ -257,6 +257,8 @@ class Draft:
         over_limit = [] if admitted is waiting else sorted({*waiting}.difference(admitted))
         if over_limit:
             together = frozenset()  # the limit has left the whole set out
+        if admitted and not claims:  # a claim has already settled what it borrows
+            self.choice.limits_lenders[job.id] = self.owners.lender(job, len(admitted), starts_now=True)
         placed, stop = self._place_turn(job, admitted, own, claims, most)
         if stop is _Stop.DONE and over_limit and placed == len(admitted):
             stop = _Stop.OVER_LIMIT
@@ -449,7 +451,7 @@ class Draft:
             devices=found.devices,
             score=score,
             next_best=tuple((other, found.loss_milli) for found, other in others),
-            borrowed_from=lender or self.owners.lender(job, starts_now=True),
+            borrowed_from=lender or self.owners.lender(job, 1, starts_now=True),
         )
         instance = replace(
             job.assignment_on(node, found.devices),

@@ -222,7 +222,7 @@ class RoomMaker:
         site, job = self._site, need.job
         if not site.claims.of(job):
             self.promises.make(job, places[0], is_continued=True, leaves_room_idle=False)
-        if (lender := site.owners.lender(job, starts_now=False)) is not None:
+        if (lender := site.owners.lender(job, 1, starts_now=False)) is not None:
             places = [place.lent_by(lender) for place in places]
         releases = [release for place in places for release in place.releases]
         if any(release.needs_command for release in releases):

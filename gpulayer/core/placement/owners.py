@@ -62,14 +62,14 @@ class Owners:
         reservations = self._reservations.on_limits(job, starts_now=True).binding
         return min([most, *(each.room for each in self._against_limits(job, 1, reservations))])
 
-    def lender(self, job: Job, *, starts_now: bool) -> JobId | None:
-        """Return the job whose reserved part of the limits the next replica would borrow, if any."""
+    def lender(self, job: Job, replicas: int, *, starts_now: bool) -> JobId | None:
+        """Return the job whose reserved part of the limits one of the next `replicas` would borrow, if any."""
         if not self._limits_of(job.owner):
             return None
         if (access := self._reservations.on_limits(job, starts_now=starts_now)).lender is None:
             return None
         reservations = [*access.binding, self._reservations.by_job[access.lender]]
-        return None if all(each.room for each in self._against_limits(job, 1, reservations)) else access.lender
+        return None if all(each.room for each in self._against_limits(job, replicas, reservations)) else access.lender
 
     def excess(self, job: Job, replicas: int) -> dict[Limited, int]:
         """Return how much of each limit must be released before these replicas, which wait, are within it."""

@@ -163,8 +163,11 @@ class Reservations:
         for reservation in self.by_job.values():
             reservation.stop_queuing_behind(job.id)
 
-    def accesses(self, job: Job, node: NodeId) -> Iterator[Access]:
-        """Yield the ways in which a job may use a node, beginning with the one that borrows nothing."""
+    def accesses(self, job: Job, node: NodeId, limits_lender: JobId | None) -> Iterator[Access]:
+        """Yield the ways in which a job may use a node, beginning with the one that borrows nothing.
+
+        `limits_lender` is the job from which it borrows a part of its owner's limits, if any.
+        """
         reservations = [each for each in self.by_node.get(node, ()) if each.binds(job)]
         passed = [each.job.id for each in self.by_node.get(node, ()) if not each.binds(job)]
         yield Access(reservations, passed=passed)
@@ -175,7 +178,7 @@ class Reservations:
             yield Access(lasting, is_loan=True, passed=passed)
         # An instance has one lender at most, because no other job could stop it.
         for lender in lasting:
-            if lender.could_recall(job):
+            if limits_lender in (None, lender.job.id) and lender.could_recall(job):
                 yield Access(
                     [each for each in lasting if each is not lender],
                     is_loan=True,

@@ -22,7 +22,7 @@ from gpulayer.core.placement.needs import Need
 from gpulayer.core.placement.node_room import NodeRoom
 from gpulayer.core.placement.places import Place, Spot, breaks_promise, cost_of, wait_for
 from gpulayer.core.placement.releases import GUESSED_SECONDS_MIN, UNKNOWN, Release
-from gpulayer.core.placement.reservations import NO_NODE, Access
+from gpulayer.core.placement.reservations import NO_NODE, UNRESERVED, Access
 from gpulayer.core.placement.site import Site
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment
@@ -212,11 +212,10 @@ class Search:
         required = [] if job.spec.shares_nodes else self._allowed(each for each in own if not each.leaving)
         gone = [*self._gone.get(node, ()), *(each for release in required for each in release.instances)]
         free = site.index.free[node].exchanged(gone=gone, added=self._taken.get(node, ()))
-        accesses = site.reservations.accesses(job, node) if self._scope.respects_reservations else iter([Access()])
         releases = self._allowed(each for each in site.instances_on(node) if each not in gone)
         releases += (each for each in self._scope.queued(node) if each.id not in self._chosen)
         best: tuple[_Merit, list[Release], NodeRoom, Access] | None = None
-        for access in accesses if self._scope.borrows else islice(accesses, 1):
+        for access in self._accesses(node):
             room = NodeRoom(site, self._need, node, free, access, [each.id for each in gone], only)
             for chosen in self._sets(room, releases):
                 # A loan is useless if its own victims were all that the lender was waiting for.
@@ -229,6 +228,14 @@ class Search:
             return None
         merit, chosen, room, access = best
         return merit, Spot(node, room.devices_after(chosen), (*required, *chosen), access.lender)
+
+    def _accesses(self, node: NodeId) -> Iterable[Access]:
+        site, job = self._site, self._need.job
+        if not self._scope.respects_reservations:
+            return [UNRESERVED]
+        if not self._scope.borrows:
+            return islice(site.reservations.accesses(job, node, None), 1)
+        return site.reservations.accesses(job, node, site.owners.lender(job, self._need.ranks, starts_now=False))
 
     def _sets(self, room: NodeRoom, releases: Sequence[Release]) -> Iterator[list[Release]]:
         """Yield the releases that lose least for each length of the wait, while a longer wait could cost less."""
