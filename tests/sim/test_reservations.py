@@ -309,3 +309,17 @@ def test_no_job_borrows_a_node_from_one_job_and_its_owners_limit_from_another(bo
     world.run(200)
     assert placed_at(world, "own")
     assert placed_at(world, "own")[0] < 330
+
+
+def test_a_job_becomes_overdue_behind_one_of_its_owner_that_can_never_start():
+    world = World(1)
+    [node] = world.state.nodes.values()
+    most_cpus_milli = node.capabilities.cpus_milli - 1000
+    start(world, service("web", gpus=0, cpus_milli=most_cpus_milli))
+    start(world, batch("never", gpus=1, cpus_milli=most_cpus_milli), owner="ann")
+    start(world, batch("running", gpus=1), batch("next", gpus=1), seconds=600, owner="ann")
+    world.run(400)
+    start(world, batch("later", gpus=1), seconds=HOUR, owner="bob")
+    world.run(200)
+    assert placed_at(world, "next")
+    assert not placed_at(world, "later")

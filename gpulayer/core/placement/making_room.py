@@ -74,6 +74,9 @@ class RoomMaker:
         self.has_used_view = True
         return Finder(self._site, need, self._moving, self.promises.start_by_utc)
 
+    def can_ever_start(self, job: Job) -> bool:
+        return self._entitlement.could_start(job)
+
     def restore(self, priority: int, need_for: Callable[[Job], Need]) -> None:
         """Honour the replicated reservations of this priority and above, the oldest first."""
         site = self._site

@@ -86,9 +86,9 @@ def _ahead(index: Index, draft: Draft, priority: int, level: _Level) -> list[tup
         if job.spec.priority == priority and job.id in queue.jobs and job.reservation is not None:
             ranked.append((0, job.reservation.since_utc, position_of(job), Turn(job, 1, is_ahead=True)))
     for family in (family for families in level.values() for family in families):
-        job = queue.jobs[family.positions[0][2]]
-        if job.reservation is None and _is_overdue(index, job, now_utc):
-            ranked.append((1, waiting_since_utc(job), position_of(job), Turn(job, 1, is_ahead=True)))
+        overdue = _overdue_job(index, draft, family, now_utc)
+        if overdue is not None and overdue.reservation is None:
+            ranked.append((1, waiting_since_utc(overdue), position_of(overdue), Turn(overdue, 1, is_ahead=True)))
     for job in (job for job in queue.services.values() if job.spec.priority == priority):
         if count := replacements(job):
             ranked.append((2, 0.0, position_of(job), Turn(job, count, is_ahead=True)))
@@ -107,6 +107,15 @@ def _now_utc(index: Index, draft: Draft) -> float:
 def _rank(job: Job, now_utc: float) -> _Rank:
     """Return a job's rank among its owner's. An array's wait begins again with each task, so it starves no other."""
     return min(waiting_since_utc(job), now_utc - PATIENCE_SECONDS), position_of(job)
+
+
+def _overdue_job(index: Index, draft: Draft, family: Family, now_utc: float) -> Job | None:
+    """Return the family's next job if it is overdue. One that can never start does not hide those behind it."""
+    first, *behind = (index.queue.jobs[position[2]] for position in family.positions[: 1 + REFUSED_MAX])
+    # Asking whether a job can ever start is costly, and matters only to an overdue job behind it.
+    if any(_is_overdue(index, job, now_utc) for job in behind):
+        first = next(filter(draft.rooms.can_ever_start, (first, *behind)), first)
+    return first if _is_overdue(index, first, now_utc) else None
 
 
 def _is_overdue(index: Index, job: Job, now_utc: float) -> bool:
