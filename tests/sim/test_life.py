@@ -48,6 +48,8 @@ def test_the_five_properties_hold_while_traffic_flows():
         pytest.param(910031, id="one plan places a service's first replica and reserves for its second"),
         pytest.param(910034, id="a service's minimum is a replica that is between two nodes"),
         pytest.param(910040, id="a reservation waits for its owner's limits while a younger one takes its rooms"),
+        pytest.param(920057, id="a reservation inherits the CPUs that the one ahead of it frees"),
+        pytest.param(920067, id="a reservation inherits the GPUs of a service that it may not stop"),
         pytest.param(921059, id="a woken service needs a node from one lender and its owner's limit from another"),
     ],
 )

@@ -280,7 +280,7 @@ class Oracle:
         place.later = [each for each in place.later if each in present]
         if not scene.can_start(job, Horizon.SURE, place.rooms, place.later):
             return
-        if scene.can_start(job, Horizon.SURE, place.rooms, [*place.later, copy]):
+        if self._can_take_kept_place(job, Horizon.SURE, [*place.later, copy]):
             if not is_stoppable and not self._ends_in_time(other, job):
                 place.later.append(copy)
                 self.exercised["priority: later work kept clear of a kept place"] += 1
@@ -390,7 +390,7 @@ class Oracle:
         on_nodes, in_limits = list(scene.instances), list(scene.instances)
         for other in state.live_jobs():
             rooms = kept_rooms(other) if other.id != job.id else None
-            if rooms is None or not (other.claims or scene.can_start(other, Horizon.ALLOWED, rooms)):
+            if rooms is None or not (other.claims or self._can_take_kept_place(other, Horizon.ALLOWED)):
                 continue
             on_nodes += (other.assignment_on(room.node, room.devices) for room in rooms)
             in_limits += _stand_ins(other, len(rooms))
@@ -446,18 +446,30 @@ class Oracle:
             text = f"everything in its kept place could have been released, but it has not started in {bound:.0f} s"
             self._breach("progress", "kept place unused", job, wait.lasting["kept place unused"], text)
 
-    def _kept_ahead(self, job):
-        """Return stand-ins for the needs that a reservation may queue behind: claims, higher and older reservations."""
+    def _needs_ahead(self, job):
+        """Yield the needs that a reservation may queue behind: those with claims, higher or older reservations."""
         own_utc = math.inf if job.reservation is None else job.reservation.since_utc
-        found = []
         for other in self._scene.state.live_jobs():
-            rooms = kept_rooms(other) if other.id != job.id else None
-            if rooms is None:
+            if other.id == job.id or kept_rooms(other) is None:
                 continue
             is_older = not other.claims and other.reservation.since_utc <= own_utc
             if other.claims or outranks(other, job) or (is_older and not outranks(job, other)):
-                found += [other.assignment_on(room.node, room.devices) for room in rooms] or _stand_ins(other)
+                yield other
+
+    def _kept_ahead(self, job):
+        """Return stand-ins for the needs that a reservation may queue behind."""
+        found = []
+        for other in self._needs_ahead(job):
+            found += [other.assignment_on(room.node, room.devices) for room in kept_rooms(other)] or _stand_ins(other)
         return found
+
+    def _can_take_kept_place(self, job, horizon, beside=()):
+        """A need inherits the room of the replicas that those ahead of it stop, even if it may not stop them itself."""
+        scene, rooms = self._scene, kept_rooms(job)
+        if scene.can_start(job, horizon, rooms, beside):
+            return True
+        gone = [copy for other in self._needs_ahead(job) for copy in scene.stopped_for(other)]
+        return scene.can_start(job, horizon, rooms, beside, gone)
 
     def _check_head(self, job, wait):
         """Check the need that no other one may go before. This needs no reservation in the state."""

@@ -66,19 +66,28 @@ class Scene:
         self._running = [job for job in state.job_table.active.values() if any(each.instances for each in job.replicas)]
         self._answers = {}
 
-    def can_start(self, job, horizon, rooms=None, beside=()):
+    def can_start(self, job, horizon, rooms=None, beside=(), gone=()):
         """Return whether a need fits once the instances are gone that release their room within the horizon.
 
-        With `rooms` it must fit there, and with an empty tuple only in its owner's limits. `beside` stay in any case.
+        With `rooms` it must fit there, and with an empty tuple only in its owner's limits. `beside` stay in any case,
+        and `gone` leave in any case.
         """
-        key = job.id, horizon, rooms, tuple(beside)
+        key = job.id, horizon, rooms, tuple(beside), tuple(gone)
         if key not in self._answers:
             fixed, choices = self._staying(job, horizon)
-            left = (
-                [*beside, *(each for each in copies if each not in beside)] for copies in fit.remainders(fixed, choices)
-            )
+            settled = [*beside, *gone]
+            remainders = fit.remainders(fixed, choices)
+            left = ([*beside, *(each for each in copies if each not in settled)] for copies in remainders)
             self._answers[key] = any(self._fits(job, copies, horizon, rooms) for copies in left)
         return self._answers[key]
+
+    def stopped_for(self, job):
+        """Return the replicas that a need is certain to stop, because it cannot take its kept place beside them."""
+        rooms = kept_rooms(job)
+        if not rooms or not self.can_start(job, Horizon.SURE, rooms):
+            return []
+        replicas = (copy for copy in self.instances if self.state.jobs[copy.replica.job].spec.kind == "service")
+        return [copy for copy in replicas if not self.can_start(job, Horizon.SURE, rooms, [copy])]
 
     def could_use(self, job, node):
         """Return whether the rule allows one rank of a need to get room on this node."""
