@@ -7,9 +7,9 @@ from tests.suite import simulator_seeds
 
 
 @pytest.mark.randomized
-def test_histories_of_chaos_lose_nothing_and_agree() -> None:
-    for seed in simulator_seeds(gate=15, full=200):
-        try:
-            life(seed)
-        except AssertionError as error:
-            raise AssertionError(f"python -m tests.core.consensus.world --seed {seed}: {error}") from error
+@pytest.mark.parametrize("seed", simulator_seeds(gate=15, full=200))
+def test_histories_of_chaos_lose_nothing_and_agree(seed: int) -> None:
+    try:
+        life(seed)
+    except AssertionError as error:
+        raise AssertionError(f"python -m tests.core.consensus.world --seed {seed}: {error}") from error

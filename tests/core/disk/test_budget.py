@@ -37,9 +37,14 @@ def sandbox(job, size=MIB, at=0.0):
 
 
 @pytest.mark.full
-@pytest.mark.randomized
+@pytest.mark.parametrize("seed", simulator_seeds(gate=1, full=60))
+def test_a_random_history_keeps_the_order_of_cost(seed):
+    disk.run(seed)  # it checks every removal
+
+
+@pytest.mark.full
 def test_no_result_goes_while_anything_cheaper_remains_also_in_a_flood():
-    seen = sum((disk.run(seed) for seed in simulator_seeds(gate=4, full=60)), Counter())
+    seen = sum(map(disk.run, (1, 2, 3, 4)), Counter())
     happened = ("result for space", "result for inodes", "upload for space", "model for space", "expired", "over_limit")
     assert all(seen[each] for each in happened), seen
 
