@@ -79,6 +79,36 @@ class _Stop(Enum):
     """The next one would exceed its owner's limits."""
 
 
+class _Progress(Struct, kw_only=True):
+    """How far one turn has got with a job's waiting replicas."""
+
+    admitted: list[int]
+    """The replicas within the owner's limits, in the order in which they are tried."""
+    over_limit: list[int]
+    together: frozenset[int]
+    """The admitted replicas that are placed all or nothing."""
+    own: Counter[NodeId]
+    """How many of the job's replicas each node has."""
+    first_placement: int
+    """Where this turn's placements begin in the plan."""
+    placed: int
+    given_back: int = 0
+    stop: _Stop
+
+    @property
+    def rest(self) -> list[int]:
+        return self.admitted[self.placed :] + self.over_limit
+
+    @property
+    def is_refused(self) -> bool:
+        return self.stop in (_Stop.NO_ROOM, _Stop.OVER_LIMIT)
+
+    @property
+    def refused_count(self) -> int:
+        """How many replicas wait for the reason that stopped the turn."""
+        return len(self.admitted) - self.placed if self.stop is _Stop.NO_ROOM else len(self.over_limit)
+
+
 class Draft:
     """A plan under construction. Inside a `with` block it modifies the index, and restores it at the end.
 
@@ -251,8 +281,37 @@ class Draft:
         own.update(earlier_nodes)
         waiting.sort(key=together.__contains__)
 
-        # 1. Place those that are within the owner's limits. The job's own claims are free for that.
-        claims, first = self.claims.release(job), len(self.placements)
+        # The job's own claims are free for its replicas.
+        claims = self.claims.release(job)
+        progress = self._place_within_limits(job, waiting, together, own, claims, most)
+        self._undo_incomplete_set(job, progress)
+        if progress.placed:
+            self.rooms.note_placement(job)
+        if progress.is_refused and self.is_explained(job):
+            self._record_refusals(job, progress)
+        self._keep_unused(job, claims, self.placements[progress.first_placement :])
+
+        if progress.stop is _Stop.TURN_OVER:
+            self._pause(job, progress, earlier_nodes)
+            return
+        self._results[job.id] = Result.SERVED
+        if progress.is_refused and self._makes_room:
+            standing = Standing(is_ahead, has_started=job.id in self.rooms.promises.placed)
+            self._make_room(job, progress.rest, progress.refused_count, progress.own, standing)
+        elif progress.together and progress.stop is not _Stop.NO_ROOM:
+            self.together.append(job.id)
+
+    def _place_within_limits(
+        self,
+        job: Job,
+        waiting: list[int],
+        together: frozenset[int],
+        own: Counter[NodeId],
+        claims: list[Claim],
+        most: int | None,
+    ) -> _Progress:
+        """Place those of the waiting replicas that their owner's limits admit."""
+        first_placement = len(self.placements)
         admitted = self.owners.admitted(job, waiting, together)
         over_limit = [] if admitted is waiting else sorted({*waiting}.difference(admitted))
         if over_limit:
@@ -262,36 +321,40 @@ class Draft:
         placed, stop = self._place_turn(job, admitted, own, claims, most)
         if stop is _Stop.DONE and over_limit and placed == len(admitted):
             stop = _Stop.OVER_LIMIT
+        return _Progress(
+            admitted=admitted,
+            over_limit=over_limit,
+            together=together,
+            own=own,
+            first_placement=first_placement,
+            placed=placed,
+            stop=stop,
+        )
 
-        # 2. Undo an incomplete set of replicas that start together.
-        given_back = len(together.intersection(admitted[:placed])) if stop is _Stop.NO_ROOM else 0
-        if given_back:
-            self._give_back(job, given_back)
-            placed -= given_back
-            own = own_replicas(job, self._state)
-            own.update(moving.node for moving in self.placements[first:])
-        if placed:
-            self.rooms.note_placement(job)
+    def _undo_incomplete_set(self, job: Job, progress: _Progress) -> None:
+        """Give back the placements of replicas that start together, if one of them has found no room."""
+        if progress.stop is not _Stop.NO_ROOM:
+            return
+        progress.given_back = len(progress.together.intersection(progress.admitted[: progress.placed]))
+        if progress.given_back:
+            self._give_back(job, progress.given_back)
+            progress.placed -= progress.given_back
+            progress.own = own_replicas(job, self._state)
+            progress.own.update(moving.node for moving in self.placements[progress.first_placement :])
 
-        # 3. Record why the rest has to wait.
-        rest = admitted[placed:] + over_limit
-        is_refused = stop in (_Stop.NO_ROOM, _Stop.OVER_LIMIT)
-        if is_refused and self.is_explained(job):
-            refusals = self.why.by_nodes(job, own, given_back) if stop is _Stop.NO_ROOM else self.why.by_limits(job)
-            self.refusals |= {(job.id, replica): refusals for replica in rest}
-        self._keep_unused(job, claims, self.placements[first:])
+    def _record_refusals(self, job: Job, progress: _Progress) -> None:
+        if progress.stop is _Stop.NO_ROOM:
+            refusals = self.why.by_nodes(job, progress.own, progress.given_back)
+        else:
+            refusals = self.why.by_limits(job)
+        self.refusals |= {(job.id, replica): refusals for replica in progress.rest}
 
-        # 4. Pause, or make room for the rest.
-        self._results[job.id] = Result.PAUSED if stop is _Stop.TURN_OVER else Result.SERVED
-        if stop is _Stop.TURN_OVER:
-            taken = [each.node for each in self.placements[first:]] if job.tasks is None else []
-            self._paused[job.id] = rest, earlier_nodes + taken
-        elif is_refused and self._makes_room:
-            count = len(admitted) - placed if stop is _Stop.NO_ROOM else len(over_limit)
-            has_started = job.id in self.rooms.promises.placed
-            self._make_room(job, rest, count, own, Standing(is_ahead, has_started))
-        elif together and stop is not _Stop.NO_ROOM:
-            self.together.append(job.id)
+    def _pause(self, job: Job, progress: _Progress, earlier_nodes: list[NodeId]) -> None:
+        """Keep what the job's next turn needs: its remaining replicas, and the nodes that this plan has given it."""
+        self._results[job.id] = Result.PAUSED
+        # An array's tasks need not avoid each other's nodes.
+        taken = [each.node for each in self.placements[progress.first_placement :]] if job.tasks is None else []
+        self._paused[job.id] = progress.rest, earlier_nodes + taken
 
     def _place_turn(
         self, job: Job, replicas: list[int], own: Counter[NodeId], claims: list[Claim], most: int | None
