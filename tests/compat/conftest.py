@@ -21,9 +21,8 @@ def version(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def release(version: str, tmp_path_factory: pytest.TempPathFactory) -> Release:
-    base = tmp_path_factory.getbasetemp()
-    return extract(version, base.parent if base.name.startswith("popen-") else base)  # shared by xdist's workers
+def release(version: str) -> Release:
+    return extract(version)
 
 
 @pytest.fixture

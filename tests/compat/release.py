@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 import gpulayer
+from gpulayer.model.state.features import SUPPORTED_LEVEL
+from tests.cache import CACHE
 from tests.integration.daemon import GPULAYER, SECONDS_MAX, Daemon, read
 
 ROOT = Path(__file__).parents[2]
@@ -19,8 +21,10 @@ COMMITS = {
     "0.1.0": "3b7764008737023c7c7d6842bc393e75ae6f28d6",
     "0.2.0": "2e4f6fda25133cea1e6f1628be522702129033f3",
     "0.3.0": "cfd84ce0dc8ba6945d03f25a9453aa22e9dd9d3e",
+    "0.4.0": "f806a50f810acd8750caf1bf56bf57bf51df946d",
 }
-LATEST = "0.3.0"
+LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3}
+LATEST = "0.4.0"
 """The gate tests this release, and the full suite the earlier ones."""
 
 
@@ -29,6 +33,7 @@ class Release:
 
     def __init__(self, version: str, directory: Path) -> None:
         self.version, self.directory = version, directory
+        self.has_current_level = LEVELS[version] == SUPPORTED_LEVEL
         # env replaces itself with Python, so the pid is the daemon's. Child processes inherit the path.
         self.python = ["env", f"PYTHONPATH={directory}", sys.executable]
         self.command = [*self.python, "-m", "gpulayer"]
@@ -60,9 +65,10 @@ class Release:
         return bool(shims) and all(bytes(self.directory) in read(f"/proc/{pid}/cmdline") for pid in shims)
 
 
-def extract(version: str, parent: Path) -> Release:
+def extract(version: str, parent: Path = CACHE) -> Release:
     """Extract a release below `parent` unless another test process has, or skip the test if the history lacks it."""
     directory, commit = parent / f"release-{version}", COMMITS[version]
+    parent.mkdir(parents=True, exist_ok=True)
     with open(parent / f"release-{version}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not directory.exists():
@@ -71,9 +77,11 @@ def extract(version: str, parent: Path) -> Release:
             archive = subprocess.run(["git", "archive", commit, "gpulayer"], cwd=ROOT, capture_output=True, timeout=60)
             if archive.returncode != 0:
                 pytest.skip(f"release {version} ({commit[:7]}) is not in this clone; run git fetch --unshallow")
-            directory.mkdir()
-            subprocess.run(["tar", "-x"], input=archive.stdout, cwd=directory, check=True, timeout=60)
-            assert compileall.compile_dir(directory, quiet=1)
+            partial = parent / f"release-{version}.partial"
+            partial.mkdir(exist_ok=True)
+            subprocess.run(["tar", "-x"], input=archive.stdout, cwd=partial, check=True, timeout=60)
+            partial.rename(directory)
+        assert compileall.compile_dir(directory, quiet=1)
     return Release(version, directory)
 
 

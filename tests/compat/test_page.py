@@ -1,14 +1,14 @@
-"""The page of an upgraded node, while the leader still runs the latest release."""
+"""The page of an upgraded node, while the leader still runs release 0.3.0."""
 
 import pytest
 from playwright.sync_api import expect
 
-from tests.compat.release import LATEST, upgrade
+from tests.compat.release import upgrade
 from tests.ui.browser import relay
 from tests.ui.conftest import browser, page  # noqa: F401
 from tests.ui.steps import CHAT_ENGINE, follow, last_answer, region, say
 
-pytestmark = [pytest.mark.full, pytest.mark.parametrize("version", [LATEST])]
+pytestmark = [pytest.mark.full, pytest.mark.parametrize("version", ["0.3.0"])]
 
 
 def test_an_admin_chats_and_makes_a_key_without_the_new_operations(old_cluster, page):  # noqa: F811

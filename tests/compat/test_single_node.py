@@ -110,6 +110,9 @@ def test_an_old_backup_restores_and_the_release_refuses_what_comes_after(
 
     assert release.cli(new, "cluster", "backup", str(tmp_path / "new.json")).returncode == 0
     empty = make_daemon()
+    if release.has_current_level:
+        assert release.cli(empty, "cluster", "restore", str(tmp_path / "new.json")).returncode == 0
+        return
     refused = release.cli(empty, "cluster", "restore", str(tmp_path / "new.json"))
     assert refused.returncode == 2
     assert "that wrote it" in refused.stderr

@@ -8,8 +8,11 @@ from gpulayer.client.request_history import HISTORY
 from tests.compat.release import COMMITS, LATEST, upgrade
 from tests.house.request_history import accepted_by, recorded
 from tests.integration.daemon import GPULAYER, wait_for
+from tests.suite import gate_runs_only
 
-VERSIONS = [pytest.param(each, marks=() if each == LATEST else pytest.mark.full) for each in COMMITS]
+# The latest release that lacks the requests below.
+OLD = "0.3.0"
+VERSIONS = gate_runs_only(["0.1.0", "0.2.0", OLD], OLD)
 
 
 def refusal(call):
@@ -18,14 +21,19 @@ def refusal(call):
     return refused.value
 
 
+@pytest.mark.parametrize("version", gate_runs_only(COMMITS, LATEST))
+def test_the_history_has_every_request_that_a_release_accepts(release, make_daemon):
+    daemon = release.start(make_daemon())
+    known = [line for line in HISTORY.strip().splitlines() if line.split()[0] <= release.version]
+    for operation, words in accepted_by(daemon.call("GET", "/v1/openapi.json")).items():
+        assert words <= recorded(known)[operation]
+
+
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_new_request_key_or_choice_names_the_old_daemon(release, make_daemon):
     daemon = release.start(make_daemon())
     daemon.command = list(GPULAYER)  # for the commands
     client, needs = daemon.client(), f"needs gpulayer 0.4.0 or later, but the node n1 runs {release.version}"
-    known = [line for line in HISTORY.strip().splitlines() if line.split()[0] <= release.version]
-    for operation, words in accepted_by(daemon.call("GET", "/v1/openapi.json")).items():
-        assert words <= recorded(known)[operation]
 
     async def people():
         await gl.aio.connect(data_dir=daemon.data_dir).people()
@@ -50,12 +58,12 @@ def test_a_new_request_key_or_choice_names_the_old_daemon(release, make_daemon):
 
 @pytest.mark.full
 @pytest.mark.production_timing
-@pytest.mark.parametrize("version", [LATEST])
+@pytest.mark.parametrize("version", [OLD])
 def test_behind_a_current_node_the_old_leader_is_named(old_cluster):
     old = old_cluster.leader()
     new = upgrade(next(each for each in old_cluster.all if each is not old))
     wait_for(lambda: all(each["gpulayer_version"] for each in new.call("GET", "/v1/nodes")))
     leader = old_cluster.leader()
-    assert f"0.4.0 or later, but the leader {leader.name} runs {LATEST}" in new.cli("cluster", "people").stderr
+    assert f"0.4.0 or later, but the leader {leader.name} runs {OLD}" in new.cli("cluster", "people").stderr
     refused = new.cli("submit", "--singleton", "one", "--", "true").stderr
-    assert (f"{leader.name} ({LATEST})" in refused, "0.4.0 or later" in refused) == (True, True)
+    assert (f"{leader.name} ({OLD})" in refused, "0.4.0 or later" in refused) == (True, True)

@@ -1,4 +1,4 @@
-"""A cluster of release 0.3.0 that serves a model is upgraded one node at a time, and its backup is restored."""
+"""A cluster of a release that serves a model is upgraded one node at a time, and its backup is restored."""
 
 import json
 import os
@@ -9,7 +9,7 @@ import pytest
 
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from tests.compat.populating import assert_contains
-from tests.compat.release import upgrade
+from tests.compat.release import LATEST, LEVELS, upgrade
 from tests.compat.versions import level_of, wait_until_seen
 from tests.fakes.hub import FakeHub, chat_model
 from tests.gateway.harness import request
@@ -20,8 +20,9 @@ from tests.integration.programs import sh
 from tests.integration.traffic import SERVER, Traffic, gateway_port
 from tests.own_ports import free_port
 from tests.serving.serve_command import engine_in_wheel, offline_index
+from tests.suite import gate_runs_only
 
-pytestmark = pytest.mark.parametrize("version", ["0.3.0"])
+pytestmark = pytest.mark.parametrize("version", gate_runs_only(["0.3.0", "0.4.0"], LATEST))
 
 CHAT = {"model": "chat", "messages": [{"role": "user", "content": "hi"}]}
 # The first attempt saves and waits. A later one succeeds only with that checkpoint.
@@ -77,6 +78,10 @@ def populate(release, node, engine, directory):
     output_of(release.cli(node, "apply", str(directory / "team.toml")))
     node.call("POST", "/v1/tokens", {"role": "invoke", "user": "alice", "requests_per_minute": 5})
     node.call("POST", "/v1/jobs?begin_utc=4000000000", {"kind": "batch", "name": "later", "command": ["true"]})
+    if LEVELS[release.version] >= 3:
+        node.call("POST", "/v1/tokens", {"role": "consumer", "user": "carol"})
+        node.client().set_policy(limits={"max_kept_mib": 1024}, owner="alice")
+        node.call("POST", "/v1/jobs/later/keep", {"kept": True})
     return {"Authorization": f"Bearer {key}"}
 
 
@@ -95,6 +100,7 @@ def stored(node):
     keys = [{key: each[key] for key in ("id", "job", "user", "limits")} for each in get("/v1/tokens")["tokens"]]
     schedules = [{key: each[key] for key in ("name", "cron", "paused")} for each in get("/v1/schedules")["schedules"]]
     found = {"keys": keys, "schedules": schedules, "later": get("/v1/jobs/later")["reason"]["code"]}
+    found |= {key: value for key, value in get("/v1/jobs/later").items() if key in ("number", "results")}
     return found | {path: get(path) for path in ("/v1/jobs/tiny/spec", "/v1/export")}
 
 
@@ -125,11 +131,12 @@ def test_a_cluster_that_serves_a_model_is_upgraded_under_load(release, hosts, hu
         for node in (first, leader):
             upgrade(node)
             wait_until_seen(hosts)
-            with pytest.raises(Answered) as refused:
-                once_led(lambda: first.batch(["true"], software="compiler"))
-            assert refused.value.code == "feature_level_too_low"
-            assert f"{last.name} (0.3.0)" in refused.value.message
-            # Whichever version leads, the current command serves a model below level 3.
+            if LEVELS[release.version] < 3:
+                with pytest.raises(Answered) as refused:
+                    once_led(lambda: first.batch(["true"], software="compiler"))
+                assert refused.value.code == "feature_level_too_low"
+                assert f"{last.name} ({release.version})" in refused.value.message
+            # Whichever version leads, the current command serves a model at the release's level.
             once_led(lambda: first.call("GET", "/v1/jobs"))
             output_of(first.cli("serve", "org/second", *engine, "--model", f"after-{node.name}", "--gpus", "0"))
         upgrade(last)
@@ -172,7 +179,7 @@ def test_a_cluster_that_serves_a_model_is_upgraded_under_load(release, hosts, hu
 
 @pytest.mark.full
 def test_the_releases_serve_command_works_against_the_current_daemon(release, hub, make_daemon, tmp_path):
-    """The plan of an engine that comes as wheels requires software, for which the release has no key."""
+    """The plan of an engine that comes as wheels requires software, for which 0.3.0 has no key."""
     node, engine = make_daemon(config=ONE_GPU), engine_in_wheel(tmp_path)
     node.env |= hub.env(tmp_path / "hf") | offline_index(tmp_path)
     assert json.loads(output_of(node.start().cli("serve", "org/tiny", *engine, "--dry-run", "--json")))["spec"][
@@ -192,6 +199,6 @@ def test_the_current_commands_serve_and_chat_through_a_daemon_of_the_release(rel
     assert node.cli("serve", "org/second", *engine, "--", "--typo").returncode == 1
     assert "OPENAI_API_KEY=gpl_" in output_of(node.cli("serve", "hf.co/org/tiny", *engine))
     assert output_of(node.cli("chat", "org/tiny", "hi")).startswith("hi from ")
-    # The release cannot plan an update, and refuses the name as it always has.
-    assert node.cli("serve", "org/tiny", *engine).returncode == 5
+    # 0.3.0 cannot plan an update, and refuses the name as it always has.
+    assert node.cli("serve", "org/tiny", *engine).returncode == (5 if release.version == "0.3.0" else 0)
     output_of(node.cli("job", "cancel", "org/tiny"))
