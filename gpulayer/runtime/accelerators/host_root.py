@@ -9,5 +9,5 @@ from pathlib import Path
 ROOT_VARIABLE = "GPULAYER_TEST_HOST_ROOT"
 
 
-def host_root(root: str = "/") -> Path:
-    return Path(os.environ.get(ROOT_VARIABLE) or root)
+def host_root(root: str | None = None) -> Path:
+    return Path(root or os.environ.get(ROOT_VARIABLE) or "/")

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias, assert_never
 
 from gpulayer.model.nodes.inventory import DeviceProcess, DeviceReading, Reading, ReadingFailed
+from gpulayer.runtime.accelerators.host_root import host_root
 from gpulayer.runtime.process.child_env import without_users_modules
 
 Json: TypeAlias = dict[str, Any]
@@ -79,19 +80,19 @@ class PciGpu(NamedTuple):
 # --- detection without a child ---
 
 
-def driver_is_likely(*, environment: Mapping[str, str] | None = None, root: str = "/") -> bool:
+def driver_is_likely(*, environment: Mapping[str, str] | None = None, root: str | None = None) -> bool:
     """Return whether the NVIDIA library or kernel module appears to be present. True is no guarantee."""
     path = (os.environ if environment is None else environment).get("LD_LIBRARY_PATH", "")
     given = [directory for directory in re.split("[:;]", path) if directory]
-    usual = [os.path.join(root, directory) for directory in LIBRARY_DIRECTORIES]
+    usual = [os.path.join(host_root(root), directory) for directory in LIBRARY_DIRECTORIES]
     libraries = (os.path.join(directory, LIBRARY) for directory in (*given, *usual))
-    signs = (os.path.join(root, sign) for sign in DRIVER_SIGNS)
+    signs = (os.path.join(host_root(root), sign) for sign in DRIVER_SIGNS)
     return any(os.path.exists(file) for file in (*libraries, *signs))
 
 
-def pci_gpus(*, root: str = "/") -> list[PciGpu]:
+def pci_gpus(*, root: str | None = None) -> list[PciGpu]:
     """Return the GPUs on the PCI bus in sorted order, or [] if /sys is unreadable."""
-    devices = Path(root, "sys/bus/pci/devices")
+    devices = host_root(root) / "sys/bus/pci/devices"
     try:
         names = sorted(os.listdir(devices))
     except OSError:
@@ -115,7 +116,7 @@ def _first_line(path: Path) -> str:
 
 
 def read_once(
-    timeout_seconds: float = READ_SECONDS_MAX, *, environment: Mapping[str, str] | None = None, root: str = "/"
+    timeout_seconds: float = READ_SECONDS_MAX, *, environment: Mapping[str, str] | None = None, root: str | None = None
 ) -> Reading | ReadingFailed:
     """Start a child, take one reading and kill the child. Blocks for up to `timeout_seconds` + KILL_SECONDS_MAX.
 
@@ -158,7 +159,7 @@ class NvmlChild:
     s during which the failure is repeated. No child is started while three unkillable ones remain.
     """
 
-    def __init__(self, *, environment: Mapping[str, str] | None = None, root: str = "/") -> None:
+    def __init__(self, *, environment: Mapping[str, str] | None = None, root: str | None = None) -> None:
         self._environment = environment
         self._root = root
         self._child: _Child | None = None
@@ -289,12 +290,12 @@ class _Child:
     The kernel kills the child when the thread that started it exits.
     """
 
-    def __init__(self, environment: Mapping[str, str] | None, root: str) -> None:
+    def __init__(self, environment: Mapping[str, str] | None, root: str | None) -> None:
         # stderr is read only after the child exits. A non-blocking pipe can neither fill a disk nor stall the child.
         self._errors, errors_in = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", str(CHILD), str(os.getpid()), root],
+                [sys.executable, "-P", str(CHILD), str(os.getpid()), str(host_root(root))],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors_in,

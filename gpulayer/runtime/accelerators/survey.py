@@ -105,7 +105,7 @@ class Survey(Struct, frozen=True, kw_only=True):
 class DriverQuery:
     """A query to NVIDIA's and AMD's drivers that runs in background threads."""
 
-    def __init__(self, *, root: str = "/") -> None:
+    def __init__(self, *, root: str | None = None) -> None:
         """Start the query if a driver appears to be installed under `root`."""
         self._root = root
         self._answer: Reading | ReadingFailed = NO_DRIVER
@@ -146,7 +146,7 @@ def survey(
     declared: Sequence[Mapping[str, Any]],
     excluded: Sequence[str],
     foreign_processes: Literal["skip", "allow"],
-    root: str = "/",
+    root: str | None = None,
 ) -> Survey:
     """Wait for the drivers and classify each device.
 
