@@ -68,6 +68,37 @@ def test_a_fine_tune_gets_the_parsers_of_its_template(template, parsers):
     assert parsers_of(facts_of(model(template=corpus.template(template)), "someone/my-model")) == parsers
 
 
+XML = "<tool_call><function=f><parameter=p>"
+
+
+def prompting(text):
+    return "{% if add_generation_prompt %}" + text + "{% endif %}"
+
+
+@pytest.mark.parametrize(
+    ("architecture", "template", "parsers"),
+    [
+        ("Llama", "{{ messages }}", ("", "")),
+        ("Llama", HERMES, ("hermes", "")),
+        ("Llama", HERMES + prompting("{% if not enable_thinking %}<think></think>{% endif %}"), ("hermes", "qwen3")),
+        ("Llama", HERMES + prompting("<think></think>"), ("hermes", "")),
+        ("Llama", HERMES + XML + prompting("<think>"), ("qwen3_coder", "qwen3")),
+        ("Llama", XML + "{{ truncate_history_thinking }}" + prompting("<think>"), ("qwen3_coder", "nemotron_v3")),
+        ("Llama", HERMES + "<arg_key>", ("glm45", "")),
+        ("Llama", "<|start_header_id|>", ("", "")),
+        ("Llama", '<|start_header_id|>{"parameters": {}}', ("llama3_json", "")),
+        ("Llama", "<｜tool▁sep｜>```json" + prompting("<think>"), ("", "qwen3")),
+        ("DeepseekV3", "<｜tool▁sep｜>```json" + prompting("<think>"), ("deepseek_v3", "deepseek_r1")),
+        ("DeepseekV3", "<｜tool▁sep｜>", ("deepseek_v31", "deepseek_v3")),
+        ("DeepseekV3", "<|tool_calls_section_begin|>", ("kimi_k2", "")),
+        ("Mistral", "[TOOL_CALLS][THINK]", ("mistral", "mistral")),
+        ("GptOss", "{{ tools }}", ("openai", "")),
+    ],
+)
+def test_the_marks_in_a_small_template_select_the_parsers(architecture, template, parsers):
+    assert parsers_of(facts_of(model(f"{architecture}ForCausalLM", template), "someone/my-model")) == parsers
+
+
 def test_thoughts_in_the_history_do_not_make_a_model_think():
     """The parser would return the whole answer as reasoning."""
     template = HERMES + "{{ content.split('</think>')[-1] }}<think>{% if add_generation_prompt %}assistant{% endif %}"
