@@ -40,7 +40,9 @@ def problem(claims, **more):
     [
         ({"aud": ["cluster"]}, None),
         ({"aud": ["cluster", "api"], "azp": "cluster"}, None),
-        ({"iat": NOW + 60, "nbf": NOW + 60}, None),
+        ({"iat": NOW + 120, "nbf": NOW + 120}, None),
+        ({"iat": NOW - 600, "nbf": 0, "exp": NOW - 120}, None),
+        ({"exp": 10**12}, "wrong_time"),
         ({"iss": ISSUER.rstrip("/")}, "wrong_issuer"),
         ({"iss": "accounts.google.com"}, "wrong_issuer"),
         ({"aud": ["cluster", "api"]}, "wrong_audience"),
@@ -134,3 +136,33 @@ NAMES = [*VALID, "azp", "nbf", "email", "email_verified", "preferred_username", 
 def test_any_claims_are_refused_or_give_a_valid_name(changes):
     if problem(VALID | changes) is None:
         assert USER_PATTERN.fullmatch(identity_of(VALID | changes, settings()).stem + "-50000@sso")
+
+
+@pytest.mark.parametrize(
+    ("claims", "rules", "lacking"),
+    [
+        (VERIFIED | {"groups": []}, RULES, []),
+        (VERIFIED, RULES, ["claim groups"]),
+        (VERIFIED, RULES[:1], []),
+        ({"groups": [], "email_verified": True}, RULES, ["verified email address"]),
+        ({"groups": []}, RULES[1:2], []),
+    ],
+)
+def test_only_a_claim_that_a_rule_needs_is_missed(claims, rules, lacking):
+    assert lacks_claims_for_rules(claims, settings(rules=rules)) == bool(lacking)
+    gaps = identity_of(VALID | claims, settings(rules=rules)).gaps
+    assert list(gaps) == [f"the provider has sent no {each}" for each in lacking]
+
+
+def test_userinfo_neither_replaces_the_tokens_address_nor_describes_another_person():
+    assert with_userinfo(VALID | VERIFIED, {"sub": "1", "email": "b@kit.example"})["email"] == "a@kit.example"
+    assert with_userinfo(VALID | {"email": "a@kit.example"}, {"sub": "1"})["email"] == "a@kit.example"
+    with pytest.raises(PermissionDenied, match="different subjects"):
+        with_userinfo(VALID, VERIFIED | {"sub": "2"})
+
+
+@pytest.mark.parametrize(
+    ("claims", "stem"), [(VERIFIED, "a"), ({"preferred_username": "1 Bob"}, "bob"), ({}, "person")]
+)
+def test_a_name_comes_from_the_first_usable_claim(claims, stem):
+    assert identity_of(VALID | claims, settings()).stem == stem

@@ -4,6 +4,14 @@ from tests.mutants.mutant import Mutant
 
 GUARDS = (
     Mutant(
+        name="scancel-selects-everyones-jobs",
+        file="runners/slurm_job/scancel.py",
+        old="if options.me or not ids else",
+        new="if options.me else",
+        test="runners/test_scancel.py::test_only_the_named_jobs_are_selected_and_by_default_only_ones_own",
+        fails_at="requests_of(line) == expected",
+    ),
+    Mutant(
         name="job-calls-any-operation",
         file="api/http/access.py",
         old='if operation.jobs == "none":',
@@ -339,6 +347,14 @@ GUARDS = (
 
 JOBS = (
     Mutant(
+        name="srun-returns-the-last-code",
+        file="runners/slurm_job/srun.py",
+        old="max(self._code, code)",
+        new="code",
+        test="cli/sbatch/test_steps.py::test_a_step_returns_the_highest_code_unless_the_first_failure_kills_the_others",
+        fails_at="assert found ==",
+    ),
+    Mutant(
         name="copy-overwrites-a-nodes-own-file",
         file="runners/slurm_job/workdir.py",
         old=" if own[path] == base}",
@@ -536,6 +552,14 @@ MANAGEMENT = "gateway/test_management.py::"
 STORED = "gateway/test_stored_responses.py::"
 BODIES = "gateway/test_large_bodies.py::"
 SERVICES = (
+    Mutant(
+        name="other-revision-keeps-the-weights",
+        file="wire/api/model_updates.py",
+        old="source_of(name) in record.sources",
+        new="True",
+        test="wire/api/test_model_updates.py::test_another_revision_gets_new_weights",
+        fails_at="== kept",
+    ),
     Mutant(
         name="autoscaler-gets-no-load",
         file="node/leader/leader_loop.py",
@@ -786,6 +810,14 @@ TRUST = "integration/checkpoints/test_checkpoint_trust.py::"
 DISK = "integration/node/test_disk_budget.py::"
 DATA = (
     Mutant(
+        name="second-resume-loses-the-checkpoint",
+        file="core/cluster/resumption.py",
+        old="each.job or earlier.id",
+        new="earlier.id",
+        test="core/cluster/test_resumption.py::test_a_job_that_ended_before_it_started_passes_the_checkpoint_on",
+        fails_at='job("j-c").replica(0).checkpoints',
+    ),
+    Mutant(
         name="windows-ships-gits-carriage-returns",
         file="files/git_tree.py",
         old="has_added_returns and not is_meant",
@@ -904,6 +936,14 @@ DATA = (
 )
 
 QUEUE = (
+    Mutant(
+        name="wake-picks-a-higher-priority",
+        file="core/placement/releases.py",
+        old="if priority > job.spec.priority:",
+        new="if False:",
+        test="sim/test_pool.py::test_a_minimum_or_a_higher_priority_keeps_a_replica",
+        fails_at="world.run(700)",
+    ),
     Mutant(
         name="exclusive-node-is-shared",
         file="core/cluster/plans.py",

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.apply import apply, check
-from gpulayer.core.cluster.commands import CreateCluster, LogEntry, ReplicaEnded, ReplicaReleased
+from gpulayer.core.cluster.commands import CommitPlan, CreateCluster, LogEntry, ReplicaEnded, ReplicaReleased
 from gpulayer.core.gateway.catalog import catalog_of
 from gpulayer.core.gateway.load import LoadMeter
 from gpulayer.core.leader.autoscaler import Autoscaler, LoadObserved
@@ -177,7 +177,21 @@ class World:
     def _step(self, event, *cores):
         for core in cores or (self._leader, self._autoscaler):
             for proposal in core.step(event, self.now):
-                self.after(COMMIT_SECONDS, self.do, proposal.command)
+                self.after(COMMIT_SECONDS, self._commit, proposal.command)
+
+    def _commit(self, command):
+        is_current_plan = isinstance(command, CommitPlan) and command.based_on == self.state.index
+        result = self.do(command)
+        if self._checks and is_current_plan:
+            self._check_carried_out(command, result)
+
+    def _check_carried_out(self, plan, result):
+        """apply() protects the cluster from a wrong plan, so only its refusal shows that the planner is wrong."""
+        victims = [each.victim for each in plan.preemptions]
+        victims += [victim for each in plan.clearings for victim in each.victims]
+        spared = [each for each in victims if each in self.instances and not self.instances[each].copy.withdrawn]
+        assert not spared, f"at {self.now:.0f} s, apply() refused to stop {spared} for {plan}"
+        assert not result.dropped, f"at {self.now:.0f} s, apply() refused to place {result.dropped}"
 
     # --- nodes ---
 

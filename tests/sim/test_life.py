@@ -32,6 +32,7 @@ def test_the_five_properties_hold_while_traffic_flows():
     assert {name for name in SITUATIONS if not exercised[name]} == set()
 
 
+@pytest.mark.randomized
 @pytest.mark.full
 @pytest.mark.parametrize("seed", suite.simulator_seeds(gate=1, full=24))
 def test_a_random_life(seed):

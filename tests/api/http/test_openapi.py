@@ -289,6 +289,7 @@ def empty_hub(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]
         yield
 
 
+@pytest.mark.randomized
 @pytest.mark.full
 @pytest.mark.usefixtures("empty_hub")
 def test_schemathesis_finds_nothing_against_it(own_daemon: Daemon, tmp_path: Path) -> None:

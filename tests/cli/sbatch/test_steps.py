@@ -41,6 +41,24 @@ def test_torchrun_waits_only_for_the_nodes_of_its_step(project):
     assert found == ["0/1", "0/2", "1/2", "0/1", "0/1:2"]
 
 
+def test_a_step_returns_the_highest_code_unless_the_first_failure_kills_the_others(project):
+    """The second task ends only after the first is gone."""
+    (project.directory / "task").write_text("""
+if [ $SLURM_PROCID = 0 ]; then echo $$ > pid; eval "$1"; fi
+until [ -s pid ] && ! kill -0 $(cat pid); do sleep 0.05; done
+sleep 0.2; eval "$2"
+""")
+    found = project.run("""#!/bin/bash
+#SBATCH --ntasks=2
+step() { rm -f pid; srun $3 sh task "$1" "$2" 2>/dev/null; echo $?; }
+step 'exit 7' 'exit 3'
+step 'exit 3' 'kill -9 $$'
+step 'exit 3' 'sleep 30' --kill-on-bad-exit
+step 'exit 0' 'exit 4' --kill-on-bad-exit
+""")
+    assert found == ["7", "137", "3", "4"]
+
+
 def test_files_reach_the_other_node_and_come_back(project):
     (project.directory / "old").write_text("shipped\n")
     found = project.run(f"""{HEAD}echo $PWD/value > config; echo prepared > value; rm old

@@ -24,10 +24,11 @@ def ring(cluster: Cluster) -> tuple[str, list[int]]:
     return cluster.state.key_ring.rotation, [each.id for each in cluster.state.key_ring.keys]
 
 
-def refused(cluster: Cluster, command: Command) -> None:
+def refused(cluster: Cluster, command: Command, cause: str = "") -> None:
     before = cluster.state.key_ring
     result = cluster.do(command).result
     assert isinstance(result, Rejected), result
+    assert cause in result.message
     assert cluster.state.key_ring == before
 
 
@@ -54,6 +55,7 @@ def test_a_step_said_twice_changes_nothing() -> None:
     cluster.do(RetireKey(key_id=OLD.id), RetireKey(key_id=OLD.id))
     assert cluster.kinds == []
     assert cluster.state.key_ring.version == version + 1
+    assert not any(isinstance(each.result, Rejected) for each in cluster.applied)
 
 
 def test_steps_out_of_order_are_refused() -> None:
@@ -62,17 +64,19 @@ def test_steps_out_of_order_are_refused() -> None:
     refused(cluster, RetireKey(key_id=OLD.id))
     refused(cluster, InstallKey(key=OLD))
     cluster.do(InstallKey(key=NEW))
-    refused(cluster, InstallKey(key=THIRD))
-    refused(cluster, RetireKey(key_id=OLD.id))
-    refused(cluster, RetireKey(key_id=NEW.id))
+    refused(cluster, InstallKey(key=THIRD), f"{NEW.id:08x} is being distributed")
+    refused(cluster, UseKey(key_id=THIRD.id))
+    refused(cluster, RetireKey(key_id=OLD.id), "the active key")
+    refused(cluster, RetireKey(key_id=NEW.id), "still being distributed")
     cluster.do(UseKey(key_id=NEW.id))
-    refused(cluster, InstallKey(key=THIRD))
+    refused(cluster, UseKey(key_id=OLD.id))
+    refused(cluster, InstallKey(key=THIRD), f"{NEW.id:08x} is active")
     refused(cluster, RetireKey(key_id=NEW.id))
 
 
 def test_a_key_that_is_none_is_refused() -> None:
     cluster = founded()
-    refused(cluster, InstallKey(key=replace(NEW, secret=b"short")))
+    refused(cluster, InstallKey(key=GossipKey(id=key_id(b"short"), secret=b"short")))
     refused(cluster, InstallKey(key=replace(NEW, id=NEW.id + 1)))
 
 
@@ -88,3 +92,6 @@ def test_trust_is_founded_once() -> None:
     assert isinstance(
         Cluster(FoundTrust(authority=FOUNDED.authority, key=replace(OLD, id=1))).applied[-1].result, Rejected
     )
+    refused(Cluster(), UseKey(key_id=NEW.id))
+    for missing in ("certificate_pem", "private_key_pem"):
+        refused(Cluster(), replace(FOUNDED, authority=replace(FOUNDED.authority, **{missing: ""})))

@@ -11,7 +11,10 @@ from gpulayer.model.access.keys import KeyRules
 from gpulayer.model.access.people import PEOPLE_MAX, TOKENS_PER_PERSON_MAX, Person, Provider, SignInSettings
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import Sealed
+from gpulayer.model.state.applied_set import SetMember
 from gpulayer.model.state.features import SUPPORTED_LEVEL, features_needed
+from tests.core.cluster.founding import FOUNDED
+from tests.core.cluster.founding import token as join_token
 from tests.core.cluster.states import Cluster, batch, submit
 
 ISSUER, DAY = "https://sso.example.com", 86400.0
@@ -53,6 +56,7 @@ def test_the_issuer_and_the_subject_identify_a_person(cluster):
         cmd.SetSecret(owner="alice@sso", name="KEY", value=SEALED),
         cmd.CreateToken(token="t-own", role="user", digest="d", user="alice@sso"),
         key("alice@sso"),
+        cmd.RecordSet(name="alice@sso/team", members={"quotas.q": SetMember(id="q", is_created=True)}),
     ],
     ids=lambda each: type(each).__name__,
 )
@@ -161,3 +165,94 @@ def test_a_request_that_commits_after_a_removal_leaves_no_key_or_schedule(cluste
 
     cluster.do(token if name == "bob" else cmd.RestorePerson(name=name), key(name, is_own_only=True), schedule)
     assert ("t-key" in cluster.state.tokens, len(cluster.state.schedules)) == (True, 1)
+
+
+def schedule_of(owner, name, user=None):
+    spec = batch(name, user=user)
+    return cmd.SetSchedule(schedule=Schedule(owner=owner, spec=spec, cron="@daily", timezone="UTC", next_utc=DAY))
+
+
+def test_the_client_secret_stays_only_on_request(cluster):
+    cluster.do(cmd.SetSecret(owner="bob", name="KEY", value=SEALED))
+    counts = []
+    for changes in ({"client_secret": SEALED}, {"keeps_secret": True}, {}):
+        (event,) = cluster.do(replace(configured(), **changes)).events
+        counts.append(len(cluster.state.secrets))
+    assert (counts, list(cluster.state.secrets), ISSUER in event.text) == ([2, 2, 1], ["bob"], True)
+    assert cluster.do(cmd.SetSignIn(), sign_in()).result.code == "refused"
+
+
+def test_a_sign_in_cannot_take_the_id_of_another_token(cluster):
+    cluster.do(FOUNDED, key("bob"), join_token("t-join"))
+    assert [cluster.do(replace(sign_in(), token=id)).result.code for id in ("t-key", "t-join")] == ["refused"] * 2
+
+
+def test_only_a_new_person_and_a_new_role_are_events(cluster):
+    kinds = [[each.kind for each in cluster.do(sign_in(role=role)).events] for role in ("user", "user", "read")]
+    assert kinds == [["person.added"], [], ["person.changed"]]
+
+
+def test_a_person_whom_no_rule_matches_loses_their_tokens_and_their_keys_lapse(cluster):
+    withdrawal = cmd.WithdrawRole(issuer=ISSUER, subject="1")
+    assert not cluster.do(withdrawal).events
+    cluster.do(sign_in(), key("alice@sso", is_own_only=True), withdrawal)
+    person = cluster.state.people["alice@sso"]
+    assert (person.role, person.keys_lapse_at_utc) == (None, cluster.state.time_utc)
+    assert [each.rules for each in cluster.state.tokens.values()] == [KeyRules(owner="alice@sso", is_own_only=True)]
+    assert not cluster.do(withdrawal).events
+
+
+@pytest.mark.parametrize(("role", "paused"), [("submit", []), ("user", ["root"]), ("consumer", ["own", "root"])])
+def test_a_lower_role_keeps_only_what_it_could_have_made(cluster, role, paused):
+    modest = sign_in()
+    cluster.do(modest, sign_in(role="admin"), key("alice@sso"), schedule_of("bob", "other"))
+    cluster.do(schedule_of("alice@sso", "own", "alice@sso"), schedule_of("alice@sso", "root"), sign_in(role=role))
+    assert sorted(each.spec.name for each in cluster.state.schedules.values() if each.is_paused) == paused
+    assert modest.token in cluster.state.tokens
+    assert not cluster.state.tokens["t-key"].rules.manages
+
+
+@pytest.mark.parametrize("owning", [key("bob"), schedule_of("bob", "own")], ids=["key", "schedule"])
+def test_a_removal_ends_what_one_name_has(cluster, owning):
+    removal, restoring = cmd.RemovePerson(name="bob"), cmd.RestorePerson(name="bob")
+    before = cluster.do(key("eve", "t-eve"), schedule_of("eve", "other")).state
+    assert "has no sign-in" in cluster.do(removal).result.message
+    assert cluster.do(restoring).result.code == "not_found"
+    after = cluster.do(owning, removal).state
+    assert (after.tokens, after.schedules, list(after.removed_people)) == (before.tokens, before.schedules, ["bob"])
+    assert "already removed" in cluster.do(removal).result.message
+    after = cluster.do(restoring).state
+    assert (after.people, after.removed_people) == ({}, {})
+
+
+def test_a_person_without_tokens_can_be_removed_and_restored(cluster):
+    first = sign_in()
+    cluster.do(first, cmd.RevokeToken(token=first.token), cmd.RemovePerson(name="alice@sso"))
+    assert cluster.do(sign_in()).result.code == "permission_denied"
+    assert cluster.do(cmd.RestorePerson(name="alice@sso"), sign_in(stem="new")).result.name == "alice@sso"
+
+
+def test_a_link_leaves_other_peoples_things_and_the_owners_tokens_alone(cluster):
+    link = cmd.LinkPerson(name="alice@sso", owner="alice")
+    assert cluster.do(link).result.code == "not_found"
+    cluster.do(
+        cmd.CreateToken(token="t-own", role="user", digest="d", user="alice"), key("bob"), sign_in("2", stem="b")
+    )
+    before = cluster.do(submit(batch(), owner="bob"), schedule_of("bob", "other")).state.tokens
+    assert cluster.do(sign_in(), link).state.tokens == before
+    assert cluster.do(schedule_of("alice", "own"), cmd.LinkPerson(name="alice", owner="al")).result.code == "refused"
+
+
+def test_no_command_adds_a_name_to_a_full_cluster(cluster):
+    cluster.do(sign_in("1"), key("bob"))
+    cluster.state = replace(cluster.state, removed_people=dict.fromkeys(map(str, range(PEOPLE_MAX - 1)), Person()))
+    cluster.do(sign_in("2"), cmd.LinkPerson(name="alice@sso", owner="alice"), cmd.RemovePerson(name="bob"))
+    assert (list(cluster.state.people), len(cluster.state.removed_people)) == (["alice@sso"], PEOPLE_MAX - 1)
+    assert "t-key" not in cluster.state.tokens
+
+
+def test_sign_ins_with_the_same_role_leave_a_persons_other_tokens_and_keys_alone(cluster):
+    own = cmd.CreateToken(token="t-own", role="admin", digest="d", user="alice@sso")
+    cluster.do(sign_in(role="admin"), own, key("alice@sso"))
+    tokens = cluster.do(*(sign_in(role="admin") for _ in range(TOKENS_PER_PERSON_MAX))).state.tokens
+    assert ("t-own" in tokens, tokens["t-key"].rules.is_own_only) == (True, False)

@@ -4,11 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import arrays, checkpoints, resumption
-from gpulayer.core.cluster.commands import CheckpointCopied, ReplicaEnded, ReplicaPrepared, SubmitJob
+from gpulayer.core.cluster.commands import CheckpointCopied, ReplicaEnded, ReplicaPrepared, StopJob, SubmitJob
+from gpulayer.core.cluster.instances import with_job
 from gpulayer.model import ranges
 from gpulayer.model.jobs.replica import Outcome, Reason, Saved
 from gpulayer.model.state.features import features_needed
-from tests.core.cluster.states import batch
+from tests.core.cluster.states import CANCELLED, batch, succeeded
 from tests.core.placement.shared_cluster import Shared
 
 FAILED = Outcome(result="failed", reason=Reason(code="exit_nonzero", text="exit code 1"))
@@ -84,3 +85,54 @@ def test_an_array_whose_checkpoints_are_not_all_recorded_is_not_resumed(monkeypa
     for module in (arrays, resumption):
         monkeypatch.setattr(module, "TASK_CHECKPOINTS_MAX", most)
     assert why in resumption.obstacle(with_failed(level, completions=3).job("j-a")).message
+
+
+def test_a_job_that_ended_before_it_started_passes_the_checkpoint_on():
+    cluster = with_failed()
+    (sandbox,) = cluster.job("j-a").replica(0).checkpoints
+    cluster.do(resuming(cluster), StopJob(job="j-b", reason=CANCELLED))
+    assert resumption.heirs(cluster.state) == {}
+    cluster.do(resuming(cluster, id="j-c", earlier="j-b"))
+    assert cluster.job("j-c").replica(0).checkpoints == (replace(sandbox, job="j-a"),)
+    assert resumption.heirs(cluster.state) == {("j-a", 0): cluster.job("j-c")}
+
+
+def test_only_a_job_that_has_failed_with_a_checkpoint_is_resumed():
+    cluster = with_failed()
+    job = cluster.job("j-a")
+    assert resumption.obstacle(job) is None
+    assert "has not ended" in resumption.obstacle(replace(job, outcome=None)).message
+    assert "it succeeded" in resumption.obstacle(replace(job, outcome=succeeded())).message
+    assert "without --checkpoint" in resumption.obstacle(replace(job, spec=batch("a"))).message
+    assert cluster.do(resuming(cluster, resumes="j-gone")).result.code == "not_found"
+    cluster.do(resuming(cluster))
+    again = resuming(cluster, id="j-c", earlier="j-b", spec=replace(job.spec, name="c"))
+    assert "has not ended" in cluster.do(again).result.message
+
+
+@pytest.mark.parametrize(("gone", "serials"), [([], [0, 7]), ([0], [0])])
+def test_a_copy_is_passed_on_unless_it_is_gone(gone, serials):
+    cluster = with_failed()
+    earlier = cluster.job("j-a")
+    places = (*earlier.replica(0).checkpoints, Saved(node="n-n2", attempt=1, serial=7))
+    cluster.state = with_job(
+        cluster.state, replace(earlier, replicas=(replace(earlier.replica(0), checkpoints=places),))
+    )
+    cluster.do(resuming(cluster, without_copies=ranges.of(gone)))
+    assert [each.serial for each in cluster.job("j-b").replica(0).checkpoints] == serials
+
+
+def test_a_job_that_never_started_has_no_checkpoint():
+    cluster = Shared()
+    cluster.submit("ann", batch("a", checkpoint="ckpt"))
+    cluster.do(StopJob(job="j-a", reason=CANCELLED))
+    assert "no checkpoint" in resumption.obstacle(cluster.job("j-a")).message
+
+
+def test_only_the_tasks_that_will_run_hold_on_to_their_checkpoints():
+    cluster = with_failed(completions=2, parallelism=2)
+    cluster.do(resuming(cluster, indices=ranges.of([1])))
+    assert [index for index, _ in cluster.job("j-b").tasks.checkpoints] == [1]
+    cluster.plan()
+    cluster.do(StopJob(job="j-b", reason=CANCELLED))
+    assert resumption.heirs(cluster.state) == {}

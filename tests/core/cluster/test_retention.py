@@ -1,5 +1,6 @@
 """Keeping a job's results, and the record of their removal."""
 
+import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import retention
@@ -59,6 +60,7 @@ def test_an_owner_keeps_a_bounded_number_of_jobs(monkeypatch):
     cluster.start("bob", batch("c"))
     results = [cluster.do(KeepResults(job=job, kept=True)).result for job in ("j-a", "j-a", "j-b", "j-c")]
     assert [isinstance(each, Rejected) for each in results] == [False, False, True, False]
+    assert not cluster.do(RELEASE).state.jobs["j-a"].is_kept
 
 
 def test_a_job_whose_directory_passes_to_the_next_one_cannot_be_kept():
@@ -95,3 +97,31 @@ def test_the_limit_has_a_default_that_can_be_lifted_for_everyone_from_level_3_on
     cluster.do(lift, SetOwnerLimits(owner="bob", changes={"max_kept_mib": 5.0}))
     assert [cluster.state.policy.kept_mib(owner) for owner in ("ann", "bob")] == [LIFTED, 5]
     assert [each.level for each in features_needed(lift, above=2)] == [3]
+
+
+def test_a_release_says_whether_the_limit_has_caused_it():
+    cluster = with_ended("a")
+    kinds = [cluster.do(KEEP, each).events[0].kind for each in (RELEASE, replace(RELEASE, over_limit="too large"))]
+    assert kinds == ["results.released", "results.over_limit"]
+    assert cluster.do(replace(KEEP, job="j-forgotten")).result.code == "not_found"
+
+
+def test_an_entry_has_a_bounded_number_of_removals(monkeypatch):
+    monkeypatch.setattr(retention, "REMOVALS_MAX", 2)
+    assert [isinstance(with_ended().do(removal(*jobs)).result, Rejected) for jobs in ("ab", "abc")] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("changes", "what", "is_loss"),
+    [
+        ({}, "results", True),
+        ({"cause": "expired"}, "results", False),
+        ({"sandboxes": 0}, "logs", False),
+        ({"job": None}, "weights", False),
+    ],
+)
+def test_a_job_records_only_the_early_loss_of_its_results(changes, what, is_loss):
+    cluster, command = with_ended("a"), removal("a")
+    (event,) = cluster.do(replace(command, removals=(replace(command.removals[0], **changes),))).events
+    assert event.text.startswith(f"n1 removed the {what} ")
+    assert bool(cluster.job("j-a").retention.removed_from) == is_loss

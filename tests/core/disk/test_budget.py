@@ -5,8 +5,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.commands import KeepResults, SetOwnerLimits, StopJob
 from gpulayer.core.disk import results
-from gpulayer.core.disk.budget import Shortage, choose, expired
+from gpulayer.core.disk.budget import Shortage, choose, expired, removable
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.report import report_of
@@ -14,7 +15,7 @@ from gpulayer.core.disk.results import EndedSandbox, Growth, Standing, Standings
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.model.jobs.retention import RETENTION_SECONDS
 from gpulayer.model.scheduling.owner_limits import LIFTED
-from tests.core.cluster.states import batch, service
+from tests.core.cluster.states import CANCELLED, batch, service
 from tests.core.placement.shared_cluster import Shared
 from tests.sim import disk
 from tests.suite import simulator_seeds
@@ -36,6 +37,7 @@ def sandbox(job, size=MIB, at=0.0):
     return EndedSandbox(name=job, job=job, job_name=job, user="", ended_at_utc=at, size=Size(size, 1), logs=Size())
 
 
+@pytest.mark.randomized
 @pytest.mark.full
 @pytest.mark.parametrize("seed", simulator_seeds(gate=1, full=60))
 def test_a_random_history_keeps_the_order_of_cost(seed):
@@ -86,11 +88,13 @@ def test_a_fresh_or_awaited_result_goes_only_in_an_urgent_shortage_and_shields_s
         ["ann-2", "ann-1"],
     )
     assert gone([*items, item("ann-0", 30)], 10, least=0) == ["ann-0"]
+    assert gone(items[:1], 10, least=0) == []
+    assert len(removable(items)) == 3
 
 
 def test_a_sandbox_stops_counting_as_growing():
     growth = Growth()
-    sizes = ((0, 1000), (1000, 1005), (2000, 1009), (3000, 1011))
+    sizes = ((0, 1000), (1000, 1005), (1800, 1010), (3000, 1011))
     assert [bool(growth.growing({"a": Size(size, 1)}, at)) for at, size in sizes] == [True, True, False, True]
 
 
@@ -110,6 +114,8 @@ def test_a_shared_blob_counts_towards_the_set_that_goes_last():
 def test_the_number_of_sandboxes_is_bounded_at_the_cost_of_the_owner_who_has_most(monkeypatch):
     monkeypatch.setattr(results, "SANDBOXES_MAX", 2)
     items = [item("cache", 1, Cost.UNUSED), item("ann-1", 99), item("bob-2", 1, at=2), item("bob-3", 1, at=3)]
+    items.append(item("ann-running", 9, Cost.IN_USE, growing=Size(9, 1)))
+    assert results.too_many("ab") == []
     assert [each.item.name for each in choose(items, results.too_many("abc")).victims] == ["bob-2"]
 
 
@@ -122,16 +128,21 @@ def test_early_tasks_stay_as_long_as_their_job_but_a_service_sheds_its_old_sandb
     items = [result_of(each, standings, state.time_utc) for each in sandboxes]
     assert [each.item.name for each in expired(items, state.time_utc)] == ["j-web", "j-forgotten"]
     assert not expired(items, RETENTION_SECONDS)
+    assert expired(items, RETENTION_SECONDS + 1)
     assert not expired([result_of(each, None, state.time_utc) for each in sandboxes], state.time_utc), (
         "any of them may be kept"
     )
 
 
-@pytest.mark.parametrize(("limit_mib", "over"), [(None, ["late"]), (LIFTED, []), (1, ["first", "late"])])
+@pytest.mark.parametrize(
+    ("limit_mib", "over"),
+    [(None, ["late"]), (LIFTED, []), (21, ["late"]), (20, ["late", "small"]), (1, ["first", "late"])],
+)
 def test_results_that_grow_after_they_were_kept_displace_none_that_were_complete(limit_mib, over):
-    kept_at = {"late": 1.0, "first": 2.0, "small": 9.0}
+    kept_at = {"late": 1.0, "first": 2.0, "small": 9.0, "released": None}
     standings = Standings({job: Standing("ann", False, at, limit_mib) for job, at in kept_at.items()})
-    sandboxes = [sandbox("late", 20 * MIB, at=5.0), sandbox("first", 20 * MIB), sandbox("small", MIB)]
+    sandboxes = [sandbox("late", 20 * MIB, at=5.0), sandbox("first", 20 * MIB, at=1.5), sandbox("small", MIB)]
+    sandboxes += [sandbox("released", 99 * MIB), sandbox("forgotten", 99 * MIB)]
     assert sorted(over_limit(sandboxes, standings, 100 * MIB)) == over
 
 
@@ -140,3 +151,102 @@ def test_a_node_is_full_of_kept_results_only_if_they_are_the_cause(kept_mib, res
     space = Space(total_bytes=1000 * MIB, free_bytes=90 * MIB, free_min_bytes=64 * MIB)
     items = [item("ann", kept_mib * MIB, Cost.KEPT), item("bob", result_mib * MIB)]
     assert report_of("data", space, items).is_full_of_kept == is_closed
+
+
+@pytest.mark.parametrize(
+    ("standing", "is_being_read", "expected"),
+    [
+        (None, False, (Cost.FORGOTTEN, "user", False, False)),
+        (Standing(), False, (Cost.RESULT, "user", True, False)),
+        (Standing("ann", may_expire=True), False, (Cost.RESULT, "ann", False, False)),
+        (Standing("ann", is_awaited=True), True, (Cost.IN_USE, "ann", True, True)),
+        (Standing("ann", kept_at_utc=1.0), False, (Cost.KEPT, "ann", True, False)),
+    ],
+)
+def test_a_sandbox_is_worth_what_the_leader_knows_of_its_job(standing, is_being_read, expected):
+    ended = replace(sandbox("a", at=1e6), user="user", is_being_read=is_being_read)
+    standings = Standings({"a": standing} if standing else {})
+    found = result_of(ended, standings, 1e6 + results.FRESH_SECONDS - 1)
+    assert (found.cost, found.owner, found.is_fresh, found.is_awaited) == expected
+    assert not result_of(ended, standings, 1e6 + results.FRESH_SECONDS).is_fresh
+
+
+def test_a_released_or_ended_service_keeps_its_old_sandboxes_for_a_whole_retention():
+    cluster = Shared()
+    cluster.submit("ann", service())
+    cluster.do(SetOwnerLimits(owner="ann", changes={"max_kept_mib": 5.0}), KeepResults(job="j-web", kept=True))
+    assert standing_of(cluster.state, cluster.job()).kept_mib_max == 5
+    release = KeepResults(job="j-web", kept=False)
+    for seconds, may_expire in ((1, False), (RETENTION_SECONDS - 1, False), (1, True)):
+        cluster.do(release, seconds_later=seconds)
+        assert standing_of(cluster.state, cluster.job()) == Standing("ann", may_expire)
+    cluster.do(StopJob(job="j-web", reason=CANCELLED))
+    assert standing_of(cluster.state, cluster.job(), {"j-web"}) == Standing("ann", is_awaited=True)
+
+
+@pytest.mark.parametrize(
+    ("uploader", "needed", "age", "cost"),
+    [
+        (None, None, 900, Cost.IN_USE),
+        (None, Needed(required=frozenset("a")), 900, Cost.IN_USE),
+        (None, Needed(wanted=frozenset("a")), 0, Cost.SPARE),
+        (None, Needed(), 0, Cost.UNUSED),
+        ("ann", Needed(), 899, Cost.IN_USE),
+        ("ann", Needed(), 900, Cost.RESULT),
+    ],
+)
+def test_an_upload_is_a_result_and_other_weights_are_a_cache(uploader, needed, age, cost):
+    (found,) = items_of([StoredSet("a", uploader, {}, 5000.0)], needed, (), 5000.0 + age)
+    assert (found.cost, found.kind, found.owner) == (cost, *(("uploads", "ann") if uploader else ("weights", "")))
+
+
+def shortage(amount, **more):
+    return Shortage(cause="space", unit="bytes", amount=amount, **more)
+
+
+@pytest.mark.parametrize(
+    ("shortages", "up_to", "names", "is_enough"),
+    [
+        ([shortage(10)], Cost.UNUSED, "old", True),
+        ([shortage(11)], Cost.UNUSED, "old", False),
+        ([shortage(21)], Cost.SPARE, "old new", False),
+        ([shortage(40)], Cost.RESULT, "old new ann-1 ann-2", True),
+        ([shortage(41, least=40)], Cost.RESULT, "old new ann-1 ann-2", False),
+        ([shortage(42, least=41)], Cost.RESULT, "old new", False),
+        ([shortage(5), shortage(10)], Cost.RESULT, "old", True),
+        ([shortage(10), shortage(20)], Cost.RESULT, "old new", True),
+        ([shortage(99), shortage(20)], Cost.RESULT, "old new", False),
+        ([shortage(10), shortage(10, among=("results",))], Cost.RESULT, "old ann-1", True),
+        ([shortage(27), shortage(27)], Cost.RESULT, "old new ann-1", True),
+        ([shortage(27), shortage(28)], Cost.RESULT, "old new ann-1 ann-2", True),
+        ([shortage(28), shortage(30)], Cost.RESULT, "old new ann-1", True),
+    ],
+)
+def test_no_more_goes_than_all_shortages_need_together(shortages, up_to, names, is_enough):
+    items = [item("old", 10, Cost.UNUSED), item("new", 10, Cost.SPARE)]
+    items += [item("ann-1", 10, logs=Size(3, 0)), item("ann-2", 10)]
+    choice = choose(items, shortages, up_to)
+    assert ([each.item.name for each in choice.victims], choice.is_enough) == (names.split(), is_enough)
+
+
+@pytest.mark.parametrize(
+    ("older", "last_cost", "expected"),
+    [
+        (item("ann-1", 20, logs=Size(1, 0)), Cost.RESULT, ["ann-1 but its logs", "ann-2 but its logs"]),
+        (item("ann-1", 20, logs=Size(2, 0)), Cost.RESULT, ["ann-1", "ann-2 but its logs"]),
+        (item("bob-1", 20, logs=Size(1, 0)), Cost.RESULT, ["bob-1", "ann-2 but its logs"]),
+        (item("ann-1", 1, Cost.FORGOTTEN), Cost.RESULT, ["ann-1", "ann-2 but its logs"]),
+        (item("ann-1", 20, Cost.FORGOTTEN), Cost.FORGOTTEN, ["ann-1", "ann-2"]),
+    ],
+)
+def test_a_surplus_saves_only_the_last_owners_results_and_logs(older, last_cost, expected):
+    assert gone([older, item("ann-2", 10, last_cost, logs=Size(3, 0))], older.size.bytes + 6) == expected
+
+
+@pytest.mark.parametrize(("slurm", "requeues", "awaited"), [(True, 1, {"j-a"}), (True, 0, set()), (False, 1, set())])
+def test_a_requeued_slurm_job_awaits_its_own_files(slurm, requeues, awaited):
+    cluster = Shared()
+    cluster.submit("ann", batch("a", replicas=2, slurm=slurm))
+    job = cluster.job("j-a")
+    job = replace(job, replicas=(replace(job.replica(0), requeues=requeues), job.replica(1)))
+    assert results.awaited_jobs(replace(cluster.state, jobs={job.id: job})) == awaited

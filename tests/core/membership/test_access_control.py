@@ -107,3 +107,17 @@ def test_a_refuted_report_of_removal_counts_again_only_from_the_leader() -> None
     assert not reports.reporters
     reports.report(peer, is_leader=True)
     assert reports.reporters == {peer}
+
+
+def test_a_node_without_a_registry_admits_any_certificate() -> None:
+    assert AccessControl().admit_link(PEER, AccessControl().as_of, is_leader=True)
+
+
+def test_a_leaving_node_still_reaches_the_leader_but_no_longer_counts_as_new() -> None:
+    access = access_with(ALONE)
+    access.set_registry(BOTH, LATER, 1.0)
+    assert access.joined_at == {PEER: 1.0}
+    access.set_registry(ALONE, LATEST, 2.0)
+    assert access.joined_at == {}
+    assert access.accepts_datagrams(PEER, is_leader=True)
+    assert access.accepts_stream(PEER, is_raft=False, has_leader=True)

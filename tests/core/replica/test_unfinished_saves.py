@@ -1,8 +1,6 @@
 """Which saves a restore leaves out, wherever their writer was cut off."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, is_valid
@@ -82,17 +80,17 @@ def state_of(file, is_recent):
     return "recent" if is_recent else "quiet"
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", LAYOUTS)
-@given(saves=st.integers(1, 4), kept=st.integers(1, 3), is_recent=st.booleans())
-def test_wherever_a_writer_is_cut_off_the_newest_save_is_complete_and_at_most_one_is_lost(name, saves, kept, is_recent):
+@pytest.mark.parametrize("kept", [1, 2, 3])
+@pytest.mark.parametrize("is_recent", [False, True])
+def test_wherever_a_writer_is_cut_off_the_newest_save_is_complete_and_at_most_one_is_lost(name, kept, is_recent):
     layout, disk = LAYOUTS[name], Disk()
 
     def complete(entries):
         whole = {each.path for each in entries if each is not None and each.size == SIZE}
         return [n for n in range(8, 12) if all(each.format(n).encode() in whole for each in layout)]
 
-    for change, *arguments in history(layout, saves, kept):
+    for change, *arguments in history(layout, 4, kept):
         getattr(disk, change)(*arguments)
         result = disk.settled({path: state_of(file, is_recent) for path, file in disk.entries.items() if file})
         before, after = complete(disk.entries.values()), complete(result.entries)
@@ -128,11 +126,23 @@ def written(*paths):
         (["model-1-of-2", "model-2-of-2"], "recent", [], [], [b"model-2-of-2"]),
         (["seed0/final", "seed0/state", "seed1/state"], "recent", [], [], [b"seed1/state"]),
         (["tmp_results/a"], "quiet", [], [], []),
+        (["model", "tmp-checkpoint/a"], "quiet", [b"tmp-checkpoint"], [], []),
+        (["model", "3/train.log"], "quiet", [], [], []),
+        (["step-1.log"], "recent", [], [], []),
+        (["step-1/a", "step-1/train.log"], "recent", [], [], []),
+        (["step-1/a", "step-1/b.tmp", "step-2/a"], "whole", [], [], []),
+        (["step-1/a", "step-1/b"], "cut", [b"step-1"], [b"step-1"], []),
+        (["step-1/training_args.bin"], "whole", [], [], []),
+        (["step-1/model.safetensors"], "whole", [], [], []),
+        (["checkpoint-1/model.safetensors", "checkpoint-1/mine"], "whole", [], [], []),
+        (["checkpoint-1/model.safetensors", "checkpoint-2/model.safetensors"], "whole", [], [], []),
+        (["a/checkpoint-1/model.safetensors", "b/checkpoint-1/training_args.bin", "c"], "whole", [], [], []),
     ],
 )
 def test_the_last_file_decides_what_is_left_out_or_reported(paths, state, left_out, unreplaced, doubtful):
     result = written(*paths).settled({paths[-1].encode(): state})
     assert [list(result.left_out), list(result.unreplaced), list(result.doubtful)] == [left_out, unreplaced, doubtful]
+    assert result.is_wanting == bool(unreplaced or doubtful)
 
 
 def test_a_save_that_a_later_file_may_name_stays():
@@ -155,3 +165,28 @@ def test_after_a_clean_exit_only_a_broken_save_is_left_out():
     disk = written("step-1/a", "step-1/b", "step-2/a", "checkpoint-3/training_args.bin")
     states = {path: "whole" for path, file in disk.entries.items() if file}
     assert disk.settled(states, is_clean=True).left_out == (b"checkpoint-3",)
+
+
+def test_a_clean_exit_vouches_for_a_temporary_name_and_a_lone_model():
+    for path in ("model.tmp", "checkpoint-1/model.safetensors"):
+        assert written(path).settled({path.encode(): "whole"}).is_wanting
+        assert written(path).settled({path.encode(): "whole"}, is_clean=True).left_out == ()
+
+
+@pytest.mark.parametrize(
+    ("before", "size", "state", "stays"),
+    [
+        (10_000, 9000, "quiet", True),
+        (10_000, 8999, "quiet", False),
+        (4096, 10, "quiet", False),
+        (4095, 10, "quiet", True),
+        (8200, 8192, "quiet", False),
+        (8200, 8192, "whole", True),
+        (8192, 8192, "quiet", True),
+    ],
+)
+def test_a_save_that_has_shrunk_as_on_a_full_disk_gives_way_to_the_previous_one(before, size, state, stays):
+    disk = Disk()
+    disk.write(b"step-1", before)
+    disk.write(b"step-2", size)
+    assert disk.settled({b"step-2": state}).left_out == (() if stays else (b"step-2",))

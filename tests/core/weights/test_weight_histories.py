@@ -117,6 +117,7 @@ class World(Batches):
                 self.end(job.name, copy.replica.index)
 
 
+@pytest.mark.randomized
 @pytest.mark.parametrize("seed", simulator_seeds(gate=4, full=60))
 def test_every_job_gets_its_weights_whichever_nodes_are_lost(seed):
     random = Random(seed)

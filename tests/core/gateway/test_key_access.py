@@ -1,0 +1,45 @@
+"""Which services a key opens, directly and through a shared route."""
+
+import pytest
+
+from gpulayer.core.gateway.key_access import covers, may_manage
+from gpulayer.core.gateway.route_access import through_shared_route
+from gpulayer.model.access.keys import KeyRules
+from gpulayer.model.serving.gateway import ExposedService, GatewayKey
+
+SERVICES = [
+    ExposedService(job="j-1", name="plain", owner="ann"),
+    ExposedService(job="j-2", name="private", owner="ann", is_private=True),
+    ExposedService(job="j-3", name="shared", owner="ann", is_for_all_users=True),
+    ExposedService(job="j-4", name="ownerless"),
+]
+
+
+def key(service="", **rules):
+    return GatewayKey(digest="d", service=service, rules=KeyRules(**rules))
+
+
+def opened_by(rule, key, services=SERVICES):
+    return " ".join(each.name for each in services if rule(key, each))
+
+
+@pytest.mark.parametrize(
+    ("rules", "called", "managed"),
+    [
+        ({"owner": "root"}, "plain shared ownerless", "plain shared ownerless"),
+        ({"owner": "root", "service": "plain"}, "plain", "plain"),
+        ({"owner": "root", "service": "private"}, "", ""),
+        ({"owner": "ann", "is_own_only": True}, "plain private shared", "plain private shared"),
+        ({"owner": "bob", "is_own_only": True}, "shared", ""),
+        ({"owner": "", "is_own_only": True}, "shared", ""),
+    ],
+)
+def test_sharing_a_service_opens_it_but_not_its_management(rules, called, managed):
+    assert opened_by(covers, key(**rules)) == called
+    assert opened_by(may_manage, key(**rules)) == ""
+    assert opened_by(may_manage, key(**rules, manages=True)) == managed
+
+
+def test_a_shared_route_opens_every_target_that_is_not_private():
+    targets = map(through_shared_route, SERVICES)
+    assert opened_by(covers, key(owner="bob", is_own_only=True), targets) == "plain shared ownerless"
