@@ -20,6 +20,7 @@ from typing import NamedTuple
 import pytest
 
 import gpulayer
+from tests.forking.process import in_namespaces
 from tests.integration.daemon import GPULAYER
 
 # Unassigned on Debian and by systemd.
@@ -62,7 +63,7 @@ class Accounts:
 
     def command(self, command=GPULAYER):
         """Return the command line that runs `command` with these accounts."""
-        return ("unshare", "--mount", "sh", "-c", _BIND, str(self.directory), *command)
+        return in_namespaces(["unshare", "--mount", "sh", "-c", _BIND, str(self.directory)], command)
 
     def add(self, name, *, uid=None, gid=None, has_home=True):
         """Create an account, and without `gid` a group of the same name."""

@@ -6,9 +6,10 @@ import os
 import re
 
 from gpulayer.runtime import timing
+from gpulayer.runtime.accelerators.host_root import ROOT_VARIABLE
 from tests.own_ports import service_ports
 
-_KEPT = (timing.VARIABLE, "GPULAYER_CONTAINER_ENGINE")
+_KEPT = (timing.VARIABLE, ROOT_VARIABLE, "GPULAYER_CONTAINER_ENGINE")
 
 
 def clean_environment() -> dict[str, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -13,7 +13,8 @@ from xdist.remote import Producer
 from xdist.workermanage import WorkerController
 
 from gpulayer.runtime import timing
-from tests import scheduling, suite
+from tests import authorities, host_devices, parts, scheduling, suite
+from tests.forking.plugin import Forking
 
 # No deadline: an example's duration depends on the machine. No example database: a run must not depend on earlier runs.
 settings.register_profile(
@@ -21,7 +22,7 @@ settings.register_profile(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
     database=None,
-    derandomize=not suite.IS_FULL,
+    derandomize=suite.SEED == suite.FIXED_SEED,
     print_blob=True,
 )
 settings.load_profile("gpulayer")
@@ -32,20 +33,43 @@ for _number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
     if signal.getsignal(_number) == signal.SIG_IGN:
         signal.signal(_number, lambda *_: None)
 
-# Each worker holds thousands of collected tests, which the default thresholds would traverse again and again.
+# The simulators create millions of objects, and few cycles.
 gc.set_threshold(100_000, 20, 20)
 
 # The machine's own container engine is left alone. tests/containers sets up a private one.
 os.environ["GPULAYER_CONTAINER_ENGINE"] = "off"
+host_devices.hide()
 
 LEFT_TO_FULL = pytest.StashKey[int]()
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--real-starts", action="store_true", help="fork no daemon or command from a preloaded process")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not config.getoption("--real-starts"):
+        config.pluginmanager.register(Forking())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """The modules and the collected tests stay until the end, so the garbage collector need never look at them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Select the timing for the daemons that this test and its fixtures start."""
+    """Select the timing and the CAs for the daemons that this test and its fixtures start."""
     is_production = item.get_closest_marker("production_timing") is not None
     os.environ[timing.VARIABLE] = timing.PRODUCTION if is_production else timing.STABLE
+    is_outside_gate = item.get_closest_marker("full") or item.nodeid.startswith("tests/hardware/")
+    authorities.trust(of_host=bool(is_outside_gate))
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> scheduling.Scheduler | None:
@@ -68,8 +92,8 @@ def pytest_testnodedown(node: WorkerController) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if suite.IS_FULL:
-        terminalreporter.write_line(f"Repeat this run with: GPULAYER_TEST_SEED={suite.SEED} .ci/run full")
+    if config.getoption("--part") == parts.SEARCH:
+        terminalreporter.write_line(f"Repeat this run with: GPULAYER_TEST_SEED={suite.SEED} .ci/run search")
     elif count := config.stash.get(LEFT_TO_FULL, 0):
         terminalreporter.write_line(
             f"{count} tests are left to `.ci/run full`: they are slow, need outside programs or depend on real time."

@@ -11,6 +11,8 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 from xdist.workermanage import WorkerController
 
+from tests import suite
+
 PROCESS_WORKERS_MAX = 3
 PURE_FOLDERS = ("tests/house/", "tests/model/", "tests/core/", "tests/wire/", "tests/sim/")
 PURE_SCOPE = "pure"
@@ -49,7 +51,10 @@ class Scheduler(LoadFileScheduling):
         self._process_workers: set[WorkerController] = set()
 
     def _split_scope(self, nodeid: str) -> str:
-        return PURE_SCOPE if is_pure(nodeid) else super()._split_scope(nodeid)
+        if not is_pure(nodeid):
+            return super()._split_scope(nodeid)
+        # A part of the full suite may have only pure tests, which one worker would run on one core.
+        return nodeid.partition("[")[0] if suite.IS_FULL else PURE_SCOPE
 
     def _assign_work_unit(self, node: WorkerController) -> None:
         scope = min(self.workqueue, key=start_rank)

@@ -11,7 +11,8 @@ import pytest
 T = TypeVar("T")
 
 IS_FULL = os.environ.get("GPULAYER_TEST_SUITE") == "full"
-SEED = int(os.environ.get("GPULAYER_TEST_SEED") or 1)
+FIXED_SEED = 1
+SEED = int(os.environ.get("GPULAYER_TEST_SEED") or FIXED_SEED)
 
 
 def seed_from(variable: str) -> int:

@@ -17,7 +17,7 @@ import pytest
 
 SNAPSHOT = Path(__file__).with_name("wording.txt")
 REWRITE_FLAG = "--rewrite-wording"
-_TEMPORARY_DIRECTORY = re.compile(r"/[^\s'\"=:]*/pytest-\d+/(popen-gw\d+/)?[^/\s'\":,;)]+")
+_BASE_DIRECTORY = pytest.StashKey[Path]()
 _NUMBER = re.compile(r"\d+(\.\d+)?")
 
 Snapshot = dict[str, list[str]]
@@ -67,6 +67,7 @@ def _stored() -> Snapshot:
 class _RunningTest:
     id: str
     is_rewriting: bool
+    base_directory: Path
     texts: list[str] = field(default_factory=list)
 
 
@@ -80,15 +81,15 @@ def pin(text: object, *variable: object, numbers: bool = True) -> None:
     every number is masked too.
     """
     __tracebackhide__ = True
+    test = _running[-1]
     masked = str(text)
     for value in sorted(map(str, variable), key=len, reverse=True):
         masked = masked.replace(value, "<*>")
-    masked = _TEMPORARY_DIRECTORY.sub("<tmp>", masked)
+    masked = re.sub(rf"{re.escape(str(test.base_directory))}/[^/\s'\":,;)]+", "<tmp>", masked)
     if not numbers:
         masked = _NUMBER.sub("<n>", masked)
     masked = "".join(c if c == "\n" or c.isprintable() else ascii(c)[1:-1] for c in masked)
     masked = "\n".join(line.rstrip() for line in masked.rstrip().split("\n"))
-    test = _running[-1]
     index = len(test.texts)
     test.texts.append(masked)
     if not test.is_rewriting:
@@ -110,10 +111,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(REWRITE_FLAG, action="store_true", help=f"store the texts of passing tests in {SNAPSHOT.name}")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _find_base_directory(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> None:
+    pytestconfig.stash[_BASE_DIRECTORY] = tmp_path_factory.getbasetemp()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     """Collect the texts that a test pins. If the test passes, store them or check that none is missing."""
-    test = _RunningTest(item.nodeid, item.config.getoption(REWRITE_FLAG))
+    test = _RunningTest(item.nodeid, item.config.getoption(REWRITE_FLAG), item.config.stash[_BASE_DIRECTORY])
     _running.append(test)
     try:
         yield

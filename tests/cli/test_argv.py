@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import subprocess
@@ -22,6 +21,7 @@ from gpulayer.cli.argv import (
 from gpulayer.cli.commands.node_maintenance import why_left
 from gpulayer.cli.job_options import request_from_keys
 from gpulayer.model.errors import InvalidRequest
+from tests.configs import clean_environment
 from tests.wording import pin
 
 DOCUMENT = Path(__file__).parents[2] / "docs/reference/cli.md"
@@ -29,7 +29,7 @@ GPULAYER = (sys.executable, "-m", "gpulayer")
 
 
 def run(*words: str, env: dict[str, str] | None = None, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
-    clean = {key: value for key, value in os.environ.items() if not key.startswith("GPULAYER_")}
+    clean = clean_environment()
     return subprocess.run(
         [*GPULAYER, *words], env=clean | (env or {}), cwd=cwd, capture_output=True, text=True, timeout=60, check=False
     )

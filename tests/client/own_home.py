@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.configs import clean_environment
+
 SECONDS_MAX = 60.0
 
 
@@ -16,7 +18,7 @@ SECONDS_MAX = 60.0
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Of a user who has no daemon."""
     for name in list(os.environ):
-        if name.startswith("GPULAYER_"):
+        if name.startswith("GPULAYER_") and name not in clean_environment():
             monkeypatch.delenv(name)
     path = tmp_path / "home"
     path.mkdir()

@@ -7,6 +7,7 @@ daemon = Daemon(home, env=kfd.env())  # processes with this environment see it
 
 from __future__ import annotations
 
+import atexit
 import os
 import secrets
 import shutil
@@ -41,6 +42,7 @@ class FakeKfd:
         _write(self._kfd / "topology/nodes/0", gpu_id=0, properties=_properties(cpu_cores_count=64, simd_count=0))
         (self._kfd / "proc").mkdir()
         _write(self.root / "dev", kfd="")
+        atexit.register(self.remove_locks)
 
     def env(self) -> dict[str, str]:
         return {"GPULAYER_TEST_HOST_ROOT": str(self.root)}

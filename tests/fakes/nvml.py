@@ -187,6 +187,7 @@ class FakeNvml:
         self.root.mkdir()
         self.add(gpus)
         FakeNvml.made.append(self)
+        atexit.register(self.remove_locks)
         if is_there:
             self.appear()
 

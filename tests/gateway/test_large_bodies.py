@@ -19,6 +19,7 @@ def peak_bytes(gateway):
     return int(Path(f"/proc/{gateway.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024
 
 
+@pytest.mark.real_start
 def test_a_body_of_many_small_values_is_never_decoded(make_gateway, make_replica):
     gateway = make_gateway()
     gateway.set_routes(route("llm", make_replica("a").port, models=("m",), policy="prefix"), model_routes=(ALIAS,))
@@ -28,7 +29,8 @@ def test_a_body_of_many_small_values_is_never_decoded(make_gateway, make_replica
     seen = gateway.request("POST", CHAT, b'{"messages":%b, "model":"chat", "stream":true }' % values).json
     sent = b'{"messages":%b, "model":"m", "stream":true,"stream_options":{"include_usage":true} }' % values
     assert seen["sha256"] == hashlib.sha256(sent).hexdigest()
-    assert peak_bytes(gateway) - before < 3 * SIZE
+    # Decoding would take over 20 times the size. How often a growing buffer is copied depends on the reads.
+    assert peak_bytes(gateway) - before < 5 * SIZE
 
 
 def test_a_body_with_too_many_fields_is_refused_only_where_its_model_is_needed(gateway, web):

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import host_devices
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.gpus import devices, node
 
@@ -30,7 +31,8 @@ print(0 if cuda.cuInit(0) or cuda.cuDeviceGetCount(ctypes.byref(count)) else cou
 
 
 @pytest.fixture
-def start():
+def start(monkeypatch):
+    host_devices.reveal(monkeypatch)
     started, home = [], Path(tempfile.mkdtemp(prefix="gl"))  # short enough for a socket
     env = {"GPULAYER_CONTAINER_ENGINE": "auto"} if "GPULAYER_TEST_IMAGE" in os.environ else {}
 

@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from tests.forking.process import in_namespaces
+
 # One command sends requests to a service for the duration of an update.
 COMMAND_SECONDS_MAX = 180.0
 _TABLE = "gpulayer"
@@ -54,7 +56,7 @@ class Host:
 
     def inside(self, *words: str) -> list[str]:
         """Return the command line that runs `words` in this host's network namespace. The file system is shared."""
-        return ["nsenter", f"--net=/run/netns/{self.namespace}", "--", *words]
+        return in_namespaces(["nsenter", f"--net=/run/netns/{self.namespace}", "--"], words)
 
     def inside_with(self, files: Mapping[str, Path], *words: str) -> list[str]:
         """Like inside(), with files such as `/etc/hosts` replaced by others. Later changes to those files are

@@ -64,6 +64,7 @@ def test_who_leads_next_tells_that_the_daemon_of_the_one_before_is_gone(cluster:
     assert re.search(r"by n\d+:", text), "the reporter is given by name, not by id"
 
 
+@pytest.mark.randomized
 @pytest.mark.full
 def test_what_clients_are_told_under_faults_is_true(cluster: Cluster, tmp_path: Path) -> None:
     runs = tmp_path / "runs"

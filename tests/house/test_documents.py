@@ -9,6 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from gpulayer.model.errors import BY_CODE
 from gpulayer.model.jobs.replica import REASON_CODES
@@ -233,6 +234,9 @@ def test_nothing_of_one_machine_is_committed() -> None:
     assert not found, "\n".join(found)
 
 
-def test_no_lock_file_is_committed() -> None:
-    locks = re.compile(r"(.*\.lock|requirements.*\.txt|Pipfile\.lock|package-lock\.json)")
-    assert not [path.name for path in files_of_the_repository() if locks.fullmatch(path.name)]
+def test_the_lock_pins_every_package_that_the_gate_installs() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    pins = dict(re.findall(r"^(\S+)==(\S+)", (ROOT / ".ci/requirements.txt").read_text(), re.MULTILINE))
+    wanted = map(Requirement, [*project["dependencies"], *project["optional-dependencies"]["dev"]])
+    unlocked = [each for each in wanted if each.name not in pins or pins[each.name] not in each.specifier]
+    assert not unlocked, "run .ci/run lock"

@@ -15,8 +15,8 @@ def test_the_snapshot_format_keeps_markers_and_empty_lines_in_texts():
     assert wording.parse(wording.render(snapshot)) == snapshot
 
 
-def test_a_text_that_is_not_in_the_snapshot_fails(monkeypatch):
-    monkeypatch.setattr(wording, "_running", [wording._RunningTest("tests/a.py::test_a", is_rewriting=False)])
+def test_a_text_that_is_not_in_the_snapshot_fails(monkeypatch, tmp_path):
+    monkeypatch.setattr(wording, "_running", [wording._RunningTest("tests/a.py::test_a", False, tmp_path)])
     with pytest.raises(AssertionError, match=wording.REWRITE_FLAG):
         wording.pin("a new message")
 

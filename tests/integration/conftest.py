@@ -72,8 +72,8 @@ def daemon_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemo
 def daemon(request: pytest.FixtureRequest, make_daemon: DaemonMaker) -> Iterator[Daemon]:
     """Provide a running daemon with two declared GPUs and no live jobs.
 
-    A start costs a second of CPU time. Mark a test `shared_daemon` to reuse a daemon if the test neither stops the
-    daemon nor depends on an empty job history.
+    Mark a test `shared_daemon` to reuse a daemon if the test neither stops the daemon nor
+    depends on an empty job history.
     """
     if request.node.get_closest_marker("shared_daemon") is None:
         yield make_daemon(config=TWO_GPUS).start()

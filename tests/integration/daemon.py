@@ -21,6 +21,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from gpulayer.runtime.process import cgroups
+from gpulayer.shim.tree import remove_cgroup
 from tests.configs import clean_environment, undisturbed
 
 T = TypeVar("T")
@@ -52,7 +54,7 @@ def wait_for(predicate: Callable[[], T], seconds: float = WAIT_SECONDS, what: st
                 f"timed out after {seconds:g} s{f': {detail}' if detail else ''}; last: {value!r:.2000}"
             )
         # Back off, because each poll costs the daemon a few milliseconds and other tests run in parallel.
-        time.sleep(min(max(0.02, waited / 10), LOOKS_SECONDS_MAX))
+        time.sleep(min(max(0.02, waited / 4), LOOKS_SECONDS_MAX))
 
 
 class Answered(Exception):
@@ -69,12 +71,17 @@ class Answered(Exception):
 class UnixConnection(http.client.HTTPConnection):
     def __init__(self, path: Path, timeout: float) -> None:
         super().__init__("localhost", timeout=timeout)
-        self._path = path
+        self._path = Path(path)
 
     def connect(self) -> None:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock.settimeout(self.timeout)
-        self.sock.connect(str(self._path))
+        # The whole path may exceed the kernel's limit for a socket's address.
+        directory = os.open(self._path.parent, os.O_PATH)
+        try:
+            self.sock.connect(f"/proc/self/fd/{directory}/{self._path.name}")
+        finally:
+            os.close(directory)
 
 
 class Daemon:
@@ -362,20 +369,20 @@ class Daemon:
     def runs_on_host(self) -> set[int]:
         """Return the live processes whose $GPULAYER_SANDBOX is under this data directory."""
         wanted = f"GPULAYER_SANDBOX={self.data_dir}/".encode()
-        return {pid for pid in living() if any(v.startswith(wanted) for v in environment(pid))}
+        return {pid for pid in all_pids() if b"\0" + wanted in b"\0" + read(f"/proc/{pid}/environ")}
 
     def shims_on_host(self) -> set[int]:
         """Return the live shims that have a file open in this daemon's sandboxes."""
         return {
             pid
-            for pid in living()
+            for pid in all_pids()
             if b"gpulayer/shim/" in read(f"/proc/{pid}/cmdline") and opens_below(pid, f"{self.data_dir}/sandboxes/")
         }
 
     def gateway_workers(self) -> set[int]:
         """Return the live gateway workers, whose settings name files in this data directory."""
         wanted = (b"gpulayer.gateway", f"{self.data_dir}/trust/".encode())
-        return {pid for pid in living() if (line := read(f"/proc/{pid}/cmdline")) and all(w in line for w in wanted)}
+        return {pid for pid in all_pids() if (line := read(f"/proc/{pid}/cmdline")) and all(w in line for w in wanted)}
 
     def all_on_host(self) -> set[int]:
         return self.runs_on_host() | self.shims_on_host()
@@ -410,7 +417,17 @@ class Daemon:
                 end_process(pid)
             time.sleep(0.05)
         assert not self.all_on_host(), describe(self.all_on_host())
+        self._remove_cgroups()
         assert not disordered, disordered
+
+    def _remove_cgroups(self) -> None:
+        """A killed daemon leaves its empty cgroups for its next start."""
+        node = re.search(rb'"node_id": *"([\w-]+)"', read(f"{self.data_dir}/node.json"))
+        mount = cgroups.find_mount(os.fsdecode(read("/proc/self/mountinfo")))
+        own = cgroups.own_path(os.fsdecode(read("/proc/self/cgroup")))
+        if node and mount and own:
+            for path in Path(mount[0] + own).glob(f"gpulayer-{node[1].decode()}-*"):
+                remove_cgroup(str(path))
 
 
 # /proc
@@ -418,15 +435,20 @@ class Daemon:
 
 def read(path: str) -> bytes:
     try:
-        with open(path, "rb") as file:
+        with open(path, "rb", buffering=0) as file:
             return file.read()
     except OSError:
         return b""
 
 
+def all_pids() -> list[int]:
+    """This includes zombies, whose command line and environment are empty."""
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+
+
 def living() -> list[int]:
     """Return all pids except those of zombies."""
-    return [int(name) for name in os.listdir("/proc") if name.isdigit() and is_alive(int(name))]
+    return list(filter(is_alive, all_pids()))
 
 
 def is_alive(pid: int) -> bool:

@@ -1,14 +1,14 @@
 """Provide an sshd for jobs."""
 
-import os
 import shutil
-from pathlib import Path
 
 import pytest
 
+from tests.cache import CACHE
+
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 # Where .ci/run unpacks Debian's package.
-UNPACKED = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"), "gpulayer-tests", "openssh")
+UNPACKED = CACHE / "openssh"
 # An sshd of root needs a directory there.
 PRIVATE_RUN = ("sh", "-c", 'mount -t tmpfs tmpfs /run && exec "$@"', "sh")
 

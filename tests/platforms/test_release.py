@@ -13,7 +13,7 @@ import pytest
 from gpulayer import __version__
 from tests.platforms.tools import REPOSITORY, conda_environment, run
 
-WORKFLOW = REPOSITORY / ".github/workflows/release.yml"
+WORKFLOWS = sorted(REPOSITORY.glob(".github/workflows/*.yml"))
 NOTES = (
     "# Release notes\n\n## 1.10.0\n\nLater.\n\n## 1.1.0\n\n### New\n\n- [A](docs/a.txt#b).\n\n## 1.0.0\n\nEarlier.\n"
 )
@@ -91,5 +91,5 @@ def test_the_files_match_their_checksums_and_install(files, tmp_path):
 @pytest.mark.full
 def test_the_workflow_passes_actionlint_and_the_scripts_pass_shellcheck():
     programs = conda_environment("actionlint", "shellcheck") / "bin"
-    run(programs / "actionlint", f"-shellcheck={programs}/shellcheck", WORKFLOW, cwd=REPOSITORY)
-    run(programs / "shellcheck", REPOSITORY / "executable/release", REPOSITORY / "executable/build")
+    run(programs / "actionlint", f"-shellcheck={programs}/shellcheck", *WORKFLOWS, cwd=REPOSITORY)
+    run(programs / "shellcheck", "-xa", "executable/release", "executable/build", ".ci/run", cwd=REPOSITORY)

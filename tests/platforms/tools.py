@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.cache import CACHE
+
 REPOSITORY = Path(__file__).parents[2]
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gpulayer-tests"
 
 
 def run(*command, check=True, env=None, **options):

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.cache import CACHE
+
 REPOSITORY = "HuggingFaceTB/SmolLM2-135M-Instruct"
-CACHED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gpulayer-tests" / "smollm2.gguf"
+CACHED = CACHE / "smollm2.gguf"
 
 
 def model_path():

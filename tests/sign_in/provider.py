@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import ssl
 import subprocess
@@ -16,9 +15,10 @@ from urllib.parse import parse_qs, urlsplit
 import httpx
 import pytest
 
+from tests.cache import CACHE
 from tests.integration.daemon import SECONDS_MAX, Daemon, wait_for
 
-PREFIX = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gpulayer-tests" / "oidc-provider"
+PREFIX = CACHE / "oidc-provider"
 NODE = shutil.which("node")
 SECRET = "s3cret +/%:& of the client, long enough for HS256"
 RULES = ["consumer=domain:example.com", "user=group:research", "admin=group:ops"]

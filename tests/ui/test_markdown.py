@@ -1,21 +1,19 @@
 """The page's Markdown and CSV in Chromium, under the page's own policy."""
 
 import json
-import os
 import re
 import shlex
 import shutil
 import subprocess
 from html.parser import HTMLParser
-from pathlib import Path
 
 import pytest
 
 from gpulayer.cli.spreadsheet import csv_line
+from tests.cache import CACHE
 from tests.integration.daemon import Daemon
 from tests.ui.browser import address_of, watched_page
 
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gpulayer-tests"
 SPECIFICATION = "commonmark-spec@0.31.2"
 RENDER = """async (texts) => {
   const { mount } = await import("/ui/static/dom.js");

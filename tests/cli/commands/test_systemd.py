@@ -14,6 +14,7 @@ import pytest
 from gpulayer.cli.app import main
 from gpulayer.node.config import UpOptions, load_config
 from gpulayer.wire.peer.join_token import JoinTokenText
+from tests.wording import pin
 
 TOKEN = JoinTokenText(secret=bytes(32), pin="sha256:" + "0" * 64)
 
@@ -59,13 +60,16 @@ def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may install it, and a test must not")
 def test_only_root_may_install_it() -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "gpulayer", "systemd"], capture_output=True, text=True, timeout=60, check=False
+    # Root gives up its rights after the imports, because another account may be unable to read this clone.
+    as_nobody = (
+        "import os, gpulayer.cli.commands.systemd; from gpulayer.cli.app import main\n"
+        "if os.geteuid() == 0: os.setuid(65534)\n"
+        "main()"
     )
-    assert done.returncode == 5
-    assert "gpulayer systemd --print" in done.stderr
+    done = subprocess.run([sys.executable, "-c", as_nobody, "systemd"], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 5, done.stderr
+    pin(done.stderr)
 
 
 def test_a_printed_unit_has_the_settings_and_only_the_path_of_the_token() -> None:

@@ -147,6 +147,7 @@ class Watcher(threading.Thread):
         return total
 
 
+@pytest.mark.randomized
 @pytest.mark.full
 def test_two_daemons_of_two_users_and_local_runs_never_share_more_gpu_than_there_is(arena: Path) -> None:
     obstacle = why_no_stranger()

@@ -14,6 +14,7 @@ from tests.integration.daemon import Daemon, children, get, is_alive, wait_for
 from tests.integration.programs import python, serve, sh
 
 
+@pytest.mark.real_start
 def test_a_killed_daemon_adopts_its_replicas_and_can_still_stop_them(daemon: Daemon) -> None:
     job = daemon.submit(serve())
     (endpoint,) = daemon.wait_ready(job)
@@ -45,6 +46,7 @@ def test_a_restarted_node_is_back_with_everything_at_once(daemon: Daemon) -> Non
 
 
 @pytest.mark.full
+@pytest.mark.real_start
 def test_a_stop_of_the_daemon_leaves_replicas_and_only_leave_stop_all_ends_them(daemon: Daemon) -> None:
     """Stopping the daemon deliberately leaves its workloads running."""
     job = daemon.submit(serve())

@@ -61,6 +61,7 @@ class Supervisor:
             raise AssertionError(f"not heard within {seconds} s: {assignment}; but {heard}") from None
 
 
+@pytest.mark.real_start
 def test_the_daemon_says_when_it_is_ready_that_it_lives_and_when_it_stops(
     make_daemon: DaemonMaker, tmp_path: Path
 ) -> None:
@@ -81,6 +82,7 @@ def test_the_daemon_says_when_it_is_ready_that_it_lives_and_when_it_stops(
     assert is_alive(pid)
 
 
+@pytest.mark.real_start
 def test_a_daemon_that_cannot_start_is_never_said_to_be_ready(make_daemon: DaemonMaker, tmp_path: Path) -> None:
     supervisor = Supervisor(tmp_path / "notify")
     daemon = make_daemon(config="nonsense = 1\n", env={"NOTIFY_SOCKET": str(supervisor.path)})

@@ -129,6 +129,7 @@ def life(tmp_path):
 
 
 @pytest.mark.full
+@pytest.mark.randomized
 def test_every_kind_of_work_gets_its_turn_and_no_gpu_is_held_twice(life):
     entry = life.entry
     life.submit("ann", "web", "serve", gpus=0.5, node="n3", **EXPOSED)

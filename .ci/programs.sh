@@ -1,0 +1,217 @@
+# shellcheck shell=bash
+# Provide the outside programs that tests need. Sourced by .ci/run. If one cannot be had, its tests are skipped.
+
+# Pinned so that pip takes a CPU build of this release from any index or wheel directory that it is configured with.
+TORCH=torch==2.13.0
+TORCHVISION=torchvision==0.28.0
+OIDC_PROVIDER=9.16.1
+
+apt_install() {
+  [ "$(id -u)" -eq 0 ] && has apt-get &&
+    announce "$*" "this system, with apt" &&
+    DEBIAN_FRONTEND=noninteractive apt-get -qq update &&
+    DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends "$@" >/dev/null
+}
+
+conda_install() {
+  has micromamba && announce "conda-forge's $2" "$1" && micromamba create -q -y -p "$1" -c conda-forge "$2" >/dev/null
+}
+
+pip_install() {
+  announce "${*:2}" "$1" && "$PYTHON" -m venv --clear "$1" && "$1/bin/pip" install -q "${@:2}"
+}
+
+# Install the system packages that are missing. Arguments are PROGRAM:PACKAGE pairs.
+install_programs() {
+  local pair packages=()
+  for pair in "$@"; do
+    has "${pair%%:*}" || packages+=("${pair#*:}")
+  done
+  [ ${#packages[@]} -eq 0 ] || apt_install "${packages[@]}" ||
+    warn "cannot install ${packages[*]}; tests that need these packages are skipped"
+}
+
+# Put PROGRAM on PATH, from the conda-forge PACKAGE's CPU build if it is not there yet.
+provide_from_conda() {
+  local program=$1 package=$2
+  local prefix=$CACHE/$package
+  has "$program" && return
+  if [ ! -x "$prefix/bin/$program" ]; then
+    if ! conda_install "$prefix" "$package=*=cpu*"; then
+      warn "cannot install $package with micromamba; tests that need $program are skipped"
+      return
+    fi
+  fi
+  # Link only this program: the environment's other programs must not shadow the system's.
+  mkdir -p "$CACHE/bin"
+  ln -sf "$prefix/bin/$program" "$CACHE/bin/$program"
+  PATH=$PATH:$CACHE/bin
+}
+
+# Set GPULAYER_TEST_OLD_LLAMA_SERVER to a build of August 2025, which lacks many of today's options.
+provide_old_llama() {
+  local prefix=$CACHE/llama.cpp-6191
+  [ -x "$prefix/bin/llama-server" ] ||
+    conda_install "$prefix" "llama.cpp=6191=cpu*" ||
+    warn "cannot install llama.cpp 6191 with micromamba; tests that need it are skipped"
+  export GPULAYER_TEST_OLD_LLAMA_SERVER=$prefix/bin/llama-server
+}
+
+# Put the web applications of docs/reference/recipes.md on PATH. Their own environment keeps their pins away from gpulayer's.
+provide_web_apps() {
+  local prefix=$CACHE/web-apps
+  [ -x "$prefix/bin/tensorboard" ] ||
+    pip_install "$prefix" gradio streamlit tensorboard ||
+    warn "cannot install gradio, streamlit and tensorboard; tests that need them are skipped"
+  PATH=$PATH:$prefix/bin
+}
+
+# Install Ansible in its own environment, where tests/fleet/machines.py finds it.
+provide_ansible() {
+  local prefix=$CACHE/ansible
+  [ -x "$prefix/bin/ansible-playbook" ] ||
+    pip_install "$prefix" ansible-core ||
+    warn "cannot install ansible-core; tests that need it are skipped"
+}
+
+# Install each release of vLLM that `serve` pins, for tests/real_vllm.
+provide_vllm() {
+  local version versions
+  versions=$(sed -n 's/^\["\(.*\)"\]$/\1/p' gpulayer/core/serving/vllm_releases.toml)
+  for version in $versions; do
+    [ -e "$CACHE/vllm-$version/complete" ] || announce "vLLM $version" "$CACHE"
+    .ci/install-vllm "$PYTHON" "$CACHE" "$TORCH" "$TORCHVISION" "$version" ||
+      warn "cannot install vLLM $version; tests that need it are skipped"
+  done
+}
+
+# Put Debian's Docker on PATH without installing its package, which would start a system-wide daemon.
+provide_docker() {
+  local prefix=$CACHE/docker
+  has dockerd && return
+  if [ ! -x "$prefix/usr/sbin/dockerd" ]; then
+    mkdir -p "$prefix"
+    announce "Debian's Docker" "$prefix"
+    (cd "$prefix" && apt-get -qq download docker.io tini && for deb in *.deb; do dpkg -x "$deb" .; done) 2>/dev/null ||
+      warn "cannot download docker.io; tests that need Docker are skipped"
+  fi
+  PATH=$prefix/usr/sbin:$prefix/usr/bin:$PATH
+}
+
+# Unpack Debian's sshd and the libraries that only it needs, for the same reason. tests/integration/sshd.py finds it.
+provide_sshd() {
+  local prefix=$CACHE/openssh package
+  { [ -x /usr/sbin/sshd ] || [ -x "$prefix/usr/sbin/sshd" ]; } && return
+  mkdir -p "$prefix"
+  announce "Debian's sshd" "$prefix"
+  for package in libwrap0 libnsl2 libwtmpdb0 openssh-sftp-server openssh-server; do
+    (cd "$prefix" && apt-get -qq download "$package" && dpkg -x "$package"_*.deb .) 2>/dev/null || true
+  done
+  [ -x "$prefix/usr/sbin/sshd" ] || warn "cannot download openssh-server; tests that need sshd are skipped"
+}
+
+# Install a certified OpenID Connect provider, where tests/sign_in/provider.py finds it.
+provide_oidc_provider() {
+  local prefix=$CACHE/oidc-provider
+  grep -qs "\"version\": \"$OIDC_PROVIDER\"" "$prefix/node_modules/oidc-provider/package.json" && return
+  mkdir -p "$prefix"
+  announce "npm's oidc-provider" "$prefix"
+  { has npm && npm install --silent --ignore-scripts --no-audit --no-fund --no-package-lock --prefix "$prefix" \
+    "oidc-provider@$OIDC_PROVIDER"; } || warn "cannot install oidc-provider with npm; tests that need it are skipped"
+}
+
+# Set GPULAYER_TEST_PROGRAM to conda-forge's PACKAGE of at least VERSION. The other tests keep using Debian's older one.
+provide_newer() {
+  local program=$1 package=$2 version=$3
+  local prefix=$CACHE/$package
+  [ -x "$prefix/bin/$program" ] ||
+    conda_install "$prefix" "$package>=$version" ||
+    warn "cannot install $package with micromamba; tests that need $program $version are skipped"
+  export "GPULAYER_TEST_${program^^}=$prefix/bin/$program"
+}
+
+# Put Debian's Prometheus and promtool on PATH in the same way. promtool may be a package of its own.
+provide_prometheus() {
+  local prefix=$CACHE/prometheus package
+  has prometheus promtool && return
+  for package in prometheus promtool; do
+    [ -x "$prefix/usr/bin/$package" ] && continue
+    mkdir -p "$prefix"
+    announce "Debian's $package" "$prefix"
+    (cd "$prefix" && apt-get -qq download "$package" && dpkg -x "$package"_*.deb .) 2>/dev/null ||
+      warn "cannot download $package; tests that need it are skipped"
+  done
+  PATH=$PATH:$prefix/usr/bin
+}
+
+provide_for_gate() {
+  # Network namespaces and packet capture; the fake NVIDIA driver; the commands in the documentation; the web page.
+  local programs=(ip:iproute2 nft:nftables tcpdump:tcpdump gcc:gcc gcc:libc6-dev curl:curl git:git chromium:chromium)
+  # Containers, and the contents of their images.
+  programs+=(podman:podman runc:runc catatonit:catatonit busybox:busybox-static)
+  programs+=(ssh:openssh-client rsync:rsync)
+  # The identity provider.
+  programs+=(node:nodejs npm:npm)
+  install_programs "${programs[@]}"
+  # Only Debian has this package, and one unknown name would fail the whole installation.
+  has chromium-headless-shell || apt_install chromium-headless-shell || true
+  provide_sshd
+  provide_oidc_provider
+}
+
+# These go into an environment of their own, so that the gate never finds them.
+provide_libraries() {
+  use_environment .ci/venv-programs
+  if [ ! -e "$VENV/.has-libraries" ]; then
+    announce "PyTorch, and the extras dev-servers, dev-models and examples" "$VENV"
+    "$VENV/bin/pip" install -q --disable-pip-version-check --no-compile -e ".[dev-servers,dev-models,examples]" "$TORCH"
+    touch "$VENV/.has-libraries"
+  fi
+  provide_from_conda llama-server llama.cpp
+}
+
+provide_containers() {
+  install_programs docker-registry:docker-registry htpasswd:apache2-utils containerd:containerd iptables:iptables \
+    /usr/lib/cni/bridge:containernetworking-plugins newuidmap:uidmap
+  provide_docker
+  provide_newer runc runc 1.3
+  provide_newer podman podman 5.8
+  provide_newer docker docker-cli 28
+}
+
+provide_executable() {
+  has micromamba || return 0
+  announce "the compilers and the Python for the single executable" "${CACHE%-tests}-build"
+  executable/release
+  cp dist/release/gpulayer-*-linux-* dist/gpulayer
+  export GPULAYER_TEST_EXECUTABLE=dist/gpulayer GPULAYER_TEST_RELEASE=dist/release
+}
+
+# Provide what one part of the full suite (tests/parts.py) needs beyond the gate.
+provide_for_part() {
+  install_programs systemd-analyze:systemd jq:jq openssl:openssl
+  case $1 in
+    engines)
+      provide_libraries
+      provide_containers
+      install_programs espeak-ng:espeak-ng
+      provide_old_llama
+      provide_from_conda ollama ollama
+      provide_vllm
+      ;;
+    programs)
+      provide_libraries
+      provide_containers
+      install_programs slurmctld:slurm-wlm munged:munge
+      provide_web_apps
+      provide_prometheus
+      ;;
+    platforms)
+      provide_containers
+      install_programs systemd-nspawn:systemd-container debootstrap:debootstrap dbus-daemon:dbus /usr/lib/wine/wine64:wine64
+      provide_ansible
+      provide_executable
+      announce "other Pythons, Kubernetes and a small Debian, as tests ask for them" "$CACHE"
+      ;;
+  esac
+}
