@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -20,8 +19,6 @@ ROOT = Path(__file__).parents[2]
 # Long enough for the waits before the one that the mutant blocks, also on a busy machine.
 SHORT_WAIT_SECONDS = 20
 TRIAL_SECONDS_MAX = 300
-# Loading every installed plugin would add a second to each run.
-PYTEST = ("-m", "pytest", "--disable-plugin-autoload", "-p", "xdist.plugin", "-p", "pytest_trio.plugin")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,37 +52,34 @@ class Verdict(NamedTuple):
 
 
 def trial(mutant: Mutant) -> Verdict:
-    """Run the mutant's test. The copy is the current directory and on PYTHONPATH, so every process imports it."""
-    with tempfile.TemporaryDirectory(prefix="mutant") as directory:
+    """Run the mutant's test."""
+    with tempfile.TemporaryDirectory() as directory:
+        report = Path(directory, "report.xml")
+        arguments = ("-rs", f"--junitxml={report}", f"tests/{mutant.test}")
+        done = run_in_copy({mutant.file: mutant.source()}, *arguments, has_short_waits=mutant.times_out)
+        return Verdict(_result(mutant, report, done.returncode), done.stdout + done.stderr)
+
+
+def run_in_copy(
+    sources: dict[str, str], *arguments: str, has_short_waits: bool = False
+) -> subprocess.CompletedProcess[str]:
+    """Run tests of the gate with these files replaced. The copy is on PYTHONPATH, so every process imports it."""
+    with tempfile.TemporaryDirectory(prefix="m") as directory:
         copy = Path(directory)
         copy.chmod(0o755)  # for processes under other accounts
         # The cached bytecode is copied too, so only the mutated module is compiled again.
-        for name in ("gpulayer", "tests"):
-            shutil.copytree(ROOT / name, copy / name)
-        shutil.copy(ROOT / "pyproject.toml", copy)
-        (copy / "gpulayer" / mutant.file).write_text(mutant.source())
+        subprocess.run(["cp", "-a", "gpulayer", "tests", "pyproject.toml", copy], cwd=ROOT, check=True)
+        for file, source in sources.items():
+            (copy / "gpulayer" / file).write_text(source)
         env = {key: value for key, value in clean_environment().items() if not key.startswith("PYTEST_")}
         env["PYTHONPATH"] = directory
-        if mutant.times_out:
+        if has_short_waits:
             env[WAIT_VARIABLE] = str(SHORT_WAIT_SECONDS)
-        report = copy / "report.xml"
-        options = ("-q", "-x", "-rs", "--tb=short", "-m", "not full", f"--junitxml={report}")
         # An interrupt lets the test end its daemons.
-        command = [
-            "timeout",
-            "--foreground",
-            "-s",
-            "INT",
-            "-k",
-            "60",
-            str(TRIAL_SECONDS_MAX),
-            sys.executable,
-            *PYTEST,
-            *options,
-            f"tests/{mutant.test}",
-        ]
-        done = subprocess.run(command, cwd=copy, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-        return Verdict(_result(mutant, report, done.returncode), done.stdout + done.stderr)
+        limit = ("timeout", "--foreground", "-s", "INT", "-k", "60", str(TRIAL_SECONDS_MAX))
+        options = ("-q", "-x", "--tb=short", "-m", "not full", f"--basetemp={copy}/tmp")
+        command = [*limit, sys.executable, "-m", "pytest", *options, *arguments]
+        return subprocess.run(command, cwd=copy, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
 
 
 def assert_caught(mutant: Mutant) -> None:
