@@ -90,6 +90,9 @@ def outcome(here: str, version: str, workdir: str | None) -> tuple[str, bytes, s
     except BaseException as error:  # noqa: BLE001
         text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
         print(text, end="", file=sys.stderr)
+        if stage != "raised" and getattr(error, "__notes__", None):
+            # The client reports the last line, which would be a note. From Python 3.14 on, pickle adds some.
+            text += f"{type(error).__name__}: {error}\n"
         try:
             return stage, dumps((values, error)) if stage == "raised" else b"", text
         except Exception as problem:  # noqa: BLE001
