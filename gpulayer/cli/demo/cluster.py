@@ -19,6 +19,7 @@ from typing import TypeVar
 from gpulayer.cli.render import print_now
 from gpulayer.client.sync import connect
 from gpulayer.model.errors import GpulayerError
+from gpulayer.runtime.accelerators.host_root import ROOT_VARIABLE
 
 T = TypeVar("T")
 
@@ -76,6 +77,13 @@ def removed_afterwards(directory: Path) -> Iterator[Path]:
             print_now(f"the daemons' logs are in {directory}")
 
 
+def _is_inherited(variable: str) -> bool:
+    """The settings of the host's own daemon stay out of the demo, except those that say what it may touch."""
+    if variable in ("GPULAYER_CONTAINER_ENGINE", ROOT_VARIABLE):
+        return True
+    return not variable.startswith("GPULAYER_") and not variable.endswith("_VISIBLE_DEVICES")
+
+
 class Node:
     """One daemon of the demo."""
 
@@ -90,11 +98,9 @@ class Node:
         arguments = ("up", "--data-dir", str(self.data_dir), "--config", str(config), "--name", name)
         ports = ("--api-port", "0", "--peer-port", "0", "--gateway-port", "0")
         self._command = [sys.executable, "-m", "gpulayer", *arguments, *ports, *more]
-        self._environment = {
-            key: value
-            for key, value in os.environ.items()
-            if not key.startswith("GPULAYER_") and not key.endswith("_VISIBLE_DEVICES")
-        } | {_MARK: str(directory)}
+        self._environment = {key: value for key, value in os.environ.items() if _is_inherited(key)} | {
+            _MARK: str(directory)
+        }
         if token:
             self._environment["GPULAYER_JOIN_TOKEN"] = token
         self.client = connect(data_dir=str(self.data_dir))
