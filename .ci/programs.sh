@@ -18,7 +18,7 @@ conda_install() {
 }
 
 pip_install() {
-  announce "${*:2}" "$1" && "$PYTHON" -m venv --clear "$1" && "$1/bin/pip" install -q "${@:2}"
+  announce "${*:2}" "$1" && "$PYTHON" -m venv --clear "$1" && "$1/bin/pip" install -q --disable-pip-version-check "${@:2}"
 }
 
 # Install the system packages that are missing. Arguments are PROGRAM:PACKAGE pairs.

@@ -1,4 +1,4 @@
-"""Keep the host's CAs from the gate. It reaches no outside server, and each HTTP client takes 0.1 s to load them."""
+"""Keep the host's CAs from the gate. Few of its tests need them, and every HTTP client would load them all."""
 
 import os
 from pathlib import Path

@@ -4,7 +4,6 @@ import os
 import re
 import subprocess
 import sys
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -32,17 +31,13 @@ def reveal(monkeypatch):
         monkeypatch.setenv(name, value)
 
 
-def require_absent(library):
-    """Skip a test that needs the loader not to find a library. No variable hides one in the system's directories."""
-    if _is_installed(library):
-        pytest.skip(f"needs a host without {library}")
+@pytest.fixture
+def without_installed_driver():
+    """Skip a test in which the loader must not find NVML. No variable hides it in the system's directories."""
+    command = [sys.executable, "-I", "-S", "-c", "import ctypes; ctypes.CDLL('libnvidia-ml.so.1')"]
+    if subprocess.run(command, env={}, capture_output=True, timeout=60).returncode == 0:
+        pytest.skip("needs a host without NVIDIA's driver")
 
 
 def _has_driver(directory):
     return os.access(directory, os.R_OK) and any(any(directory.glob(pattern)) for pattern in DRIVER_LIBRARIES)
-
-
-@cache
-def _is_installed(library):
-    command = [sys.executable, "-I", "-S", "-c", f"import ctypes; ctypes.CDLL({library!r})"]
-    return subprocess.run(command, env={}, capture_output=True, timeout=60).returncode == 0

@@ -23,6 +23,11 @@ app = cache(make_app)
 
 
 @pytest.fixture(autouse=True)
+def one_command_tree(monkeypatch):
+    monkeypatch.setattr("gpulayer.cli.app.make_app", app)
+
+
+@pytest.fixture(autouse=True)
 def standard_terminal(monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
 

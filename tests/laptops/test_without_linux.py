@@ -10,6 +10,7 @@ from gpulayer.files import bundle_scan
 from gpulayer.files.bundle_pack import PackedBundle
 from gpulayer.model.jobs.signals import SIGNAL_NAMES
 from gpulayer.system import files
+from tests import authorities
 from tests.integration.conftest import make_daemon  # noqa: F401
 from tests.laptops.laptop import Laptop, write_tree
 from tests.laptops.repository import clones
@@ -66,6 +67,7 @@ def test_the_table_of_signals_is_that_of_linux():
 
 @pytest.mark.parametrize("platform", ["aarch64-apple-darwin", "x86_64-apple-darwin", "x86_64-pc-windows-msvc"])
 def test_the_dependencies_resolve_to_wheels(platform):
+    authorities.trust(of_host=True)
     target = ("--python-platform", platform, "--python-version", "3.11", "--only-binary", ":all:")
     command = (sys.executable, "-m", "uv", "pip", "compile", *target, "--extra", "executor", "pyproject.toml")
     done = run(*command, cwd=REPOSITORY, check=False, stdin=subprocess.DEVNULL, env={"UV_PYTHON": sys.executable})

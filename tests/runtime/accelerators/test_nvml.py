@@ -21,8 +21,8 @@ import gpulayer
 from gpulayer.model.nodes.inventory import DeviceProcess, DeviceReading, Reading, ReadingFailed
 from gpulayer.runtime.accelerators import nvml, nvml_child
 from gpulayer.runtime.accelerators.nvml import NvmlChild, PciGpu, driver_is_likely, parse_answer, pci_gpus, read_once
-from tests.fakes.nvml import LIBRARY, FakeNvml, Link
-from tests.host_devices import require_absent
+from tests.fakes.nvml import FakeNvml, Link
+from tests.host_devices import without_installed_driver  # noqa: F401
 from tests.wording import pin
 
 WAIT_SECONDS_MAX = 60.0
@@ -471,8 +471,8 @@ async def test_eight_gpus_are_read_within_milliseconds_of_cpu(tmp_path: Path) ->
 # --- unhealthy drivers ---
 
 
+@pytest.mark.usefixtures("without_installed_driver")
 def test_no_library_is_no_driver(tmp_path: Path) -> None:
-    require_absent(LIBRARY)
     failed = failed_once(FakeNvml(tmp_path, is_there=False))
     assert failed.code == "no_driver"
     assert "libnvidia-ml.so.1" in failed.text
@@ -538,8 +538,8 @@ async def test_a_child_without_success_is_replaced_from_time_to_time(
     await reading(child)
 
 
+@pytest.mark.usefixtures("without_installed_driver")
 async def test_a_driver_that_is_installed_late_is_found(fake: FakeNvml, child: NvmlChild) -> None:
-    require_absent(LIBRARY)
     fake.remove()
     assert (await failure(child)).code == "no_driver"
     assert child.pid is None, "a host without a driver keeps no child"

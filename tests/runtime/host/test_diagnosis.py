@@ -30,6 +30,7 @@ def test_without_a_daemon_it_checks_the_host_and_skips_the_network(tmp_path):
     command = [sys.executable, "-m", "gpulayer", "doctor", "--json", "--config", "/dev/null", "--data-dir"]
     done = subprocess.run([*command, tmp_path / "file"], capture_output=True, env=clean_environment(), timeout=60)
     statuses = {each["check"]: each["status"] for each in json.loads(done.stdout)["findings"]}
+    statuses.pop("host", None)  # only in a container, under SELinux, or for a user without lingering
     assert list(statuses) == ["daemon", "driver", "serve", "accounts", "cgroups", "limits", "disk", "clock", "network"]
     assert (done.returncode, statuses["disk"], statuses["network"]) == (1, "error", "skipped")
 

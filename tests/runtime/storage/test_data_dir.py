@@ -240,7 +240,9 @@ def test_what_is_damaged_or_newer_is_refused_by_name(path: Path, content: bytes 
     else:
         (path / "node.json").write_bytes(content)
     # The JSON parser's own messages differ between Python versions.
-    pin(re.sub("(Expecting|maximum recursion).*", "<parser error>", refusal(path).message), numbers=False)
+    pin(
+        re.sub("(Expecting|maximum recursion|Stack overflow).*", "<parser error>", refusal(path).message), numbers=False
+    )
     assert opened(path, abandon_state=True).is_new
 
 
