@@ -1,17 +1,21 @@
 """A host's address changes under a running daemon, as when DHCP gives it a new lease."""
 
 import json
+from contextlib import nullcontext
 
 import pytest
 
 from tests.hosts.hosts import stays_so
+from tests.integration.daemon import wait_for
 
 NEW_ADDRESS = "10.77.9.10"
 
 
 def change_address(node, address):
-    node.host.run("ip", "address", "flush", "dev", "eth0")
-    node.host.add_address(address)
+    # A probe in the moment without any address would cause a warning of its own, which lasts for minutes.
+    with node.stopped() if node.is_running else nullcontext():
+        node.host.run("ip", "address", "flush", "dev", "eth0")
+        node.host.add_address(address)
 
 
 def reason_code(node, job):
@@ -48,7 +52,8 @@ def test_services_are_unlisted_and_every_node_gives_the_true_cause(make_cluster)
     change_address(moved, moved.address)
     cluster.wait_for(lambda: first.job(plain)["ready"] == 1 and first.endpoints(plain))
     assert first.replica(plain)["pid"] == pid
-    cluster.wait_for(lambda: not any(node.warnings() for node in cluster.nodes))
+    for node in cluster.nodes:
+        wait_for(lambda node=node: not node.warnings(), what=node.warnings)
 
 
 def test_a_service_is_not_ready_at_an_address_that_its_host_has_lost(make_cluster):
