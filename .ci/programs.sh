@@ -191,6 +191,9 @@ provide_executable() {
 provide_for_part() {
   install_programs systemd-analyze:systemd jq:jq openssl:openssl
   case $1 in
+    containers)
+      provide_containers
+      ;;
     engines)
       provide_libraries
       provide_containers

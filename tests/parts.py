@@ -3,7 +3,7 @@
 import pytest
 
 SEARCH = "search"
-# The first part with a matching prefix has the file. Only the first three get outside programs (.ci/programs.sh).
+# The first part with a matching prefix has the file. Only the first four get outside programs (.ci/programs.sh).
 PARTS = {
     "platforms": ("platforms/", "fleet/", "kubernetes/", "laptops/", "integration/node/test_real_systemd.py"),
     "engines": ("serving/", "real_vllm/", "gateway/test_real_counts.py"),
@@ -11,7 +11,7 @@ PARTS = {
         "cli/sbatch/",
         "client/test_executor.py",
         "compat/test_upgrade_from_0_2.py",
-        "containers/",
+        "containers/test_compile_cache.py",
         "hosts/test_batches.py",
         "integration/checkpoints/test_checkpoint_faults.py",
         "integration/checkpoints/test_checkpointed_training.py",
@@ -28,6 +28,7 @@ PARTS = {
         "ui/test_playground.py",
         "ui/test_web_apps.py",
     ),
+    "containers": ("containers/",),
     "mutants": ("mutants/",),
     "simulations": ("sim/", "core/"),
     "hosts": ("hosts/", "compat/"),
