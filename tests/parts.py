@@ -25,6 +25,7 @@ PARTS = {
         "probes/",
         "real_slurm/",
         "runtime/test_checkpoint_formats.py",
+        "ui/test_client_settings.py",
         "ui/test_playground.py",
         "ui/test_web_apps.py",
     ),
