@@ -98,9 +98,8 @@ class Node:
         arguments = ("up", "--data-dir", str(self.data_dir), "--config", str(config), "--name", name)
         ports = ("--api-port", "0", "--peer-port", "0", "--gateway-port", "0")
         self._command = [sys.executable, "-m", "gpulayer", *arguments, *ports, *more]
-        self._environment = {key: value for key, value in os.environ.items() if _is_inherited(key)} | {
-            _MARK: str(directory)
-        }
+        self._environment = {key: value for key, value in os.environ.items() if _is_inherited(key)}
+        self._environment[_MARK] = str(directory)
         if token:
             self._environment["GPULAYER_JOIN_TOKEN"] = token
         self.client = connect(data_dir=str(self.data_dir))
