@@ -53,7 +53,7 @@ sleep 0.2; eval "$2"
 step() { rm -f pid; srun $3 sh task "$1" "$2" 2>/dev/null; echo $?; }
 step 'exit 7' 'exit 3'
 step 'exit 3' 'kill -9 $$'
-step 'exit 3' 'sleep 30' --kill-on-bad-exit
+step 'exit 3' 'sleep 30; echo survived' --kill-on-bad-exit
 step 'exit 0' 'exit 4' --kill-on-bad-exit
 """)
     assert found == ["7", "137", "3", "4"]
