@@ -307,10 +307,13 @@ class Daemon:
         return dict(self.job(job)["replicas"][index])
 
     def cancel(self, job: str) -> None:
+        """Cancel a job, unless it has ended: it can do so at any moment after the caller has seen it."""
         path = f"/v1/jobs/{job}/cancel"
         try:
             self.call("POST", path)
         except Answered as error:
+            if error.code == "refused" and self.job(job)["state"] in ENDED:
+                return
             if error.code != "no_answer":
                 raise
             # The leader changed during the request, which may have committed.
