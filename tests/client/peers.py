@@ -98,14 +98,16 @@ def _request(connection: socket.socket) -> bytes:
 
 
 def open_sockets() -> set[str]:
-    """Those of this process."""
+    """Those of this process, except its links to forked children (tests/forking), which are SOCK_SEQPACKET."""
+    rows = (line.split() for line in Path("/proc/net/unix").read_text(errors="replace").splitlines())
+    links = {f"socket:[{row[6]}]" for row in rows if row[4:5] == ["0005"]}
     found = set()
     for name in os.listdir("/proc/self/fd"):
         try:
             target = os.readlink(f"/proc/self/fd/{name}")
         except FileNotFoundError:
             continue
-        if target.startswith("socket:"):
+        if target.startswith("socket:") and target not in links:
             found.add(target)
     return found
 
