@@ -7,6 +7,8 @@
 All integers are little endian. `offset` is the total size of the records in earlier segments, so a late reader knows
 how much it missed. Output is stored in the chunks in which it was read; the reader splits it into lines. The checksum
 covers the first 20 bytes of the record. It detects torn writes and zeroed blocks, but not a corrupt payload.
+
+A CONDENSED record has the offset up to which the records before it stand for the log (log_head.py).
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ _UNCHECKED = struct.Struct("<2sBBIIQ")
 # Hoisted out of the reader's hot loop.
 _HEADER_BYTES, _UNCHECKED_BYTES, _unpack_header = RECORD_HEADER.size, _UNCHECKED.size, RECORD_HEADER.unpack_from
 
-OUTPUT, RUN_STARTED, RUN_ENDED, SUPERVISOR, GAP = range(1, 6)
+OUTPUT, RUN_STARTED, RUN_ENDED, SUPERVISOR, GAP, CONDENSED = range(1, 7)
 STDOUT, STDERR, NO_STREAM = 1, 2, 0
 
 
@@ -62,6 +64,21 @@ def record_header(buffer: bytes | memoryview, position: int = 0) -> RecordHeader
     if sync != SYNC or crc32(buffer[position : position + _UNCHECKED_BYTES]) != checksum:
         return None
     return RecordHeader(kind, stream, run, payload_bytes, at_utc_ns)
+
+
+def records_of(segment: bytes) -> list[tuple[int, RecordHeader]]:
+    """Return the position and header of each complete record."""
+    found = []
+    if segment_offset(segment) is None:
+        return []
+    position = SEGMENT_HEADER.size
+    while (header := record_header(segment, position)) is not None:
+        following = position + RECORD_HEADER.size + header.payload_bytes
+        if following > len(segment):
+            break
+        found.append((position, header))
+        position = following
+    return found
 
 
 def segment_name(number: int) -> str:

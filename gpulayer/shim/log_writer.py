@@ -12,7 +12,7 @@ import os
 import time
 from typing import TypeAlias
 
-from gpulayer.shim import log_format
+from gpulayer.shim import log_format, log_head
 
 Payload: TypeAlias = bytes | memoryview
 
@@ -35,6 +35,8 @@ class LogWriter:
         self._segment_fd = -1
         self._segment_bytes = 0
         self._number, self._offset = _end_of_log(logs_fd)
+        has_rotated = self._number > self._keep
+        self._head_has_room = not has_rotated and self._max_bytes <= log_head.SEGMENT_BYTES_MAX
         self._retry_at = 0.0
         self._gap_bytes = 0
         self._gap_lines = 0
@@ -71,6 +73,7 @@ class LogWriter:
         self._leave_segment()
         os.close(self.logs_fd)
         self.logs_fd = logs_fd
+        self._head_has_room = False
 
     def close(self) -> None:
         if self._segment_fd >= 0:
@@ -113,9 +116,7 @@ class LogWriter:
         number = self._number + 1
         fd = -1
         try:
-            # Delete old segments first, so that the size limit always holds.
-            for old in log_format.segment_numbers(self.logs_fd)[: -(self._keep - 1) or None]:
-                os.unlink(log_format.segment_name(old), dir_fd=self.logs_fd)
+            self._make_room()  # first, so that the size limit always holds
             header = log_format.pack_segment_header(self._offset, time.time_ns())
             name = log_format.segment_name(number)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
@@ -130,6 +131,19 @@ class LogWriter:
             return False
         self._number, self._segment_fd, self._segment_bytes = number, fd, len(header)
         return True
+
+    def _make_room(self) -> None:
+        """Remove old segments. Raises OSError."""
+        numbers = log_format.segment_numbers(self.logs_fd)
+        # With fewer segments, a head would take the place of the most recent output.
+        first = 1 if self._keep >= 3 else 0
+        surplus = max(0, len(numbers) + 1 - self._keep)
+        for number in numbers[first : first + surplus]:
+            if first and self._head_has_room:
+                self._head_has_room = False  # also if this fails
+                self._head_has_room = log_head.absorb(self.logs_fd, numbers[0], number, self._max_bytes)
+            else:
+                os.unlink(log_format.segment_name(number), dir_fd=self.logs_fd)
 
     def _leave_segment(self) -> None:
         """Close the current segment. With keep=1, it is deleted before the next one is opened."""

@@ -89,8 +89,9 @@ def test_segments_stay_within_their_bounds_at_every_moment(new_attempt: Any, max
     assert largest > max_bytes * keep * 0.7  # and the space is actually used
     lines = list(replica_logs.read(logs(attempt)))
     assert [line.text for line in lines if line.kind == "output"][-1] == "the end"
-    assert lines[0].kind == "rotated"
-    numbers = [int(line.text.split()[1]) for line in lines if line.text.startswith("line ")]
+    gap = [line.kind for line in lines].index("rotated")
+    assert (gap > 0) == (keep >= 3)
+    numbers = [int(line.text.split()[1]) for line in lines[gap:] if line.text.startswith("line ")]
     assert numbers == list(range(numbers[0], 60_000))
 
 
@@ -192,7 +193,7 @@ def test_binary_output_and_long_lines_are_stored_as_they_are(attempt: Any) -> No
     stored = b""
     for number in log_format.segment_numbers(logs(attempt)):
         content = (logs(attempt) / log_format.segment_name(number)).read_bytes()
-        for position, header in replica_logs._records(content):
+        for position, header in log_format.records_of(content):
             if header.kind == log_format.OUTPUT:
                 start = position + log_format.RECORD_HEADER.size
                 stored += content[start : start + header.payload_bytes]

@@ -184,7 +184,9 @@ class LogReader:
         if self._at_beginning:
             self._at_beginning = False
             self._note_what_came_before(header)
-        if self._run is None or header.run == self._run:
+        if header.kind == log_format.CONDENSED:
+            self._first_offset = _count(_json(payload), "offset") - (following - log_format.SEGMENT_HEADER.size)
+        elif self._run is None or header.run == self._run:
             self._take(header, payload)
         return True
 
@@ -471,8 +473,8 @@ def tail_cursor(directory: Path, count: int, run: int | None = None, end: tuple[
                 content = file.read(end[1] if end is not None and number == end[0] else -1)
         except OSError:
             break
-        for position, header in reversed(_records(content)):
-            if run is not None and header.run != run:
+        for position, header in reversed(log_format.records_of(content)):
+            if header.kind == log_format.CONDENSED or (run is not None and header.run != run):
                 continue
             start = position + log_format.RECORD_HEADER.size
             is_output = header.kind == log_format.OUTPUT
@@ -480,21 +482,6 @@ def tail_cursor(directory: Path, count: int, run: int | None = None, end: tuple[
             if wanted <= 0:
                 return Cursor(number, position, -wanted)
     return Cursor(0, 0, 0)
-
-
-def _records(content: bytes) -> list[tuple[int, RecordHeader]]:
-    """Return the position and header of each complete record in a segment."""
-    found = []
-    if log_format.segment_offset(content) is None:
-        return []
-    position = log_format.SEGMENT_HEADER.size
-    while (header := log_format.record_header(content, position)) is not None:
-        following = position + log_format.RECORD_HEADER.size + header.payload_bytes
-        if following > len(content):
-            break
-        found.append((position, header))
-        position = following
-    return found
 
 
 def _rotated(at_utc: float, run: int, lost_bytes: int) -> LogLine:
