@@ -15,6 +15,7 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.job_options import request_from_keys
 from gpulayer.cli.preflight import secret_notes
 from gpulayer.cli.render import note, note_hint, print_line, print_now
+from gpulayer.cli.sbatch.mode import WARNING
 from gpulayer.cli.sbatch.options import Given, merged, parse_arguments, parse_directives, submit_keys
 from gpulayer.cli.sbatch.payload import RUNNER, RUNNER_VARIABLE
 from gpulayer.cli.sbatch.submit_line import submit_line
@@ -118,7 +119,7 @@ def submit(arguments: Sequence[str], connection: Connection, manner: Manner) -> 
     keys["env"].append(f"{RUNNER_VARIABLE}={RUNNER.read_text(encoding='utf-8').rstrip()}")
     spec = request_from_keys(keys).spec
     for text in () if "quiet" in options else (*notes, *translation_notes, *secret_notes(dict(spec.env))):
-        note(f"note: {text}")
+        note(text if text.startswith(WARNING) else f"note: {text}")
     if "dry-run" in flags:
         print_line(line)
         return None

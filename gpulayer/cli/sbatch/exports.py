@@ -1,8 +1,8 @@
 """Choose the variables of the submitting shell that a Slurm script gets. Pure.
 
-Slurm passes on all of them. gpulayer stores a job's variables in its log, so ALL means those that the job probably
-reads, and never one that looks like a credential. The sbatch on a PATH passes on the others too, because the tools
-that call it show no note.
+Slurm passes on all of them. gpulayer stores a job's variables in its log, so by default the job gets those that it
+probably reads, and never one that looks like a credential. An explicit ALL passes on the others too. So does the sbatch
+on a PATH, because the tools that call it show no note.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ def exported(
     exports_all = any(item.upper() == "ALL" for item in items)
     if not exports_all:
         return explicit, []
+    wants_all = wants_all or given is not None
 
     # 1. The variables that ALL can stand for.
     in_script = set(re.findall(r"\$\{?(\w+)", script))
@@ -70,7 +71,10 @@ def exported(
     notes = []
     if not wants_all:
         listed = ", ".join(passed) or "none"
-        notes.append(f"of this shell's variables, the job gets {listed}; --export=ALL,NAME adds another")
+        notes.append(f"of this shell's variables, the job gets {listed}; --export=ALL adds the others")
+    of_host = sorted(environ.keys() - {*candidates, *explicit_names})
+    if given is not None and (of_host := [name for name in of_host if name not in secrets]):
+        notes.append(f"the job does not get the variables that describe this host or shell: {', '.join(of_host)}")
     if withheld:
         notes.append(
             f"{', '.join(withheld)} may hold credentials, and the job does not get them; "

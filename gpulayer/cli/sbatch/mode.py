@@ -22,6 +22,8 @@ from gpulayer.runners.slurm_job.errors import Unsupported
 from gpulayer.runners.slurm_job.remote_shell import login_of
 
 FIRST_NODE, EVERY_NODE = "first-node", "every-node"
+WARNING = "warning: "
+_LINES_NAMED_MAX = 12
 _INFORMING = frozenset(
     {"hostname", "nvidia-smi", "rocm-smi", "amd-smi", "echo", "date", "env", "printenv", "uname", "true", "lscpu"}
     | {"free", "df", "pwd", "whoami", "ibstat", "nproc", "ls", "which", ""}
@@ -81,8 +83,24 @@ def choose(calls: Sequence[Call], nodes: int, chosen: str | None, *, is_shared: 
         notes = list(_notes_for_every_node(own))
         if reaching and (later := _work_after(own, reaching[0])):
             notes.append(f"{later.where} runs on each node, maybe before the other nodes' tasks have ended or failed")
+        if reaching and not chosen and (repeated := _repeated_lines(own)):
+            notes.append(
+                f"{WARNING}every node repeats {repeated}, which Slurm runs once; so does --run-on {FIRST_NODE}"
+            )
     override = "" if chosen else f"; --run-on {EVERY_NODE if name == FIRST_NODE else FIRST_NODE} changes that"
     return Mode(name, [summary + override, *notes])
+
+
+def _repeated_lines(calls: Sequence[Call]) -> str:
+    """Name the lines outside srun that have an effect, or compute a value."""
+    places: dict[str, None] = {}
+    for call in calls:
+        computes = call.setting.is_captured or any(RANDOM in value for value in call.assigned.values())
+        writes = any(not each.startswith("/dev/") for each in call.outputs)
+        if call.program != "srun" and (computes or writes or call.program not in _NOT_WORK):
+            places[call.where] = None
+    more = f" and {len(places) - _LINES_NAMED_MAX} more" if len(places) > _LINES_NAMED_MAX else ""
+    return ", ".join(list(places)[:_LINES_NAMED_MAX]) + more
 
 
 def _step(call: Call) -> Step | None:

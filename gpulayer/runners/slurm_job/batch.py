@@ -31,6 +31,21 @@ _PREFIX = "GL_SBATCH_"
 
 def run(arguments: list[str], home: str) -> int:
     """Return the job's status on this node, which is negative for a signal."""
+    # Programs put sockets into their temporary directory, and the path of a socket has at most 107 bytes.
+    short = f"/tmp/gl-{os.urandom(6).hex()}"
+    try:
+        os.symlink(home, short)
+    except OSError:
+        short = home
+    ENV["SLURM_TMPDIR"] = f"{short}/tmp"
+    try:
+        return _run(arguments, home)
+    finally:
+        if os.path.islink(short):
+            os.unlink(short)
+
+
+def _run(arguments: list[str], home: str) -> int:
     settings = {name[len(_PREFIX) :].lower(): ENV.pop(name) for name in list(ENV) if name.startswith(_PREFIX)}
     try:
         command = _prepare(arguments, home, settings)

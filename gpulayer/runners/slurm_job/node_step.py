@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from gpulayer.runners.slurm_job import job, outputs, sockets, stopping, task_environment, tasks, workdir
+from gpulayer.runners.slurm_job import job, outputs, sockets, stopping, submitit_task, task_environment, tasks, workdir
 from gpulayer.runners.slurm_job.link import Kind, Link
 from gpulayer.runners.slurm_job.wires import Gone, Wire
 
@@ -109,7 +109,7 @@ class NodeStep:
         for local, (number, gpus) in enumerate(launch["tasks"]):
             env = {**shared, **task_environment.gpu_variables(job.ENV, shared, gpus)}
             env.update(SLURM_PROCID=str(number), SLURM_LOCALID=str(local))
-            command = [move(word) for word in launch["command"]]
+            command = submitit_task.adapted([move(word) for word in launch["command"]])
             if launch["hosts_rendezvous"] and local == 0:
                 command = task_environment.host_rendezvous(command, env)
             paths = {name: os.path.join(where.directory, outputs.path_of(each, env)) for name, each in patterns.items()}

@@ -12,7 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 _ALWAYS_EXPORTED = re.compile(
     r"(SLURMD?|GPULAYER|GL_SLURM|PET)_\w+|(CUDA|ROCR|HIP)_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|(GLOO|NCCL)_SOCKET_IFNAME"
 )
-_DIRECTORIES = re.compile(r"GL_SLURM_HOME|SLURM_SUBMIT_DIR|GPULAYER_(SANDBOX|SETUP_CACHE|WEIGHTS_\d+|VOLUME_\w+)")
+_DIRECTORIES = re.compile(
+    r"GL_SLURM_HOME|SLURM_(SUBMIT_DIR|TMPDIR)|GPULAYER_(SANDBOX|SETUP_CACHE|WEIGHTS_\d+|VOLUME_\w+)"
+)
 
 
 def exported(env: Mapping[str, str], export: str) -> dict[str, str]:

@@ -57,7 +57,7 @@ def install() -> None:
     write(f"{home}/slurm.conf", "# This job runs under gpulayer, and has no Slurm cluster.\n")
     write(f"{home}/startup", "\n".join(_startup_lines(commands)) + "\n")
     ENV.update(PATH=f"{commands}:{ENV.get('PATH', os.defpath)}", BASH_ENV=f"{home}/startup")
-    ENV.update(SLURM_CONF=f"{home}/slurm.conf", SLURM_TMPDIR=f"{home}/tmp")
+    ENV.update(SLURM_CONF=f"{home}/slurm.conf")
 
 
 def _startup_lines(commands: str) -> list[str]:

@@ -106,6 +106,27 @@ def test_submitit_gets_results_and_states_cancels_and_requeues(project: Project)
     assert done.stdout.splitlines() == ["slurm", "32 [1, 4, 9]", "COMPLETED True", "[0, 1, 2, 3] 1 1"]
 
 
+DISTRIBUTED = """
+import os, submitit
+
+def rank():
+    own = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
+    exported = submitit.helpers.TorchDistributedEnvironment().export()
+    return exported.rank, own.index(os.environ["CUDA_VISIBLE_DEVICES"])
+
+executor = submitit.AutoExecutor(folder="logs")
+executor.update_parameters(tasks_per_node=2, gpus_per_node=2)
+print(executor.submit(rank).results())
+"""
+
+
+@pytest.mark.skipif(not find_spec("submitit"), reason="needs submitit")
+def test_submitit_exports_the_variables_of_torch_with_the_jobs_own_gpus(project: Project) -> None:
+    (project.directory / "driver.py").write_text(DISTRIBUTED)
+    done = project.with_commands().shell(f"{sys.executable} driver.py")
+    assert done.stdout == "[(0, 0), (1, 1)]\n", done.stderr
+
+
 @pytest.mark.skipif(not find_spec("hydra") or not find_spec("submitit"), reason="needs Hydra's submitit launcher")
 def test_hydra_sweeps_through_submitit(project: Project) -> None:
     (project.directory / "app.py").write_text(HYDRA)

@@ -113,7 +113,7 @@ def test_the_job_gets_the_variables_that_it_reads_but_no_credential() -> None:
     assert passed("") == ["LR", "PATH"]
     assert passed("--export=NONE") == []
     assert passed("--export=OTHER,UNSET,A=b") == ["OTHER", "A=b"]
-    assert passed("--export=ALL,LR=2") == ["PATH", "LR=2"]
+    assert passed("--export=ALL,LR=2") == ["OTHER", "PATH", "LR=2"]
 
 
 def test_a_dependency_notes_that_the_jobs_share_no_files() -> None:
