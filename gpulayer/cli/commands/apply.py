@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.argv import APPLY_WAIT
 from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.description.files import Files, read_entries
+from gpulayer.cli.description.files import Files, descriptions_below, read_entries
 from gpulayer.cli.description.report import listed, print_changes, print_summary, sharing_hint, strangers_changes
 from gpulayer.cli.description.sender import Sender, combined
 from gpulayer.cli.description.waiting import Waiter
@@ -76,6 +76,8 @@ def apply(
         raise InvalidRequest("--wait and --dry-run cannot be combined", hint="remove one of them")
     files, client = read_entries(path, prune=prune), connection.client()
     client.on_upload = UploadPrinter()
+    if prune and (unread := descriptions_below(path, files.set_name)):
+        _refuse_removals(Sender(client, files, prune=prune, adopt=adopt).preview(), files, unread[0])
     if dry_run:
         found = Sender(client, files, prune=prune, adopt=adopt).preview()
         if json:
@@ -104,6 +106,15 @@ def apply(
     if wait is not None:
         waiter.until_in_effect(found)
     return 0
+
+
+def _refuse_removals(preview: AppliedJson, files: Files, unread: str) -> None:
+    """A file that was moved into a subdirectory looks as if it had been deleted."""
+    if removed := [each["path"] for each in preview["changes"] if each["action"] == "remove"]:
+        raise InvalidRequest(
+            f"--prune would remove {listed(removed, files)}, and {unread} is not read, because it is in a subdirectory",
+            hint='move that file up, or delete it; if it belongs to another set, give it set = "NAME"',
+        )
 
 
 def _confirm(preview: AppliedJson, files: Files) -> None:

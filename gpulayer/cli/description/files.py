@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import islice
 from typing import Any, NamedTuple
 
+from gpulayer.files.environments import is_environment
 from gpulayer.files.text import read_text
 from gpulayer.files.toml import TomlFile, line_of, parse_toml
 from gpulayer.model.access.owners import OWNER_PATTERN
@@ -169,8 +171,28 @@ def _descriptions_beside(path: str) -> list[str]:
         names = _files_of(os.path.dirname(path) or os.curdir)
     except InvalidRequest:
         return []
-    found, size = [], 0
-    for name in (each for each in names if os.path.basename(each) != os.path.basename(path) and os.path.isfile(each)):
+    return [
+        name for name, _ in _descriptions(each for each in names if os.path.basename(each) != os.path.basename(path))
+    ]
+
+
+def descriptions_below(path: str, set_name: str) -> list[str]:
+    """Return the descriptions in subdirectories, which `apply` does not read, unless they name another set."""
+    top = path if os.path.isdir(path) else os.path.dirname(path) or os.curdir
+    names: list[str] = []
+    for directory, below, files in islice(os.walk(top), FILES_MAX):
+        below[:] = [each for each in below if each[0] != "." and not is_environment(os.path.join(directory, each))]
+        if directory != top:
+            names += [os.path.join(directory, each) for each in sorted(files) if each.lower().endswith(".toml")]
+    found = dict(_descriptions(names))
+    of_others = {os.path.dirname(name) for name, named in found.items() if named not in (None, set_name)}
+    return sorted(name for name in found if os.path.dirname(name) not in of_others)
+
+
+def _descriptions(names: Iterable[str]) -> Iterator[tuple[str, object]]:
+    """Yield the files that `apply` could read, each with the set that it names, or None."""
+    size = 0
+    for name in filter(os.path.isfile, names):
         with suppress(InvalidRequest):
             text = read_text(name, "file")
             if (size := size + len(text)) > _TEXT_CHARS_MAX:
@@ -178,8 +200,7 @@ def _descriptions_beside(path: str) -> list[str]:
             entries = list(_entries_of(name, parse_toml(name, text)))
             tables = (each.value for each in entries if each.keys[0] in ("services", "models", "schedules", "routes"))
             if entries and not any(_OWN_KEYS.isdisjoint(each) for each in tables):
-                found.append(name)
-    return found
+                yield name, next((each.value for each in entries if each.path == "set"), None)
 
 
 def _files_of(path: str) -> list[str]:
