@@ -54,11 +54,10 @@ class Source(Struct, frozen=True):
 
 
 def plan_of(state: ClusterState, job: Job) -> CollectionPlan:
-    """Return the results of `job`, completed by earlier arrays with its owner and name. Raises Refused."""
+    """Return the results of `job`, completed by earlier runs of the same work. Raises Refused."""
     if job.spec.kind != "batch":
         raise Refused(f"{job.name} is a service, so it has no results", hint=f"copy from one replica: {job.name}.0")
-    earlier = [each for each in state.jobs.values() if _is_earlier_run(each, job)]
-    jobs = [job, *sorted(earlier, key=lambda each: -each.submitted_at_index)][:RUNS_MAX]
+    jobs = _runs_of(state, job)
     left = set(range(job.spec.replicas) if job.tasks is None else ())
     for each in jobs:  # --indices adds to the array before it, whereas a whole array defines the tasks again
         left.update(ranges.members(each.spec.task_indices))
@@ -78,10 +77,50 @@ def plan_of(state: ClusterState, job: Job) -> CollectionPlan:
     return CollectionPlan(name=job.name, is_single=is_single, runs=tuple(runs), unsuccessful=ranges.of(left))
 
 
-def _is_earlier_run(other: Job, job: Job) -> bool:
+def _runs_of(state: ClusterState, job: Job) -> list[Job]:
+    """Return the job and its earlier runs, newest first.
+
+    Other code is other work, unless it is a fix: it has run none of the tasks that had succeeded with the earlier code.
+    """
+    earlier = [each for each in state.jobs.values() if _has_same_command(each, job)]
+    earlier.sort(key=lambda each: -each.submitted_at_index)
+    earlier = earlier[: RUNS_MAX - 1]
+    runs = [job]
+    for place, other in enumerate(earlier):
+        code = _code_of(runs[-1])
+        is_same_work = _code_of(other) == code
+        if is_same_work or (_is_fix_of(runs[-1], other) and all(_code_of(each) != code for each in earlier[place:])):
+            runs.append(other)
+    return runs
+
+
+def _has_same_command(other: Job, job: Job) -> bool:
+    """Return whether `other` is an earlier array with the same name, owner, account and command."""
     is_alike = (other.name, other.owner) == (job.name, job.owner) and None not in (other.tasks, job.tasks)
-    has_same_account = other.spec.requirements.user == job.spec.requirements.user
-    return is_alike and has_same_account and other.submitted_at_index < job.submitted_at_index
+    if not is_alike or other.submitted_at_index >= job.submitted_at_index:
+        return False
+    return other.spec.requirements.user == job.spec.requirements.user and _command_of(other) == _command_of(job)
+
+
+def _command_of(job: Job) -> tuple[object, ...]:
+    # sbatch keeps the tasks, the resources and the time limit in variables.
+    env = [each for each in job.spec.env if not each[0].startswith(("SLURM_", "GL_SBATCH_"))]
+    return job.spec.argv, env, job.spec.workdir, job.spec.requirements.weights
+
+
+def _code_of(job: Job) -> tuple[object, ...]:
+    spec = job.spec
+    return spec.bundle, spec.image, spec.setup, spec.inputs, dict(spec.env).get("GL_SBATCH_SCRIPT")
+
+
+def _is_fix_of(job: Job, earlier: Job) -> bool:
+    assert job.tasks is not None
+    assert earlier.tasks is not None
+    tasks = job.tasks
+    running = ranges.of(each.index for each in job.replicas)
+    own = ranges.joined((tasks.pending, tasks.succeeded, tasks.failed, tasks.cancelled, running))
+    is_whole = job.spec.indices is None and own == job.spec.task_indices
+    return not is_whole and ranges.without(own, earlier.tasks.succeeded) == own
 
 
 def choose(plan: CollectionPlan, kept: Mapping[NodeId, Iterable[Kept]], *, any_outcome: bool) -> dict[int, Source]:
