@@ -183,6 +183,7 @@ provide_executable() {
   has micromamba || return 0
   announce "the compilers and the Python for the single executable" "${CACHE%-tests}-build"
   executable/release
+  "$PYTHON" -c "from tests.fleet.conftest import build_released; build_released()"
   cp dist/release/gpulayer-*-linux-* dist/gpulayer
   export GPULAYER_TEST_EXECUTABLE=dist/gpulayer GPULAYER_TEST_RELEASE=dist/release
 }
@@ -208,6 +209,13 @@ provide_for_part() {
       install_programs slurmctld:slurm-wlm munged:munge
       provide_web_apps
       provide_prometheus
+      ;;
+    reboots)
+      install_programs qemu-system-x86_64:qemu-system-x86 debootstrap:debootstrap mkfs.ext4:e2fsprogs
+      if [ "$(id -u)" -eq 0 ] && has debootstrap; then
+        announce "a small Debian with a kernel" "$CACHE"
+        "$PYTHON" -c "from tests.whole_host.machine import debian; debian()"
+      fi
       ;;
     platforms)
       provide_containers

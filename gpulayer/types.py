@@ -19,6 +19,7 @@ from gpulayer.wire.api.jobs import (
     DrainingInstance,
     ExitJson,
     HeldDevice,
+    InterruptionJson,
     JobFields,
     JobGateway,
     JobGit,
@@ -36,6 +37,7 @@ from gpulayer.wire.api.jobs import (
     SuccessorInstance,
     TaskIndicesJson,
     TasksJson,
+    UseJson,
     WakeJson,
 )
 from gpulayer.wire.api.limits import LimitsJson
@@ -205,6 +207,7 @@ __all__ = [
     "HistoryStep",
     "Holder",
     "InTheWayJson",
+    "InterruptionJson",
     "JobFields",
     "JobGateway",
     "JobGit",
@@ -303,6 +306,7 @@ __all__ = [
     "UsageGap",
     "UsageJson",
     "UsageRow",
+    "UseJson",
     "VersionGroup",
     "WakeJson",
     "WeightTransfer",

@@ -3,7 +3,7 @@
 import pytest
 
 SEARCH = "search"
-# The first part with a matching prefix has the file. Only the first four get outside programs (.ci/programs.sh).
+# The first part with a matching prefix has the file. Only the first five get outside programs (.ci/programs.sh).
 PARTS = {
     "platforms": ("platforms/", "fleet/", "kubernetes/", "laptops/", "integration/node/test_real_systemd.py"),
     "engines": ("serving/", "real_vllm/", "gateway/test_real_counts.py"),
@@ -30,6 +30,7 @@ PARTS = {
         "ui/test_web_apps.py",
     ),
     "containers": ("containers/",),
+    "reboots": ("whole_host/",),
     "mutants": ("mutants/",),
     "simulations": ("sim/", "core/"),
     "hosts": ("hosts/", "compat/"),

@@ -32,6 +32,7 @@ SUBMIT_FLAGS = frozenset(
         "--slurm",
         "--keep-warm",
         "--no-move",
+        "--movable",
         "--detach",
         "--dry-run",
         "--json",

@@ -40,6 +40,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
         notes += islice(_files_not_in_workdir(spec, spec.workdir), 1)
     if is_here:
         notes += _programs_here(spec, client)
+        notes += _editable_for_daemon(request, client)
     if not spec.interactive and _has_waiting_input():
         notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     notes += _ineffective_options(spec)
@@ -193,6 +194,15 @@ def _programs_here(spec: JobSpec, client: Client) -> Iterator[str]:
         elif _is_of_an_environment(path) and (there is None or not _is_same(path, there)):
             other = there or "another one"
             yield f"{name} is {path} here, but the job uses {whose} and finds {other}; {instead}"
+
+
+def _editable_for_daemon(request: JobRequest, client: Client) -> Iterator[str]:
+    """The upload warns about an environment that the job names itself."""
+    argv, env = request.spec.argv, dict(request.spec.env)
+    if request.bundle is not None and "PATH" not in env and "/" not in "".join(argv[:1]):
+        from gpulayer.client.bundle_notes import editable_warnings
+
+        yield from editable_warnings(request.bundle.directory, argv, {**env, "PATH": _path_of_daemon(client)})
 
 
 def _program_names(spec: JobSpec) -> list[str]:

@@ -32,6 +32,10 @@ class UploadPrinter:
             else:
                 files, size = counted(progress.files, "file"), format_bytes(progress.size_bytes)
                 note(f"{progress.what}: {files}, {size}; uploaded {done}")
+            if progress.ignored:
+                note(f"note: {progress.ignored}")
+            for text in progress.warnings:
+                note(f"warning: {text}")
         elif now - self._shown_at >= self._interval_seconds:
             self._shown_at, (_, began, before) = now, self._stage
             text = f"{progress.stage} {done} of {format_bytes(progress.total_bytes)}"

@@ -43,6 +43,9 @@ class UploadProgress(Struct, frozen=True, kw_only=True):
     script: str | None = None
     what: str = "bundle"
     """bundle or weights."""
+    ignored: str = ""
+    """A sentence that names what Git ignores, and the bundle therefore lacks."""
+    warnings: tuple[str, ...] = ()
 
 
 def script_source(argv: Sequence[str], directory: str = os.curdir) -> BundleSource | None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from msgspec.structs import replace
 
+from gpulayer.client.bundle_notes import ignored_note, warnings_of
 from gpulayer.client.bundle_source import BundleSource, UploadProgress
 from gpulayer.client.calls import Call, SubmitRetries
 from gpulayer.client.transport import IdleConnections, Transport
@@ -46,25 +47,41 @@ def with_bundle(
             report(progress)
         elif progress.script and progress.stage == "done":
             logging.getLogger("gpulayer").warning("shipped only %s; bundle='.' ships its directory", progress.script)
+        elif progress.stage == "done":
+            for text in progress.warnings:
+                logging.getLogger("gpulayer").warning("%s", text)
 
+    body = cast(dict[str, Any], call.body)
+    part = next((key for key in ("spec", "changes") if key in body), None)
     try:
-        digest = upload(call.bundle, transport, on_progress)
+        digest = upload(call.bundle, transport, on_progress, body if part is None else body[part])
     except (NotFound, Refused) as error:
         if call.bundle.script is not None and (isinstance(error, NotFound) or error.code == "feature_level_too_low"):
             return replace(call, bundle=None)  # an older cluster gets the request that an older client would send
         if isinstance(error, NotFound):
             raise Refused(error.message, hint=error.hint) from error
         raise
-    body = cast(dict[str, Any], call.body)
-    part = next((key for key in ("spec", "changes") if key in body), None)
     body = body | ({"bundle": digest} if part is None else {part: body[part] | {"bundle": digest}})
     git = None if call.bundle.script else git_state(call.bundle.directory)
     return replace(call, body=body, bundle=None, headers={**call.headers, **({GIT_HEADER: git} if git else {})})
 
 
-def upload(source: BundleSource, transport: Transport, report: Callable[[UploadProgress], None]) -> str:
+def upload(
+    source: BundleSource,
+    transport: Transport,
+    report: Callable[[UploadProgress], None],
+    spec: Mapping[str, Any] | None = None,
+) -> str:
     """Send the chunks that the node lacks, and return the bundle's digest."""
-    entries = scan(source.directory, source.script, uses_gitignore=source.uses_gitignore, without=source.without)
+    ignored: list[str] = []
+    entries = scan(
+        source.directory,
+        source.script,
+        uses_gitignore=source.uses_gitignore,
+        without=source.without,
+        on_ignored=ignored.append,
+    )
+    warnings = () if source.script else tuple(warnings_of(source.directory, entries, spec or {}))
     size, files = sum(entry.size for entry in entries), sum(entry.kind != "directory" for entry in entries)
     progress = UploadProgress(
         stage="reading", files=files, size_bytes=size, done_bytes=0, total_bytes=size, script=source.script
@@ -86,7 +103,7 @@ def upload(source: BundleSource, transport: Transport, report: Callable[[UploadP
     while time.monotonic() < deadline:
         missing, is_durable = retried(lambda: transport.call(store))
         if is_durable:
-            advance(0, stage="done")
+            advance(0, stage="done", ignored=ignored_note(ignored), warnings=warnings)
             return packed.digest
         advance(
             0, stage="sending" if missing else "replicating", total_bytes=progress.total_bytes + sum(missing.values())

@@ -188,14 +188,24 @@ def cancel(self: Handle, force: bool) -> Call[CancelledJson]:
 
 
 def rerun_document(
-    self: Handle, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None, resume: bool = False
+    self: Handle,
+    /,
+    failed: bool = False,
+    *,
+    bundle: str | os.PathLike[str] | None = None,
+    resume: bool = False,
+    **resources: Any,
 ) -> Call[RerunJobJson]:
     """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
-    from gpulayer.client.requests import bundle_source
+    from gpulayer.client.requests import bundle_source, changes_of
 
     source = None if bundle is None else bundle_source(bundle)
-    # An older daemon does not know the key.
-    body = {"failed": failed, "resume": True} if resume else {"failed": failed}
+    body: dict[str, Any] = {"failed": failed}
+    # An older daemon does not know these keys.
+    if resume:
+        body["resume"] = True
+    if resources:
+        body["resources"] = changes_of(resources)
     return Call(method="POST", path=f"{job_path(self.id)}/rerun", body=body, read=document, bundle=source)
 
 

@@ -235,6 +235,7 @@ def service(
     cache: str | None = None,
     on_nodes: str | Iterable[str] = (),
     exclude_node: str | Iterable[str] = (),
+    movable: bool = False,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -272,6 +273,7 @@ def service(
       $GPULAYER_INPUTS.
     - With `stop_target="top"`, the stop signal goes to the job's program first, and to its children after it.
     - A `preemptible` job returns to the queue when a job of higher `priority` needs its resources.
+    - A `movable` service keeps no state, and may move to another node so that a waiting job fits.
     """
     return request_of("service", locals())
 
@@ -305,7 +307,7 @@ def batch(
     priority: int = 50,
     on_replica_end: Literal["stop", "keep"] = "stop",
     on_gpu_fault: Literal["move", "keep"] = "move",
-    lost_after_seconds: float = LOST_AFTER_SECONDS,
+    lost_after_seconds: float | None = None,
     lost_after_silent_seconds: float | None = None,
     stop_after_seconds: float | None = None,
     timeout_seconds: float | None = None,
@@ -365,7 +367,10 @@ def batch(
     - `after_each` takes one or several arrays. Each task starts when their tasks with its index have succeeded.
     - `interactive` runs the command in a terminal, for `gpulayer job attach`.
     """
-    return request_of("batch", locals())
+    arguments = dict(locals())
+    if lost_after_seconds is None:
+        del arguments["lost_after_seconds"]
+    return request_of("batch", arguments)
 
 
 def request_of(kind: JobKind, arguments: Mapping[str, Any], surface: Surface = "python") -> JobRequest:
@@ -379,6 +384,9 @@ def request_of(kind: JobKind, arguments: Mapping[str, Any], surface: Surface = "
     if values.get("image") and "workdir" in values and not os.fspath(arguments["workdir"]).startswith("/"):
         problem, hint = ": with an image, it is an absolute path in the container", "to ship local files, use {other}"
         raise InvalidOption(OPTIONS["workdir"], problem, hint=hint, other=OPTIONS["bundle"]).shown_on(surface)
+    if kind == "batch" and values.get("lost_after_seconds") == LOST_AFTER_SECONDS:
+        # Every request has this value by default, so only the other option can show that the user has chosen it.
+        values.setdefault("lost_after_silent_seconds", LOST_AFTER_SECONDS)
     is_named = "name" in values
     try:
         spec = build_spec(

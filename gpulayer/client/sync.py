@@ -381,13 +381,21 @@ class Job:
         response = self._call(job_calls.cancel(self, force))
         return response if seconds is None else self.wait(seconds)
 
-    def rerun(self, failed: bool = False, *, bundle: str | os.PathLike[str] | None = None, resume: bool = False) -> Job:
+    def rerun(
+        self,
+        failed: bool = False,
+        *,
+        bundle: str | os.PathLike[str] | None = None,
+        resume: bool = False,
+        **resources: Any,
+    ) -> Job:
         """Submit this ended job again, and return the new job. Raises Refused if it has not ended.
 
         With `failed`, an array runs only the tasks that did not succeed. `bundle` is a directory with new code.
         With `resume`, those tasks, or the job's replicas, start with their checkpoints. Raises Refused if one is gone.
+        `resources` replace `gpus`, `gpu_model`, `gpu_memory`, `memory`, `memory_limit` or `timeout_seconds`.
         """
-        response = self.rerun_document(failed, bundle=bundle, resume=resume)
+        response = self.rerun_document(failed, bundle=bundle, resume=resume, **resources)
         calls.warn_if_blocked(response)
         return Job(self._client, response["id"], response["name"])
 

@@ -6,7 +6,7 @@ import heapq
 import os
 import posixpath
 import stat
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import closing
 from functools import cache, cached_property
 from pathlib import Path
@@ -40,16 +40,23 @@ class _Rules(NamedTuple):
 
 
 def scan(
-    directory: str, only: str | None = None, *, uses_gitignore: bool = True, without: Container[str] = ()
+    directory: str,
+    only: str | None = None,
+    *,
+    uses_gitignore: bool = True,
+    without: Container[str] = (),
+    on_ignored: Callable[[str], None] = lambda _: None,
 ) -> list[BundleEntry]:
     """Return the entries, parents first. Raises InvalidRequest.
 
-    `only` selects one file by its relative path, and `without` leaves some out.
+    `only` selects one file by its relative path, and `without` leaves some out. `on_ignored` gets each path that only
+    a .gitignore excludes.
     """
     root = os.path.realpath(directory)
     entries: list[BundleEntry] = []
     try:
-        for entry in _walk(root, _inherited_rules(root), uses_gitignore) if only is None else _single(root, only):
+        found = _walk(root, _inherited_rules(root), uses_gitignore, on_ignored) if only is None else _single(root, only)
+        for entry in found:
             if entry.path in without:
                 continue
             entries.append(entry)
@@ -123,7 +130,9 @@ def _checkout_of(root: str) -> WindowsCheckout | None:
     return WindowsCheckout(root) if IS_WINDOWS else None
 
 
-def _walk(root: str, inherited: list[_Rules], uses_gitignore: bool) -> Iterator[BundleEntry]:
+def _walk(
+    root: str, inherited: list[_Rules], uses_gitignore: bool, on_ignored: Callable[[str], None]
+) -> Iterator[BundleEntry]:
     """Yield all entries of a directory before those of its subdirectories. The order is part of a bundle's digest."""
     unvisited = [("", inherited, False)]
     tracked, checkout = tracked_paths(root), _checkout_of(root)
@@ -141,23 +150,33 @@ def _walk(root: str, inherited: list[_Rules], uses_gitignore: bool) -> Iterator[
                     continue  # an editor's temporary file, for example, has just been removed
                 marked = f"{whole_path}/" if found.kind == "directory" else whole_path
                 is_ignored = is_below_ignored or _is_ignored(marked, rules)
-                if name == ".git" or (is_ignored and not _is_spared(marked, path in tracked, rules)):
+                if name == ".git" or (found.kind in ("directory", "link") and is_environment(whole_path)):
                     continue
-                if found.kind in ("directory", "link") and is_environment(whole_path):
+                if is_ignored and not _is_spared(marked, path in tracked, rules):
+                    if not _is_ignored(marked, [each for each in rules if not each.is_of_git]):
+                        on_ignored(path)
                     continue
                 _check_name(path)
                 if found.kind == "directory":
                     unvisited.append((path + "/", rules, is_ignored))
                     yield BundleEntry(path, "directory")
                 elif found.kind == "link":
-                    yield _link(path, with_slashes(found.target))
+                    yield _link(path, with_slashes(_relative_within(root, directory, found.target)))
                 else:
                     yield _file(path, found.status, checkout)
 
 
+def _relative_within(root: str, directory: str, target: str) -> str:
+    """Make an absolute link into the bundle relative, so that it leads to the job's own copy."""
+    is_inside = os.path.isabs(target) and Path(os.path.realpath(target)).is_relative_to(root)
+    return os.path.relpath(os.path.realpath(target), directory) if is_inside else target
+
+
 def _link(path: str, target: str) -> BundleEntry:
     _check_name(target)
-    hint = f"use a relative link to a file in the bundle, copy the target, or {_EXCLUDE}"
+    if target.startswith("/"):
+        return BundleEntry(path, "link", target=target)  # such as a data set that the nodes have too
+    hint = f"link to the target's absolute path on the nodes, copy the target, or {_EXCLUDE}"
     if is_rooted(target):
         raise refusal(f"the link {path} is absolute: it leads to {target}", hint)
     if not stays_inside(path, posixpath.normpath(target)):

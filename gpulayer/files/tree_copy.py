@@ -145,7 +145,7 @@ class _DirectorySender(NamedTuple):
                 elif found.kind == "link":
                     yield self._link_frame(top, whole_path, sent_as, found)
                 else:
-                    yield _skipped(sent_as, "" if self.is_for_its_job else "not a regular file")
+                    yield _skipped(sent_as)
             except FileNotFoundError:
                 yield _skipped(sent_as)
         # A tree is renamed before it is removed. The part that was still there must not pass for the whole.
@@ -156,12 +156,11 @@ class _DirectorySender(NamedTuple):
             return _entry(sent_as, "link", link.status, _own_target(top, whole_path, link.target, self.alias))
         if target := _portable_target(top, whole_path, link.target, self.alias):
             return _entry(sent_as, "link", link.status, target)
-        return _skipped(sent_as, "a link that leaves the directory")
+        return _skipped(sent_as)
 
 
-def _skipped(path: str, obstacle: str = "") -> Frame:
-    """`obstacle` says what an entry is, if it was wanted but cannot be copied. It travels in place of a target."""
-    return _entry(path, "skipped", os.stat_result((0,) * 10, {"st_mtime_ns": 0}), obstacle)
+def _skipped(path: str) -> Frame:
+    return _entry(path, "skipped", os.stat_result((0,) * 10, {"st_mtime_ns": 0}))
 
 
 def _portable_target(root: str, path: str, target: str, alias: Alias | None) -> str | None:
@@ -222,17 +221,15 @@ class TreeReceiver:
         protect: Literal["none", "newer", "all"] = "none",
         protects_top: bool = False,
         is_for_its_job: bool = False,
-        needs_all: bool = False,
         written_as: str | None = None,
     ) -> None:
         """`name` is the only name that the sender may give the tree.
 
         `protect` selects the existing files that the files of a directory may not replace if they differ. With
         `protects_top`, it also applies to a tree that is a single file. `is_for_its_job` is as in `frames_of`.
-        With `needs_all`, an entry that cannot be copied fails the copy, because nobody would read `skipped`.
         `written_as` is the destination before its links were resolved, for messages.
         """
-        self._keeps_any_link, self._needs_all = is_for_its_job, needs_all
+        self._keeps_any_link = is_for_its_job
         self.files = self.size = 0
         self.skipped: list[str] = []
         self._protect, self._protects_top = protect, protects_top
@@ -286,8 +283,6 @@ class TreeReceiver:
         has_other_top = first in ("", "..") or first != self._name or "\0" in first + target
         if has_other_top or (below and self._writer is None):
             raise _leaves_the_directory(name)
-        if kind == "skipped" and target and self._needs_all:
-            raise Refused(f"{name!r:.200} is {target:.80}", hint="name a path that does not contain it")
         # On Windows, creating a link takes a privilege, and its target would be read by other rules.
         if kind == "skipped" or (kind == "link" and IS_WINDOWS):
             if len(self.skipped) < SKIPPED_LISTED_MAX:

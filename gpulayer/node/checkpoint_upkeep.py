@@ -165,10 +165,13 @@ class CheckpointUpkeep:
                 with closing(await trio.to_thread.run_sync(self._store.open, name)) as tree:
                     settled = await trio.to_thread.run_sync(self._store.settle, name, tree)
                     sandbox, last = standing.checkpoints[0], standing.checkpoints[-1]
-                    if not name.serial and last.serial and last.writer == sandbox.writer and settled.is_wanting:
+                    has_own_copy = not name.serial and last.serial and last.writer == sandbox.writer
+                    if has_own_copy and await self._restorer.is_better(_replica_of(id, standing), last, settled):
                         await self._confirm(id, standing)
                     else:
                         await self._copy(id, tree, settled, standing, is_final=last.is_final or not name.serial)
+                        if id.replica.index == 0:  # any other may be a rank, which restores only a part of its copy
+                            self._store.note_passed_on(name, settled.entries)
         except (_NotCopied, GpulayerError, OSError, Changed) as error:
             if isinstance(error, Damaged):
                 self._store.mark_damaged(name)

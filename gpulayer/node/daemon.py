@@ -39,6 +39,7 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.member import Run
+from gpulayer.node import host_shutdown
 from gpulayer.node.activity.collector import SeriesCollector
 from gpulayer.node.activity.monitor import ActivityMonitor
 from gpulayer.node.backup_upkeep import keep_backing_up
@@ -363,6 +364,9 @@ class Daemon:
             await self._lifecycle.stop_requested.wait()
             notifier.send("STOPPING=1")
             specs = [] if self._config.stop_replicas else [order.spec for order in self._context.orders.values()]
+            if specs and await host_shutdown.is_host_stopping(notifier):
+                await host_shutdown.stop_replicas(self._context, self._host, notifier)
+                specs = []
             others = sum(not node.is_self and node.state != "left" for node in self._peers.table().nodes.values())
             hint = while_away(specs, others=others)
             log.info("daemon.stopping", replicas_left_running=len(specs), **({"hint": hint} if hint else {}))

@@ -19,6 +19,10 @@ class ServiceNotifier:
         # sd_watchdog_enabled(3) recommends half of the timeout.
         self.watchdog_interval_seconds: float | None = int(microseconds) / 2e6 if wanted and self._address else None
 
+    @property
+    def has_manager(self) -> bool:
+        return bool(self._address)
+
     def send(self, *assignments: str) -> None:
         """Send assignments such as `READY=1` in one datagram."""
         if not self._address:

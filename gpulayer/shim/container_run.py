@@ -101,6 +101,9 @@ class ContainerRun(Run):
     def _is_command_running(self) -> bool:
         return self._container.main is not None and is_running(self._container.main)
 
+    def _job_processes(self) -> list[tree.ProcessStat]:
+        return self._container.job_processes()
+
     def outside_processes(self) -> list[tree.ProcessStat]:
         return self._container.processes()
 

@@ -31,6 +31,8 @@ _LAUNCHERS = frozenset(
         *("time", "timeout"),
     )
 )
+# These pass a signal on to their program.
+_FORWARDERS = frozenset(("uv", "pixi", "mpirun", "mpiexec"))
 _FILTERS = frozenset(("tee", "cat", "grep", "sed", "awk", "gawk", "mawk", "tr", "cut", "tail", "ts", "logger", "gzip"))
 
 
@@ -69,6 +71,13 @@ def is_running(stat: ProcessStat) -> bool:
 
 def is_shell(pid: int) -> bool:
     return _name(_arguments(pid)) in _SHELLS
+
+
+def is_wrapper(pid: int) -> bool:
+    """Return whether a process only starts a job's program, or carries its output."""
+    arguments = _arguments(pid)
+    is_slurm_runner = arguments[1:3] == ["-I", "-S"]  # see cli/sbatch/payload.py
+    return is_slurm_runner or _name(arguments) in _SHELLS | _LAUNCHERS | _FORWARDERS | _FILTERS
 
 
 def _programs(stat: ProcessStat, wrappers_left: list[int]) -> list[ProcessStat]:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from gpulayer.shim import launch, limits, linux, log_format, notes, ordered_stop, shared_memory, tree
+from gpulayer.shim import launch, limits, linux, log_format, notes, ordered_stop, results, shared_memory, tree, writer
 from gpulayer.shim.channel import failure
 from gpulayer.shim.ordered_stop import OrderedStop
 from gpulayer.shim.output import Output, Shared
@@ -55,6 +55,11 @@ class Run:
         self.is_last = False
         """Whether the daemon expects no further run."""
         self.wanted_terminal: WantedTerminal | None = None
+        self.began_ns = results.file_clock_ns()
+        self.unsynced_exit: Json | None = None
+        """The note of a batch's success, which is recorded only when its results are on disk."""
+        self.sync: results.Sync | None = None
+        self._writer: tree.ProcessStat | None = None
 
     # --- starting ---
 
@@ -137,6 +142,17 @@ class Run:
 
     # --- stopping ---
 
+    def note_writer(self, number: int) -> None:
+        """Before the first stop signal of a batch: record whether its program will end by itself."""
+        main = tree.process_stat(self.marker["pid"] or 0) if self.is_last and not self.stop_signal else None
+        if main is not None and (found := writer.find(main, number)) is not None:
+            self._writer = found.process
+            self.amend(writer_killed=not found.survives)
+
+    def note_kill(self) -> None:
+        if self._writer is not None and ordered_stop.is_running(self._writer):
+            self.amend(writer_killed=True)
+
     def send(self, number: int) -> None:
         """Signal the main process and its original group once each, then send SIGCONT in case they are stopped.
 
@@ -167,6 +183,15 @@ class Run:
     def takes_signals(self) -> bool:
         """Whether `send` reaches the run. Otherwise the shim signals the remaining processes one by one."""
         return not self.has_exited
+
+    def is_idle(self) -> bool:
+        """Return whether the run has only shells, all of which sleep."""
+        found = self._job_processes()
+        are_asleep = all(stat.state == "S" and ordered_stop.is_shell(stat.pid) for stat in found)
+        return are_asleep and found == self._job_processes()  # a loop may have been between two commands
+
+    def _job_processes(self) -> list[tree.ProcessStat]:
+        return tree.descendants(os.getpid())
 
     def outside_processes(self) -> list[tree.ProcessStat]:
         """Return the run's processes that may be neither descendants of the shim nor in its cgroup."""
@@ -225,12 +250,38 @@ class Run:
             note["oom_peak_bytes"] = peak
         note |= cause
         self.output.note(json.dumps(note), log_format.RUN_ENDED)
+        if self.is_last and code == 0 and self.ended_by == "itself":
+            self.unsynced_exit = note
+        else:
+            self._record(note)
+        return note
+
+    def begin_sync(self, sandbox: str) -> None:
+        if self.unsynced_exit is not None and self.sync is None:
+            self.output.drain()
+            self.sync = results.Sync(sandbox, self.began_ns)
+            self._shared.epoll.register(self.sync.done_fd, select.EPOLLIN)
+
+    def end_sync(self) -> Json:
+        """Record the exit that has waited for the sync, and return its note."""
+        note, sync = self.unsynced_exit, self.sync
+        assert note is not None
+        assert sync is not None
+        self.unsynced_exit = self.sync = None
+        self._shared.epoll.unregister(sync.done_fd)
+        os.close(sync.done_fd)
+        if sync.error:
+            note["ended_by"] = "not_synced"
+            self.output.note(f"cannot write the results to disk: {sync.error}")
+        self._record(note)
+        return note
+
+    def _record(self, note: Json) -> None:
         try:
             notes.write_exit(self._note_fd, note)
         except (OSError, ValueError) as error:
             # The space is reserved, so the disk is broken. Connected clients still receive the exit.
             note["not_noted"] = str(error)
-        return note
 
     def close(self) -> None:
         self.output.close()

@@ -25,7 +25,7 @@ import time
 from functools import partial
 from typing import Any, TypeAlias
 
-from gpulayer.shim import deadline, launch, limits, linux, log_format, notes, pre_stop, requests, tree
+from gpulayer.shim import deadline, launch, limits, linux, log_format, notes, pre_stop, requests, results, tree
 from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, listen
 from gpulayer.shim.container_run import ContainerRun
 from gpulayer.shim.log_writer import LogWriter
@@ -203,6 +203,9 @@ class Shim:
             elif self._run is not None and fd == self._run.exit_fd:
                 self._kill_within(self._run.outside_ended())
                 self._handle_children()
+            elif self._run is not None and self._run.sync is not None and fd == self._run.sync.done_fd:
+                self._announce_exit(self._run.end_sync())
+                self._settle()
             elif fd == self._timer_fd:
                 self._on_timer()
             elif fd == self._tether_fd:
@@ -212,7 +215,7 @@ class Shim:
         now = time.monotonic()
         if self._run is not None and (poll_at := self._run.poll_at) is not None and now >= poll_at:
             self._run.poll()
-        if self._terminal is not None and self._terminal.poll():
+        if self._run is not None and self._terminal is not None and self._terminal.poll(self._run.is_idle):
             self._log.note(log_format.SUPERVISOR, self._last_run, "no client is attached: stopping the run")
             stop = Stop(self._attempt.stop_signal, self._attempt.stop_grace_seconds)
             self._stop("stop:unattended", stop, "unattended")
@@ -223,6 +226,22 @@ class Shim:
         if self._unkillable_at is not None and now >= self._unkillable_at:
             self._unkillable_at = now + UNKILLABLE_AGAIN_SECONDS
             self._channel.broadcast({"event": "unkillable", "pids": [stat.pid for stat in self._tree()]})
+            if self._run is not None:
+                self._run.begin_sync(self._directory)  # a success does not wait for these processes
+        if (sync := self._sync) is not None and sync.slow_at is not None and now >= sync.slow_at:
+            sync.slow_at = None
+            if self._is_tree_gone():
+                self._release(list(self._held))
+                self._channel.broadcast({"event": "syncing", "run": self._last_run})
+
+    @property
+    def _sync(self) -> results.Sync | None:
+        return None if self._run is None else self._run.sync
+
+    @property
+    def _owes_exit(self) -> bool:
+        """Whether the run has no recorded exit yet. To the daemon, it is still running."""
+        return self._run is not None and (not self._run.has_exited or self._run.unsynced_exit is not None)
 
     @property
     def _terminal(self) -> Terminal | None:
@@ -232,7 +251,8 @@ class Shim:
         """Return the poll timeout: None unless a start or stop is in progress, so that an idle shim never wakes."""
         poll_at = None if self._run is None else self._run.poll_at
         terminal_at = None if self._terminal is None else self._terminal.poll_at
-        times = [at for at in (self._sweep_at, self._unkillable_at, poll_at, terminal_at) if at is not None]
+        slow_at = None if self._sync is None else self._sync.slow_at
+        times = [at for at in (self._sweep_at, self._unkillable_at, poll_at, terminal_at, slow_at) if at is not None]
         if self._kill_at is not None and not self._is_killing:
             times.append(self._kill_at)
         return max(min(times) - time.monotonic(), 0.0) if times else None
@@ -259,7 +279,7 @@ class Shim:
         self._log.note(log_format.SUPERVISOR, self._last_run, f"{why}: stopping the run")
         stop = Stop(self._attempt.stop_signal, self._attempt.stop_grace_seconds)
         self._stop("shim_terminated", stop, "shim_terminated")
-        self._leaving = self._is_tree_gone()
+        self._leaving = self._is_tree_gone() and not self._owes_exit
 
     def _listen_again(self) -> None:
         """Recreate the socket and shim.json, which the daemon found to be missing."""
@@ -315,7 +335,9 @@ class Shim:
 
     def _hello(self) -> Json:
         run = self._run
-        self._owes_gone = not self._is_tree_gone()
+        self._owes_gone = self._owes_exit or not self._is_tree_gone()
+        if self._sync is not None:
+            self._sync.slow_at = time.monotonic()  # this daemon may have missed the event
         return {
             "ok": True,
             "protocol": PROTOCOL,
@@ -324,10 +346,11 @@ class Shim:
             "start_time": self.start_time,
             "boot_id": self._boot_id,
             "attempt": self._attempt.identity,
-            "run": _shown_run(run, self._kill_at) if run is not None and not run.has_exited else None,
+            "run": _shown_run(run, self._kill_at) if run is not None and self._owes_exit else None,
             "last_run": self._last_run,
             "last_exit": self._last_exit,
             "gone": not self._owes_gone,
+            "syncing": self._sync is not None and self._is_tree_gone(),
             "pids": [_shown(stat) for stat in self._tree()],
             "held": sorted(self._held),
             "timeout_seconds": self._timeout_seconds,
@@ -560,11 +583,16 @@ class Shim:
             return  # the exec failed
         self._after_pre_stop(run, kill_because="was ended, because the run has exited")
         alive = [stat for stat in self._tree() if not stat.is_zombie]
-        self._last_exit = run.exited(status, alive)
-        self._channel.broadcast({"event": "exited", **self._last_exit})
+        note = run.exited(status, alive)
+        if run.unsynced_exit is None:
+            self._announce_exit(note)
         grace = run.stop_leftovers([] if self._is_killing else alive, is_stopping=self._kill_at is not None)
         if grace is not None:
             self._kill_within(grace)
+
+    def _announce_exit(self, note: Json) -> None:
+        self._last_exit = note
+        self._channel.broadcast({"event": "exited", **note})
 
     def _settle(self) -> None:
         """Finish the run and any stop in progress, if the whole tree is gone."""
@@ -575,6 +603,9 @@ class Shim:
         self._is_killing = False
         self._sweep_pause_seconds = SWEEP_PAUSE_SECONDS[0]
         run = self._run
+        if run is not None and run.unsynced_exit is not None:
+            run.begin_sync(self._directory)
+            return
         if run is not None:
             run.output.drain()
             self._close_run(run)
@@ -628,6 +659,7 @@ class Shim:
     def _signal_stop(self, stop: Stop) -> None:
         self._kill_within(0.0 if stop.signal == signal.SIGKILL else stop.grace_seconds)
         if self._run is not None and self._run.takes_signals:
+            self._run.note_writer(stop.signal)
             self._run.send(stop.signal)
         else:
             signal_each([stat for stat in self._tree() if not stat.is_zombie], stop.signal, self._attempt.cgroup)
@@ -637,6 +669,8 @@ class Shim:
         self._kill_at = kill_at if self._kill_at is None else min(self._kill_at, kill_at)
 
     def _begin_killing(self, now: float) -> None:
+        if self._run is not None:
+            self._run.note_kill()
         if self._run is not None and (spared_seconds := self._run.kill_outside()) is not None:
             self._kill_at = now + spared_seconds
             return

@@ -20,7 +20,7 @@ from contextlib import suppress
 from gpulayer.shim import log_format
 from gpulayer.shim.log_writer import LogWriter
 
-# How long a run is kept without a client.
+# How long an idle shell is kept without a client.
 UNATTENDED_SECONDS_MAX = 15 * 60.0
 # The recent output that a returning client gets.
 REPLAY_BYTES = 128 * 1024
@@ -48,6 +48,7 @@ class Terminal:
         self._end = self._sent = 0
         """Offsets in the whole output: of the end of `_recent`, and of the client's next byte."""
         self._is_logged, self._is_stalled = True, False
+        self._is_busy = False
         self._since = time.monotonic()
         """When the client last kept up or made progress, or else when it left."""
 
@@ -58,11 +59,16 @@ class Terminal:
             return self._since + STALL_SECONDS_MAX if self._is_held_back else None
         return None if self._unattended_seconds_max is None else self._since + self._unattended_seconds_max
 
-    def poll(self) -> bool:
-        """Return True, once, when the run has been without a client for too long."""
+    def poll(self, is_idle: Callable[[], bool]) -> bool:
+        """Return True, once, when the run has been idle and without a client for too long."""
         if (at := self.poll_at) is None or time.monotonic() < at:
             return False
         if self._client is None:
+            was_busy = self._is_busy
+            self._is_busy = not is_idle()
+            if was_busy or self._is_busy:
+                self._since = time.monotonic()
+                return False
             self._unattended_seconds_max = None
             return True
         self._is_stalled = True

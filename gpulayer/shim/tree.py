@@ -47,6 +47,12 @@ def is_own(pid: int) -> bool:
     return read(f"/proc/{pid}/status").partition(b"\nUid:")[2].split()[:1] == [b"%d" % os.getuid()]
 
 
+def status_number(status: bytes, name: bytes, base: int = 10) -> int:
+    """Return a field of /proc/<pid>/status, or 0 if it is missing."""
+    words = status.partition(b"\n" + name + b":")[2].split(maxsplit=1)
+    return int(words[0], base) if words else 0
+
+
 def parse_stat(raw: bytes) -> ProcessStat:
     """Parse /proc/<pid>/stat. The name is in parentheses and may contain any byte, including parentheses."""
     name_start, name_end = raw.index(b"("), raw.rindex(b")")

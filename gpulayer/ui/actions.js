@@ -119,7 +119,7 @@ export const keep = (job, kept) => ({
   title: kept ? `Keep the results of ${job.name}` : `Release the results of ${job.name}?`,
   text: kept
     ? "The job, its files and its logs stay until you release them, even when a disk runs full."
-    : "They then stay for 7 days, and only while there is room.",
+    : "They then stay only while there is room.",
   isDestructive: () => !kept,
   command: () => ["job", "keep", job.id, ...(kept ? [] : ["--release"])],
   path: jobPath(job.id, "/keep"),

@@ -4,7 +4,7 @@
 
 - rate: `true` on one node with 8 declared GPUs, from the first submit until the last task has ended, as separate jobs
   and as one array. One client submits separate jobs in sequence: with HTTP requests here, and with sbatch for Slurm.
-  Slurm needs root and Debian's slurm-wlm.
+  The latest release runs too. Slurm needs root and Debian's slurm-wlm.
 - restart: from the start of `gpulayer up` until it is ready and has run one more job, with the finished jobs'
   sandboxes on disk. Each version first runs those jobs itself, which takes minutes.
 """
@@ -37,8 +37,8 @@ MANY_POLL_SECONDS = 0.1
 
 
 @contextmanager
-def node(home: Path) -> Iterator[Daemon]:
-    daemon = Daemon(home, config=CONFIG, env={timing.VARIABLE: "production"})
+def node(home: Path, command: list[str] = GPULAYER) -> Iterator[Daemon]:
+    daemon = Daemon(home, command=command, config=CONFIG, env={timing.VARIABLE: "production"})
     try:
         yield daemon
     finally:
@@ -91,9 +91,13 @@ def slurm_rate(directory: Path, options: argparse.Namespace, *, as_array: bool) 
 
 def rate(directory: Path, options: argparse.Namespace) -> None:
     absent = "--alone" if options.alone else network.missing() if slurm.is_here() else "slurm-wlm is not installed"
+    latest = release.extract(release.LATEST)
     for name, as_array in (("separate jobs", False), ("one array", True)):
-        ours, cpu, theirs = [], [], []
+        ours, cpu, theirs, before_us = [], [], [], []
         for number in range(options.rounds):
+            with node(directory / f"released-{as_array}-{number}", latest.command) as daemon:
+                run_tasks(daemon.start(), 1)
+                before_us.append(options.tasks / run_tasks(daemon, options.tasks, as_array=as_array))
             with node(directory / f"node-{as_array}-{number}") as daemon:
                 run_tasks(daemon.start(), 1)
                 before = cpu_seconds(daemon)
@@ -104,6 +108,7 @@ def rate(directory: Path, options: argparse.Namespace) -> None:
                 theirs.append(slurm_rate(directory / f"slurm-{as_array}-{number}", options, as_array=as_array))
         print(f"{options.tasks} tasks on {GPUS} GPUs, as {name}")
         print(f"  gpulayer: {spread(ours, '/s')}; event loop CPU per task: {spread(cpu, ' ms', 1)}")
+        print(f"  release {latest.version}: {spread(before_us, '/s')}")
         if absent:
             print(f"  Slurm: skipped ({absent})")
         else:

@@ -61,6 +61,7 @@ pre-stop = {ODD}
 pre-stop-timeout = "1100ms"
 preemptible = true
 no-move = true
+movable = true
 idle-timeout = "0"
 secret = ["A_KEY=K", "URL"]
 notify = "ops"

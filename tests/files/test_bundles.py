@@ -68,7 +68,7 @@ def test_nohup_out_is_excluded_unless_an_ignore_file_includes_it(tmp_path):
 
 @pytest.mark.parametrize(
     ("target", "cause"),
-    [("/etc/passwd", "is absolute"), ("../outside", "leads outside"), ("self/../a", "after a name"), (None, "pipe")],
+    [("../outside", "leads outside"), ("self/../a", "after a name"), (None, "pipe")],
 )
 def test_an_escaping_link_or_a_special_file_is_refused_by_name(tmp_path, target, cause):
     os.mkfifo(tmp_path / "culprit") if target is None else (tmp_path / "culprit").symlink_to(target)

@@ -51,6 +51,7 @@ RELAXED = {
     "api: Pull.reference": f"string required maxLength=2048 pattern={_WEIGHTS}",
     "api: WeightUploadRequest.files": "array required maxItems=4000 minItems=0",
     "cli: usage --by": "values",
+    "python: batch(lost_after_seconds)": "= None",
 }
 
 Description = Mapping[str, Sequence[Entry]]

@@ -381,10 +381,10 @@ JOBS = (
     Mutant(
         name="input-is-left-out-silently",
         file="api/remote/inputs.py",
-        old="needs_all=True",
-        new="needs_all=False",
-        test="integration/jobs/test_results.py::test_a_failed_task_whose_path_cannot_be_copied_is_not_left_out_silently",
-        fails_at='assert (failed["state"]',
+        old="for path in left]",
+        new="for path in left if False]",
+        test="integration/jobs/test_results.py::test_an_input_that_cannot_be_copied_is_skipped_and_named",
+        fails_at="assert any(",
     ),
     Mutant(
         name="secret-misses-the-job",

@@ -3,6 +3,9 @@
 import io
 import json
 import zipfile
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -69,3 +72,25 @@ def test_every_prefix_of_a_save_is_cut(tmp_path, name, make):
 )
 def test_another_kind_of_file_is_never_called_cut(tmp_path, name, content, expected):
     assert judged(tmp_path, name, content) == expected
+
+
+@pytest.mark.full
+def test_an_archive_that_torch_has_closed_after_an_exception_is_cut(tmp_path, monkeypatch):
+    torch = pytest.importorskip("torch")
+    save, state = torch.serialization._save, {f"w{number}": torch.ones(number + 1) for number in range(300)}
+
+    def interrupted_at(last):
+        def write_record(archive, name, *more):
+            if name == last:
+                raise SystemExit(143)
+            archive.write_record(name, *more)
+
+        def stopping(value, archive, *more):
+            save(value, SimpleNamespace(write_record=partial(write_record, archive)), *more)
+
+        monkeypatch.setattr(torch.serialization, "_save", stopping)
+        with suppress(SystemExit):
+            torch.save(state, buffer := io.BytesIO())
+        return judged(tmp_path, "model.pt", buffer.getvalue())
+
+    assert list(map(interrupted_at, ("data.pkl", "data/0", "data/299", None))) == ["cut", "cut", "cut", "whole"]

@@ -6,6 +6,8 @@ import socket
 from contextlib import closing
 from types import SimpleNamespace
 
+import pytest
+
 from gpulayer.shim.terminal import Terminal
 
 
@@ -26,7 +28,7 @@ def test_a_run_is_stopped_only_after_its_time_without_a_client(monkeypatch):
 
         def is_stopped_at(now):
             clock.now = now
-            return terminal.poll()
+            return terminal.poll(lambda: True)
 
         assert not is_stopped_at(9.0)
         terminal.attach(its.fileno(), 0)
@@ -38,9 +40,11 @@ def test_a_run_is_stopped_only_after_its_time_without_a_client(monkeypatch):
         assert [is_stopped_at(now) for now in (109.0, 110.0, 111.0)] == [False, True, False]
 
 
-def test_the_shim_stops_an_unattended_run(attempt):
-    attempt.start("sleep", "300", terminal=True, unattended_seconds_max=0.05)
+@pytest.mark.parametrize("work", ["sleep 0.5", "i=0; while [ $i -lt 200000 ]; do i=$((i + 1)); done"])
+def test_the_shim_stops_an_unattended_shell_only_when_it_is_idle(attempt, work):
+    attempt.shell(f"{work}; touch finished; read line", terminal=True, unattended_seconds_max=0.05)
     assert attempt.client.wait_for("exited")["ended_by"] == "stop:unattended"
+    attempt.file("finished")
 
 
 def test_output_without_a_client_does_not_block_and_its_end_is_replayed(attempt):

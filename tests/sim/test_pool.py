@@ -402,7 +402,7 @@ def fragmented(spec, seconds=10.0):
 
 
 def test_a_service_moves_aside_and_serves_throughout():
-    world = fragmented(service("web", gpus=1, expose=True))
+    world = fragmented(service("web", movable=True, gpus=1, expose=True))
     load(world, "web", 60)
     world.run(12)
     assert (
@@ -417,9 +417,12 @@ def test_a_service_moves_aside_and_serves_throughout():
 @pytest.mark.parametrize(
     ("spec", "moves"),
     [
-        (service("other", gpus=1, move=False), False),
-        (service("other", gpus=1, stop_after_seconds=60), False),
-        (replace(service("other", gpus=1), argv=("sh", "-c", "exec jupyter lab")), False),
+        (service("other", gpus=1), False),
+        (service("other", gpus=1, movable=True, move=False), False),
+        (service("other", gpus=1, models=("m",)), True),
+        (service("other", gpus=1, expose=True, max_replicas=1), True),
+        (service("other", gpus=1, movable=True, stop_after_seconds=60), False),
+        (replace(service("other", gpus=1, preemptible=True), argv=("sh", "-c", "exec jupyter lab")), False),
         (batch("other", gpus=1), False),
         (batch("other", gpus=1, preemptible=True, priority=51), False),
         (batch("other", gpus=1, preemptible=True), True),
@@ -432,7 +435,7 @@ def test_what_may_move(spec, moves):
 
 
 def test_a_move_whose_replacement_fails_is_called_off_and_not_repeated_for_an_hour():
-    world = fragmented(service("web", gpus=1, expose=True))
+    world = fragmented(service("web", movable=True, gpus=1, expose=True))
     world.seconds["j-web"] = None
     world.run(HOUR - 100)
     assert (world.running(), len(starts(world, "web"))) == (["fixed", "web"], 2)

@@ -43,7 +43,7 @@ def mixed_hour(level):
     world = Recording(2, 2, level=level)
     start(world, batch("fixed", gpus=1, node="n1", timeout_seconds=HOUR), seconds=1000)
     start(world, batch("filler", gpus=1, node="n1"), seconds=40)
-    start(world, service("web", gpus=1, expose=True))
+    start(world, service("web", gpus=1, models=("web",)))
     start(world, batch("wide", gpus=2), seconds=60)
     start(world, *(model(name, scale_down_after_seconds=HOUR) for name in "abc"))
     start(world, batch("sweep", gpus=1, completions=9, preemptible=True, priority=10), seconds=200)
@@ -145,7 +145,12 @@ def test_a_gang_with_a_short_time_limit_fills_reserved_nodes():
 def test_a_service_moves_aside_for_a_gang():
     world = World(2, 2, 1)
     start(world, batch("filler", gpus=1, node="n3"), seconds=40)
-    start(world, service("web", gpus=1, expose=True), batch("gang", gpus=2, nodes=2, replicas=2), seconds=10.0)
+    start(
+        world,
+        service("web", gpus=1, expose=True, movable=True),
+        batch("gang", gpus=2, nodes=2, replicas=2),
+        seconds=10.0,
+    )
     world.run(30)
     assert world.job("gang").outcome.result == "succeeded"
     assert world.job("web").replicas[0].assignment.node == "n-n3"

@@ -67,7 +67,7 @@ async def to_leader(node: NodeFacade, query: Query) -> Answer:
         return msgspec.json.decode(await ask_leader(node, head), type=Answer)
     except NotFound:
         # The leader has an earlier release, so no job is kept.
-        return Answer(standings=Standings(dict.fromkeys(query.jobs, Standing(may_expire=True))))
+        return Answer(standings=Standings(dict.fromkeys(query.jobs, Standing())))
 
 
 async def answer(node: NodeFacade, query: Query) -> Answer:

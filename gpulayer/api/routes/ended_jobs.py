@@ -1,7 +1,7 @@
-"""Run an ended job again, and remove ended jobs before their retention period is over."""
+"""Run an ended job again, and remove ended jobs."""
 
 from contextlib import suppress
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -23,17 +23,23 @@ from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN
+from gpulayer.model.jobs.job import RERUN_OPTIONS, JobSpec
 from gpulayer.model.state.features import level_of
 from gpulayer.model.trees.bundle import Digest
 from gpulayer.model.units import DURATION_MAX
+from gpulayer.wire.api.fields import Fields, merged
+from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
 from gpulayer.wire.api.responses.job_actions import PrunedJson, RerunJobJson
 from gpulayer.wire.api.schema import doc
+
+_RESOURCE_KEYS = tuple(each.json for each in RERUN_OPTIONS)
 
 
 class RerunBody(Struct, frozen=True):
     failed: Annotated[bool, doc("For an array: run only the tasks that did not succeed.")] = False
     bundle: Annotated[Digest | None, doc("The digest of an uploaded bundle that replaces the job's.")] = None
     resume: Annotated[bool, doc("Start with the ended job's checkpoints. Implies `failed`.")] = False
+    resources: Annotated[dict[str, Any] | None, doc(f"New values for any of {', '.join(_RESOURCE_KEYS)}.")] = None
 
 
 class PruneBody(Struct, frozen=True):
@@ -82,6 +88,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
     owner = job.owner or caller_of_request(request).name
     spec = resolved(state, spec_of_rerun(state, job, owner), owner)
+    if body.resources:
+        spec = _with_resources(spec, body.resources)
     if body.bundle is not None:
         if spec.workdir is not None:
             raise Refused(f"job {job.name} runs in a --workdir, so it cannot have a bundle", hint="omit --bundle")
@@ -100,6 +108,14 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         with suppress(Refused):  # the new job reports that itself
             await retain_checkpoints(node, job)
     return {**document, "rerun_of": job.id, "tasks": ranges.count(indices or spec.task_indices) or None}
+
+
+def _with_resources(spec: JobSpec, resources: dict[str, Any]) -> JobSpec:
+    Fields(resources, _RESOURCE_KEYS, "resources")
+    # The JSON lacks what is no option, such as the job's account, so only the changed values are taken from it.
+    changed = spec_from_json(merged(spec_to_json(spec), resources))
+    needs = {each.attribute: each.value_in(changed) for each in RERUN_OPTIONS if each.part}
+    return replace(spec, requirements=replace(spec.requirements, **needs), timeout_seconds=changed.timeout_seconds)
 
 
 @operation("POST", "/v1/prune", role="submit", users="all", errors=(404, 409, 507))

@@ -278,7 +278,10 @@ async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     ]
     jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
     page = jobs[:limit]
-    summaries = [job_summary(current.view_for(caller_of_request(request), job), job.spec) for job in page]
+    caller = caller_of_request(request)
+    summaries = [
+        job_summary(current.view_for(caller, job), job.spec, shows_command=caller.may_enter(job)) for job in page
+    ]
     remaining = len(jobs) - len(page)
     return {"jobs": summaries, "next": str(page[-1].submitted_at_index) if remaining else None, "remaining": remaining}
 

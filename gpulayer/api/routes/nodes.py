@@ -4,6 +4,7 @@ from typing import Annotated
 
 import trio
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
@@ -11,6 +12,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, node_of, view_of
 from gpulayer.core.cluster import checkpoints
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
+from gpulayer.core.cluster.outages import has_default_times
 from gpulayer.core.leader.node_loss import loss_commands, recorded_outcomes
 from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_replica
 from gpulayer.model.errors import Refused
@@ -159,13 +161,18 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
             hint="gpulayer cluster status shows the voters and their state",
         )
     seen = _away(node, named, name)  # check again after the wait
-    if is_abandoned and (held := node.cluster.state.assignments(named)):
+    state = node.cluster.state
+    held = state.assignments(named)
+    # These would only wait for the node to return.
+    is_lost = named in state.nodes and state.nodes[named].lost_at_utc is not None
+    are_waiting = is_lost and all(has_default_times(state.jobs[each.replica.job]) for each in held)
+    if held and (is_abandoned or are_waiting):
         outcomes = recorded_outcomes(seen.replicas) if seen is not None else {}
         why = Reason(code="node_lost", text=f"{name} was removed, and its replicas were abandoned")
         reports, lost = loss_commands(node.cluster.state.nodes[named], held, outcomes, why)
         for report in reports:
             await node.cluster.propose(report)
-        await node.cluster.propose(lost)
+        await node.cluster.propose(replace(lost, is_final=True))
     await node.cluster.propose(RemoveNode(node=named))
     return {"name": name, "id": named}
 

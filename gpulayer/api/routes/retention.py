@@ -39,7 +39,7 @@ async def keep(request: Request, body: KeepBody) -> KeptJson:
         raise Refused(f"the results of {job.name} are too large to keep: {obstacles[0]}", hint=hint)
     await node.cluster.propose(command)
     job = node.cluster.state.jobs.get(job.id, job)
-    return {"id": job.id, "name": job.name, "results": results_to_json(job.retention, job.expires_at_utc)}
+    return {"id": job.id, "name": job.name, "results": results_to_json(job.retention)}
 
 
 @operation("POST", PATH, role="peer", raw_body=BINARY)

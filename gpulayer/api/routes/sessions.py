@@ -278,7 +278,8 @@ async def _locate(
         raise NotFound(f"job {job.name} has no replica {index}", hint=hint)
     replica = ReplicaId(job.id, index)
     attempt, node = job.replicas[index]
-    if node is None and attempt and job.is_array:  # the task's record was dropped, and `attempt` is an upper bound
+    # The record of a task may have been dropped. A replica that is back in the queue still has files to download.
+    if node is None and attempt and (job.is_array or source is not None):
         candidates = [AttemptId(replica, each) for each in range(attempt, 0, -1)[:ATTEMPTS_KEPT]]
         if kept := await _holders(current, candidates):
             attempt, node = max(kept).attempt, kept[max(kept)]

@@ -1,18 +1,19 @@
 """gpulayer job rerun and prune."""
 
-from __future__ import annotations
-
-from typing import Annotated, Literal
+# No `from __future__ import annotations`: add_job_options needs the evaluated signature.
+from typing import Annotated, Any, Literal
 
 from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.commands.jobs import job_handle
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.job_options import add_job_options, given_keys, python_arguments
 from gpulayer.cli.options import JobName, Json, whole_job
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.jobs.job import RERUN_OPTIONS
 from gpulayer.model.units import counted, parse_duration
 
 
@@ -27,6 +28,7 @@ def job_rerun(
     detach: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
+    **options: Any,
 ) -> int:
     """Submit an ended job again, as a new job with the same name and options, and follow it as submit does.
 
@@ -48,7 +50,8 @@ def job_rerun(
     whole_job(job, "rerun")
     wait_seconds, client = wait_limit(wait, detach or json), connection.client()
     client.on_upload = UploadPrinter()
-    response = job_handle(client, job).rerun_document(failed, bundle=bundle, resume=resume)
+    resources = python_arguments(given_keys(options))
+    response = job_handle(client, job).rerun_document(failed, bundle=bundle, resume=resume, **resources)
     what = (
         response["name"] if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of {response['name']}"
     )
@@ -74,6 +77,9 @@ def job_rerun(
         return until_ended(again, wait_seconds, replicas=spec["replicas"], tasks=response["tasks"])
     until_ready(again, wait_seconds, restarts_forever=False, json=False)
     return 0
+
+
+add_job_options(job_rerun, is_update=True, only={each.cli.replace("-", "_") for each in RERUN_OPTIONS})
 
 
 def job_prune(

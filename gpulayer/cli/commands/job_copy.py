@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import time
+from contextlib import suppress
 from typing import Annotated
 
 from gpulayer.cli.connection import LOCAL, Connection
@@ -14,7 +15,7 @@ from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, print_json
 from gpulayer.client.sync import Job
 from gpulayer.files.tree_copy import is_excluded, name_of
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.units import counted
 from gpulayer.system.files import with_slashes
 from gpulayer.system.host import IS_WINDOWS
@@ -53,7 +54,7 @@ def job_cp(
     overwrite
         Let a directory from the replica replace local files that differ from it.
     attempt
-        Copy from an earlier attempt of the replica, such as one that an update has replaced.
+        Copy from an earlier attempt of the replica, such as one that was preempted or updated.
     """
     remote_source, remote_destination = _as_remote(source), _as_remote(destination)
     remote = remote_source or remote_destination
@@ -71,6 +72,8 @@ def job_cp(
     if attempt is not None and not remote_source:
         raise InvalidRequest("--attempt is only for copying from a replica", hint="remove it")
     job = connection.client().job(name)
+    if remote_source and attempt is None and not json:
+        _note_earlier_attempts(job, replica)
     if remote_source:
         copied = job.copy_from(
             path, destination, replica=replica, attempt=attempt, exclude=exclude, overwrite=overwrite
@@ -83,6 +86,15 @@ def job_cp(
         note(f"copied {counted(copied['files'], 'file')}, {copied['bytes']:,} bytes")
         _note_skipped(copied["skipped"], exclude, top_names=1)
     return 0
+
+
+def _note_earlier_attempts(job: Job, index: int | None) -> None:
+    """Say where the files are that a batch wrote before it was interrupted or retried."""
+    with suppress(GpulayerError):  # the copy reports its own errors
+        found = job.status(index)
+        for each in found["replicas"]:
+            if found["kind"] == "batch" and each["index"] == (index or 0) and (last := each["attempt"]) > 1:
+                note(f"this is attempt {last}; for the files of an earlier one, add --attempt {last - 1}")
 
 
 def _as_remote(argument: str) -> re.Match[str] | None:

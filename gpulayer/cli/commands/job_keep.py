@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 def job_keep(job: JobName, /, *, release: bool = False, json: Json = False, connection: Connection = LOCAL) -> None:
     """Keep a job, its files and its logs until you release them, even when a disk runs full.
 
-    The job may still be waiting or running. Other results stay for 7 days after their job's end, while there is room.
+    The job may still be waiting or running. Other results stay while their disk has room.
 
     Parameters
     ----------
     release
-        Stop keeping them. They then stay for another 7 days, but only while there is room.
+        Stop keeping them. They then stay only while there is room.
     """
     response = connection.client().job(whole_job(job, "keep")).keep(not release)
     if json:
@@ -34,7 +34,7 @@ def job_keep(job: JobName, /, *, release: bool = False, json: Json = False, conn
         note(f"released {response['name']}; a node that is short of room may now remove its results at once")
 
 
-def results_lines(results: ResultsJson, name: str) -> Iterator[str]:
+def results_lines(results: ResultsJson, name: str, *, has_ended: bool = False) -> Iterator[str]:
     subject = "results"
     if count := results["removed_sandboxes"]:
         sandboxes, when = counted(count, "sandbox", "sandboxes"), ago(results["removed_at_utc"])
@@ -43,6 +43,8 @@ def results_lines(results: ResultsJson, name: str) -> Iterator[str]:
         subject = "remaining logs and files"
     if results["kept"]:
         yield f"{subject}: kept until you run: gpulayer job keep {name} --release"
-    elif results["until_utc"] is not None:
+    elif results["until_utc"] is not None:  # before 0.5.0
         until = utc(results["until_utc"])
         yield f"{subject}: expire at {until}, or earlier if a disk runs short; to keep them: gpulayer job keep {name}"
+    elif has_ended:
+        yield f"{subject}: stay while the disk has room; to keep them in any case: gpulayer job keep {name}"

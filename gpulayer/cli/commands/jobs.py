@@ -41,7 +41,7 @@ from gpulayer.client.calls import is_model_name
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.errors import GpulayerError, NotFound
-from gpulayer.model.units import counted, format_duration, parse_duration
+from gpulayer.model.units import counted, format_bytes, format_duration, parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import (
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
         ReplicaJson,
         TaskIndicesJson,
         TasksJson,
+        UseJson,
         WakeJson,
     )
     from gpulayer.wire.api.outlook import OutlookJson
@@ -137,6 +138,8 @@ def _print_jobs(found: Sequence[JobJson]) -> None:
     # Scripts may split the table of a cluster with one owner by position.
     is_shared = len({job.get("owner") for job in found} - {None}) > 1 or any(job.get("user_job") for job in found)
     of_owner = ("OWNER",) if is_shared else ()
+    # Ended jobs may share a name.
+    has_commands = any(job["state"] in ENDED_STATES and job.get("command_line") for job in found)
     rows = [
         Row(
             (
@@ -151,15 +154,33 @@ def _print_jobs(found: Sequence[JobJson]) -> None:
                 *((job.get("owner") or "-",) if is_shared else ()),
                 location(job) or "-",
                 _list_reason(job),
+                *((job["command_line"] or "-",) if has_commands else ()),
             )
         )
         for job in found
     ]
-    headers = ("NAME", "ID", "KIND", "STATE", "READY", "RESTARTS", "GPUS", "AGE", *of_owner, "WHERE", "REASON")
+    headers: tuple[str, ...] = (
+        "NAME",
+        "ID",
+        "KIND",
+        "STATE",
+        "READY",
+        "RESTARTS",
+        "GPUS",
+        "AGE",
+        *of_owner,
+        "WHERE",
+        "REASON",
+    )
     # The id is needed only to tell apart jobs of the same name.
     optional = ["ID"] if len({job["name"] for job in found}) == len(found) else []
     optional += ["KIND", "AGE", "GPUS", "RESTARTS", *of_owner]
-    names = ("NAME", "WHERE") if any(len(location(job)) > _ENDPOINT_WIDTH for job in found) else ("NAME",)
+    names: tuple[str, ...] = (
+        ("NAME", "WHERE") if any(len(location(job)) > _ENDPOINT_WIDTH for job in found) else ("NAME",)
+    )
+    if has_commands:
+        headers, names = (*headers, "COMMAND"), (*names, "REASON")
+        optional += ["READY", "WHERE"]
     print_table(headers, rows, names=names, optional=optional, cuts_last=True, is_whole_elsewhere=True)
 
 
@@ -222,8 +243,13 @@ def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()
     by = f" by {found['owner']}" if found.get("owner") else ""
     print_line(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text}){by}")
     if results := found.get("results"):  # absent from the responses of earlier releases
-        for line in results_lines(results, found["name"]):
+        for line in results_lines(results, found["name"], has_ended=bool(found["ended_at_utc"])):
             print_line(line)
+    if use := found.get("use"):  # absent before 0.5.0
+        print_line(f"used: {', '.join(_use_texts(use))}")
+    for each in found.get("interruptions", ()):  # absent before 0.5.0
+        print_line(f"interrupted {ago(each['at_utc'])} ago: {each['text']}")
+        print_line(f"  its files: gpulayer job cp {found['id']}.{each['replica']}:. DIR --attempt {each['attempt']}")
     if gateway := found.get("gateway"):
         print_line(f"gateway: {_gateway_text(gateway)}")
     for line in addresses:
@@ -247,6 +273,15 @@ def print_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()
         _print_reason(job_reason, "")
     for alike in _grouped(found["replicas"]):
         _print_replica(alike[0], job_reason, last=alike[-1]["index"])
+
+
+def _use_texts(use: UseJson) -> Iterable[str]:
+    if use["gpu_percent"] is not None:
+        yield f"{use['gpu_percent']}% of its GPUs on average"
+    if use["gpu_memory_peak_mib"]:
+        yield f"up to {format_bytes(use['gpu_memory_peak_mib'] * 2**20)} on one GPU"
+    if use["memory_peak_mib"]:
+        yield f"up to {format_bytes(use['memory_peak_mib'] * 2**20)} of memory in one process"
 
 
 def _print_outlook(outlook: OutlookJson | None, state: str) -> None:

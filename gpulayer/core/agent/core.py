@@ -163,15 +163,25 @@ class Agent:
         return dict(sorted(emitted.items()))
 
     def found_here(self) -> tuple[AttemptId, ...] | None:
-        """Return the attempts that are running or ended by themselves, to reconcile a node that was declared lost.
+        """Return the attempts that can go on or have ended by themselves, to reconcile a node that was declared lost.
 
         Return None until the sandboxes have been scanned.
         """
         if self._found is None:
             return None
-        found = [id for id, here in self._found.items() if _is_worth_reporting(here.attempt.last)]
+        found = [id for id, here in self._found.items() if self._is_worth_reporting(id, here.attempt.last)]
         found += [id for id, attempt in self._attempts.items() if lifecycle.is_worth_reporting(attempt.life)]
         return tuple(sorted(found))
+
+    def _is_worth_reporting(self, id: AttemptId, last: msg.FoundRun | None) -> bool:
+        if last is None:
+            return False
+        if last.alive or last.exit is None:
+            return last.alive
+        # After a reboot, a service that has not been replaced meanwhile starts again with its files.
+        order = (self._orders or {}).get(id)
+        restarts = order is not None and order.spec.kind == "service" and order.spec.restart != "never"
+        return last.exit.ended_by == "itself" or (restarts and last.exit.is_by_host)
 
     def history(self, attempt: AttemptId) -> tuple[tuple[Instant, str], ...]:
         """Return an attempt's history, oldest first. It is empty for an unknown attempt."""
@@ -397,10 +407,6 @@ class Agent:
                 ]
             case _:
                 return []
-
-
-def _is_worth_reporting(last: msg.FoundRun | None) -> bool:
-    return last is not None and (last.alive or (last.exit is not None and last.exit.ended_by == "itself"))
 
 
 def _unordered_effect(attempt: AttemptId, effect: msg.ReplicaEffect) -> msg.AttemptEffect:

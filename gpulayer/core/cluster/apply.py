@@ -22,12 +22,13 @@ from gpulayer.core.cluster import (
     credentials,
     eviction,
     feature_levels,
-    full_disks,
     gates,
     groups,
     holds,
+    host_stops,
     idle_gpus,
     images,
+    interruptions,
     keys,
     lost_nodes,
     maintenance,
@@ -36,6 +37,7 @@ from gpulayer.core.cluster import (
     moves,
     node_blocks,
     notifications,
+    outages,
     owner_limits,
     people,
     plans,
@@ -80,6 +82,7 @@ from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.shared_map import shared
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
 from gpulayer.model.units import counted, format_duration
 
 # Event.seq is index * 1000 + k, so one number orders the feed.
@@ -100,7 +103,9 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
         # The reason of a cancellation names the caller, and its events quote the reason.
         is_named = isinstance(entry.command, cmd.StopJob | cmd.StopJobs)
         events = tuple(event.made_by(entry.by, is_named=is_named) for event in events)
-    after = notifications.with_notices(stamped, policy.charged(stamped, applied.state), events)
+    after = policy.charged(stamped, applied.state)
+    after = interruptions.recorded(after, events)
+    after = notifications.with_notices(stamped, after, events)
     return replace(applied, state=after, events=events)
 
 
@@ -131,7 +136,7 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
         case cmd.RequeueAttempts():
             return requeues.requeue(state, command)
         case cmd.EndBackoff():
-            return retries.end_backoff(state, command)
+            return _end_backoff(state, command)
         case cmd.StopJobs():
             return _stop_jobs(state, command)
         case cmd.StopJob():
@@ -163,7 +168,7 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
         case cmd.CommitPlan():
             return plans.commit_plan(state, command)
         case cmd.ReplicaEnded():
-            return full_disks.moved_off(state, command) or _replica_ended(state, command)
+            return host_stops.requeued(state, command) or _replica_ended(state, command)
         case cmd.ReplicaReleased():
             return _replica_released(state, command)
         case cmd.ReplicaRefused():
@@ -287,6 +292,14 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
 
 
 # --- jobs ---------------------------------------------------------------------------------------------------------
+
+
+def _end_backoff(state: ClusterState, command: cmd.EndBackoff) -> Applied:
+    applied = retries.end_backoff(state, command)
+    job = applied.state.jobs.get(command.job)
+    if job is None or isinstance(applied.result, Rejected) or not any(each.awaited_instance for each in job.replicas):
+        return applied
+    return outages.end_waits(applied.state, job, lambda each: not each.retry_at_utc, "did not return in time")
 
 
 def _stop_jobs(state: ClusterState, command: cmd.StopJobs) -> Applied:
@@ -461,6 +474,8 @@ def _replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
         assignment=None if command.released else replace(assignment, recalled=None),
     )
     job = with_replica(job, ended)
+    if command.use is not None and state.feature_level >= level_of("Job.use"):
+        job = replace(job, use=command.use if job.use is None else job.use + command.use)
     events: tuple[Event, ...] = (
         event_of(
             state,
@@ -537,6 +552,8 @@ def _replica_released(state: ClusterState, command: cmd.ReplicaReleased) -> Appl
     if isinstance(found, Rejected):
         return Applied(state=state, result=found)
     job, replica = found
+    if command.is_syncing:
+        return _release_devices(state, job, replica, command.attempt)
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
     if other is not None:
         return _release(state, job, replica, other)
@@ -547,6 +564,14 @@ def _replica_released(state: ClusterState, command: cmd.ReplicaReleased) -> Appl
     if replica.assignment is None:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name))
     return _release(state, job, replica, replica.assignment)
+
+
+def _release_devices(state: ClusterState, job: Job, replica: Replica, attempt: int) -> Applied:
+    """Free the GPUs of an attempt that has no process left, and what another job needs beside them."""
+    if (instance := replica.instance(attempt)) is None:
+        return _not_that_attempt(state, job, replica, attempt)
+    emptied = replace(instance, devices=(), cpus_milli=0, memory_mib=0, is_exclusive=False)
+    return finish(state, with_replica(job, with_instance(replica, emptied)), ())
 
 
 def _replica_refused(state: ClusterState, command: cmd.ReplicaRefused) -> Applied:

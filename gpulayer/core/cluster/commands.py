@@ -18,6 +18,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
 from gpulayer.model.jobs.image import ImagePin
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import DeviceShare, Outcome, Reason, Saved
+from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.jobs.schedule import Schedule, Span
 from gpulayer.model.jobs.secret import Sealed
@@ -422,6 +423,7 @@ class ReplicaEnded(Struct, frozen=True, kw_only=True):
     """A host fault prevented the start, which counts against the node."""
     filled_disk: bool = False
     """The node killed it because the host's disk was about to run full, and not for its owner's limit."""
+    use: ResourceUse | None = None
 
 
 class ReplicaReleased(Struct, frozen=True, kw_only=True):
@@ -430,6 +432,8 @@ class ReplicaReleased(Struct, frozen=True, kw_only=True):
     job: JobId
     replica: int
     attempt: int
+    is_syncing: bool = False
+    """It has no process left, and ends once its results are on disk. Only its GPUs are released."""
 
 
 class ReplicaRefused(Struct, frozen=True, kw_only=True):
@@ -504,6 +508,8 @@ class MarkLost(Struct, frozen=True, kw_only=True):
     generation: int
     attempts: tuple[AttemptId, ...]
     reason: Reason
+    is_final: bool = False
+    """The node is being removed, so no replica waits for it."""
 
 
 class Reconcile(Struct, frozen=True, kw_only=True):

@@ -10,6 +10,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import outages
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import KeepInstance, MarkLost, Reconcile
 from gpulayer.core.cluster.eviction import is_leaving
@@ -53,7 +54,7 @@ def mark_lost(state: ClusterState, command: MarkLost) -> Applied:
         job = state.jobs.get(job_id)
         if job is None or not job.is_live:
             continue
-        applied = _lose(state, job, node, attempts, command.reason)
+        applied = _lose(state, job, node, attempts, command)
         state, events = applied.state, events + applied.events
     return Applied(state=state, result=Accepted(name=node.name), events=events)
 
@@ -65,8 +66,9 @@ def _by_job(attempts: Collection[AttemptId]) -> dict[JobId, set[AttemptId]]:
     return found
 
 
-def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], reason: Reason) -> Applied:
+def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], command: MarkLost) -> Applied:
     """Remove lost instances and requeue replicas with retries left. Those that start together share retries."""
+    reason = command.reason
     now_utc, is_service = state.time_utc, job.spec.kind == "service"
     job = replace(job, replicas=tuple(replace(replica, losses=replica.losses_at(now_utc)) for replica in job.replicas))
     most_losses = max((replica.losses for replica in job.replicas), default=0)
@@ -76,6 +78,10 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], r
     for replica in job.replicas:
         for instance in replica.instances:
             if instance.node != node.id or instance.id not in attempts:
+                continue
+            if not command.is_final and (waiting := outages.awaiting(state, job, replica, instance, reason)):
+                replica = waiting
+                events += (outages.event_of_wait(state, job, replica),)
                 continue
             was_own = instance is replica.assignment
             replica = without_instance(replica, instance.attempt)
@@ -166,6 +172,14 @@ def reconcile(state: ClusterState, command: Reconcile) -> Applied:
             lost = [instance for instance in replica.lost if instance.node == node.id]
             if not lost:
                 continue
+            if replica.awaited_instance is not None:
+                back += 1
+                job = with_replica(job, outages.reinstated(replica))
+                text = f"{job.name}.{replica.index} is reachable again on {node.name}"
+                events += (
+                    event_of(state, "replica.returned", text, job=job.id, replica=replica.index, node=node.name),
+                )
+                continue
             kept = replace(replica, lost=tuple(instance for instance in replica.lost if instance.node != node.id))
             for instance in lost:
                 instance = replace(instance, leaving=is_leaving(job, instance, node))
@@ -173,7 +187,7 @@ def reconcile(state: ClusterState, command: Reconcile) -> Applied:
                     back += 1
                     kept = _with_returned(job, kept, instance)
                     if kept.assignment is instance:
-                        text = f"{job.name}.{replica.index} is still running on {node.name}, and stays there"
+                        text = f"{job.name}.{replica.index} is back on {node.name}, and stays there"
                         events += (
                             event_of(
                                 state, "replica.returned", text, job=job.id, replica=replica.index, node=node.name

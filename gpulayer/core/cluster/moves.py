@@ -15,7 +15,7 @@ from gpulayer.core.cluster.commands import EndMoves, Move
 from gpulayer.core.cluster.eviction import judged
 from gpulayer.core.cluster.instances import node_name, running, with_instance, with_job, with_replica
 from gpulayer.core.cluster.preemption import displacing, preempted
-from gpulayer.model.scheduling.pool import may_move_for_room
+from gpulayer.model.scheduling.pool import is_valid_move
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 
@@ -25,7 +25,7 @@ def moved_for(state: ClusterState, job: Job, moves: Iterable[Move]) -> Applied:
     after, events = state, list[Event]()
     for move in moves:
         found = running(after, move.attempt)
-        if found is None or not may_move_for_room(job, found[0], found[1]):
+        if found is None or not is_valid_move(job, found[0], found[1]):
             return rejected(state, "refused", f"instance {move.attempt} can no longer move")
         mover, replica, instance = found
         name, source, target = f"{mover.name}.{replica.index}", node_name(state, instance.node), move.to.node

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.interruptions import is_interruption
 from gpulayer.core.cluster.troubles import gpu_trouble, recoveries, subject_gone, trouble_begun
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.state.cluster import ClusterState
@@ -139,6 +140,8 @@ def _news(before: ClusterState, after: ClusterState, event: Event) -> Iterator[_
     """Yield what an event means to a destination."""
     data = dict(event.data)
     kind = _ENDS.get(data["result"], "job.failed") if event.kind == "job.ended" else event.kind
+    if is_interruption(after, event):
+        kind = "job.interrupted"
     if kind not in (*KINDS, TEST, "node.changed"):
         return
     notice, trouble = _notice_of(after, event, kind, event.text), trouble_begun(after, event)
@@ -151,7 +154,7 @@ def _news(before: ClusterState, after: ClusterState, event: Event) -> Iterator[_
                 failed = replace(notice, id=f"{notice.id}-{number}", kind="gpu.failed", text=text)
                 yield _News(failed, trouble=gpu_trouble(node, gpu.uuid))
     elif (job := after.jobs.get(JobId(event.job))) is not None:
-        is_routine = kind == "results.expired"  # a service's old sandboxes expire all the time
+        is_routine = kind in ("results.expired", "job.interrupted")  # a preemptible sweep has hundreds
         yield _News(notice, None if is_routine else job.spec.notify, trouble)
     elif (schedule := after.schedules.get(data.get("schedule", ""))) is not None:
         yield _News(replace(notice, job=schedule.name, owner=schedule.owner), schedule.spec.notify, trouble)

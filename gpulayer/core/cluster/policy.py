@@ -65,6 +65,7 @@ def _removed(old: Job, new: Job | None) -> Iterator[Assignment]:
     for replica in old.replicas:
         if id(replica) not in unchanged and replica.instances:
             now = None if new is None else new.find_replica(replica.index)
-            yield from (
-                instance for instance in replica.instances if now is None or now.instance(instance.attempt) is None
-            )
+            for instance in replica.instances:
+                later = None if now is None else now.instance(instance.attempt)
+                if later is None or not later.devices:
+                    yield instance

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, rejected
 from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, JoinNode, RemoveNode
 from gpulayer.core.cluster.key_rotation import with_exposed_keys
+from gpulayer.core.cluster.outages import end_waits_for
 from gpulayer.model.access.trust import JoinToken
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId, TokenId
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Node
@@ -120,6 +121,7 @@ def forget_nodes(state: ClusterState, ids: Iterable[NodeId]) -> tuple[ClusterSta
 def _without(state: ClusterState, gone: Sequence[tuple[Node, str]]) -> tuple[ClusterState, tuple[Event, ...]]:
     """Remove nodes, each with its event text. Batched, because it scans every job and a whole rack may go at once."""
     ids = {node.id for node, _ in gone}
+    state, events = end_waits_for(state, ids)
     void: dict[NodeId, list[TokenId]] = {}
     for token in sorted(state.join_tokens.values(), key=lambda token: token.id):
         if token.node in ids:
@@ -133,7 +135,6 @@ def _without(state: ClusterState, gone: Sequence[tuple[Node, str]]) -> tuple[Clu
         join_tokens={id: _without_keys(token, ids) for id, token in state.join_tokens.items() if token.node not in ids},
     )
     removed = with_exposed_keys(removed)
-    events: list[Event] = []
     for node, text in gone:
         events.append(event_of(removed, "node.removed", text, node=node.name, data=(("id", node.id),)))
         why = f"revoked: its node {node.name} was removed"

@@ -11,9 +11,10 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import KeepResults, RemoveResults
 from gpulayer.core.cluster.instances import node_name, with_job
-from gpulayer.model.jobs.retention import KEPT_JOBS_MAX, REMOVALS_MAX, RETENTION_SECONDS, Removal, RemovalCause
+from gpulayer.model.jobs.retention import KEPT_JOBS_MAX, REMOVALS_MAX, Removal, RemovalCause
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.units import counted, format_bytes, format_duration
+from gpulayer.model.state.features import level_of
+from gpulayer.model.units import counted, format_bytes
 
 _CAUSES: dict[RemovalCause, str] = {
     "expired": "the retention has ended",
@@ -50,7 +51,9 @@ def keep_results(state: ClusterState, command: KeepResults) -> Applied:
         kind, text = "results.released", f"the results of {job.name} are no longer kept"
     if command.over_limit:
         kind = "results.over_limit"
-        text += f", and stay for {format_duration(RETENTION_SECONDS)} if there is room: {command.over_limit}"
+        # Outboxes store this text, so it must be what older voters write.
+        limit = "" if state.feature_level >= level_of("Job.interruptions") else " for 7d"
+        text += f", and stay{limit} if there is room: {command.over_limit}"
     after = with_job(state, replace(job, retention=retention))
     return Applied(state=after, result=accepted, events=(event_of(state, kind, text, job=job.id),))
 

@@ -29,6 +29,7 @@ from gpulayer.model.units import counted
 # The options that can change while a batch job is live.
 BATCH_UPDATES = ("parallelism", "priority", "preemptible", "timeout_seconds")
 _NUMBERS_LEVEL = level_of("Job.number")
+_OUTAGES_LEVEL = level_of("Job.outlasts_outages")
 
 
 def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
@@ -69,6 +70,8 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
     if (obstacle := obstacle_to_wait(state, spec) or obstacle_to_queue(state, command.owner)) is not None:
         return obstacle
     job = new_job(state, command.job, pinned(state, command.owner, spec), command.indices, owner=command.owner)
+    if spec.kind == "batch" and state.feature_level >= _OUTAGES_LEVEL:
+        job = replace(job, outlasts_outages=True)
     if command.begin_utc > 0:
         job = replace(job, begin_utc=command.begin_utc)
     return job if command.resumes is None else resumed(state, command, job)

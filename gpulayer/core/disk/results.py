@@ -10,7 +10,7 @@ from msgspec import Struct
 from gpulayer.core.disk.budget import Shortage
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.model.ids import JobId
-from gpulayer.model.jobs.retention import KEPT_SHARE, RETENTION_SECONDS
+from gpulayer.model.jobs.retention import KEPT_SHARE
 from gpulayer.model.scheduling.owner_limits import LIFTED
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import Instant, format_bytes
@@ -19,6 +19,8 @@ from gpulayer.model.units import Instant, format_bytes
 SANDBOXES_MAX = 100_000
 # A job may legitimately leave the disk short. Its owner then has this long to collect or keep its results.
 FRESH_SECONDS = 86400.0
+# Nobody can request the files of a job that the cluster no longer lists. They go this long after their attempt's end.
+FORGOTTEN_SECONDS = 7 * 86400.0
 # A running sandbox counts as growing for this long after it has gained this share.
 GROWING_SECONDS, GROWTH_SHARE = 1800.0, 0.01
 
@@ -27,8 +29,7 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     """What the leader knows of a job that has a sandbox on the asking node."""
 
     owner: str = ""
-    may_expire: bool = False
-    """Its sandboxes expire one by one, as those of a live service. Any other job's stay while the cluster lists it."""
+    is_live_service: bool = False
     kept_at_utc: float | None = None
     kept_mib_max: float | None = None
     """For a kept job: the owner's --max-kept, as in ClusterPolicy.kept_mib."""
@@ -60,10 +61,9 @@ def awaited_jobs(state: ClusterState) -> set[JobId]:
 
 
 def standing_of(state: ClusterState, job: Job, awaited: Container[JobId] = ()) -> Standing:
-    is_released_lately = state.time_utc < job.retention.released_at_utc + RETENTION_SECONDS
     return Standing(
         owner=job.owner,
-        may_expire=job.is_live and job.spec.kind == "service" and not is_released_lately,
+        is_live_service=job.is_live and job.spec.kind == "service",
         kept_at_utc=job.retention.kept_at_utc,
         kept_mib_max=state.policy.kept_mib(job.owner) if job.is_kept else None,
         is_awaited=job.id in awaited,
@@ -79,7 +79,8 @@ def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float
         cost = Cost.IN_USE
     else:
         cost = Cost.FORGOTTEN if standing is None else Cost.RESULT
-    may_expire = standing is None or standing.may_expire
+    # What a live service has left behind is nothing that its owner waits for.
+    is_expected = standing is not None and not standing.is_live_service
     return Item(
         kind="results",
         name=sandbox.name,
@@ -87,10 +88,9 @@ def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float
         size=sandbox.size,
         logs=sandbox.logs,
         used_at_utc=sandbox.ended_at_utc,
-        expires_at_utc=sandbox.ended_at_utc + RETENTION_SECONDS if may_expire else None,
+        expires_at_utc=sandbox.ended_at_utc + FORGOTTEN_SECONDS if standing is None else None,
         owner=(standing and standing.owner) or sandbox.user,
-        # What a live service has left behind is nothing that its owner waits for.
-        is_fresh=not may_expire and now_utc - sandbox.ended_at_utc < FRESH_SECONDS,
+        is_fresh=is_expected and now_utc - sandbox.ended_at_utc < FRESH_SECONDS,
         is_awaited=standing is not None and standing.is_awaited,
     )
 

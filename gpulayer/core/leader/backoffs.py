@@ -52,5 +52,8 @@ class Backoffs:
     def _is_futile(self, id: JobId, until_utc: float) -> bool:
         """Return whether the replicas would take GPUs, and perhaps preempt others, only to miss their checkpoints."""
         job = self._state.jobs[id]
-        stranded = [is_stranded(self._state.nodes, each) for each in job.replicas if 0 < each.retry_at_utc <= until_utc]
+        due = [each for each in job.replicas if 0 < each.retry_at_utc <= until_utc]
+        if any(each.awaited_instance for each in due):
+            return False  # that replica ends
+        stranded = [is_stranded(self._state.nodes, each) for each in due]
         return bool(stranded) and (any(stranded) if job.starts_together else all(stranded))

@@ -10,8 +10,8 @@ from gpulayer.model.scheduling.fair_share import eviction_order
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import NEVER, Duration, Instant
 
-# Retention periods, in seconds of cluster time.
 ENDED_JOBS_MAX = 10_000
+# Retention periods, in seconds of cluster time.
 ANSWERS_KEPT_SECONDS = 24 * 3600.0
 # Longer than all of a client's tries together.
 RETRY_ANSWERS_KEPT_SECONDS = 300.0
@@ -79,11 +79,13 @@ def overdue(state: ClusterState) -> ForgetJobs:
 
     Ended jobs beyond ENDED_JOBS_MAX are taken from the owner who has the most, so that nobody can evict the others'.
     """
-    ended = sorted((at_utc, job.id, job.owner) for job in state.jobs.values() if (at_utc := job.expires_at_utc))
-    jobs = [job for at_utc, job, _ in ended if at_utc <= state.time_utc]
-    if (surplus := len(ended) - len(jobs) - ENDED_JOBS_MAX) > 0:
-        jobs += islice(eviction_order([(job, owner, 1) for _, job, owner in ended[len(jobs) :]]), surplus)
-    del jobs[FORGET_BATCH:]
+    ended = sorted(
+        (max(job.ended_at_utc, job.retention.released_at_utc), job.id, job.owner)
+        for job in state.jobs.values()
+        if job.ended_at_utc is not None and not job.is_kept
+    )
+    surplus = min(FORGET_BATCH, len(ended) - ENDED_JOBS_MAX)
+    jobs = list(islice(eviction_order([(job, owner, 1) for _, job, owner in ended]), surplus)) if surplus > 0 else []
     answers = sorted(
         (answer.at_utc, key)
         for key, answer in state.answers.items()

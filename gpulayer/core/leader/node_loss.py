@@ -4,6 +4,7 @@ Once gossip suspects a node, the leader and two other members probe its host eve
 - Any response, even a refused connection, means that only the daemon is down. Its replicas are lost after `lost_after`.
 - If gossip declares the node dead and no probe is answered, the host is silent. Services with a port are lost at once,
   and everything else after `lost_after_silent`.
+- A batch may keep its assignment for longer than that, although its node is lost (core/cluster/outages.py).
 
 A firewall can block a node that gossip never declares dead: one that sends but does not receive stays suspect, and one
 without TCP stays alive with the flag TCP_IMPAIRED. Neither can get assignments, so both are probed too. The same rules
@@ -29,6 +30,7 @@ from msgspec import Struct
 
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import MarkLost, ReplicaEnded
+from gpulayer.core.cluster.outages import patience_seconds
 from gpulayer.core.leader.core import ProposalFailed, Propose, StateAdvanced
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.job import LOST_AFTER_SECONDS, JobSpec
@@ -71,11 +73,10 @@ def while_away(specs: Collection[JobSpec], *, others: int) -> str:
         return ""
     if not others:
         return "they keep running and are adopted when the daemon returns; until then, one that exits is not restarted"
-    timeout = format_duration(min(spec.lost_after_seconds for spec in specs))
-    return (
-        f"they keep running and are adopted when the daemon returns; after {timeout} (--lost-after), services "
-        "are rescheduled, and batches end as lost unless --retry-max-attempts allows a retry"
-    )
+    text = "they keep running and are adopted when the daemon returns"
+    if times := [spec.lost_after_seconds for spec in specs if spec.kind == "service"]:
+        text += f"; after {format_duration(min(times))} (--lost-after), services are rescheduled"
+    return text
 
 
 class MemberView(Struct, frozen=True, kw_only=True):
@@ -381,7 +382,7 @@ class LossDetector:
             doubt.silent_since = now
             self._answering.discard(node)
             self._silent.add(node)
-        if node not in self._given_up:
+        if node in self._state.nodes and self._state.nodes[node].lost_at_utc is None:
             self._silences.setdefault(node, now)
 
     # --- the brake ------------------------------------------------------------------------------------------------
@@ -434,9 +435,10 @@ class LossDetector:
             if node in self._in_flight:
                 continue
             not_before = max(self._may_from(), self._retry_at.get(node, now))
-            held = [(max(not_before, self._lost_at(node, doubt, spec)), instance) for instance, spec in self._of(node)]
-            if not held and self._state.nodes[node].lost_at_utc is None:
-                lost_at = max(not_before, self._lost_at(node, doubt, None))
+            held = [(max(not_before, self._due(doubt, each, spec)), each) for each, spec in self._of(node)]
+            if self._state.nodes[node].lost_at_utc is None:
+                specs: list[JobSpec | None] = [spec for _, spec in self._of(node)]
+                lost_at = max(not_before, min(self._lost_at(node, doubt, spec) for spec in specs or [None]))
             else:
                 lost_at = min((at for at, _ in held), default=NEVER)
             if lost_at > now:
@@ -446,6 +448,16 @@ class LossDetector:
             self._due_at = min([self._due_at, *(at for at, _ in held if at > now)])
             self._last_loss_at = now
         return found
+
+    def _due(self, doubt: _Suspect, instance: Assignment, spec: JobSpec) -> Instant:
+        """Return when an instance loses its assignment."""
+        lost_at = self._lost_at(instance.node, doubt, spec)
+        sight = self._members.get(instance.node)
+        if sight is not None and instance.id in sight.outcomes:
+            return lost_at
+        job = self._state.jobs[instance.replica.job]
+        patience = patience_seconds(job, job.replica(instance.replica.index), instance)
+        return max(lost_at, Instant(self._last_seen(instance.node) + patience)) if patience else lost_at
 
     def _lost_at(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:
         """Return when a replica with this spec is lost on the node. `spec` is None for a node without replicas."""

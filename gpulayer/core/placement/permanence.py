@@ -190,5 +190,5 @@ class _Question:
         # One that is being updated or replaced can move afterwards.
         is_changing = other.rollout is not None or bool(other.replica(instance.replica.index).others)
         return may_move_for_room(self._job, other, other.replica(instance.replica.index)) or (
-            is_changing and other.spec.move
+            is_changing and other.spec.is_disposable
         )

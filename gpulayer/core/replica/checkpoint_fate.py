@@ -1,7 +1,7 @@
 """Decide what a node does with a checkpoint that it has, from the leader's description of the replica. Pure.
 
     needed        A live replica has it as its latest sandbox or copy, or is restoring from it.
-    superseded    The log has recorded a successor, which was on disk and verified before that. It is deleted.
+    superseded    The log has recorded a successor, which was on disk and verified before that. Its duplicates go.
     result        An ended job's last sandbox. It stays for as long as the job's other files do.
     fallback      An ended job's last copy. It stays until the sandbox is found to have a settled checkpoint.
     uncommitted   A copy that the log does not know yet. It is deleted if that lasts.

@@ -243,7 +243,13 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
 
 Step: TypeAlias = tuple[Lifecycle, list[msg.ReplicaEffect]]
 _OfTheAttempt: TypeAlias = (
-    msg.Withdrawn | msg.Unlisted | msg.RestartRequested | msg.OrderAmended | msg.PullProgressed | Tick
+    msg.Withdrawn
+    | msg.Unlisted
+    | msg.HostStopping
+    | msg.RestartRequested
+    | msg.OrderAmended
+    | msg.PullProgressed
+    | Tick
 )
 """The events that belong to no particular run."""
 
@@ -368,6 +374,8 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
             return _drained(life, reason, seconds, now) if seconds else _withdrawn(life, reason, now)
         case msg.Unlisted():
             return _unlisted(life, now)
+        case msg.HostStopping():
+            return _host_stopping(life)
         case msg.ConnectionsCounted(count=count):
             return _connections_counted(life, count, now)
         case msg.RestartRequested(serial=serial):
@@ -741,6 +749,16 @@ def _withdrawn(life: Lifecycle, reason: Reason, now: Instant) -> Step:
             assert_never(life.phase)
 
 
+def _host_stopping(life: Lifecycle) -> Step:
+    match life.phase:
+        case Starting(process=process) | Ready(process=process) | Unready(process=process):
+            return _stop(life, process, Reason(code="shutdown", text="the host is shutting down"), cancelled=False)
+        case Stopping(process=process, reason=reason, stop_at=stop_at) if stop_at != NEVER:
+            return _stop(life, process, reason, cancelled=True)
+        case _:
+            return life, []
+
+
 def _drained(life: Lifecycle, reason: Reason, seconds: float, now: Instant) -> Step:
     """Withdraw a run that may finish its requests. A run that was never listed has none."""
     match life.phase:
@@ -1016,7 +1034,7 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
         description=reasons.describe_exit(exit, reason),
         # Many programs exit with 0 when they are stopped, so only a voluntary exit counts as success.
         failed=not exit.succeeded or exit.ended_by != "itself" or reason.code != "exit_zero",
-        is_host_fault=exit.ended_by in ("interrupted", "shim_terminated", "stop:lease_expired"),
+        is_host_fault=exit.is_by_host or exit.ended_by == "stop:lease_expired",
         # A reboot needs no backoff. A terminated shim does, in case something kills shims in a loop.
         waits=exit.ended_by != "interrupted",
         exit=exit,

@@ -148,6 +148,10 @@ class Unlisted(Struct, frozen=True, kw_only=True):
     """Every gateway has confirmed that it sends nothing more to this instance. This may overtake `Withdrawn`."""
 
 
+class HostStopping(Struct, frozen=True, kw_only=True):
+    """The host is shutting down, and the shell starts no further run."""
+
+
 class RestartRequested(Struct, frozen=True, kw_only=True):
     """A user requested a restart. `serial` is the assignment's restart_serial."""
 
@@ -179,6 +183,7 @@ ReplicaEvent: TypeAlias = (
     | StartDelayed
     | Withdrawn
     | Unlisted
+    | HostStopping
     | RestartRequested
     | Tick
 )

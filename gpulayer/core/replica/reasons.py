@@ -12,6 +12,7 @@ from gpulayer.model.units import format_duration, format_size
 
 _NAMES_SHOWN = 5
 _SIGKILL = 9
+SHUT_DOWN = "stopped by a shutdown of its host"
 
 
 def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | None = None) -> Reason:
@@ -50,6 +51,11 @@ def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | 
                 text=f"the shim was terminated {after}, possibly by a host shutdown",
                 hint="use `gpulayer job cancel JOB` to stop a job",
             )
+        case "stop:shutdown":
+            hint = "run it again with `RERUN`; with --checkpoint, a job resumes by itself"
+            return Reason(code="interrupted", text=SHUT_DOWN, hint=hint if spec.kind == "batch" else "")
+        case "not_synced":
+            return Reason(code="not_synced", text=f"exit code 0 {after}, but its results could not be written to disk")
         case "spawn_failed":
             return Reason(code="spawn_failed", text="the command could not be executed", hint=see_log)
         case "stop:never_ready":
@@ -61,8 +67,8 @@ def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | 
         case "stop:unattended":
             return Reason(
                 code="timeout",
-                text=f"stopped {after}: no client was attached to its terminal for 15m",
-                hint="return sooner with `gpulayer job attach`, or submit long work without -it",
+                text=f"stopped {after}: it was idle, and no client was attached to its terminal for 15m",
+                hint="return sooner with `gpulayer job attach`",
             )
         case "stop:held":
             return Reason(code="held", text="stopped for a hold")

@@ -1,15 +1,14 @@
 """Decide which saves in a checkpoint directory are unfinished, and leave them out. Pure.
 
-A *save* is a directory whose name counts progress (`checkpoint-300`), or else a single file. Saves in one directory
+A *save* is a directory in a framework's known layout (`checkpoint-300`), or else a single file. Saves in one directory
 whose names differ only in their numbers are a *series*.
 
     broken      There is proof that it is incomplete. It is always left out.
-    unsettled   It may have been cut off, and nothing shows that it was finished. It is left out if the previous save
-                of its series is there. Otherwise it stays, and is reported as doubtful.
+    doubtful    It is the newest of its series, and its writer was killed at it. It is left out if the previous save is
+                there. Otherwise it stays, and is reported.
     settled     Every other save, including all that the attempt has not changed.
 
-Wherever a writer is cut off, the newest save that remains is complete or is reported as doubtful. Without proof, the
-last save of a series is never left out. The caller provides the state of each file that the attempt has written.
+What is left out stays in its sandbox. The caller provides the state of each file that the attempt has written.
 """
 
 from __future__ import annotations
@@ -23,18 +22,20 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, series_of
+from gpulayer.model.jobs.replica import Exit
 
 FileState: TypeAlias = Literal["whole", "cut", "quiet", "recent"]
 """Its format or a rename shows that it is `whole`, or its format that it is `cut`. Otherwise only its age is known."""
 
 # A file that changed this shortly before the end of a run is `recent`.
 SETTLE_SECONDS = 2.0
-# A full disk cuts a file at the end of a block.
-BLOCK_BYTES = 4096
+# ABRT, BUS, KILL and SEGV, as Linux numbers them.
+_FATAL_SIGNALS = (6, 7, 9, 11)
 
-_COUNTS_PROGRESS = re.compile(
-    rb"(?i)[0-9]+|(?:.*[^a-z])?(?:checkpoint|ckpt|step|epoch|iter|iteration|save|snapshot|update)s?[-_=.]?[0-9]+\b.*"
-)
+# The exact names that Trainer, Accelerate, Ray, DeepSpeed, verl, torchtitan, torchtune and Megatron give to one save.
+# Lightning's sharded saves are directories too.
+_FRAMEWORKS_SAVE = re.compile(rb"(?:checkpoint[-_]|global_step_?|step[-_]|epoch_|iter_)[0-9]+|.+\.ckpt")
+_COUNTS_PROGRESS = re.compile(rb"(?:step|epoch|iter|ckpt|checkpoint-)[-_=]?[0-9]")
 _SHARD = re.compile(rb"(?i)[0-9]-of-[0-9]|(?:rank|shard|part)[-_]?[0-9]|\.distcp$")
 _TEMPORARY = re.compile(rb"(?s).*\.(?:tmp|part|partial)|\.tmp.+|.*(?:tmp-checkpoint|checkpoint-tmp).*")
 _TRAINER_SAVE = re.compile(rb"checkpoint-[0-9]+")
@@ -54,6 +55,11 @@ class Settled(Struct, frozen=True):
     def is_wanting(self) -> bool:
         """Whether a copy could be better than these entries."""
         return bool(self.unreplaced or self.doubtful) or not self.entries
+
+    def is_improved_by(self, copy: Sequence[CheckpointEntry]) -> bool:
+        """Return whether a copy has an earlier version of a save that these entries lack or doubt."""
+        wanted = set(map(_series, (*self.unreplaced, *self.doubtful)))
+        return any(_series(each.path) in wanted for each in copy) if self.entries else bool(copy)
 
 
 @dataclass(slots=True)
@@ -78,38 +84,43 @@ class _Save:
         return Counter(series_of(path) for path in self.files if not _TEMPORARY.fullmatch(path.rpartition(b"/")[2]))
 
 
+def was_killed(exit: Exit, writer_killed: bool | None) -> bool:
+    """Return whether a run's program was cut off. `writer_killed` is what the shim has seen during a stop."""
+    signal = exit.signal or (exit.code or 0) - 128  # a shell reports its program's signal in this way
+    if signal in _FATAL_SIGNALS or (exit.oom_peak_mib is not None and not exit.succeeded):
+        return True
+    return exit.code is None if writer_killed is None else writer_killed
+
+
 def settle(
     entries: Sequence[CheckpointEntry],
     states: Mapping[bytes, FileState],
     *,
-    changed_at_ns: int = 0,
     is_clean: bool = False,
+    recent_ns: float = 0,
 ) -> Settled:
     """Return the entries without the unfinished saves.
 
-    `changed_at_ns` is the modification time of the checkpoint directory itself. After a clean exit, only broken saves
-    are left out: a shell may exit with 0 although its program was killed.
+    `is_clean` means that the program has ended by itself. Otherwise its last SETTLE_SECONDS began at `recent_ns`.
     """
-    directory_times = {b"": changed_at_ns} | {each.path: each.mtime_ns for each in entries if each.kind == "directory"}
     last_writes: dict[bytes, int] = defaultdict(int)
-    all_series: dict[tuple[bytes, bytes], list[_Save]] = defaultdict(list)
+    all_series: dict[bytes, list[_Save]] = defaultdict(list)
     left_out, unreplaced, doubtful = list[bytes](), list[bytes](), list[bytes]()
     for save in _saves(entries):
         if not _TEMPORARY.fullmatch(save.name):
             last_writes[save.parent] = max(last_writes[save.parent], save.mtime_ns)
-            all_series[save.parent, save.name if _SHARD.search(save.name) else series_of(save.name)].append(save)
-        elif _is_written(save, states) and not is_clean:
+            all_series[_series(save.path)].append(save)
+        elif _is_broken(save, states):
             left_out.append(save.path)
 
     for series in all_series.values():
         # A clock tick may span two saves. A longer name then has the higher number.
         series.sort(key=lambda save: (save.mtime_ns, len(save.name), save.name))
         newest = series[-1]
-        # Deleting an earlier save would have changed the directory after the last write.
-        is_first = len(series) == 1 and directory_times.get(newest.parent, 0) < newest.mtime_ns
-        intact = [save for save in series if not _is_broken(save, states)]
-        if is_first and not is_clean and _has_only_a_model(newest, states):
-            intact = []
+        is_trainers = any(_TRAINER_ARGUMENTS in save.files for save in series)
+        if len(series) == 1 and not is_clean and newest.mtime_ns >= recent_ns:
+            is_trainers |= _begins_like_trainers(newest)
+        intact = [save for save in series if not _is_broken(save, states, is_trainers=is_trainers)]
         left_out += {save.path for save in series} - {save.path for save in intact}
         if not intact:
             unreplaced += [save.path for save in series if save.files]
@@ -130,7 +141,7 @@ def _judge(
     """Decide about the newest save of a series, whose own files do not prove it broken."""
     if previous is not None and newest.kinds_of_files < previous.kinds_of_files:
         return "leave_out"
-    if not _is_unsettled(newest, previous, states):
+    if not _may_be_cut(newest, previous, states):
         return "keep"
     # A previous save that lacks files was being deleted.
     has_fallback = previous is not None and newest.kinds_of_files == previous.kinds_of_files
@@ -141,11 +152,15 @@ def _judge(
 def _saves(entries: Sequence[CheckpointEntry]) -> list[_Save]:
     saves: list[_Save] = []
     enclosing: dict[bytes, _Save] = {}
+    # A directory with several steps or epochs of its own is no single save, whatever its name.
+    steps = Counter(_series(each.path) for each in entries if _COUNTS_PROGRESS.search(each.path.rpartition(b"/")[2]))
+    with_series = {series.rpartition(b"/")[0] for series, count in steps.items() if count > 1}
     for each in entries:
         parent, _, name = each.path.rpartition(b"/")
         save = enclosing.get(parent)
         if save is None:
-            is_directory = each.kind == "directory" and _is_name_of_a_save(name)
+            has_known_name = bool(_FRAMEWORKS_SAVE.fullmatch(name) or _TEMPORARY.fullmatch(name))
+            is_directory = each.kind == "directory" and has_known_name and each.path not in with_series
             if not is_directory and not each.is_saved_state:
                 continue
             saves.append(save := _Save(each.path, is_directory, mtime_ns=each.mtime_ns))
@@ -161,40 +176,36 @@ def _saves(entries: Sequence[CheckpointEntry]) -> list[_Save]:
     return [save for save in saves if save.files or save.path not in filled]
 
 
-def _is_name_of_a_save(name: bytes) -> bool:
-    """Other numbered directories, such as `seed1` or `version_0`, each hold saves of their own."""
-    return bool(_COUNTS_PROGRESS.fullmatch(name.replace(b"_", b"-")) or _TEMPORARY.fullmatch(name))
+def _series(path: bytes) -> bytes:
+    parent, slash, name = path.rpartition(b"/")
+    return path if _SHARD.search(name) else parent + slash + series_of(name)
 
 
 def _is_written(save: _Save, states: Mapping[bytes, FileState]) -> bool:
     return any(each.path in states for each in save.files.values())
 
 
-def _is_broken(save: _Save, states: Mapping[bytes, FileState]) -> bool:
+def _is_broken(save: _Save, states: Mapping[bytes, FileState], *, is_trainers: bool = False) -> bool:
     """Return whether the save's own files prove that it is incomplete."""
     if not save.files or any(states.get(each.path) == "cut" for each in save.files.values()):
         return True
-    if _TRAINER_SAVE.fullmatch(save.name) and _TRAINER_ARGUMENTS in save.files and _is_written(save, states):
+    if is_trainers and save.is_directory and _TRAINER_SAVE.fullmatch(save.name) and _is_written(save, states):
         state = save.files.get(_TRAINER_STATE)
         return state is None or states.get(state.path, "whole") != "whole"
     return False
 
 
-def _has_only_a_model(save: _Save, states: Mapping[bytes, FileState]) -> bool:
-    """Return whether it looks like the beginning of a save by Trainer."""
-    is_trainers = save.is_directory and _TRAINER_SAVE.fullmatch(save.name) and _is_written(save, states)
-    return bool(is_trainers) and all(_PRETRAINED.fullmatch(name) or _TEMPORARY.fullmatch(name) for name in save.files)
+def _begins_like_trainers(save: _Save) -> bool:
+    """Trainer would fail to resume from its first save, if it was killed before it had written its arguments."""
+    return all(_PRETRAINED.fullmatch(name) or _TEMPORARY.fullmatch(name) for name in save.files)
 
 
-def _is_unsettled(save: _Save, previous: _Save | None, states: Mapping[bytes, FileState]) -> bool:
+def _may_be_cut(save: _Save, previous: _Save | None, states: Mapping[bytes, FileState]) -> bool:
     for name, file in save.files.items():
-        if states.get(file.path) == "recent":
-            return True
-        # A writer may fail long before its process exits, and may close its file properly on the way.
+        # A writer may stall or fail long before it is killed.
         before = previous.files[name].size if previous is not None and name in previous.files else 0
-        is_much_shorter = before >= BLOCK_BYTES and file.size < 0.9 * before
-        ends_with_a_block = file.size < before and file.size % BLOCK_BYTES == 0 and states.get(file.path) != "whole"
-        if is_much_shorter or ends_with_a_block:
+        has_shrunk = states.get(file.path) == "quiet" and file.size < 0.9 * before
+        if has_shrunk or states.get(file.path) == "recent":
             return True
     return False
 

@@ -58,6 +58,7 @@ def _part(job: Job, ranks: Sequence[Replica], tasks: ranges.Ranges, statuses: St
     first = ranks[0]
     outcome = job.stopping if job.tasks is None else first.outcome or job.stopping
     instances = [instance for each in ranks for instance in each.instances]
+    instances += filter(None, (each.awaited_instance for each in ranks))
     nodes = tuple(each.last_node for each in ranks if each.last_node is not None)
     restarts = max(0, first.attempts - 1)
     if instances:

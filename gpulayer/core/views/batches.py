@@ -52,12 +52,14 @@ def checkpoint_view(job: Job, replica: Replica, node_names: Mapping[NodeId, str]
 def tasks_view(job: Job) -> TasksView | None:
     if (tasks := job.tasks) is None:
         return None
+    running = {each.index for each in job.replicas if each.instances or each.awaited_instance}
+    waiting = {each.index for each in job.replicas} - running
     return TasksView(
         succeeded=tasks.succeeded,
         failed=tasks.failed,
         cancelled=tasks.cancelled,
-        running=ranges.of(each.index for each in job.replicas if each.instances),
-        waiting=ranges.joined((tasks.pending, ranges.of(each.index for each in job.replicas if not each.instances))),
+        running=ranges.of(sorted(running)),
+        waiting=ranges.joined((tasks.pending, ranges.of(sorted(waiting)))),
         retries=tasks.retries + sum(each.retries for each in job.replicas),
         parallelism=job.spec.parallelism or (1 if job.spec.tasks_at_once == 1 else None),
     )
@@ -123,6 +125,9 @@ def next_while_waiting(replica: Replica, reason: Reason | None, now_utc: float) 
     match reason.code if reason is not None else "":
         case "dependency":
             return "starts when these jobs have ended, and fails if one that --after names does not succeed"
+        case "node_unreachable":
+            limit = format_time(replica.retry_at_utc, seen_from_utc=now_utc)
+            return f"ends as lost unless its node returns before {limit}"
         case "deferred":
             return "joins the queue at that time"
         case "checkpoint_unavailable":

@@ -91,10 +91,12 @@ HINTS: dict[str, str] = {
     "address_lost": "restart the node's daemon; if bind or advertise names the old address, update it first",
     "node_unsupervised": "the replica keeps running; check `journalctl -u gpulayer` on the node and restart its daemon",
     "node_silent": "check the node's host and network; its replicas are rescheduled automatically",
-    "node_lost": (
-        "check the host, and why its daemon was down for longer than --lost-after (default 60s); use "
-        "--retry-max-attempts to reschedule after a node loss"
+    "node_unreachable": (
+        "check the node's host and network: the replica goes on if the node returns; `gpulayer job cancel JOB` ends it"
     ),
+    "node_lost": "check the host and its daemon; use --retry-max-attempts to reschedule after a node loss",
+    "not_synced": "check the disk of its node with `dmesg`, and then run `RERUN`",
+    "shutdown": "a service starts again after the boot, and a job with --checkpoint resumes",
     "node_drained": (
         "the replica waits for another node, where a batch starts over; `gpulayer node uncordon` reopens this one"
     ),
@@ -146,7 +148,7 @@ def with_hint(reason: Reason, job_name: str, *, task: int | None = None, is_arra
     return replace(reason, text=text, hint=hint[:TEXT_CHARS_MAX])
 
 
-_RESUMABLE = ("cancelled", "exit_nonzero", "signal", "out_of_memory", "sandbox_full")
+_RESUMABLE = ("cancelled", "exit_nonzero", "signal", "out_of_memory", "sandbox_full", "interrupted")
 
 
 def with_job_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:

@@ -14,6 +14,7 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.outages import has_default_times
 from gpulayer.core.replica.reasons import restarts_used
 from gpulayer.core.views.batches import (
     CheckpointView,
@@ -44,12 +45,13 @@ from gpulayer.model.jobs.replica import (
     ReplicaState,
     ReplicaStatus,
 )
+from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.nodes.inventory import CONFIRM_SECONDS
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import NodeState, NodeView
 from gpulayer.model.scheduling.pool import backoff_ends_utc, measured_start
-from gpulayer.model.state.cluster import Job, Replica, Reservation, Rollout
+from gpulayer.model.state.cluster import Interruption, Job, Replica, Reservation, Rollout
 from gpulayer.model.units import format_duration, format_size, format_time
 
 JobState: TypeAlias = Literal[
@@ -180,7 +182,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     failed_start: Reason | None = None
     """Set for an autoscaled service that has no instance left to show its failure."""
     retention: Retention = Retention()
-    expires_at_utc: float | None = None
+    interruptions: tuple[Interruption, ...] = ()
+    use: ResourceUse | None = None
     reservation: Reservation | None = None
     number: int = 0
 
@@ -263,7 +266,8 @@ def job_view(
         tasks=tasks_view(job),
         failed_start=_failed_start(job) if state in ("idle", "waiting") else None,
         retention=job.retention,
-        expires_at_utc=job.expires_at_utc,
+        interruptions=job.interruptions,
+        use=job.use,
         reservation=job.reservation if job.reservation is not None and job.waiting_replicas() else None,
     )
 
@@ -345,6 +349,11 @@ def _replica_view(
     # 2. The state and its reason. A replica has ended, waits for a node, is told to stop, or is meant to run.
     if replica.outcome is not None:
         view = _ended(view, job.spec, replica, status)
+    elif replica.awaited_instance is not None:
+        why = Reason(
+            code="node_unreachable", text=f"{view.node} is unreachable; the replica may still be running there"
+        )
+        view = replace(view, state="unready", reason=why, warning=why, is_verified=False)
     elif assignment is None:
         why = reason_of_stranded(job, replica, nodes) or _reason_to_wait(job, replica, waiting_reasons, node_names)
         view = replace(view, state="waiting", reason=why, node="")
@@ -551,7 +560,11 @@ def _with_node_warning(
     code = _CODE_BY_NODE_STATE.get(node.state)
     if code is None:
         return replace(view, is_verified=node.is_verified)
-    hint = _hint_without_retries(job.spec, replica, now_utc) if node.state == "silent" else ""
+    hint = ""
+    if node.state == "silent" and has_default_times(job):
+        hint = hint_for("node_unreachable")
+    elif node.state == "silent":
+        hint = _hint_without_retries(job.spec, replica, now_utc)
     warning = Reason(code=code, text=f"{view.node} is {node.state}: {node.reason}", hint=hint)
     if view.state == "assigned" and view.reason is not None and view.reason.code == "starting":
         # The node never reported this replica, so "starting" would be a guess.
@@ -803,7 +816,7 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
 
 def is_waiting(job: Job) -> bool:
     """Return whether no replica of the job is placed, without building a view."""
-    is_unplaced = all(replica.assignment is None and replica.outcome is None for replica in job.wanted)
+    is_unplaced = all(each.assignment is None and each.outcome is None and each.outage is None for each in job.wanted)
     return job.stopping is None and is_unplaced and (job.tasks is not None or job.size > 0)
 
 

@@ -461,6 +461,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             "How long a daemon may be down, while its host is up, before its replicas are placed again.",
             group="failures",
             in_place=True,
+            default_text="1m for a service; for a batch, 5m if it can start again, else 1d",
         ),
     ] = LOST_AFTER_SECONDS
     lost_after_silent_seconds: Annotated[
@@ -470,7 +471,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             "How long a host may be unreachable before its replicas are placed again.",
             group="failures",
             in_place=True,
-            default_text="0s for a service with a port, else 10s",
+            default_text="0s for a service with a port, 10s for one without, and --lost-after for a batch",
         ),
     ] = None
     stop_after_seconds: Annotated[
@@ -832,10 +833,10 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         bool,
         option(
             "flag",
-            "Whether a service, or preemptible work, may be moved to another node so that a waiting job fits.",
+            "False forbids every move to another node for the sake of a waiting job.",
             group="queue",
             cli="no-move",
-            cli_help="Never move it to another node so that a waiting job fits. Use this if it keeps state.",
+            cli_help="Never move it to another node so that a waiting job fits, even if it is disposable.",
             in_place=True,
             added=True,
         ),
@@ -1013,6 +1014,16 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         ),
     ] = ()
     """Names or ids in a request, and ids in the log."""
+    movable: Annotated[
+        bool,
+        option(
+            "flag",
+            "The service keeps no state, and may move to another node so that a waiting job fits. Implied for "
+            "autoscaled services, models and preemptible work.",
+            group="queue",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = False
 
     def __post_init__(self) -> None:
         self._validate_names()
@@ -1214,6 +1225,12 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         return self.min_replicas is not None or self.max_replicas is not None
 
     @property
+    def is_disposable(self) -> bool:
+        """Whether a replica may lose its sandbox so that a waiting job fits."""
+        keeps_no_state = self.movable or self.is_autoscaled or bool(self.models) or self.preemptible
+        return self.move and keeps_no_state
+
+    @property
     def is_at_most_once(self) -> bool:
         """Whether a replica must never have two instances at once: true for batches and for services with a lease."""
         return self.kind == "batch" or self.stop_after_seconds is not None
@@ -1228,6 +1245,12 @@ class JobSpec(Struct, frozen=True, kw_only=True):
 
 OPTIONS: Mapping[str, Option] = {each.attribute: each for each in options_of(JobSpec)}
 """Every job option, by the name of its field."""
+
+RERUN_OPTIONS = tuple(
+    OPTIONS[name]
+    for name in ("gpus_milli", "gpu_models", "gpu_memory_mib", "memory_mib", "memory_limit_mib", "timeout_seconds")
+)
+"""The options that a rerun may change. It stays the same work."""
 
 _VERSIONS = tuple(name for name, each in OPTIONS.items() if each.kind in ("version", "capability"))
 _WHICH_GPUS = ("gpu_models", "gpu_memory_mib", "vendor", *_VERSIONS)

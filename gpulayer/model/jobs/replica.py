@@ -100,6 +100,9 @@ REASON_CODES: tuple[str, ...] = (
     "checkpoint_lost",
     "waiting_for_ranks",
     "requeued",
+    "node_unreachable",
+    "not_synced",
+    "shutdown",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
 DRAIN_REASONS = ("replaced", "scaled_down", "moved", "yielded")
@@ -112,6 +115,7 @@ HOST_FAULT_REASONS = ("spawn_failed", "disk_full")
 # A replica is crash-looping after this many short runs in a row, until a run has been ready for STEADY_SECONDS.
 CRASH_LOOP_RUNS = 3
 STEADY_SECONDS = 60.0
+BY_SHUTDOWN = "stop:shutdown"
 
 
 class Reason(Struct, frozen=True, kw_only=True):
@@ -129,7 +133,7 @@ class Exit(Struct, frozen=True, kw_only=True):
     code: int | None = None
     signal: int | None = None
     ended_by: str = "itself"
-    """itself, stop:<why>, timeout, shim_terminated, spawn_failed, interrupted or supervisor_killed."""
+    """itself, stop:<why>, timeout, shim_terminated, spawn_failed, interrupted, supervisor_killed or not_synced."""
     ended_at_utc: float = 0.0
     uptime_seconds: float = 0.0
     left_background: int = 0
@@ -147,6 +151,11 @@ class Exit(Struct, frozen=True, kw_only=True):
     def is_own_fault(self) -> bool:
         """Whether the run itself is to blame, as opposed to an unrelated stop or a host shutdown."""
         return self.ended_by in ("itself", "timeout", "supervisor_killed", "stop:never_ready", "stop:unhealthy")
+
+    @property
+    def is_by_host(self) -> bool:
+        """Whether the run ended because its host was shut down, or went down."""
+        return self.ended_by in (BY_SHUTDOWN, "shim_terminated", "interrupted")
 
     @property
     def signal_text(self) -> str:

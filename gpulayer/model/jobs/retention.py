@@ -1,4 +1,4 @@
-"""How long a job's results stay on the nodes, and the record of those that had to go early."""
+"""Whether a job's results are kept, and the record of those that had to go."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ from msgspec import Struct
 
 from gpulayer.model.ids import JobId
 
-RETENTION_SECONDS = 7 * 86400.0
-"""How long an ended job and its results stay, unless its owner keeps them."""
 # Kept jobs stay in the replicated state, and so in every voter's memory.
 KEPT_JOBS_MAX = 500
 # Without --max-kept, an owner may keep this part of each node's disk, so that nobody can close a node alone.
@@ -26,9 +24,9 @@ class Retention(Struct, frozen=True, kw_only=True):
     kept_at_utc: float | None = None
     """Set while its owner keeps them."""
     released_at_utc: float = 0.0
-    """The retention begins again at a release."""
+    """After a release, the job counts as one that has just ended."""
     removed_sandboxes: int = 0
-    """How many of its sandboxes have lost their files before the end of the retention."""
+    """How many of its sandboxes have lost their files for lack of room."""
     removed_at_utc: float = 0.0
     removed_from: str = ""
     """The name of the node that did so last."""

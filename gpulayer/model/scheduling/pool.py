@@ -33,7 +33,7 @@ STUCK_MARGIN_SECONDS, STUCK_FIRST_SECONDS = 180.0, 1800.0
 BACKOFF_SECONDS, BACKOFF_SECONDS_MAX = 60.0, 3600.0
 MAX_WAIT_STARTS = 3.0
 MAX_WAIT_SECONDS_MIN = 10.0
-# A move would lose a person's unsaved work, and jobs of earlier releases could not opt out.
+# Earlier releases refuse to move these programs, and every voter must reach the same result.
 _NOTEBOOK = re.compile(r"\b(jupyter|jupyterlab|code-server|marimo|rserver|rstudio)\b")
 
 
@@ -180,11 +180,20 @@ def preempted_together(job: Job, instance: Assignment) -> tuple[Assignment, ...]
 
 
 def may_move_for_room(job: Job, mover: Job, replica: Replica) -> bool:
-    """Return whether a replica may be moved so that `job` fits. A service must be able to run twice for a while."""
+    """Return whether a plan may move a replica so that `job` fits."""
+    return mover.spec.is_disposable and is_valid_move(job, mover, replica)
+
+
+def is_valid_move(job: Job, mover: Job, replica: Replica) -> bool:
+    """Return whether a committed move applies. The plans of earlier releases also moved work that is not disposable.
+
+    A service must be able to run twice for a while.
+    """
     spec = mover.spec
     if mover.id == job.id or not spec.move or spec.node or spec.reuse or spec.nodes or mover.starts_together:
         return False
-    if not is_settled(replica) or any(map(_NOTEBOOK.search, spec.argv)):
+    is_notebook = not spec.movable and any(map(_NOTEBOOK.search, spec.argv))
+    if is_notebook or not is_settled(replica):
         return False
     if spec.kind == "batch":
         return spec.preemptible and spec.priority <= job.spec.priority

@@ -23,7 +23,8 @@ from gpulayer.model.jobs.batch import PARALLELISM_MAX
 from gpulayer.model.jobs.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.jobs.job import TOGETHER_MAX, JobSpec
 from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Reason, Saved
-from gpulayer.model.jobs.retention import RETENTION_SECONDS, Retention
+from gpulayer.model.jobs.resource_use import ResourceUse
+from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import Secret
 from gpulayer.model.nodes.node import Node
@@ -86,7 +87,7 @@ class Replica(Struct, frozen=True, kw_only=True):
     retries: int = 0
     """How many of the batch job's `retries` it has used."""
     retry_at_utc: float = 0.0
-    """The end of its backoff, until EndBackoff commits."""
+    """The end of its backoff, or of its wait during an `outage`, until EndBackoff commits."""
     last_failure: Reason | None = None
     """The cause of its latest retry."""
     preemptions: int = 0
@@ -97,6 +98,12 @@ class Replica(Struct, frozen=True, kw_only=True):
     requeues: int = 0
     requeued_from: Saved | None = None
     """The sandbox of its latest requeued attempt, with whose files its later attempts start."""
+    outage: Reason | None = None
+    """Why the last of `lost` is unreachable, if the replica waits for that instance (core/cluster/outages.py)."""
+
+    @property
+    def awaited_instance(self) -> Assignment | None:
+        return self.lost[-1] if self.outage is not None and self.outcome is None else None
 
     def failed_nodes(self, time_utc: float) -> list[NodeId]:
         """Return the nodes that it recently left for failing, one entry per move."""
@@ -260,6 +267,15 @@ class AwaitedTasks(Struct, frozen=True, kw_only=True):
     indices: ranges.Ranges
 
 
+class Interruption(Struct, frozen=True, kw_only=True):
+    """The cluster has stopped, moved or given up an attempt (core/cluster/interruptions.py)."""
+
+    at_utc: float
+    replica: int
+    attempt: int
+    text: str
+
+
 class Job(Struct, frozen=True, kw_only=True):
     id: JobId
     name: str
@@ -321,18 +337,17 @@ class Job(Struct, frozen=True, kw_only=True):
     """Task I of an array has this number plus I (job_numbers.py). 0 for a job from before feature level 3."""
     is_replaced: bool = False
     """It was stopped in favour of another service, which may have its model names and its port while it drains."""
+    outlasts_outages: bool = False
+    """It is a batch from feature level 4 or later, and so has the times of core/cluster/outages.py."""
+    interruptions: tuple[Interruption, ...] = ()
+    """The latest ones, oldest first."""
+    use: ResourceUse | None = None
+    """Of the attempts that have ended one of its replicas."""
 
     @property
     def is_kept(self) -> bool:
         """Whether its owner keeps its results. The cluster then keeps the job too."""
         return self.retention.kept_at_utc is not None
-
-    @property
-    def expires_at_utc(self) -> float | None:
-        """When the cluster forgets the job, and the nodes remove its results. None while it is live or kept."""
-        if self.ended_at_utc is None or self.is_kept:
-            return None
-        return max(self.ended_at_utc, self.retention.released_at_utc) + RETENTION_SECONDS
 
     def position(self, index: int) -> int:
         """Return where the replica with this index is, or belongs, in `replicas`."""
@@ -413,7 +428,8 @@ class Job(Struct, frozen=True, kw_only=True):
         """How many replicas need a placement, including those that are blocked for now."""
         if self.stopping is not None:
             return 0
-        count = sum(each.outcome is None and (each.assignment is None or each.is_to_move) for each in self.replicas)
+        live = (each for each in self.replicas if each.outcome is None and each.outage is None)
+        count = sum(each.assignment is None or each.is_to_move for each in live)
         return count + (0 if self.tasks is None else ranges.count(self.startable_tasks))
 
     @property

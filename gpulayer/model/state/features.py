@@ -2,7 +2,7 @@
 
 An older node drops fields that it does not know and cannot decode commands that it does not know. A cluster therefore
 uses an addition only after `ClusterState.feature_level` has reached the level declared here. Level 0 is release 0.1.0,
-level 1 is release 0.2.0, and level 2 is release 0.3.0.
+and each minor release has added one.
 
 To add a feature, add a row to FEATURES. A released level is closed: new rows take the next one.
 """
@@ -309,6 +309,15 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(level=3, name="handing over between services", formats=("ChangeServices", "Job.is_replaced")),
     Feature(level=3, name="notifications of recoveries", formats=("Outbox.troubles",)),
+    Feature(level=4, name="waiting for unreachable nodes", formats=("Job.outlasts_outages", "Replica.outage")),
+    # Not gated: below level 4, no replica waits for its node.
+    Feature(level=0, name="abandoning a node's replicas", formats=("MarkLost.is_final",)),
+    Feature(level=4, name="a record of interruptions", formats=("Job.interruptions",)),
+    Feature(level=4, name="movable services", formats=("JobSpec.movable",)),
+    Feature(level=4, name="freeing GPUs during a sync", formats=("ReplicaReleased.is_syncing",)),
+    Feature(level=4, name="a record of used resources", formats=("Job.use",)),
+    # Not gated: `apply` ignores the field below level 4, as older nodes do.
+    Feature(level=0, name="reports of used resources", formats=("ReplicaEnded.use",)),
     # Add new features above this line.
 )
 

@@ -22,8 +22,8 @@ TROUBLE = (
     *("node.lost", "gpu.failed", "key.budget_spent", "backup.failed"),
 )
 # A stored destination has TROUBLE as its default, which a release cannot change. The default also includes these.
-LATER_TROUBLE = ("results.removed", "results.over_limit", "job.waiting_long", "job.in_the_way")
-KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired")
+LATER_TROUBLE = ("results.removed", "results.over_limit", "job.waiting_long", "job.in_the_way", "job.unreachable")
+KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired", "job.interrupted")
 TEST = "notification.test"
 
 

@@ -17,13 +17,14 @@ from gpulayer.core.activity.history import STEP_SECONDS, History
 from gpulayer.core.activity.rows import Row, gauge_row, replicas_row, traffic_rows
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.model.ids import AttemptId, JobId
+from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.nodes.activity import Activity, GpuUse, ReplicaGpuUse, ServiceRate
 from gpulayer.model.serving.traffic import ModelTraffic, Traffic
 from gpulayer.model.units import MILLI
 from gpulayer.node.activity.reporting import ActivityReporter
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.worker.replica_host import ReplicaHost
-from gpulayer.runtime.host.load import CpuMeter, memory_percent
+from gpulayer.runtime.host.load import CpuMeter, memory_percent, peak_memory_mib
 from gpulayer.runtime.ticks import next_tick
 
 SAMPLE_SECONDS = 1
@@ -35,6 +36,7 @@ class ActivityMonitor:
     def __init__(self, context: NodeContext, host: ReplicaHost, traffic: TrafficTotals) -> None:
         self.history = History(int(trio.current_time() // STEP_SECONDS))
         self.reporter = ActivityReporter(context, self.history)
+        self._host = host
         self._context, self._inventory = context, host.devices.inventory
         self._shim_pid, self._statuses, self._traffic = host.supervisor.shim_pid, host.agent.statuses, traffic
         self._gpus_of_report, self._gpus_of_step, self._cpu = GpuMeter(), GpuMeter(), CpuMeter()
@@ -82,6 +84,22 @@ class ActivityMonitor:
             self._record(step, self._gpus_of_step.take(now, time.time()), traffic)
             self.reporter.forget_former_members()
         self.reporter.publish(Activity(gpus=self._gpus_of_report.take(now, time.time()), services=services))
+        self._add_use()
+
+    def _add_use(self) -> None:
+        batches = [id for id, order in self._context.orders.items() if order.spec.kind == "batch"]
+        use = {id: self._host.use[id] for id in batches if id in self._host.use}
+        for id in batches:
+            if peak_mib := peak_memory_mib(self._host.supervisor.pids(id)):
+                use[id] = use.get(id, ResourceUse()) + ResourceUse(memory_peak_mib=peak_mib)
+        for gpu in self.replica_gpu_use() if use else ():
+            if gpu.attempt in use:
+                use[gpu.attempt] += ResourceUse(
+                    gpu_samples=int(gpu.percent is not None),
+                    gpu_percent_sum=gpu.percent or 0,
+                    gpu_memory_peak_mib=gpu.memory_used_mib or 0,
+                )
+        self._host.use = use
 
     def _rate(self, job: JobId, row: Row, now: float) -> ServiceRate:
         since, _, before = self._totals[0]

@@ -205,10 +205,14 @@ class Mesh:
     def _cached_addresses(self) -> tuple[Address, ...]:
         return tuple(dict.fromkeys(address for peer in self._cache.peers for address in peer.addresses))
 
-    async def announce_restart(self) -> None:
-        """Tell the peers that the daemon will be back and that its replicas keep running."""
+    async def announce_stop(self) -> None:
+        """Tell the peers that the daemon is stopping. Nothing more is placed on this node."""
         self._inbox.put_nowait(swim.SetSelf(flags_on=RESTARTING))
         await trio.sleep(FAREWELL_SECONDS)
+
+    async def announce_restart(self) -> None:
+        """Tell the peers that the daemon will be back, and close the links."""
+        await self.announce_stop()
         await trio.to_thread.run_sync(self._cache.write)
         await self.links.close_all(Goodbye(code="restarting", message=f"node {self.name} is restarting"))
 

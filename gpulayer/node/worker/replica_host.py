@@ -9,11 +9,13 @@ from pathlib import Path
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from gpulayer.api.components.replicas import AuditReport
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.agent.gpu_health import Inventory
 from gpulayer.core.agent.gpu_mask import masks_of
+from gpulayer.core.cluster.commands import ReplicaEnded
 from gpulayer.core.metrics.service_counts import ServiceCounts
 from gpulayer.core.orders.messages import FollowOrders
 from gpulayer.core.orders.reports import LogReport, merged, report_of
@@ -29,6 +31,7 @@ from gpulayer.core.replica.messages import (
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import DeviceShare
+from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.node.config import Config, DeviceOwner
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.worker.agent_loop import AgentLoop
@@ -86,6 +89,8 @@ class ReplicaHost:
         self._self_tests = stored_self_tests(data.path) if config.tests_gpus and not config.tethered else None
         cards = pci_gpus()
         self.service_counts = ServiceCounts(lambda: context.orders)
+        self.use: dict[AttemptId, ResourceUse] = {}
+        """Of the assigned batches. The activity monitor fills it."""
         self.secret_keys = SecretKeys(config.name, config.secrets_keys)
         self.agent = Agent(data.node_id, config.advertise)
         self.agent_loop = AgentLoop(self.agent, perform=self._perform, on_stepped=self._publish)
@@ -243,7 +248,9 @@ class ReplicaHost:
 
     def _perform(self, effect: AgentEffect) -> None:
         report, done = report_of(effect), effect.effect
-        if report is not None:
+        if isinstance(report, ReplicaEnded):
+            self._report(replace(report, use=self.use.get(effect.attempt)))
+        elif report is not None:
             self._report(report)
         elif isinstance(done, Announce):
             # The replicated log reports the end of an assigned replica.

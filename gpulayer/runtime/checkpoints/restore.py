@@ -105,6 +105,14 @@ class Restorer:
                 return not source.offer.settled().is_wanting
         return False
 
+    async def is_better(self, replica: ReplicaId, copy: Saved, settled: Settled) -> bool:
+        """Return whether a copy is to be restored in place of a sandbox. One that does not respond may be."""
+        if settled.is_wanting:
+            with suppress(_Unusable):
+                async with self._opened(replica, copy, patience_seconds=0) as source:
+                    return settled.is_improved_by(source.offer.entries)
+        return settled.is_wanting
+
     async def _own_files(
         self, order: Order, tree: NewTree, first: Sequence[CheckpointEntry] | None, notes: list[str]
     ) -> list[CheckpointEntry] | Reason:
@@ -140,6 +148,7 @@ class Restorer:
             is_lacking = bool(settled.unreplaced) or not settled.entries
             prefers_copy = is_lacking or (bool(settled.doubtful) and is_of_this_attempt)
             if copy and prefers_copy and (found := await self._from_copy(replica, copy, tree, first, notes, settled)):
+                notes.append(_where_set_aside(replica, saved))
                 return found
             entries = list(settled.entries) if first is None else for_rank(settled.entries, first)[0]
             await source.fill(tree, entries)
@@ -159,6 +168,8 @@ class Restorer:
         ):
             if names:
                 notes.append(f"checkpoint: {text.format(_listed(names))}")
+        if settled.left_out or without_first:
+            notes.append(_where_set_aside(replica, saved))
         return entries
 
     async def _from_copy(
@@ -170,7 +181,7 @@ class Restorer:
         notes: list[str],
         instead_of: Settled,
     ) -> list[CheckpointEntry]:
-        """Fill the tree from a copy that has saved state. Otherwise leave it empty, and return no entries."""
+        """Fill the tree from a copy that has what the sandbox lacks. Otherwise leave it empty."""
         lines: list[str] = []
         try:
             found = await self._from(replica, copy, tree, first, lines, None)
@@ -179,7 +190,7 @@ class Restorer:
                 raise _Unusable(MISSING) from None  # a job that had a checkpoint never starts without one
             notes.append(f"checkpoint: could not use the copy on {self.name_of(copy.node)}: {error}")
             return []
-        if not any(each.is_saved_state for each in found) and (instead_of.entries or not found):
+        if not instead_of.is_improved_by(found):
             await trio.to_thread.run_sync(tree.clear)
             return []
         unsafe = (*instead_of.unreplaced, *instead_of.doubtful)
@@ -266,6 +277,7 @@ class Restorer:
 
         async def fill(tree: NewTree, entries: Sequence[CheckpointEntry]) -> None:
             await trio.to_thread.run_sync(self._fill, tree, entries, source if may_link else None, copy)
+            self.store.note_passed_on(name, entries)
 
         return _Source(offer, fill)
 
@@ -298,6 +310,11 @@ class Restorer:
             raise
         except OSError as error:
             raise OSError(error.errno, transfer.describe(error, entries)) from error
+
+
+def _where_set_aside(replica: ReplicaId, saved: Saved) -> str:
+    command = f"gpulayer job cp {saved.job or replica.job}.{replica.index}:. DIR --attempt {saved.attempt}"
+    return f"checkpoint: the files that were not restored are set aside: {command}"
 
 
 def _unless_cancelled(piece: bytes) -> bytes:

@@ -7,6 +7,8 @@
 
 A record keeps its sandbox from being removed. When the job ends, the record moves into the sandbox, which is from then
 on a result like any other. It moves back if another job resumes from that checkpoint.
+
+A superseded sandbox loses only the files that this daemon has passed on. The others stay among its results.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from __future__ import annotations
 import errno
 import os
 import time
+from collections.abc import Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeVar
@@ -23,14 +26,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, written
-from gpulayer.core.replica.unfinished_saves import SETTLE_SECONDS, FileState, Settled, settle
+from gpulayer.core.replica.unfinished_saves import SETTLE_SECONDS, FileState, Settled, settle, was_killed
 from gpulayer.files.atomic import atomic_write
 from gpulayer.files.tree_reader import open_below
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Saved
-from gpulayer.runtime.checkpoints.tree import Damaged, NewTree, Tree
+from gpulayer.runtime.checkpoints.tree import Changed, Damaged, NewTree, Tree
 from gpulayer.runtime.checkpoints.work_path import TEMPORARY, moved_work
-from gpulayer.runtime.process.adoption import exit_of
+from gpulayer.runtime.process.adoption import exit_of, is_setup
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
 from gpulayer.runtime.storage.removal import make_writable, remove_tree
 from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits
@@ -74,7 +77,7 @@ class _Sums(Struct, frozen=True):
 
 
 class _End(NamedTuple):
-    how: Literal["running", "clean", "unclean", "host_down"]
+    how: Literal["running", "clean", "killed", "host_down"]
     at_utc: float = 0.0
 
 
@@ -85,6 +88,12 @@ class CheckpointStore:
         self.root = data_dir.absolute() / "checkpoints"
         self._reserve_bytes, self._make_room = reserve_bytes, make_room
         self._sandboxes = Sandboxes(data_dir.absolute())
+        self._passed_on: dict[Name, frozenset[CheckpointEntry]] = {}
+
+    def note_passed_on(self, name: Name, entries: Iterable[CheckpointEntry]) -> None:
+        """Record which files of a sandbox its latest reader has taken."""
+        if not name.serial and self.has(name):
+            self._passed_on[name] = frozenset(entries)
 
     def has_room_for_copy(self, name: Name, size_bytes: int) -> bool:
         job = name.attempt.replica.job
@@ -115,17 +124,31 @@ class CheckpointStore:
         return time.time() - os.lstat(self.root / str(name)).st_ctime
 
     def remove(self, name: Name) -> None:
-        """Delete a copy, or the checkpoint and the temporary files in a sandbox. Its other files stay."""
+        """Delete a copy. In a sandbox, delete the temporary files, and those that the successor has."""
         if name.serial:
             # A half-removed copy must not keep its name.
             with suppress(FileNotFoundError):
                 remove_tree((self.root / str(name)).rename(self.root / f"{INCOMING}removed-{name}"))
             (self.root / f"{name}{SUMS}").unlink(missing_ok=True)
             return
-        with suppress(FileNotFoundError, Damaged):
-            for path in (_read(self.root / str(name), _Restored).path, TEMPORARY):
-                self._remove_from_work(name.attempt, path)
+        # The job may have made its directory unreadable. Whatever stays is a result like any other.
+        with suppress(OSError, Changed):
+            self._remove_from_work(name.attempt, TEMPORARY)
+            self._remove_duplicates(name)
         (self.root / str(name)).unlink(missing_ok=True)
+        self._passed_on.pop(name, None)
+
+    def _remove_duplicates(self, name: Name) -> None:
+        path = _read(self.root / str(name), _Restored).path
+        with closing(self.open(name)) as tree:
+            files = {each for each in tree.entries if each.kind == "file"}
+        has_run = any(not is_setup(run.marker) for run in self._sandboxes.runs(name.attempt))
+        duplicates = files & self._passed_on.get(name, frozenset()) if has_run else files
+        if duplicates == files and not tree.skipped:
+            self._remove_from_work(name.attempt, path)
+            return
+        for each in duplicates:
+            self._remove_from_work(name.attempt, f"{path}/{os.fsdecode(each.path)}")
 
     def _remove_from_work(self, attempt: AttemptId, path: str) -> None:
         parent, _, last = path.rpartition("/")
@@ -151,6 +174,7 @@ class CheckpointStore:
 
     def release(self, attempt: AttemptId) -> None:
         """Leave a checkpoint in its sandbox, as one of the job's results."""
+        self._passed_on.pop(Name(attempt), None)
         try:
             (self.root / str(Name(attempt))).rename(self._sandboxes.path(attempt) / RELEASED)
         except OSError:  # the sandbox is gone, or the disk is full; `retain` can do without the record
@@ -219,16 +243,17 @@ class CheckpointStore:
         states: dict[bytes, FileState] = {}
         # A host goes down at an unknown time, so its last write counts as the end.
         end_ns = max((each.mtime_ns for each in files), default=0) if end.how == "host_down" else end.at_utc * 1e9
+        recent_ns = end_ns - SETTLE_SECONDS * 1e9
         for each in files:
             state = tree.completeness(each)
-            is_recent = end.how in ("unclean", "host_down") and each.mtime_ns >= end_ns - SETTLE_SECONDS * 1e9
+            is_recent = end.how in ("killed", "host_down") and each.mtime_ns >= recent_ns
             if state == "cut":
                 states[each.path] = "cut"
             elif end.how == "host_down" and is_recent and not each.path.endswith(b".json"):
                 states[each.path] = "recent"  # its end may have reached the disk without its middle
             else:
                 states[each.path] = state or ("recent" if is_recent else "quiet")
-        settled = settle(tree.entries, states, changed_at_ns=tree.changed_at_ns, is_clean=end.how == "clean")
+        settled = settle(tree.entries, states, is_clean=end.how == "clean", recent_ns=recent_ns)
         tree.entries = list(settled.entries)
         return settled
 
@@ -238,9 +263,9 @@ class CheckpointStore:
         run, marker, note = runs[-1]
         if note is not None:
             exit = exit_of(run, note)
-            return _End("clean" if exit.succeeded else "unclean", exit.ended_at_utc)
+            return _End("killed" if was_killed(exit, marker.get("writer_killed")) else "clean", exit.ended_at_utc)
         is_running = marker.get("boot_id") == linux.boot_id() and self._sandboxes.read_shim(attempt) is not None
-        return _End("running" if is_running else "host_down")
+        return _End("running", time.time()) if is_running else _End("host_down")
 
     def _record(self, attempt: AttemptId) -> _Restored:
         try:

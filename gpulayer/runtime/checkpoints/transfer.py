@@ -105,6 +105,7 @@ def _offer(tree: Tree, settled: Settled) -> CheckpointOffer:
 def offer_of(store: CheckpointStore, name: Name) -> tuple[CheckpointOffer, Tree | None]:
     """Open one of this node's checkpoints. The caller closes the tree."""
     tree = None
+    store.note_passed_on(name, ())  # this reader may prefer a copy
     try:
         tree = store.open(name)
         settled = store.settle(name, tree)
@@ -174,6 +175,7 @@ def serve(store: CheckpointStore, link: BlobLink) -> None:
         send(link, offer)
         try:
             send_files(link, tree)
+            store.note_passed_on(name, (each for each in tree.entries if each.path in tree.digests))
         except Damaged:
             store.mark_damaged(name)
     return None

@@ -54,7 +54,6 @@ class Tree:
         """Links that lead outside, sockets and pipes."""
         self.digests: dict[bytes, bytes] = {}
         """The SHA-256 of each file that has been read. `read` verifies those that are known beforehand."""
-        self.changed_at_ns = 0
         self._prefixes = [os.fsencode(os.path.normpath(each / path)) + b"/" for each in (root, *aliases)]
         self._held: dict[bytes, int] = {}
         self._reader: TreeReader | None = None
@@ -64,7 +63,6 @@ class Tree:
         except FileNotFoundError:
             return
         try:
-            self.changed_at_ns = self._reader.entry("").status.st_mtime_ns
             self._list(self._reader, "", depth=0)
         except FileNotFoundError:
             self.close()

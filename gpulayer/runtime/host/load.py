@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from pathlib import Path
 
 from gpulayer.model.nodes.record import Load
+from gpulayer.shim import tree
 
 _STEP = 10
 # Hysteresis, in percentage points. With half a step, a load near a boundary would be gossiped again at every poll.
@@ -125,3 +127,8 @@ def _disk(path: Path) -> tuple[int, int]:
     except OSError:
         return 0, 0
     return found.f_blocks - found.f_bavail, found.f_blocks
+
+
+def peak_memory_mib(pids: Iterable[int]) -> int:
+    """Return the highest resident memory that one of these processes has had."""
+    return max((tree.status_number(tree.read(f"/proc/{pid}/status"), b"VmHWM") for pid in pids), default=0) // 1024

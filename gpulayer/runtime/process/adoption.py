@@ -219,8 +219,13 @@ def _found(
         gone=gone,
         stopping=stopping,
         kill_in_seconds=number(marker["kill_in_seconds"], 0.0) if "kill_in_seconds" in marker else None,
-        is_setup=counts.get("setup") is True,
+        is_setup=is_setup(marker),
     )
+
+
+def is_setup(marker: Mapping[str, Any]) -> bool:
+    note = marker.get("note")
+    return isinstance(note, dict) and note.get("setup") is True
 
 
 def output_tail(logs: Path) -> bytes:

@@ -136,6 +136,17 @@ class AttemptShell:
         self._context.start_soon(self._checker.run)
 
     @property
+    def is_running(self) -> bool:
+        return self._tracker.run is not None and not self._tracker.run.is_gone
+
+    def pids(self) -> list[int]:
+        """Return the main process of the live run, and its descendants."""
+        run = self._tracker.run
+        if run is None or run.has_exited or not run.pid:
+            return []
+        return [run.pid, *(stat.pid for stat in tree.descendants(run.pid))]
+
+    @property
     def has_account(self) -> bool:
         return self._context.runs_as.account is not None
 

@@ -11,8 +11,8 @@ from typing import TypeAlias
 import structlog
 import trio
 
-from gpulayer.core.cluster.commands import ImagePulled, ReplicaPrepared
 from gpulayer.core.metrics.service_counts import CheckOutcome
+from gpulayer.core.orders.reports import LogReport
 from gpulayer.core.replica.messages import Order, ReplicaEvent
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId
@@ -43,11 +43,11 @@ async def no_bundles(digest: str, work: Path | None) -> None:
     raise GpulayerError("this supervisor has no chunk store")
 
 
-ProvideInputs: TypeAlias = Callable[[JobSpec, Path], Awaitable[None]]
+ProvideInputs: TypeAlias = Callable[[JobSpec, Path], Awaitable[list[str]]]
 """Copies a job's inputs into a new directory. Raises GpulayerError."""
 
 
-async def no_inputs(spec: JobSpec, directory: Path) -> None:
+async def no_inputs(spec: JobSpec, directory: Path) -> list[str]:
     raise GpulayerError("this supervisor cannot reach other jobs")
 
 
@@ -94,7 +94,7 @@ class Services:
     images: Images
     accounts: NodeAccounts
     order: Callable[[AttemptId], Order | None]  # the latest one
-    report: Callable[[ImagePulled | ReplicaPrepared], None]
+    report: Callable[[LogReport], None]
     count_check: Callable[[AttemptId, CheckOutcome], None]
     secret_keys: SecretKeys = field(default_factory=SecretKeys)
     provide_inputs: ProvideInputs = no_inputs

@@ -12,10 +12,12 @@ from gpulayer.core.replica.messages import StartDelayed
 from gpulayer.model.errors import GpulayerError, StorageFailed, Unreachable
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.placed_files import is_placed, mark_placed
 
 # A holder's daemon may be restarting, and a batch that fails to start is not tried again.
 UNAVAILABLE_SECONDS_MAX = 60.0
 RETRY_SECONDS = 2.0
+_MARKER = "bundle.done"
 
 
 class RunBundle:
@@ -23,7 +25,6 @@ class RunBundle:
 
     def __init__(self, context: AttemptContext) -> None:
         self._context = context
-        self._marker = context.directory / "bundle.done"
         self._work = context.services.sandboxes.work(context.id)
 
     async def fetch(self, digest: str | None, run: int) -> Reason | None:
@@ -37,16 +38,12 @@ class RunBundle:
             return None
         failure = await self._until_stopped(run, partial(self._context.services.provide_bundle, digest, self._work))
         if failure is None:
-            await trio.to_thread.run_sync(self._marker.write_text, self._stamp(digest))
+            await trio.to_thread.run_sync(mark_placed, self._context, _MARKER, digest)
         return failure
 
-    def _stamp(self, digest: str) -> str:
-        # The files are not synced, so they are written again after a reboot.
-        return f"{digest} {self._context.services.boot_id}\n"
-
     def _is_unpacked(self, digest: str) -> bool:
-        with suppress(OSError, ValueError):
-            return self._marker.read_text() == self._stamp(digest) and any(self._work.iterdir())
+        with suppress(OSError):
+            return is_placed(self._context, _MARKER, digest) and any(self._work.iterdir())
         return False
 
     async def _until_stopped(self, run: int, step: Callable[[], Awaitable[None]]) -> Reason | None:

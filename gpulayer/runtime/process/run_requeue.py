@@ -7,15 +7,16 @@ files the attempt fails, because it would otherwise silently begin its work agai
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from functools import partial
 
 import trio
 
+from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment, Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.placed_files import is_placed, mark_placed
 from gpulayer.runtime.process.run_bundle import RETRY_SECONDS, UNAVAILABLE_SECONDS_MAX
 from gpulayer.runtime.process.sandbox_account import give_tree
 from gpulayer.runtime.storage.removal import remove_tree
@@ -24,11 +25,21 @@ _STAGED, _MARKER = "requeued.new", "requeued.done"
 _SKIPPED_NAMED_MAX = 5
 
 
+def earlier_files(order: Order) -> list[str]:
+    """Return a line for the log of a batch that starts again without its working directory."""
+    spec, own = order.spec, order.assignment
+    keeps_directory = own.requeued_from or spec.workdir or spec.reuse
+    if spec.kind != "batch" or own.attempt == 1 or keeps_directory:
+        return []
+    command = f"gpulayer job cp {own.replica.job}.{own.replica.index}:. DIR --attempt {own.attempt - 1}"
+    return [f"attempt {own.attempt} has a new directory; for the files of an earlier one, run: {command}"]
+
+
 async def place_requeued_files(
     context: AttemptContext, assignment: Assignment, run: int, notes: list[str]
 ) -> Reason | None:
     """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`. Raises OSError."""
-    if not assignment.requeued_from or await trio.to_thread.run_sync(_is_placed, context):
+    if not assignment.requeued_from or await trio.to_thread.run_sync(is_placed, context, _MARKER):
         return None
     skipped: list[str] = []
     fetch = partial(_fetch, context, assignment, skipped)
@@ -41,12 +52,6 @@ async def place_requeued_files(
         names = ", ".join(map(repr, sorted(set(skipped))[:_SKIPPED_NAMED_MAX]))
         notes.append(f"requeued: left out {names}; virtual environments, sockets and pipes are not copied")
     return None
-
-
-def _is_placed(context: AttemptContext) -> bool:
-    with suppress(OSError, ValueError):  # the files are not synced, so they are copied again after a reboot
-        return (context.directory / _MARKER).read_text() == context.services.boot_id
-    return False
 
 
 async def _fetch(context: AttemptContext, assignment: Assignment, skipped: list[str]) -> Reason | None:
@@ -89,4 +94,4 @@ def _move_in(context: AttemptContext) -> None:
     for path in list(staged.iterdir()):
         os.rename(path, work / path.name)
     staged.rmdir()
-    (context.directory / _MARKER).write_text(context.services.boot_id)
+    mark_placed(context, _MARKER)

@@ -39,7 +39,7 @@ from gpulayer.runtime.process.run_gate import pass_gate
 from gpulayer.runtime.process.run_image import RunImage
 from gpulayer.runtime.process.run_inputs import place_inputs
 from gpulayer.runtime.process.run_notes import RunNotes
-from gpulayer.runtime.process.run_requeue import place_requeued_files
+from gpulayer.runtime.process.run_requeue import earlier_files, place_requeued_files
 from gpulayer.runtime.process.run_setup import prepare_setup, setup_directories, setup_line, with_setup
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.run_work_path import PATH_IN_USE, choose_work_path, make_temporary_directory
@@ -155,13 +155,13 @@ class RunStarter:
         context, image = self._context, self.image.local
         if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
             return failure
-        lines: list[str] = []
+        lines = earlier_files(order) if effect.run == 1 else []
         if failure := await place_requeued_files(context, order.assignment, effect.run, lines):
+            return failure
+        if failure := await place_inputs(context, order.spec, effect.run, lines):
             return failure
         for text in lines:
             await self._notes.write(link, text)
-        if failure := await place_inputs(context, order.spec, effect.run):
-            return failure
         if context.content.get("work_path") == MOUNTED:
             await trio.to_thread.run_sync(make_temporary_directory, context)
         image_id = image.id if image else ""

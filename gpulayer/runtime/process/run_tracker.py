@@ -14,6 +14,7 @@ from functools import partial
 
 import trio
 
+from gpulayer.core.cluster.commands import ReplicaReleased
 from gpulayer.core.replica import messages
 from gpulayer.core.replica.gpu_ids import UUID_REJECTED, GpuNames, rejects_uuid
 from gpulayer.model.jobs.replica import Reason
@@ -157,9 +158,23 @@ class RunTracker:
                 self._on_exit(run, event)
             case "gone":
                 self._on_gone(run)
+            case "syncing" if self._context.shares:
+                self._context.start_soon(self._release_devices, run)
             case "unkillable":
                 pids = tuple(pid for pid in event.get("pids", ()) if isinstance(pid, int))
                 self._emit(messages.Unkillable(run=run.number, pids=pids))
+
+    async def _release_devices(self, run: Run) -> None:
+        """Free the GPUs of a run that only waits for its disk. If the report is lost, they are freed at its end."""
+        id, devices = self._context.id, self._services.devices
+        await devices.wait_clear(self._context.shares, lambda _: None)
+        if run.has_exited:
+            return
+        devices.release(id)
+        self._context.shares = ()
+        self._services.report(
+            ReplicaReleased(job=id.replica.job, replica=id.replica.index, attempt=id.attempt, is_syncing=True)
+        )
 
     def _on_exit(self, run: Run, note: Json) -> None:
         if not run.has_exited and not run.is_gone:

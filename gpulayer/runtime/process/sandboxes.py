@@ -17,7 +17,6 @@ import json
 import math
 import os
 import re
-import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -29,7 +28,6 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.check import CheckStage
 from gpulayer.model.jobs.replica import Exit, SandboxState
-from gpulayer.model.jobs.retention import RETENTION_SECONDS
 from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
 from gpulayer.runtime.process.sandbox_account import account_in, hand_over
@@ -113,7 +111,7 @@ class Sandboxes:
         return path
 
     def _stopped_at_utc(self, live: Container[AttemptId], account: Account | None, sandbox: Path) -> float | None:
-        """Return when a sandbox stopped; None if it is live, has expired or ran under another account."""
+        """Return when a sandbox stopped; None if it is live, or ran under another account."""
         attempt = attempt_id(sandbox.name)
         if attempt is None or attempt in live:
             return None
@@ -123,8 +121,7 @@ class Sandboxes:
             return None
         if (before and before.uid) != (account and account.uid):
             return None
-        ended_at_utc = self.ended_at_utc(attempt)
-        return ended_at_utc if time.time() - ended_at_utc <= RETENTION_SECONDS else None
+        return self.ended_at_utc(attempt)
 
     def restore_reuse(self) -> None:
         """Restore `states` from each attempt.json, and the keys from the links, when a daemon starts."""

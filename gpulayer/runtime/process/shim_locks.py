@@ -22,7 +22,7 @@ class ShimLocks:
     async def recover(self, link: ShimLink, hello: Json) -> None:
         """Fetch the descriptors of a reconnected shim. A shim that does not reply still holds its locks."""
         names, devices, attempt = hello.get("held"), self._devices, self._context.id
-        if not isinstance(names, list) or self.holder == link.shim:
+        if not isinstance(names, list) or self.holder == link.shim or hello.get("syncing") is True:
             return
         if names:
             devices.adopt_locks(attempt, await link.held(map(str, names), timeout_seconds=REPLY_SECONDS_MAX))

@@ -19,8 +19,8 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.agent.gpu_health import GpuProcess
-from gpulayer.core.cluster.commands import ImagePulled, ReplicaPrepared
 from gpulayer.core.metrics.service_counts import CheckOutcome
+from gpulayer.core.orders.reports import LogReport
 from gpulayer.core.replica.messages import (
     AttemptEffect,
     AttemptEvent,
@@ -132,7 +132,7 @@ class Supervisor:
         engine_changed: Callable[[], None] = lambda: None,
         accounts: AccountSettings = NO_ACCOUNT_SETTINGS,
         accounts_changed: Callable[[], None] = lambda: None,
-        report: Callable[[ImagePulled | ReplicaPrepared], None] = lambda _: None,
+        report: Callable[[LogReport], None] = lambda _: None,
         count_check: Callable[[AttemptId, CheckOutcome], None] = lambda *_: None,
     ) -> None:
         """Configure the supervisor.
@@ -207,6 +207,8 @@ class Supervisor:
         devices.find_misuse = self._find_gpu_misuse
         self._attempts: dict[AttemptId, AttemptShell] = {}
         self._forgotten = trio.lowlevel.ParkingLot()
+        self.starts_runs = True
+        """False while the host shuts down. The next daemon then starts those runs."""
         self.attempts_changed = 0
         """Rises whenever an attempt begins or ends."""
         self._nursery: trio.Nursery | None = None
@@ -229,6 +231,8 @@ class Supervisor:
 
     def perform(self, effect: AttemptEffect) -> None:
         """Queue an effect without blocking. Reports and announcements are ignored; the daemon routes those."""
+        if isinstance(effect.effect, StartRun) and not self.starts_runs:
+            return
         if isinstance(effect.effect, StartRun | StopRun | SetHold | Note | Discard):
             self._attempt(effect.attempt).enqueue(effect.effect, effect.order)
         elif isinstance(effect.effect, SetCheck) and effect.attempt in self._attempts:
@@ -237,6 +241,13 @@ class Supervisor:
             self._attempts[effect.attempt].watch_connections(effect.effect)
         elif isinstance(effect.effect, PullNext) and effect.attempt in self._attempts:
             self._attempts[effect.attempt].pull_next(effect.effect)
+
+    def running(self) -> list[AttemptId]:
+        """Return the attempts whose latest run has not finished."""
+        return [id for id, attempt in self._attempts.items() if attempt.is_running]
+
+    def pids(self, attempt: AttemptId) -> list[int]:
+        return self._attempts[attempt].pids() if attempt in self._attempts else []
 
     def note_ready(self, attempt: AttemptId, order: Order | None) -> None:
         if order is not None and order.spec.cache is not None and attempt in self._attempts:

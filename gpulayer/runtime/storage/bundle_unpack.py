@@ -28,7 +28,7 @@ def unpack(store: ChunkStore, digest: str, work: Path, check_cancelled: Callable
     store.require_space(sum(group.size for group in groups))
     staged.mkdir(mode=0o700)
     try:
-        writer = TreeWriter(str(staged))
+        writer = TreeWriter(str(staged), keeps_any_link=True)
         for group in groups:
             _write(group, _contents(store, group, check_cancelled), writer)
         work.mkdir(mode=0o700, exist_ok=True)

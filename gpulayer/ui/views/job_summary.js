@@ -3,7 +3,7 @@
 import { actionButton, restart } from "../actions.js";
 import { jobPath, poll } from "../api.js";
 import { h } from "../dom.js";
-import { NONE, commandLine, date, duration, latency, number, percent, size, visibleText } from "../format.js";
+import { NONE, commandLine, duration, latency, number, percent, size, visibleText } from "../format.js";
 import { gpusOf, idleSecondsOf, live, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
 import { pageUrl } from "../router.js";
@@ -74,9 +74,13 @@ function summary(job, address) {
       Owner: job.owner,
       Submitted: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
-      Results: job.results?.kept
-        ? "kept until released"
-        : job.results?.until_utc && `expire ${date(job.results.until_utc)}, or earlier if a disk runs short`,
+      Results: job.results?.kept ? "kept until released" : job.ended_at_utc && "stay while the disk has room",
+      "Mean GPU use": job.use?.gpu_percent != null && `${job.use.gpu_percent}%`,
+      "Peak GPU memory": job.use?.gpu_memory_peak_mib && size(job.use.gpu_memory_peak_mib),
+      "Peak memory of a process": job.use?.memory_peak_mib && size(job.use.memory_peak_mib),
+      Interrupted:
+        job.interruptions?.length > 0 &&
+        job.interruptions.map((each) => h("div", `attempt ${each.attempt}: ${each.text} `, muted(ago(each.at_utc)))),
       "Removed for lack of room": job.results?.removed_sandboxes > 0 && [
         `the files of ${number(job.results.removed_sandboxes)} of its sandboxes, on ${job.results.removed_from} `,
         muted(ago(job.results.removed_at_utc)),

@@ -1,5 +1,6 @@
 """The JSON form of a job's status, and the functions that build it. Pure."""
 
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Literal, TypeAlias, TypedDict, cast
 
@@ -12,6 +13,7 @@ from gpulayer.model.jobs.check import CheckStage, status_to_json
 from gpulayer.model.jobs.git import DIRTY
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import DeviceShare, Exit, Reason, ReplicaState, SandboxState
+from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.scheduling.autoscaling import (
     Autoscaling,
@@ -34,6 +36,7 @@ JobState: TypeAlias = Annotated[str, one_of(JOB_STATES)]
 ReservedStart: TypeAlias = Annotated[
     Utc | None, doc("The latest time at which it is placed, if it has a reservation and that time is known.")
 ]
+_COMMAND_CHARS_MAX = 200
 # The reason that a replica has while its check is in this stage.
 _REASON_OF_STAGE: Mapping[CheckStage, str] = {"starting": "check_pending", "unhealthy": "check_failed"}
 
@@ -157,7 +160,7 @@ class TaskIndicesJson(TypedDict):
 
 class ResultsJson(TypedDict):
     kept: Annotated[bool, doc("Its owner keeps the job and its results until they are released.")]
-    until_utc: Annotated[Utc | None, doc("The end of the retention; null while the job is live or kept.")]
+    until_utc: Annotated[Utc | None, doc("Always null: results stay while there is room.")]
     removed_sandboxes: Annotated[Count, doc("How many sandboxes have lost their files early, for lack of room.")]
     removed_at_utc: Utc | None
     removed_from: Annotated[str | None, doc("The node that removed any last.")]
@@ -168,7 +171,14 @@ JobNumber: TypeAlias = Annotated[
 ]
 
 
+class UseJson(TypedDict):
+    gpu_percent: Annotated[Count | None, doc("The mean utilization of its GPUs.")]
+    gpu_memory_peak_mib: Annotated[Count | None, doc("On the fullest GPU.")]
+    memory_peak_mib: Annotated[Count | None, doc("Of the largest process.")]
+
+
 class JobFields(Named):
+    use: Annotated[UseJson | None, doc("What the ended replicas of a batch used, from a sample every 5 s.")]
     number: JobNumber
     owner: Annotated[str | None, doc("Who submitted it; null if that was not recorded.")]
     user_job: Annotated[bool, doc("It was submitted with the role user, and runs under an unprivileged account.")]
@@ -190,6 +200,7 @@ class JobFields(Named):
 
 
 class JobJson(JobFields):
+    command_line: Annotated[str | None, doc("The start of its command. Only in the list of jobs, and not for others.")]
     replicas: Count
     node: Annotated[str | None, doc("The node of its first placed replica.")]
     nodes: Annotated[Count, doc("The number of nodes that its replicas are or were placed on.")]
@@ -277,7 +288,17 @@ class JobImage(TypedDict):
     digest: Annotated[str | None, doc("What every replica of the revision runs; null until a node has the image.")]
 
 
+class InterruptionJson(TypedDict):
+    at_utc: Utc
+    replica: Count
+    attempt: Annotated[Count, doc("Its files stay in that attempt's sandbox.")]
+    text: str
+
+
 class JobStatusJson(JobFields):
+    interruptions: Annotated[
+        list[InterruptionJson], doc("The latest times that the cluster stopped, moved or lost an attempt.")
+    ]
     gateway: Annotated[JobGateway | None, doc("How the service is exposed; null if it is not.")]
     autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
     expected_start_utc: Annotated[
@@ -336,16 +357,32 @@ def devices_to_json(devices: Iterable[DeviceShare]) -> list[HeldDevice]:
     return [{"uuid": device.uuid, "share": share(device.milli)} for device in devices]
 
 
-def job_summary(view: JobView, spec: JobSpec) -> JobJson:
+def job_summary(view: JobView, spec: JobSpec, *, shows_command: bool = False) -> JobJson:
     nodes = dict.fromkeys(replica.node for replica in view.replicas if replica.node)
     fields, wanted = _job_fields(view, spec), sum(not each.is_surplus for each in view.replicas) // spec.ranks
     return {
         **fields,
+        "command_line": _command_line(spec) if shows_command else None,
         "replicas": fields["tasks"]["total"] if fields["tasks"] else wanted,
         "node": next(iter(nodes), None),
         "nodes": len(nodes),
         "endpoint": next((str(replica.endpoint) for replica in view.replicas if replica.endpoint is not None), None),
         "expected_start_utc": view.start_by_utc,
+    }
+
+
+def _command_line(spec: JobSpec) -> str:
+    # The first four words of a job from sbatch start its runner (cli/sbatch/payload.py).
+    is_from_sbatch = "GL_SBATCH_RUNNER" in "".join(spec.argv[2:3])
+    words = spec.argv[4:] if is_from_sbatch else spec.argv
+    return shlex.join(word[:_COMMAND_CHARS_MAX] for word in words[:_COMMAND_CHARS_MAX])[:_COMMAND_CHARS_MAX]
+
+
+def _use_to_json(use: ResourceUse) -> UseJson:
+    return {
+        "gpu_percent": use.gpu_percent,
+        "gpu_memory_peak_mib": use.gpu_memory_peak_mib or None,
+        "memory_peak_mib": use.memory_peak_mib or None,
     }
 
 
@@ -368,16 +405,17 @@ def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
         "priority": spec.priority,
         "submitted_at_utc": view.submitted_at_utc,
         "ended_at_utc": view.ended_at_utc,
-        "results": results_to_json(view.retention, view.expires_at_utc),
+        "results": results_to_json(view.retention),
+        "use": None if view.use is None else _use_to_json(view.use),
         "preemptible": spec.preemptible,
         "tasks": None if view.tasks is None else _tasks_to_json(view.tasks),
     }
 
 
-def results_to_json(retention: Retention, expires_at_utc: float | None) -> ResultsJson:
+def results_to_json(retention: Retention) -> ResultsJson:
     return {
         "kept": retention.kept_at_utc is not None,
-        "until_utc": expires_at_utc,
+        "until_utc": None,
         "removed_sandboxes": retention.removed_sandboxes,
         "removed_at_utc": retention.removed_at_utc or None,
         "removed_from": retention.removed_from or None,
@@ -462,6 +500,10 @@ def full_status(
     rollout, back = view.rollout, view.rolled_back
     return {
         **_job_fields(view, spec),
+        "interruptions": [
+            {"at_utc": each.at_utc, "replica": each.replica, "attempt": each.attempt, "text": each.text}
+            for each in view.interruptions
+        ],
         "autoscaling": autoscaling,
         "expected_start_utc": None if outlook is None or view.state == "idle" else outlook["start_by_utc"],
         "outlook": outlook,

@@ -44,13 +44,13 @@ def test_an_admins_update_and_rerun_keep_the_owner_and_the_account(daemon):
 
 
 def test_a_user_sees_neither_the_command_nor_the_output_of_anothers_job(daemon):
-    job = daemon.submit("sh", "-c", "echo private; exit 1")
-    assert "private" in str(daemon.wait_for_end(job)["replicas"][0]["last_lines"])
+    job = daemon.submit("sh", "-c", "echo confidential; exit 1")
+    assert "confidential" in str(daemon.wait_for_end(job)["replicas"][0]["last_lines"])
     paths = [f"/v1/jobs/{job}{below}" for below in ("", "/watch", "/explain", "/events")]
     for path in (*paths, "/v1/jobs?state=all", "/v1/overview", "/v1/events", "/v1/status", "/metrics"):
         answer = daemon.ask("GET", path, role="alice")
         assert answer.status == 200
-        assert b"private" not in answer.body, path
+        assert b"confidential" not in answer.body, path
 
 
 def test_a_user_does_not_see_the_output_of_anothers_health_check(daemon):

@@ -14,11 +14,11 @@ from gpulayer.core.cluster.commands import (
 )
 from gpulayer.core.leader import forgetting
 from gpulayer.core.leader.forgetting import overdue
-from gpulayer.model.jobs.retention import RETENTION_SECONDS, Removal
+from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.scheduling.owner_limits import EVERYONE, LIFTED
 from gpulayer.model.state.features import features_needed
 from gpulayer.model.state.notification import Destination
-from tests.core.cluster.states import admit, batch
+from tests.core.cluster.states import batch
 from tests.core.placement.shared_cluster import Shared
 
 KEEP, RELEASE = KeepResults(job="j-a", kept=True), KeepResults(job="j-a", kept=False)
@@ -37,14 +37,13 @@ def removal(*jobs, cause="space"):
     return RemoveResults(node="n-n1", removals=tuple(removals))
 
 
-def test_a_kept_job_stays_until_a_whole_retention_after_its_release():
-    cluster = with_ended("a", "b")
-    cluster.do(KEEP, seconds_later=RETENTION_SECONDS + 10)
+def test_a_kept_job_stays_and_is_the_newest_after_its_release(monkeypatch):
+    monkeypatch.setattr("gpulayer.core.leader.forgetting.ENDED_JOBS_MAX", 1)
+    cluster = with_ended("a", "b", "c")
+    cluster.do(KEEP)
     assert overdue(cluster.state).jobs == ("j-b",)
     cluster.do(ForgetJobs(jobs=("j-a", "j-b")), RELEASE)  # proposed before the job was kept
-    assert (list(cluster.state.jobs), overdue(cluster.state).jobs) == (["j-a"], ())
-    cluster.do(admit("n2"), seconds_later=RETENTION_SECONDS)
-    assert overdue(cluster.state).jobs == ("j-a",)
+    assert (sorted(cluster.state.jobs), overdue(cluster.state).jobs) == (["j-a", "j-c"], ("j-c",))
 
 
 def test_a_flood_of_ended_jobs_does_not_displace_a_kept_one(monkeypatch):

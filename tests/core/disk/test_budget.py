@@ -11,9 +11,17 @@ from gpulayer.core.disk.budget import Shortage, choose, expired, removable
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.report import report_of
-from gpulayer.core.disk.results import EndedSandbox, Growth, Standing, Standings, over_limit, result_of, standing_of
+from gpulayer.core.disk.results import (
+    FORGOTTEN_SECONDS,
+    EndedSandbox,
+    Growth,
+    Standing,
+    Standings,
+    over_limit,
+    result_of,
+    standing_of,
+)
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
-from gpulayer.model.jobs.retention import RETENTION_SECONDS
 from gpulayer.model.scheduling.owner_limits import LIFTED
 from tests.core.cluster.states import CANCELLED, batch, service
 from tests.core.placement.shared_cluster import Shared
@@ -119,16 +127,16 @@ def test_the_number_of_sandboxes_is_bounded_at_the_cost_of_the_owner_who_has_mos
     assert [each.item.name for each in choose(items, results.too_many("abc")).victims] == ["bob-2"]
 
 
-def test_early_tasks_stay_as_long_as_their_job_but_a_service_sheds_its_old_sandboxes():
+def test_only_the_sandboxes_of_a_forgotten_job_expire():
     cluster = Shared(1)
     cluster.start("ann", batch("sweep", completions=9), service("web"))
-    state = replace(cluster.state, time_utc=2 * RETENTION_SECONDS)
+    state = replace(cluster.state, time_utc=2 * FORGOTTEN_SECONDS)
     standings = Standings({job.id: standing_of(state, job) for job in state.jobs.values()})
     sandboxes = [sandbox(job, at=1.0) for job in ("j-sweep", "j-web", "j-forgotten")]
     items = [result_of(each, standings, state.time_utc) for each in sandboxes]
-    assert [each.item.name for each in expired(items, state.time_utc)] == ["j-web", "j-forgotten"]
-    assert not expired(items, RETENTION_SECONDS)
-    assert expired(items, RETENTION_SECONDS + 1)
+    assert [each.item.name for each in expired(items, state.time_utc)] == ["j-forgotten"]
+    assert not expired(items, FORGOTTEN_SECONDS)
+    assert expired(items, FORGOTTEN_SECONDS + 1)
     assert not expired([result_of(each, None, state.time_utc) for each in sandboxes], state.time_utc), (
         "any of them may be kept"
     )
@@ -158,7 +166,7 @@ def test_a_node_is_full_of_kept_results_only_if_they_are_the_cause(kept_mib, res
     [
         (None, False, (Cost.FORGOTTEN, "user", False, False)),
         (Standing(), False, (Cost.RESULT, "user", True, False)),
-        (Standing("ann", may_expire=True), False, (Cost.RESULT, "ann", False, False)),
+        (Standing("ann", is_live_service=True), False, (Cost.RESULT, "ann", False, False)),
         (Standing("ann", is_awaited=True), True, (Cost.IN_USE, "ann", True, True)),
         (Standing("ann", kept_at_utc=1.0), False, (Cost.KEPT, "ann", True, False)),
     ],
@@ -171,15 +179,13 @@ def test_a_sandbox_is_worth_what_the_leader_knows_of_its_job(standing, is_being_
     assert not result_of(ended, standings, 1e6 + results.FRESH_SECONDS).is_fresh
 
 
-def test_a_released_or_ended_service_keeps_its_old_sandboxes_for_a_whole_retention():
+def test_the_standing_of_a_service_follows_its_release_and_its_end():
     cluster = Shared()
     cluster.submit("ann", service())
     cluster.do(SetOwnerLimits(owner="ann", changes={"max_kept_mib": 5.0}), KeepResults(job="j-web", kept=True))
     assert standing_of(cluster.state, cluster.job()).kept_mib_max == 5
-    release = KeepResults(job="j-web", kept=False)
-    for seconds, may_expire in ((1, False), (RETENTION_SECONDS - 1, False), (1, True)):
-        cluster.do(release, seconds_later=seconds)
-        assert standing_of(cluster.state, cluster.job()) == Standing("ann", may_expire)
+    cluster.do(KeepResults(job="j-web", kept=False))
+    assert standing_of(cluster.state, cluster.job()) == Standing("ann", is_live_service=True)
     cluster.do(StopJob(job="j-web", reason=CANCELLED))
     assert standing_of(cluster.state, cluster.job(), {"j-web"}) == Standing("ann", is_awaited=True)
 

@@ -7,7 +7,6 @@ from gpulayer.core.cluster.commands import ForgetJobs, KeepResults, StopJob
 from gpulayer.core.leader import forgetting
 from gpulayer.core.leader.forgetting import FORGET_INTERVAL, Forgetting, overdue
 from gpulayer.model.ids import RETRY_KEY_PREFIX
-from gpulayer.model.jobs.retention import RETENTION_SECONDS
 from gpulayer.model.units import NEVER
 from tests.core.cluster.founding import founded, token
 from tests.core.cluster.states import CANCELLED, admit, batch, submit
@@ -46,7 +45,6 @@ def after(cluster, seconds):
 
 
 KEPT_SECONDS = {
-    add_job: RETENTION_SECONDS,
     add_answer: DAY,
     add_retry_answer: 300,
     add_join_token: DAY + 60,
@@ -88,6 +86,7 @@ def test_an_entry_is_proposed_again_only_after_its_own_failure(add):
 @pytest.mark.parametrize("most", [1, 3, 5, 7])
 def test_a_full_entry_is_followed_by_the_next_at_once(monkeypatch, most):
     monkeypatch.setattr(forgetting, "FORGET_BATCH", most)
+    monkeypatch.setattr(forgetting, "ENDED_JOBS_MAX", 0)
     cluster, core, sizes = founded(), Forgetting(), []
     for add in (add_job, add_answer, add_join_token, add_lost_node):
         add(cluster, "a")
@@ -101,7 +100,13 @@ def test_a_full_entry_is_followed_by_the_next_at_once(monkeypatch, most):
     assert (sum(sizes), set(sizes[:-1])) == (8, {most})
 
 
-def test_a_job_that_is_kept_meanwhile_does_not_block_later_entries():
+def test_an_ended_job_stays_for_years():
+    add_job(cluster := founded())
+    assert overdue(after(cluster, 3 * YEAR)) == ForgetJobs()
+
+
+def test_a_job_that_is_kept_meanwhile_does_not_block_later_entries(monkeypatch):
+    monkeypatch.setattr(forgetting, "ENDED_JOBS_MAX", 0)
     add_job(cluster := founded())
     core = Forgetting()
     core.follow(cluster.state, 0)
@@ -113,11 +118,10 @@ def test_a_job_that_is_kept_meanwhile_does_not_block_later_entries():
 
 def test_the_surplus_of_ended_jobs_comes_from_the_owner_who_has_most(monkeypatch):
     monkeypatch.setattr(forgetting, "ENDED_JOBS_MAX", 2)
-    add_job(cluster := founded(), "expired")
-    cluster.state = after(cluster, YEAR)
+    cluster = founded()
     for name, owner in (("a", "ann"), ("b", "bob"), ("c", "bob")):
         add_job(cluster, name, owner=owner)
-    assert overdue(cluster.state).jobs == ("j-expired", "j-b")
+    assert overdue(cluster.state).jobs == ("j-b",)
 
 
 def test_a_lost_node_stays_while_it_votes_or_holds_an_instance():

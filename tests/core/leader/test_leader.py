@@ -30,7 +30,6 @@ from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Reason
-from gpulayer.model.jobs.retention import RETENTION_SECONDS
 from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.nodes.record import NodeFacts
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -277,7 +276,7 @@ def test_a_key_for_a_clients_own_retries_is_forgotten_after_minutes() -> None:
     assert overdue(led.cluster.state).answers == ("~retry~k",)
 
 
-def test_ended_jobs_and_old_answers_are_forgotten_after_their_keeping_time() -> None:
+def test_old_answers_and_surplus_jobs_are_forgotten(monkeypatch) -> None:
     led = Led(
         submit(service("a"), idempotency_key="k", request_digest="d"), StopJob(job=JobId("j-a"), reason=CANCELLED)
     )
@@ -287,7 +286,8 @@ def test_ended_jobs_and_old_answers_are_forgotten_after_their_keeping_time() -> 
     led.step(StateAdvanced(state=led.cluster.state))
     assert led.proposed == [ForgetJobs(answers=("k",))]
     led.commit()
-    led.cluster.do(submit(service("c")), seconds_later=RETENTION_SECONDS)
+    monkeypatch.setattr("gpulayer.core.leader.forgetting.ENDED_JOBS_MAX", 0)
+    led.cluster.do(submit(service("c")))
     led.step(StateAdvanced(state=led.cluster.state))
     assert not led.proposed, "looked a moment ago"
     led.now = led.leader.deadline

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 import pytest
+from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import Command, MarkLost, ReplicaEnded
@@ -443,3 +444,18 @@ def test_the_leaders_own_failed_probes_do_not_prove_that_a_gossiping_node_is_blo
         world.tries = [probe for probe in world.tries if probe.by == id_of("n1")]
         world.go(STEP)
     assert (world.loss_commands, world.hosts_silent) == ([], set())
+
+
+@pytest.mark.parametrize("answers", [False, True])
+def test_a_new_batch_keeps_its_assignment_for_five_minutes_on_a_lost_node(answers):
+    world = World(3)
+    world.cluster.state = replace(world.cluster.state, feature_level=4)
+    world.cluster.do(submit(batch(node="n2", retry_max_attempts=0)))
+    world.cluster.plan()
+    world.step(StateAdvanced(state=world.cluster.state))
+    world.see("n2", "dead", answers=answers)
+
+    world.go(299)
+    assert [command.attempts for _, command in world.loss_commands] == [()]
+    world.go(2)
+    assert world.cluster.job("j-train").replicas[0].awaited_instance

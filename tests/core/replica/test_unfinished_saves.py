@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, is_valid
-from gpulayer.core.replica.unfinished_saves import settle
+from gpulayer.core.replica.unfinished_saves import settle, was_killed
+from gpulayer.model.jobs.replica import Exit
 
 SIZE = 3 * 4096
 TRAINER = ("config.json", "model.safetensors", "training_args.bin", "optimizer.pt", "rng.pth", "trainer_state.json")
@@ -53,7 +54,7 @@ class Disk:
         entries = [
             each or CheckpointEntry(path, "directory", 0, self.times[path]) for path, each in self.entries.items()
         ]
-        return settle(entries, states, changed_at_ns=self.times[b""], **more)
+        return settle(entries, states, **more)
 
 
 def history(layout, saves, kept):
@@ -116,7 +117,10 @@ def written(*paths):
 @pytest.mark.parametrize(
     ("paths", "state", "left_out", "unreplaced", "doubtful"),
     [
-        (["model", "model.tmp"], "quiet", [b"model.tmp"], [], []),
+        (["model", "model.tmp"], "recent", [], [], []),
+        (["model", "model.tmp"], "cut", [b"model.tmp"], [], []),
+        (["epochs100/e1", "epochs100/e2"], "cut", [b"epochs100/e2"], [], []),
+        (["epoch_1/step_1", "epoch_1/step_2"], "cut", [b"epoch_1/step_2"], [], []),
         (["best.ckpt", "last.ckpt"], "cut", [b"last.ckpt"], [b"last.ckpt"], []),
         (["model"], "recent", [], [], [b"model"]),
         (["model"], "quiet", [], [], []),
@@ -126,7 +130,7 @@ def written(*paths):
         (["model-1-of-2", "model-2-of-2"], "recent", [], [], [b"model-2-of-2"]),
         (["seed0/final", "seed0/state", "seed1/state"], "recent", [], [], [b"seed1/state"]),
         (["tmp_results/a"], "quiet", [], [], []),
-        (["model", "tmp-checkpoint/a"], "quiet", [b"tmp-checkpoint"], [], []),
+        (["model", "tmp-checkpoint/a"], "cut", [b"tmp-checkpoint"], [], []),
         (["model", "3/train.log"], "quiet", [], [], []),
         (["step-1.log"], "recent", [], [], []),
         (["step-1/a", "step-1/train.log"], "recent", [], [], []),
@@ -150,11 +154,10 @@ def test_a_save_that_a_later_file_may_name_stays():
     assert (result.left_out, result.doubtful) == ((), (b"step-2",))
 
 
-def test_a_lone_model_stays_if_an_earlier_save_may_have_been_deleted_for_it():
+def test_a_lone_model_stays_if_it_was_written_well_before_the_kill():
     disk, states = written("old", "checkpoint-2/model.safetensors"), {b"checkpoint-2/model.safetensors": "whole"}
     assert disk.settled(states).left_out == (b"checkpoint-2",)
-    disk.remove(b"old")
-    assert disk.settled(states).left_out == ()
+    assert disk.settled(states, recent_ns=disk.now + 1).left_out == ()
 
 
 def test_saves_that_the_attempt_has_not_changed_stay():
@@ -167,10 +170,32 @@ def test_after_a_clean_exit_only_a_broken_save_is_left_out():
     assert disk.settled(states, is_clean=True).left_out == (b"checkpoint-3",)
 
 
-def test_a_clean_exit_vouches_for_a_temporary_name_and_a_lone_model():
-    for path in ("model.tmp", "checkpoint-1/model.safetensors"):
-        assert written(path).settled({path.encode(): "whole"}).is_wanting
-        assert written(path).settled({path.encode(): "whole"}, is_clean=True).left_out == ()
+def test_a_clean_exit_vouches_for_a_lone_model():
+    path = "checkpoint-1/model.safetensors"
+    assert written(path).settled({path.encode(): "whole"}).is_wanting
+    assert written(path).settled({path.encode(): "whole"}, is_clean=True).left_out == ()
+
+
+def test_a_copy_is_preferred_only_if_it_has_the_save_that_was_cut():
+    result = written("epoch9.pt", "best.pt").settled({b"best.pt": "cut"})
+    assert not result.is_improved_by(written("epoch2.pt").settled({}).entries)
+    assert result.is_improved_by(written("epoch2.pt", "best.pt").settled({}).entries)
+
+
+@pytest.mark.parametrize(
+    ("exit", "writer_killed", "expected"),
+    [
+        ({"code": 143}, None, False),
+        ({"code": 137}, None, True),
+        ({"code": 1, "oom_peak_mib": 5}, None, True),
+        ({"code": 0}, True, True),
+        ({"signal": 15}, False, False),
+        ({"signal": 15}, None, True),
+        ({"signal": 9}, False, True),
+    ],
+)
+def test_only_the_death_of_the_writer_is_a_kill(exit, writer_killed, expected):
+    assert was_killed(Exit(run=1, **exit), writer_killed) == expected
 
 
 @pytest.mark.parametrize(
@@ -178,11 +203,7 @@ def test_a_clean_exit_vouches_for_a_temporary_name_and_a_lone_model():
     [
         (10_000, 9000, "quiet", True),
         (10_000, 8999, "quiet", False),
-        (4096, 10, "quiet", False),
-        (4095, 10, "quiet", True),
-        (8200, 8192, "quiet", False),
-        (8200, 8192, "whole", True),
-        (8192, 8192, "quiet", True),
+        (10_000, 10, "whole", True),
     ],
 )
 def test_a_save_that_has_shrunk_as_on_a_full_disk_gives_way_to_the_previous_one(before, size, state, stays):

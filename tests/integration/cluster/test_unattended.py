@@ -35,7 +35,7 @@ def test_a_job_is_kept_while_a_command_runs_in_it_and_its_client_stays_attached(
     client = node.client()
 
     def start(name):
-        assert node.cli("submit", "-it", "--detach", "--name", name, "--cpus", "0.1", "--", "cat").returncode == 0
+        assert node.cli("submit", "-it", "--detach", "--name", name, "--cpus", "0.1", "--", "sh").returncode == 0
         wait_for(lambda: client.job(name).status()["replicas"][0]["pid"])
         return closing(open_session(client, name, "exec", {"command": ["sleep", "300"]}))
 

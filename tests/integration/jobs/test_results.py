@@ -126,11 +126,11 @@ def test_a_dependent_job_and_its_rerun_get_the_paths_before_their_setup(hosts):
         assert refused.value.status == 400
 
 
-def test_a_failed_task_whose_path_cannot_be_copied_is_not_left_out_silently(hosts):
-    run(hosts[1], WRITE + "mkfifo out/pipe; exit 1", name="odd")
-    failed = run(hosts[1], "true", after_any=["odd:out"])
-    assert (failed["state"], failed["reason"]["code"]) == ("failed", "inputs_unavailable")
-    assert "out/pipe" in failed["reason"]["text"]
+def test_an_input_that_cannot_be_copied_is_skipped_and_named(hosts):
+    run(hosts[1], WRITE + "mkfifo out/pipe; ln -s /etc/passwd out/debug.log; exit 1", name="odd")
+    later = run(hosts[1], "cd $GPULAYER_INPUTS/odd/out && test ! -e debug.log", after_any=["odd:out"])
+    assert later["state"] == "succeeded"
+    assert any("'odd:out/debug.log', 'odd:out/pipe'" in line["text"] for line in hosts[1].log_lines(later["id"]))
 
 
 def test_a_cached_setup_runs_once_per_key_and_a_failed_one_is_not_reused(hosts, tmp_path):

@@ -52,7 +52,7 @@ def test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most(small_
         first, second = (result(bob, name, 25, node="n2") for name in ("first", "second"))
         age((node.data_dir / "chunks").iterdir())
         wait_for(lambda: parts(node).get("results") == (84, 84), what=lambda: parts(node))
-        assert "results: expire at 20" in leader.cli("job", "status", "first").stdout
+        assert "results: stay while the disk has room" in leader.cli("job", "status", "first").stdout
         assert (
             'gpulayer_disk_freeable_bytes{disk="data",use="results"} 8' in node.request("GET", "/metrics")[1].decode()
         )

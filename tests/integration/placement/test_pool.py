@@ -138,7 +138,7 @@ def test_a_service_moves_aside_for_a_large_job_without_a_failed_request(tmp_path
         first.batch(SLEEP, name="fixed", gpus=1, node=first.name)
         filler = first.batch(SLEEP, gpus=1, node=first.name)
         wait_until_running(first, filler)
-        first.submit(SERVER, name="web", gpus=1, expose=True, public=True)
+        first.submit(SERVER, name="web", gpus=1, expose=True, public=True, movable=True)
         first.wait_ready("web")
         first.cancel(filler)
         ports = [gateway_port(each) for each in hosts.all]

@@ -48,11 +48,11 @@ def test_a_directory_above_the_sandbox_limit_is_not_reused(sandboxes: Sandboxes)
     assert sandboxes.states == {A: "fresh", B: "reused", C: "fresh"}
 
 
-def test_nothing_is_reused_with_another_key_without_a_key_or_after_seven_days(sandboxes: Sandboxes) -> None:
+def test_a_directory_of_any_age_is_reused_only_with_its_key(sandboxes: Sandboxes) -> None:
     first = start(sandboxes, A, age=6 * DAY)
     assert first not in (start(sandboxes, B, key="other", age=8 * DAY), start(sandboxes, C, key=None))
     start(sandboxes, D, key="other")
-    assert sandboxes.states == {A: "fresh", B: "fresh", D: "fresh"}
+    assert sandboxes.states == {A: "fresh", B: "fresh", D: "reused"}
 
 
 def test_replicas_that_start_at_once_never_share_a_directory(sandboxes: Sandboxes) -> None:

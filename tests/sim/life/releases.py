@@ -113,7 +113,7 @@ class Scene:
 
     def _may_move(self, copy, need):
         spec = self.state.jobs[copy.replica.job].spec
-        return copy.replica.job != need.id and spec.move and not spec.node and not spec.nodes
+        return copy.replica.job != need.id and spec.is_disposable and not spec.node and not spec.nodes
 
     def _staying(self, need, horizon):
         """Return the instances that stay, and the services of which only some replicas stay."""

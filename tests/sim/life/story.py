@@ -91,7 +91,7 @@ class Story:
     def _add_permanent_services(self):
         random = self._random
         for number in range(random.choice((0, 1, 1, 2))):
-            options = self._needs(0.5, 1, 1, sum(self._sizes) // 4) | {"move": random.random() < 0.5}
+            options = self._needs(0.5, 1, 1, sum(self._sizes) // 4) | {"movable": random.random() < 0.5}
             if ranks := self._ranks(0.15):
                 options |= ranks | {"gpus": 1}
             spec = service(f"web{number}", expose=True, **options)

@@ -58,7 +58,7 @@ def _job(job):
         "limit": spec.timeout_seconds,
         "preemptible": spec.preemptible,
         "checkpoint": spec.checkpoint,
-        "no-move": not spec.move,
+        "movable": spec.movable,
         "replicas": spec.is_autoscaled and f"{job.size} of {spec.min_replicas}-{spec.max_replicas}",
         "spare": job.spare,
         "updating": job.rollout is not None,

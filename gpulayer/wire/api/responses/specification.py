@@ -100,6 +100,7 @@ class Specification(TypedDict):
     after: list[str]
     preemptible: bool
     move: bool
+    movable: bool
     idle_timeout_seconds: float | None
     shm_size_mib: int | None
     pull: str

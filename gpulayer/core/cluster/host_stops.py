@@ -1,7 +1,7 @@
-"""Requeue a replica that its node has killed because the host's disk was about to run full.
+"""Requeue a replica that its host has stopped: the disk was about to run full, or the host went down.
 
-The host is at fault as much as the replica, so this is no failure. A replica that writes without end would fill one
-disk after another: a service therefore waits longer after each move, and a batch replica fails after MOVES_MAX.
+This is no failure of the replica. But one that writes without end would fill one disk after another, and one may crash
+every host. A service therefore waits longer after each move, and a batch replica fails after MOVES_MAX.
 """
 
 from __future__ import annotations
@@ -24,48 +24,61 @@ from gpulayer.core.cluster.instances import (
 from gpulayer.core.cluster.termination import finish
 from gpulayer.core.cluster.updates import failure_of_update
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.jobs.replica import BY_SHUTDOWN, Assignment, Reason
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
 
-_LEVEL = level_of("RemoveResults")
+_DISK_LEVEL = level_of("RemoveResults")
+_REBOOT_LEVEL = level_of("Job.interruptions")
 # By the number of recent moves.
 DELAY_SECONDS = (0.0, 5.0, 60.0, 600.0)
 
 
-def moved_off(state: ClusterState, command: ReplicaEnded) -> Applied | None:
+def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     """Return None if the reported end stands."""
-    if not command.filled_disk or state.feature_level < _LEVEL:
+    exit = command.outcome.exit
+    filled_disk = command.filled_disk and state.feature_level >= _DISK_LEVEL
+    host_went_down = exit is not None and exit.is_by_host and state.feature_level >= _REBOOT_LEVEL
+    if not filled_disk and not host_went_down:
         return None
     found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
-    if found is None or not _may_run_again(state, *found):
+    if found is None:
         return None
-
     job, replica, instance = found
+    is_blameless = not filled_disk and exit is not None and exit.ended_by == BY_SHUTDOWN
+    has_moves_left = is_blameless or len(replica.failed_nodes(state.time_utc)) < MOVES_MAX
+    if not _may_run_again(job, replica, instance, has_moves_left=has_moves_left):
+        return None
+    if not filled_disk and job.spec.kind == "service":
+        return None  # its restart policy has ended it
+
     node, cause = node_name(state, instance.node), command.outcome.reason
     # This code tells a repeated report of the attempt from a new outcome.
     replica = stopped_there(replica, instance, Reason(code="retrying", text=f"{cause.text} ({node})"))
     if not _expects_interruptions(job):
         replica = replace(replica, losses=replica.losses + 1)
-    delay = DELAY_SECONDS[min(len(replica.failed_nodes(state.time_utc)), len(DELAY_SECONDS) - 1)]
-    if delay and replica.assignment is None:
-        replica = replace(replica, retry_at_utc=state.time_utc + delay, last_failure=cause)
-    job = regrouped(with_replica(job, failed_on(replica, instance.node, state.time_utc)))
+    if filled_disk:
+        delay = DELAY_SECONDS[min(len(replica.failed_nodes(state.time_utc)), len(DELAY_SECONDS) - 1)]
+        if delay and replica.assignment is None:
+            replica = replace(replica, retry_at_utc=state.time_utc + delay, last_failure=cause)
+        kind, text = "replica.relocated", f"moving from {node} to another node: {cause.text}"
+    else:
+        kind, text = "replica.interrupted", f"back in the queue: {cause.text} ({node})"
+    if not is_blameless:
+        replica = failed_on(replica, instance.node, state.time_utc)
+    job = regrouped(with_replica(job, replica))
 
-    text = f"{job.name}.{replica.index}: moving from {node} to another node: {cause.text}"
+    text = f"{job.name}.{replica.index}: {text}"
     data = (("attempt", str(instance.attempt)), ("reason", cause.code))
-    events: tuple[Event, ...] = (
-        event_of(state, "replica.relocated", text, job=job.id, replica=replica.index, node=node, data=data),
-    )
+    events: tuple[Event, ...] = (event_of(state, kind, text, job=job.id, replica=replica.index, node=node, data=data),)
     if command.released:
         job = with_replica(job, without_instance(job.replica(replica.index), instance.attempt))
         events += (released_event(state, job, instance),)
     return finish(state, job, events)
 
 
-def _may_run_again(state: ClusterState, job: Job, replica: Replica, instance: Assignment) -> bool:
-    has_moves_left = len(replica.failed_nodes(state.time_utc)) < MOVES_MAX
+def _may_run_again(job: Job, replica: Replica, instance: Assignment, *, has_moves_left: bool) -> bool:
     if job.spec.kind == "service":
         # A new revision that fills one disk after another is rolled back.
         return has_moves_left or not failure_of_update(job, instance)

@@ -1,0 +1,87 @@
+"""Stop the replicas in good order when the host shuts down.
+
+systemd stops the daemon before the network and the file systems (cli/systemd_unit.py), and leaves the replicas to its
+final signal, which comes after both are gone. So the daemon stops them itself, but only for a shutdown.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+from contextlib import suppress
+
+import structlog
+import trio
+
+from gpulayer.core.cluster.commands import ReplicaEnded
+from gpulayer.core.replica.messages import AttemptEvent, HostStopping
+from gpulayer.core.replica.reasons import SHUT_DOWN
+from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome, Reason
+from gpulayer.node.node_context import NodeContext
+from gpulayer.node.sd_notify import ServiceNotifier
+from gpulayer.node.worker.replica_host import ReplicaHost
+
+log = structlog.get_logger()
+
+QUERY_SECONDS_MAX = 10.0
+# Without a leader, the reports follow after the boot.
+COMMIT_SECONDS_MAX = 3.0
+# Beyond the longest grace: for killed processes to exit, and again for the daemon's own stop.
+MARGIN_SECONDS = 30.0
+POLL_SECONDS = 0.1
+
+
+async def is_host_stopping(notifier: ServiceNotifier) -> bool:
+    if not notifier.has_manager:
+        return False
+    with suppress(OSError), trio.move_on_after(QUERY_SECONDS_MAX):
+        command = ["systemctl", "is-system-running"]
+        done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
+        return done.stdout.strip() == b"stopping"
+    return False
+
+
+async def stop_replicas(context: NodeContext, host: ReplicaHost, notifier: ServiceNotifier) -> None:
+    seconds = MARGIN_SECONDS + max((order.spec.stop_seconds for order in context.orders.values()), default=0.0)
+    notifier.send(f"EXTEND_TIMEOUT_USEC={round((seconds + MARGIN_SECONDS) * 1e6)}", "STATUS=stopping the replicas")
+    log.info("host.stopping", replicas=len(context.orders))
+    host.supervisor.starts_runs = False
+    if context.mesh is not None:
+        await context.mesh.announce_stop()  # so that the leader does not fill the room that becomes free
+    await _withdraw_gangs(context, host)
+
+    with trio.move_on_after(seconds):
+        # A start that was under way may add a run.
+        while running := host.supervisor.running():
+            for attempt in running:
+                host.agent_loop.put_nowait(AttemptEvent(attempt=attempt, event=HostStopping()))
+            await trio.sleep(POLL_SECONDS)
+    await _until_committed(lambda: all(order.spec.kind == "service" for order in context.orders.values()))
+
+
+async def _withdraw_gangs(context: NodeContext, host: ReplicaHost) -> None:
+    """Report the end of each rank in advance. All ranks then get their signal together, and can save together."""
+    ranks = []
+    for id, status in host.agent.statuses().items():
+        order = context.orders.get(id)
+        if order is None or order.spec.kind != "batch" or (order.spec.nodes or 1) == 1 or status.pid is None:
+            continue
+        reason = Reason(code="interrupted", text=SHUT_DOWN)
+        outcome = Outcome(result="failed", reason=reason, exit=Exit(run=status.run, ended_by=BY_SHUTDOWN))
+        end = ReplicaEnded(
+            job=id.replica.job, replica=id.replica.index, attempt=id.attempt, outcome=outcome, released=False
+        )
+        context.session.report_nowait(end)
+        ranks.append(id)
+
+    def is_committed() -> bool:
+        orders = (context.orders[id] for id in ranks if id in context.orders)
+        return all(each.assignment.withdrawn or each.outcome_known for each in orders)
+
+    await _until_committed(is_committed)
+
+
+async def _until_committed(is_committed: Callable[[], bool]) -> None:
+    with trio.move_on_after(COMMIT_SECONDS_MAX):
+        while not is_committed():  # noqa: ASYNC110
+            await trio.sleep(POLL_SECONDS)

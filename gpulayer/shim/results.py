@@ -1,0 +1,98 @@
+"""Write the files of a run to disk. The shim records a success only afterwards, so a power cut cannot empty them."""
+
+from __future__ import annotations
+
+import _thread
+import ctypes
+import errno
+import os
+import stat
+import time
+
+# One write of gigabytes would make every other sync on that disk wait, and the Raft log is among them.
+STEP_BYTES = 8 * 2**20
+# After this long, the daemon gives the run's GPUs to the next job. That costs a commit.
+SLOW_SECONDS = 0.25
+
+_CLOCK_REALTIME_COARSE = 5
+_WAIT_WRITE_WAIT = 7
+_WRITE_ERRORS = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
+_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_sync_file_range, _syncfs = _LIBC.sync_file_range, _LIBC.syncfs
+_sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+
+
+def file_clock_ns() -> int:
+    """Return a time that is not after that of any later change to a file."""
+    return time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
+
+
+def sync_tree(path: str | os.PathLike[str], since_ns: int = 0) -> None:
+    """Sync what has changed below a directory, except virtual environments. Raises OSError if the disk fails."""
+    try:
+        top = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return  # the job has removed or closed it
+    try:
+        _sync_directory(top, since_ns)
+    except (OSError, RecursionError) as error:
+        if isinstance(error, OSError) and error.errno in _WRITE_ERRORS:
+            raise
+        _check(_syncfs(top))  # this also reaches what is unreadable or too deep
+    finally:
+        os.close(top)
+
+
+def _sync_directory(directory: int, since_ns: int) -> None:
+    own = os.fstat(directory)
+    for name in os.listdir(directory):
+        found = os.lstat(name, dir_fd=directory)
+        is_changed_file = stat.S_ISREG(found.st_mode) and found.st_ctime_ns >= since_ns
+        is_subdirectory = stat.S_ISDIR(found.st_mode) and found.st_dev == own.st_dev
+        if not is_changed_file and not is_subdirectory:
+            continue
+        fd = os.open(name, _FLAGS, dir_fd=directory)
+        try:
+            if is_changed_file:
+                _sync_file(fd, found)
+            elif not os.access("pyvenv.cfg", os.F_OK, dir_fd=fd):
+                _sync_directory(fd, since_ns)
+        finally:
+            os.close(fd)
+    if own.st_ctime_ns >= since_ns:
+        os.fsync(directory)
+
+
+def _sync_file(fd: int, found: os.stat_result) -> None:
+    stored_bytes = min(found.st_size, found.st_blocks * 512)  # a sparse file may have any size
+    for offset in range(0, stored_bytes - STEP_BYTES, STEP_BYTES):
+        _check(_sync_file_range(fd, offset, STEP_BYTES, _WAIT_WRITE_WAIT))
+    os.fsync(fd)
+
+
+def _check(result: int) -> None:
+    if result < 0 and (number := ctypes.get_errno()) in _WRITE_ERRORS:
+        raise OSError(number, os.strerror(number))
+
+
+class Sync:
+    """Syncs a sandbox in a thread, so that the shim keeps responding. `done_fd` becomes readable at the end."""
+
+    def __init__(self, sandbox: str, since_ns: int) -> None:
+        self.error = ""
+        self.slow_at: float | None = time.monotonic() + SLOW_SECONDS
+        self.done_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+        try:
+            _thread.start_new_thread(self._run, (sandbox, since_ns, write_fd))
+        except RuntimeError:  # the host has no thread left
+            self._run(sandbox, since_ns, write_fd)
+
+    def _run(self, sandbox: str, since_ns: int, write_fd: int) -> None:
+        try:
+            sync_tree(f"{sandbox}/work", since_ns)
+            sync_tree(f"{sandbox}/logs", since_ns)
+        except OSError as error:
+            self.error = str(error.strerror)
+        finally:
+            os.close(write_fd)

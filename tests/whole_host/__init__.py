@@ -1,0 +1,1 @@
+"""Tests on a whole emulated host, with real reboots and power cuts."""
