@@ -74,7 +74,7 @@ def test_the_guide_can_be_followed(guide, daemon, tmp_path):
 def test_a_training_resumes_as_the_guide_says(daemon, tmp_path):
     walk = follow("train-and-resume", daemon, tmp_path)
     assert 0 < int(re.search(r"^starting at step (\d+)", walk.output, re.M)[1]) < 100
-    assert (walk.home / "train/checkpoints/step").read_text() == "100"
+    assert (walk.home / "train-results/step").read_text() == "100"
 
 
 @pytest.mark.full

@@ -30,6 +30,7 @@ FILES = {
     "etc/exports": "/srv/nfs 127.0.0.1(rw,root_squash,no_subtree_check)\n",
     "etc/nfs.conf.d/quick.conf": "[nfsd]\ngrace-time=10\nlease-time=10\n",
     # Emulation is many times slower than any host.
+    "etc/systemd/system.conf.d/slow.conf": "[Manager]\nDefaultTimeoutStartSec=400\nDefaultDeviceTimeoutSec=400\n",
     "etc/systemd/system/gpulayer.service.d/slow.conf": "[Service]\nTimeoutStartSec=400\nWatchdogSec=0\n",
     "usr/local/bin/gpulayer": "#!/usr/bin/python3\nfrom gpulayer.cli.app import main\nraise SystemExit(main())\n",
 }

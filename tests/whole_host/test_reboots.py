@@ -56,19 +56,6 @@ def test_the_kernel_enforces_the_limits(host):
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-def test_a_power_cut_after_a_success_loses_no_byte(host, number):
-    script = "mkdir out; head -c 30M /dev/zero | tr -c x x > out/model; echo 0.9 > metrics; cksum out/model metrics"
-    sums = host.submit(f"--name cut-{number}", script)
-    host.cut_power()
-    host.power_on()
-
-    assert host.job(f"cut-{number}")["state"] == "succeeded"
-    assert "31457280 out/model" in sums
-    assert host.sh(f"cd $(mktemp -d) && gpulayer job cp cut-{number}:. . && cksum out/model metrics") == sums
-    assert sums in host.sh(f"gpulayer job logs cut-{number}")
-
-
-@pytest.mark.parametrize("number", [1, 2, 3])
 def test_a_reboot_lets_jobs_save_and_undoes_no_edit(host, number):
     host.sh("rm -f /srv/nfs/own/saves /mnt/second-disk/own/saves")
     host.submit("--name notebook --service --no-port --bundle code", NOTEBOOK)
@@ -90,3 +77,16 @@ def test_a_reboot_lets_jobs_save_and_undoes_no_edit(host, number):
     files = host.sh("gpulayer job exec notebook -- cat notes seen")
     assert files.split() == ["original", "edit", "edit", "/mnt/nfs/own/present", "/mnt/nfs/own/present"]
     host.sh("gpulayer job cancel --force --wait 2m train && gpulayer job cancel --wait 2m notebook")
+
+
+@pytest.mark.parametrize("number", [1, 2, 3])
+def test_a_power_cut_after_a_success_loses_no_byte(host, number):
+    script = "mkdir out; head -c 30M /dev/zero | tr -c x x > out/model; echo 0.9 > metrics; cksum out/model metrics"
+    sums = host.submit(f"--name cut-{number}", script)
+    host.cut_power()
+    host.power_on()
+
+    assert host.job(f"cut-{number}")["state"] == "succeeded"
+    assert "31457280 out/model" in sums
+    assert host.sh(f"cd $(mktemp -d) && gpulayer job cp cut-{number}:. . && cksum out/model metrics") == sums
+    assert sums in host.sh(f"gpulayer job logs cut-{number}")

@@ -79,7 +79,9 @@ class Restorer:
         except (OSError, Changed) as error:
             why = error.strerror if isinstance(error, OSError) else transfer.BUSY
             code = UNAVAILABLE if own.checkpoints else "bad_workdir"
-            return Reason(code=code, text=f"cannot store the checkpoint {path} on {self.name_of(self.node)}: {why}")
+            text = f"cannot store the checkpoint {path} on {self.name_of(self.node)}: {why}"
+            hint = "the bundle has a link or a file in its place; list that in .gpulayerignore"
+            return Reason(code=code, text=text, hint=hint if isinstance(error, NotADirectoryError) else "")
         finally:
             if tree is not None:
                 with trio.CancelScope(shield=True):

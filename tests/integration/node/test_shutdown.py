@@ -8,6 +8,7 @@ import pytest
 
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import wait_for
+from tests.integration.local_cluster import Hosts
 
 SAVER = """
 test -e ck/saved && exec cat ck/saved
@@ -85,3 +86,36 @@ def test_a_success_waits_for_the_disk_but_its_gpu_does_not(make_daemon, tmp_path
     assert daemon.job(slow)["state"] == "running"
     (daemon.data_dir / f"sandboxes/{slow}.0.1/work/slow").unlink()
     assert daemon.wait_ended(slow)["state"] == "succeeded"
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    (tmp_path / "systemctl").write_text("#!/bin/sh\necho stopping\n")
+    (tmp_path / "systemctl").chmod(0o755)
+    made = Hosts(tmp_path, 3)
+    for each in made.all:
+        each.env |= {"NOTIFY_SOCKET": str(tmp_path / "notify"), "PATH": f"{tmp_path}:/usr/bin:/bin"}
+    try:
+        yield made.start()
+    finally:
+        made.end()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_a_gang_and_a_notebook_outlast_the_reboot_of_one_host(hosts, is_leader):
+    away = next(each for each in hosts.all if (each is hosts.leader()) == is_leader)
+    other = next(each for each in hosts.all if each is not away)
+    gang = other.batch(["sh", "-c", SAVER], checkpoint="ck", nodes=3)
+    options = ("--service", "--no-port", "--name", "notebook", "--node", away.name, "--lost-after", "5s")
+    other.cli("submit", *options, "--", "sh", "-c", "echo edit >> notes; echo $(cat notes); exec sleep 300")
+    wait_for(lambda: other.output(gang).count("started") == 3 and other.output("notebook"))
+
+    assert away.stop() == 0
+    assert not away.runs_on_host()
+    wait_for(lambda: "lost" in other.call("GET", f"/v1/nodes/{away.name}")["marks"])
+    away.start()
+
+    assert other.wait_ended(gang)["state"] == "succeeded"
+    assert other.output(gang).count("saved on TERM") == 3
+    wait_for(lambda: "edit edit" in other.output("notebook"), what=lambda: other.job("notebook"))
