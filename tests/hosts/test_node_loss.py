@@ -330,6 +330,25 @@ def test_job_logs_fails_for_a_replica_on_a_dead_host(cluster: Cluster) -> None:
     cluster[1].cancel(job)
 
 
+@pytest.mark.parametrize("seconds", [0, pytest.param(310, marks=pytest.mark.full)])
+def test_a_batch_goes_on_after_its_node_was_declared_lost(cluster: Cluster, tmp_path, seconds) -> None:
+    led = cluster[1].by_leader()["leader"]
+    away = next(node for node in cluster.nodes[1:] if node.name != led)
+    job = cluster[1].batch(["sh", "-c", f"until test -e {tmp_path}/done; do sleep 0.5; done"], node=away.name)
+    cluster[1].wait_ready(job)
+
+    away.host.rule("incoming drop", "outgoing drop")
+    cluster.wait_for(lambda: "lost" in cluster[1].call("GET", f"/v1/nodes/{away.name}")["marks"])
+    time.sleep(seconds)
+    status = cluster[1].job(job)
+    assert (status["state"], status["warning"]["code"]) == ("running", "node_unreachable" if seconds else "node_silent")
+
+    away.host.heal()
+    cluster.wait_for(lambda: "lost" not in cluster[1].call("GET", f"/v1/nodes/{away.name}")["marks"])
+    (tmp_path / "done").touch()
+    assert (cluster[1].wait_ended(job)["state"], attempts(cluster, job)) == ("succeeded", [1])
+
+
 # Keep this test last: it removes a node from the shared cluster.
 @pytest.mark.full
 def test_a_node_that_is_gone_for_good_is_forgotten_with_its_vote(whole: Cluster) -> None:
@@ -365,22 +384,3 @@ def test_a_node_that_is_gone_for_good_is_forgotten_with_its_vote(whole: Cluster)
     whole.wait_for(lambda: any("no longer a member" in text for text in gone.warnings()))
     refused = gone.cli("job", "list")
     assert (refused.returncode, "gpulayer leave --stop-all" in refused.stderr) == (3, True)
-
-
-@pytest.mark.parametrize("seconds", [0, pytest.param(310, marks=pytest.mark.full)])
-def test_a_batch_goes_on_after_its_node_was_declared_lost(cluster: Cluster, tmp_path, seconds) -> None:
-    led = cluster[1].by_leader()["leader"]
-    away = next(node for node in cluster.nodes[1:] if node.name != led)
-    job = cluster[1].batch(["sh", "-c", f"until test -e {tmp_path}/done; do sleep 0.5; done"], node=away.name)
-    cluster[1].wait_ready(job)
-
-    away.host.rule("incoming drop", "outgoing drop")
-    cluster.wait_for(lambda: "lost" in cluster[1].call("GET", f"/v1/nodes/{away.name}")["marks"])
-    time.sleep(seconds)
-    status = cluster[1].job(job)
-    assert (status["state"], status["warning"]["code"]) == ("running", "node_unreachable" if seconds else "node_silent")
-
-    away.host.heal()
-    cluster.wait_for(lambda: "lost" not in cluster[1].call("GET", f"/v1/nodes/{away.name}")["marks"])
-    (tmp_path / "done").touch()
-    assert (cluster[1].wait_ended(job)["state"], attempts(cluster, job)) == ("succeeded", [1])
