@@ -114,6 +114,8 @@ class Across:
         again = [other for _, other in earlier if other.attempt not in self._ordered_to_stop or not other.is_gone]
         if run.order.spec.nodes is not None:  # a rank that has ended starts again with its gang
             again = [other for other in again if not other.is_gone]
+        if run.order.spec.preemptible or run.order.spec.checkpoint:  # it resumes after it has died with its host
+            again = [other for other in again if other.is_alive or other.exit is not None]
         allowed = replica.losses + replica.retries
         if len(again) > allowed:
             self.counts["reruns after a requeue and a loss"] += 1

@@ -11,6 +11,7 @@ import itertools
 import pytest
 
 from gpulayer.core.cluster.commands import CordonNode, StopJob, UncordonNode
+from gpulayer.core.cluster.outages import PATIENCE_SECONDS
 from gpulayer.core.views.node_table import make_table
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
@@ -180,8 +181,11 @@ def test_a_batch_behind_a_firewall_follows_its_loss_rules(protocol: str, retries
     block(working, host, "in", protocol)
     uncordon_all(working)
     working.run(NOTICED_SECONDS[protocol] + 10.0)
-    outcome = job_of(working, "train").replicas[0].outcome
-    assert (outcome and outcome.result, attempts(working, "train")) == ((None, [2]) if retries else ("lost", [1]))
+    assert attempts(working, "train") == [1]
+    working.run(PATIENCE_SECONDS)
+    replica = job_of(working, "train").replicas[0]
+    assert (replica.outcome, attempts(working, "train")) == (None, [1 + retries])
+    assert (replica.awaited_instance is None) == bool(retries)
 
 
 @pytest.mark.full

@@ -45,7 +45,7 @@ def test_each_task_returns_to_its_own_checkpoint_after_a_failure(hosts):
 def test_a_save_that_was_killed_is_left_out(hosts, end):
     script = f"cd ckpt; test -e step-1 && exec echo has *; echo a > step-1; echo b > step-2; {end}"
     job = hosts[1].batch(["sh", "-c", script], checkpoint="ckpt", retries=1)
-    assert wait_line(hosts[1], job, "has") == "has step-1"
+    assert wait_line(hosts[1], job, "has") == ("has step-1" if "kill" in end else "has step-1 step-2")
 
 
 def test_a_checkpoint_that_the_job_replaced_by_a_link_fails_it_with_the_cause(hosts):
