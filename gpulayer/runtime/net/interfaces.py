@@ -34,7 +34,7 @@ def gang_interface(host: str, root: Path = Path("/")) -> GangInterface | None:
     cards = {each.parent.name: _speed(each.parent) for each in root.glob("sys/class/net/*/device")}
     own = _speed(root / "sys/class/net" / name)
     # NCCL sends its data over RDMA if there is any, and then uses the interface only to start.
-    needs_speed = not any(root.glob("sys/class/infiniband/*"))
+    needs_speed = not any("ACTIVE" in _text(each) for each in root.glob("sys/class/infiniband/*/ports/*/state"))
     has_better = any(
         speed and other != name and (other.startswith("ib") or (needs_speed and speed > own))
         for other, speed in cards.items()

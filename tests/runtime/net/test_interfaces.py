@@ -7,6 +7,7 @@ import pytest
 from gpulayer.runtime.net.interfaces import gang_interface, interface_with
 from tests.hosts.network import Lan, missing
 
+PORT = "sys/class/infiniband/mlx5_0/ports/1/state"
 ASK = "import sys; from gpulayer.runtime.net.interfaces import *; print(*map(interface_with, sys.argv[1:]))"
 
 
@@ -33,11 +34,12 @@ def test_secondary_and_ipv6_addresses_are_found_among_many():
         ({"sys/class/net/cni0/speed": "10000"}, True),
         ({"sys/class/net/eth1/device": "", "sys/class/net/eth1/speed": "-1"}, True),
         ({"sys/class/net/eth1/device": "", "sys/class/net/eth1/speed": "25000"}, False),
-        ({"sys/class/net/eth1/device": "", "sys/class/net/eth1/speed": "25000", "sys/class/infiniband/a": ""}, True),
+        ({"sys/class/net/eth1/device": "", "sys/class/net/eth1/speed": "25000", PORT: "4: ACTIVE"}, True),
+        ({"sys/class/net/eth1/device": "", "sys/class/net/eth1/speed": "25000", PORT: "1: DOWN"}, False),
         ({"sys/class/net/ib0/device": "", "sys/class/net/ib0/speed": "100", "sys/class/infiniband/a": ""}, False),
         ({"etc/nccl.conf": "NCCL_SOCKET_IFNAME=bond0\n"}, False),
     ],
-    ids=["bridge", "card-is-down", "faster-card", "roce", "ipoib", "configured"],
+    ids=["bridge", "card-is-down", "faster-card", "roce", "rdma-is-down", "ipoib", "configured"],
 )
 def test_nccl_is_given_the_interface_unless_it_has_a_better_one(tmp_path, files, suits_nccl):
     for name, text in {"sys/class/net/lo/speed": "1000", **files}.items():
