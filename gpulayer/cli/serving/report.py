@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.models import ModelPlanJson
 
 _EXAMPLES: Mapping[str, tuple[str, Mapping[str, object]]] = {
-    "chat": ("chat/completions", {"messages": [{"role": "user", "content": "Hello!"}], "max_tokens": 50}),
+    # A model that thinks first would use up a limit before it answers.
+    "chat": ("chat/completions", {"messages": [{"role": "user", "content": "Hello!"}]}),
     "completion": ("completions", {"prompt": "Once upon a time", "max_tokens": 50}),
     "embedding": ("embeddings", {"input": "Hello!"}),
     "rerank": ("rerank", {"query": "a pet", "documents": ["a cat", "a car"]}),

@@ -113,8 +113,12 @@ _IN_ORDER_OF_PREFERENCE = (
         },
         accelerators=("cuda", "rocm"),
         program="vllm",
-        # It then keeps the result of its memory measurement in its cache, and skips that at the next start.
-        env={"VLLM_ENABLE_STARTUP_PLAN": "1"},
+        env={
+            # It then keeps the result of its memory measurement in its cache, and skips that at the next start.
+            "VLLM_ENABLE_STARTUP_PLAN": "1",
+            # FlashInfer would compile its sampler with the host's nvcc, which is often missing or too old.
+            "VLLM_USE_FLASHINFER_SAMPLER": "0",
+        },
         memory="pool",
         cache_rules="vllm",
         concurrency=32,
