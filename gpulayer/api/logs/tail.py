@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from gpulayer.core.replica.start_errors import with_errors
 from gpulayer.core.views.terminal_text import as_displayed
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.process.replica_logs import LogLine, last_lines
 
 LAST_LINES = 20
+# Eight workers may each print a traceback after the error.
+SEARCHED_LINES = 1000
 LAST_LINE_CHARS_MAX = 2000
 
 
@@ -22,8 +25,12 @@ def _last_output(directory: Path, run: int) -> list[str]:
     for number in (run, run - 1) if run > 1 else (run,):
         # Allow for the shim's notes about the run's start, its end and the consequence.
         lines = last_lines(directory, LAST_LINES + 4, number or None)
+        has_ended = any(line.kind == "run_ended" for line in lines)
+        if has_ended:
+            lines = last_lines(directory, SEARCHED_LINES, number or None)
         if texts := _whole_lines(line for line in lines if line.kind in ("output", "gap")):
-            return [as_displayed(text, LAST_LINE_CHARS_MAX) for text in texts[-LAST_LINES:]]
+            shown = with_errors(texts, LAST_LINES) if has_ended else texts[-LAST_LINES:]
+            return [as_displayed(text, LAST_LINE_CHARS_MAX) for text in shown]
     return []
 
 

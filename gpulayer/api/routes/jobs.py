@@ -40,6 +40,7 @@ from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, S
 from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.job_rights import as_submitted_by
+from gpulayer.core.replica.start_errors import start_error
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.job_status import JobView, ReplicaView
 from gpulayer.core.views.outlook import with_outlook
@@ -379,7 +380,23 @@ async def _status(
         sandbox_states={attempt.replica.index: each.sandbox_state for attempt, each in details.items()},
         last_lines={each.replica.index: list(details[each].lines) or _missing(details[each]) for each in wanted},
     )
+    if caller.may_enter(job):
+        _add_next_steps(status, is_model=bool(job.spec.models))
     return with_check_output(status) if caller.may_enter(job) else without_private(status)
+
+
+def _add_next_steps(status: JobStatusJson, *, is_model: bool) -> None:
+    """Begin the hint of each failed replica with the advice for the error in its output."""
+    for replica in status["replicas"]:
+        reason, exit = replica["reason"], replica["last_exit"]
+        if reason is None or exit is None or exit["ended_by"] != "itself" or reason["code"] == "gpu_broken":
+            continue
+        cause = start_error(replica["last_lines"]).cause
+        if cause is not None and (step := cause.step_for(is_model=is_model)):
+            hint = f"{step}; {reason['hint']}" if reason["hint"] else step
+            if status["reason"] is not None and status["reason"]["hint"] == reason["hint"]:
+                status["reason"]["hint"] = hint
+            reason["hint"] = hint
 
 
 def _attempts_with_lines(job: Job, placed: Mapping[AttemptId, ReplicaView], also: Sequence[int]) -> list[AttemptId]:

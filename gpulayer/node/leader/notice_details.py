@@ -15,6 +15,7 @@ import trio
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import ClusterView, ViewFactory
 from gpulayer.api.routes.sign_in import origin_of_api
+from gpulayer.core.replica.start_errors import with_errors
 from gpulayer.core.views.masking import Masker
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
@@ -65,7 +66,8 @@ class NoticeDetails:
             return ()
         attempt, node = found
         details = await current.owners.details({attempt: (node, 0)})  # run 0 stands for all runs
-        lines = details[attempt].lines[-OUTPUT_LINES_MAX:]
+        output = details[attempt].lines
+        lines = output[-OUTPUT_LINES_MAX:] if kind == "job.succeeded" else with_errors(output, OUTPUT_LINES_MAX)
         return await trio.to_thread.run_sync(partial(_masked, lines, values), abandon_on_cancel=True)
 
     def _secret_values(self, state: ClusterState, job: Job) -> list[str] | None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gpulayer.core.replica.start_errors import start_error
+from gpulayer.core.replica.start_errors import start_error, with_errors
 from tests.serving.chatty_engine import NO_ROOM
 
 # Of the real llama-server.
@@ -36,3 +36,15 @@ def test_the_cause_is_shown_without_the_lines_around_it(output, beginning, step)
     [line] = found.lines
     assert line.startswith(beginning)
     assert found.cause is None if step is None else step in found.cause.step
+
+
+@pytest.mark.parametrize("following", [0, 9, 10, 19, 20, 500])
+def test_an_error_stays_in_the_status_and_in_the_shorter_notification(following):
+    noise = [str(number) for number in range(following)]
+    output = [*noise, "KeyError: 'label'", *noise]
+    in_status = with_errors(output, 20)
+    in_notification = with_errors(in_status, 10)
+    for shown, count in ((in_status, 20), (in_notification, 10)):
+        assert (shown.count("KeyError: 'label'"), shown[-1]) == (1, output[-1])
+        assert len(shown) <= count
+    assert with_errors(noise, 10) == noise[-10:]
