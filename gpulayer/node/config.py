@@ -145,8 +145,8 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     gpu_ids: GpuIds = "auto"
     """How CUDA_VISIBLE_DEVICES names the GPUs of jobs that do not set --gpu-ids."""
     isolates_gpus: bool = False
-    tests_gpus: bool = False
-    """A GPU must pass a self-test after a fault and after a reboot."""
+    tests_gpus: bool | None = None
+    """None: a GPU is tested after a failed run. True: also after a fault and after a reboot."""
     cpus_milli: int | None = None
     """None: all that this process may use."""
     memory_mib: int | None = None
@@ -341,7 +341,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         forgets_missing_devices=missing == "forget",
         gpu_ids=gpu_ids,
         isolates_gpus=table.get("gpu_isolation", False),
-        tests_gpus=devices.get("self_test", False),
+        tests_gpus=devices.get("self_test"),
         cpus_milli=_checked_cpus(resources["cpus"]) if "cpus" in resources else None,
         memory_mib=parse_size(resources["memory"], "resources.memory") if "memory" in resources else None,
         disk_mib=parse_size(resources["disk"], "resources.disk") if "disk" in resources else None,

@@ -30,6 +30,9 @@ PROCESSES_NAMED = 3
 NOT_CONFIRMED = "not confirmed free"
 # Ignore changes in a foreign process's memory below this share of the device, because each change is a log entry.
 NEWS_PART = 0.1
+_FILLED = "a process that the driver does not list holds most of its memory"
+# On these, the host's page cache can fill the GPU's memory, and counts as used.
+_COHERENT = re.compile(r"\bG[HB][0-9]{3}\b")
 _INTEGRATED = "as an integrated GPU; to use it, declare it under [[accelerators]] with its uuid"
 # What ROCR_VISIBLE_DEVICES accepts: an index, or a UUID or a prefix of one.
 _ROCM_ID = re.compile(r"[0-9]+|GPU-[0-9a-f]{1,16}", re.IGNORECASE)
@@ -124,7 +127,8 @@ class _Device:
         else:
             foreign, milli = "", 0
         unhealthy = self.unhealthy or self.lock_trouble or (tests.obstacle(self.facts.uuid) if tests else "")
-        return replace(self.facts, unhealthy=unhealthy, fault=self.fault, foreign=foreign, foreign_milli=milli)
+        fault: Fault = self.fault or ("errors" if tests and tests.has_failed(self.facts.uuid) else "")
+        return replace(self.facts, unhealthy=unhealthy, fault=fault, foreign=foreign, foreign_milli=milli)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -147,7 +151,7 @@ class Inventory:
     `known` is this node's devices according to the log, and `is_excluded` selects those that the configuration
     disables. `masks` hides further devices. `foreign_processes` says whether a device with a foreign process may be
     used. With `forgets_missing`, a known device that the driver never reports is dropped once no replica holds it.
-    With `self_tests`, a detected device is unhealthy until it has passed its test.
+    `self_tests` can make a detected device unhealthy until it has passed its test.
     """
 
     def __init__(
@@ -558,7 +562,8 @@ class Inventory:
             others += gone
         now_mib = {process.pid: process.memory_mib for process in others}
         if not now_mib:
-            device.foreign, device.reported_mib = "", {}
+            is_filled = not listed and seen.uuid not in event.held and _is_filled(seen)
+            device.foreign, device.reported_mib = _FILLED if is_filled else "", {}
         elif _has_changed(device.reported_mib, now_mib, device.facts.memory_mib):
             described = [_describe(process, processes) for process in others[:PROCESSES_NAMED]]
             more = f" and {len(others) - PROCESSES_NAMED} more" if len(others) > PROCESSES_NAMED else ""
@@ -591,6 +596,11 @@ class Inventory:
 def _mark_unhealthy(device: _Device, why: str, fault: Fault = "", *, is_unconfirmed: bool = False) -> None:
     device.is_unconfirmed = is_unconfirmed
     device.unhealthy, device.fault, device.good_readings = why, fault, 0
+
+
+def _is_filled(seen: DeviceReading) -> bool:
+    has_own_memory = seen.kind == "cuda" and not _COHERENT.search(seen.model)
+    return has_own_memory and 0 < seen.memory_mib < 2 * (seen.memory_used_mib or 0)
 
 
 def _count_good_reading(device: _Device) -> None:

@@ -1,4 +1,4 @@
-"""Requeue a replica that its host has stopped: the disk was about to run full, or the host went down.
+"""Requeue a replica that its host has stopped: the disk was about to run full, the host went down, or a GPU broke.
 
 This is no failure of the replica. But one that writes without end would fill one disk after another, and one may crash
 every host. A service therefore waits longer after each move, and a batch replica fails after MOVES_MAX.
@@ -40,7 +40,8 @@ def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     exit = command.outcome.exit
     filled_disk = command.filled_disk and state.feature_level >= _DISK_LEVEL
     host_went_down = exit is not None and exit.is_by_host and state.feature_level >= _REBOOT_LEVEL
-    if not filled_disk and not host_went_down:
+    gpu_broke = command.outcome.reason.code == "gpu_broken" and state.feature_level >= _REBOOT_LEVEL
+    if not filled_disk and not host_went_down and not gpu_broke:
         return None
     found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
     if found is None:
@@ -48,7 +49,8 @@ def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     job, replica, instance = found
     is_blameless = not filled_disk and exit is not None and exit.ended_by == BY_SHUTDOWN
     has_moves_left = is_blameless or len(replica.failed_nodes(state.time_utc)) < MOVES_MAX
-    if not _may_run_again(job, replica, instance, has_moves_left=has_moves_left):
+    is_free_retry = gpu_broke and has_moves_left and job.spec.retries > 0
+    if not is_free_retry and not _may_run_again(job, replica, instance, has_moves_left=has_moves_left):
         return None
     if not filled_disk and job.spec.kind == "service":
         return None  # its restart policy has ended it
@@ -56,7 +58,7 @@ def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     node, cause = node_name(state, instance.node), command.outcome.reason
     # This code tells a repeated report of the attempt from a new outcome.
     replica = stopped_there(replica, instance, Reason(code="retrying", text=f"{cause.text} ({node})"))
-    if not _expects_interruptions(job):
+    if not is_free_retry and not _expects_interruptions(job):
         replica = replace(replica, losses=replica.losses + 1)
     if filled_disk:
         delay = DELAY_SECONDS[min(len(replica.failed_nodes(state.time_utc)), len(DELAY_SECONDS) - 1)]

@@ -13,6 +13,7 @@ from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.interruptions import is_interruption
 from gpulayer.core.cluster.troubles import gpu_trouble, recoveries, subject_gone, trouble_begun
 from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.nodes.node import SELF_TEST_FAILED, Accelerator
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -129,6 +130,13 @@ def _with_recoveries(outboxes: Mapping[str, Outbox], state: ClusterState, event:
     return outboxes
 
 
+def _fault_text(state: ClusterState, gpu: Accelerator) -> str:
+    # Outboxes store this text, so it must be what older voters write.
+    if gpu.unhealthy.startswith(SELF_TEST_FAILED) and state.feature_level >= level_of("Job.interruptions"):
+        return f"takes no work, because {gpu.unhealthy}"
+    return "is lost" if gpu.fault == "lost" else "has hardware errors"
+
+
 def _notice_of(state: ClusterState, event: Event, kind: str, text: str) -> Notice:
     id = f"{state.cluster_id[:8]}-{event.epoch}-{event.seq}"
     notice = Notice(id=id, at_utc=event.at_utc, kind=kind, text=text[:TEXT_MAX], node=event.node)
@@ -150,7 +158,7 @@ def _news(before: ClusterState, after: ClusterState, event: Event) -> Iterator[_
         faults = {each.uuid: each.fault for each in before.nodes[node].capabilities.accelerators}
         for number, gpu in enumerate(after.nodes[node].capabilities.accelerators):
             if gpu.fault and gpu.fault != faults.get(gpu.uuid):
-                text = f"{gpu.label} on {event.node} {'is lost' if gpu.fault == 'lost' else 'has hardware errors'}"
+                text = f"{gpu.label} on {event.node} {_fault_text(after, gpu)}"
                 failed = replace(notice, id=f"{notice.id}-{number}", kind="gpu.failed", text=text)
                 yield _News(failed, trouble=gpu_trouble(node, gpu.uuid))
     elif (job := after.jobs.get(JobId(event.job))) is not None:

@@ -55,6 +55,20 @@ CAUSES = {
 }
 # A device file that cannot be opened causes one of these, or an error that is not listed above.
 _NO_ACCESS = ("CUDA_ERROR_NO_DEVICE", "CUDA_ERROR_OPERATING_SYSTEM", "hipErrorNoDevice")
+# No program could work after one of these. Other errors may come from the probe itself, or from its environment.
+_FAULTS = frozenset(
+    (
+        "CUDA_ERROR_COMPAT_NOT_SUPPORTED_ON_DEVICE",
+        "CUDA_ERROR_DEVICE_NOT_LICENSED",
+        "CUDA_ERROR_ECC_UNCORRECTABLE",
+        "CUDA_ERROR_NO_DEVICE",
+        "CUDA_ERROR_NVLINK_UNCORRECTABLE",
+        "CUDA_ERROR_SYSTEM_DRIVER_MISMATCH",
+        "CUDA_ERROR_SYSTEM_NOT_READY",
+        "CUDA_ERROR_UNKNOWN",
+        "hipErrorECCNotCorrectable",
+    )
+)
 _UUID = re.compile(r"(?:GPU-|MIG-)?([0-9a-f-]{36})|GPU-([0-9a-f]{16})", re.IGNORECASE)
 
 
@@ -107,6 +121,12 @@ def failure_of(
     if facts.step != "done":
         return error(f"the test ended while {step}: {ending}", _RESET)
     return None
+
+
+def proves_fault(facts: GpuFacts) -> bool:
+    if "EACCES" in facts.closed_files.values():
+        return False  # a container may have the access that the daemon lacks
+    return facts.code_name in _FAULTS or facts.is_corrupt or bool(facts.hung_seconds)
 
 
 def _not_loaded(facts: GpuFacts, kind: str, in_container: bool) -> Finding:

@@ -58,6 +58,8 @@ from gpulayer.model.versions import accepts, serves_cuda
 
 # Drivers report slightly less than the nominal size: 24,564 MiB for 24 GiB, and 81,559 MiB for 80 GiB.
 _MEMORY_PERCENT_NEEDED = 99
+# A display card is small, and several times smaller than another GPU of its host.
+_DISPLAY_MIB_MAX, _DISPLAY_RATIO = 8192, 5
 # A model pattern that names MIG, or a profile such as 1g.10gb.
 _ASKS_FOR_MIG = re.compile(r"mig|[0-9*?\]]g\.", re.IGNORECASE)
 _NOT_REPORTED = "no support reported"
@@ -460,7 +462,14 @@ def _matching(needs: Requirements, node: Node) -> list[Accelerator] | Refusal:
                 largest_mib=largest * share_milli // MILLI,
                 needed_milli=needs.gpus_milli,
             )
-    return devices
+    return devices if needs.gpu_models or needs.gpu_memory_mib else _without_display_cards(devices, needs)
+
+
+def _without_display_cards(devices: list[Accelerator], needs: Requirements) -> list[Accelerator]:
+    """Whoever asks for any GPU would rather wait for a real one than run out of memory on the card for the screen."""
+    limit_mib = min(_DISPLAY_MIB_MAX, max(device.memory_mib for device in devices) // _DISPLAY_RATIO)
+    others = [device for device in devices if not 0 < device.memory_mib <= limit_mib or device.is_instance]
+    return others if len(others) * MILLI >= needs.gpus_milli else devices
 
 
 def _of_one_kind(

@@ -20,6 +20,8 @@ def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | 
     latest warning, which may name the cause of a failure. `log_name` is the job's name, or a task's."""
     see_log = f"see `gpulayer job logs {log_name}{'' if spec.kind == 'batch' else ' --previous'}`"
     after = f"after {seconds(exit.uptime_seconds)}"
+    if warning is not None and warning.code == "gpu_broken":
+        return Reason(code=warning.code, text=f"failed {after}, on {warning.text}")
     match exit.ended_by:
         case "itself" | "stop:start_hangs" if exit.engine_error:
             return start_failure(exit.engine_error, program="".join(spec.argv[:1]), has_secrets=bool(spec.secrets))

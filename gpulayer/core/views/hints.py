@@ -95,6 +95,7 @@ HINTS: dict[str, str] = {
         "check the node's host and network: the replica goes on if the node returns; `gpulayer job cancel JOB` ends it"
     ),
     "node_lost": "check the host and its daemon; use --retry-max-attempts to reschedule after a node loss",
+    "gpu_broken": "that GPU takes no work until it passes the test, so run `RERUN`; --retries does that by itself",
     "not_synced": "check the disk of its node with `dmesg`, and then run `RERUN`",
     "shutdown": "a service starts again after the boot, and a job with --checkpoint resumes",
     "node_drained": (

@@ -102,6 +102,7 @@ REASON_CODES: tuple[str, ...] = (
     "requeued",
     "node_unreachable",
     "not_synced",
+    "gpu_broken",
     "shutdown",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).

@@ -48,7 +48,7 @@ class DeviceReading(Struct, frozen=True, kw_only=True):
     is_split: bool = False
     """MIG mode is on, so only the GPU's instances can run work."""
     processes: tuple[DeviceProcess, ...] | None = None
-    """Up to PROCESSES_MAX processes, without small graphics-only ones; None if the driver cannot list them."""
+    """Up to PROCESSES_MAX processes, without those of a small desktop; None if the driver cannot list them."""
     process_count: int = 0
     """The total number of processes, which may exceed the length of `processes`."""
     busy_percent: int | None = None

@@ -24,6 +24,9 @@ VENDOR_OF_KIND = {"cuda": "nvidia", "rocm": "amd", "mps": "apple", "cpu": "cpu"}
 # The key of a vendor's driver in `Capabilities.drivers`. Other vendors use their own name.
 DRIVER_OF_VENDOR = {"nvidia": "nvidia", "amd": "amdgpu"}
 
+# The beginning of `Accelerator.unhealthy` for that cause.
+SELF_TEST_FAILED = "its self-test failed"
+
 
 class Accelerator(Struct, frozen=True, kw_only=True):
     """One device that replicas can hold, whole or in milli-GPU shares."""

@@ -15,6 +15,7 @@ from gpulayer.api.components.replicas import AuditReport
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.agent.gpu_health import Inventory
 from gpulayer.core.agent.gpu_mask import masks_of
+from gpulayer.core.agent.self_tests import SelfTests
 from gpulayer.core.cluster.commands import ReplicaEnded
 from gpulayer.core.metrics.service_counts import ServiceCounts
 from gpulayer.core.orders.messages import FollowOrders
@@ -86,7 +87,7 @@ class ReplicaHost:
         self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
         self._known_devices = KnownDevices(data.path)
         self._attempts_found = trio.Event()
-        self._self_tests = stored_self_tests(data.path) if config.tests_gpus and not config.tethered else None
+        self._self_tests = _self_tests(config, data.path)
         cards = pci_gpus()
         self.service_counts = ServiceCounts(lambda: context.orders)
         self.use: dict[AttemptId, ResourceUse] = {}
@@ -118,10 +119,13 @@ class ReplicaHost:
         config, data = self._config, self._data
         known = self._context.state.nodes.get(data.node_id)
         owner = config.shares_devices_with or DeviceOwner(data_dir=data.path, node_id=data.node_id)
+        devices = known.capabilities.accelerators if known is not None else self._known_devices.accelerators
+        if self._self_tests is not None and not self._self_tests.is_required:
+            self._self_tests.recall(devices)
         return Devices(
             inventory=Inventory(
                 declared=declared_accelerators(config.accelerators, node_id=owner.node_id),
-                known=known.capabilities.accelerators if known is not None else self._known_devices.accelerators,
+                known=devices,
                 is_excluded=lambda device: is_excluded(device, config.devices_excluded),
                 masks=masks_of(os.environ),
                 foreign_processes=config.foreign_processes,
@@ -201,9 +205,9 @@ class ReplicaHost:
             self.agent_loop.put_nowait,
         )
         if self._self_tests is not None:
-            nursery.start_soon(
-                SelfTestRunner(self._self_tests, self.devices, self._data.path, dict(self._config.env)).run
-            )
+            runner = SelfTestRunner(self._self_tests, self.devices, self._data.path, dict(self._config.env))
+            self.devices.test_suspects = runner.test_suspects
+            nursery.start_soon(runner.run)
         return sum(attempt.shim_alive for attempt in found)
 
     async def wait_for_devices(self) -> None:
@@ -280,6 +284,12 @@ class ReplicaHost:
             except GpulayerError as error:
                 # The agent repeats the report until it is committed.
                 log.warning("report.not_committed", report=repr(sent.report)[:200], reason=error.message)
+
+
+def _self_tests(config: Config, data_dir: Path) -> SelfTests | None:
+    if config.tethered or config.tests_gpus is False:
+        return None
+    return stored_self_tests(data_dir) if config.tests_gpus else SelfTests(is_required=False)
 
 
 def _lock_directory() -> Path:

@@ -8,8 +8,9 @@ from __future__ import annotations
 import math
 import os
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import TypeAlias
 
 import structlog
 import trio
@@ -61,6 +62,9 @@ CONFIRM_PAUSE_SECONDS = (0.05, 1.0)
 PROCESSES_AT_ONCE_MAX = 64
 # Node warnings are gossiped. Each affected replica has its own warning in any case.
 MISUSE_WARNINGS_MAX = 8
+
+TestSuspects: TypeAlias = Callable[[Sequence[DeviceShare], bool], Awaitable[Accelerator | None]]
+"""See SelfTestRunner.test_suspects."""
 
 
 class AcquireFailure(Struct, frozen=True):
@@ -121,6 +125,9 @@ class Devices:
         """Called when an attempt's locks have new descriptors, which its shim must receive."""
         self.find_misuse: Callable[[Sequence[GpuProcess]], Sequence[str]] = lambda _: ()
         """Called after each poll. Returns a warning for each replica that uses a GPU that it does not hold."""
+        self.test_suspects: TestSuspects | None = None
+        self.probe_pids: set[int] = set()
+        """The running self-tests, which are not foreign."""
         self._misuse: Sequence[str] = ()
         self._troubles: dict[str, tuple[float, str]] = {}
         """For each device with an unusable lock file: when to retry, and the error."""
@@ -271,6 +278,7 @@ class Devices:
         processes: Mapping[int, SeenProcess] = {}
         if isinstance(result, Reading):
             result, processes = await self._with_users(result, self._users[kind])
+            processes = {**processes, **dict.fromkeys(self.probe_pids, SeenProcess(kind="managed", name="self-test"))}
         event = DevicesRead(result=result, processes=processes, held=held, evidence=evidence, kind=kind)
         self.inventory.step(event, Instant(trio.current_time()))
 
@@ -513,6 +521,11 @@ class Devices:
             *locked,
             *(share.uuid for attempt in (*self._awaited, *self._unlocked) for share in self.assigned(attempt)),
         }
+
+    def is_occupied(self, share: DeviceShare) -> bool:
+        """Return whether a process may be using the device, although the holder of this share has exited."""
+        gone = self.inventory.gone_on(share.uuid)
+        return share.milli < MILLI if gone is None else bool(self.inventory.pids_on(share.uuid) - gone)
 
     @contextmanager
     def borrowed(self, device: Accelerator) -> Iterator[list[int] | None]:

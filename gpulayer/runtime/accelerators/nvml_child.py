@@ -40,6 +40,10 @@ TEXT_CHARACTERS_MAX = 200
 PEERS_MAX = 128
 # Graphics-only processes up to this size are ignored: an idle X server permanently holds 4 to 30 MiB of every GPU.
 DRAWING_MIB_IGNORED = 64
+# So is a desktop session within this share of the GPU. An inference engine leaves 8 % unused.
+DESKTOP_SHARE = 0.05
+# A compositor may be listed as computing too. A training that also renders holds more than this.
+COMPOSITOR_MIB_MAX = 256
 # An idle MPS server holds about 30 MiB. Its clients are listed separately, or before Volta as part of its memory.
 MPS_SERVER_MIB_IGNORED = 128
 # A GPU with unified memory is listed with this share of the host's, and --memory reserves from the rest.
@@ -336,7 +340,7 @@ class Driver:
         if not facts.model and not query.problems:
             self._note(f"the driver reports no valid name for GPU {index}; declare its model under [[accelerators]]")
         instances = self._mig_instances(index, uuid, facts, query)
-        processes = self._processes(query)
+        processes = self._processes(query, memory_mib)
         _check_health(query)
         _check_readiness(query, uses_fabric=instances is None)
         if (xid := self._xids.get(uuid)) and not query.is_gone:
@@ -443,14 +447,14 @@ class Driver:
             "minor": gpu.minor,
             "mig_ids": _mig_ids(query),
             "parent": parent,
-            **self._processes(query),
+            **self._processes(query, memory_mib),
             "problems": query.problems,
             "is_lost": query.is_gone,
         }
 
     # --- processes ---
 
-    def _processes(self, query: _DeviceQuery) -> Json:
+    def _processes(self, query: _DeviceQuery, total_mib: int) -> Json:
         """List each pid once. `processes` is None if unsupported, and shorter than `process_count` if truncated."""
         compute, graphics, mps = (
             query.ask("processes", _running, kind) for kind in ("Compute", "Graphics", "MPSCompute")
@@ -458,6 +462,7 @@ class Driver:
         if compute is None:
             return {"processes": None, "process_count": 0}
         computing = compute.memory_mib.keys() | (mps.memory_mib.keys() if mps is not None else set())
+        desktop = _desktop(graphics.memory_mib, computing, total_mib) if graphics is not None else set()
         memory_mib: dict[int, int | None] = {}
         unlisted = 0
         for kind in (compute, mps, graphics):
@@ -465,8 +470,8 @@ class Driver:
                 continue
             unlisted += kind.claimed - len(kind.memory_mib)
             for pid, mib in kind.memory_mib.items():
-                only_draws_a_little = pid not in computing and mib is not None and mib <= DRAWING_MIB_IGNORED
-                if not only_draws_a_little and not _is_idle_mps_server(pid, mib):
+                is_desktop = pid in desktop and (kind is graphics or (mib or 0) <= COMPOSITOR_MIB_MAX)
+                if not is_desktop and not _is_idle_mps_server(pid, mib):
                     memory_mib[pid] = max(mib or 0, memory_mib.get(pid) or 0) or mib
         listed = list(memory_mib.items())[: min(PROCESSES_MAX, self._room)]
         self._room -= len(listed)
@@ -585,6 +590,15 @@ def _shared_memory_mib(query: _DeviceQuery) -> int:
             if error.value == pynvml.NVML_ERROR_NOT_SUPPORTED:
                 return int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // _MIB * UNIFIED_SHARE)
     return 0
+
+
+def _desktop(drawing_mib: dict[int, int | None], computing: set[int], total_mib: int) -> set[int]:
+    """Return the graphics processes that leave the GPU usable."""
+    known = {pid: mib for pid, mib in drawing_mib.items() if mib is not None}
+    session = {pid: mib for pid, mib in known.items() if pid not in computing or mib <= COMPOSITOR_MIB_MAX}
+    if sum(session.values()) <= DESKTOP_SHARE * total_mib:
+        return set(session)
+    return {pid for pid, mib in session.items() if mib <= DRAWING_MIB_IGNORED}
 
 
 def _is_idle_mps_server(pid: int, memory_mib: int | None) -> bool:

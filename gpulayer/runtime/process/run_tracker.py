@@ -17,7 +17,8 @@ import trio
 from gpulayer.core.cluster.commands import ReplicaReleased
 from gpulayer.core.replica import messages
 from gpulayer.core.replica.gpu_ids import UUID_REJECTED, GpuNames, rejects_uuid
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.core.replica.start_errors import has_driver_error
+from gpulayer.model.jobs.replica import Exit, Reason
 from gpulayer.runtime.process import adoption, orphans
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.shim_connection import ShimConnection
@@ -27,6 +28,8 @@ from gpulayer.shim import containers, tree
 # Orphans get the job's stop signal, but only a short grace period, because nothing reads their output.
 SWEEP_GRACE_SECONDS_MAX = 3.0
 SWEEP_PAUSE_SECONDS = (0.2, 10.0)
+# The ends that a broken GPU can cause.
+_OWN_ENDS = ("itself", "stop:never_ready", "stop:unhealthy")
 
 
 @dataclass(slots=True)
@@ -46,6 +49,7 @@ class Run:
     gpus: GpuNames | None = None  # None for an adopted run
     misuse: Reason | None = None  # set while it uses GPUs that it does not hold
     engine_error: str = ""
+    gpus_tested: trio.Event | None = None  # after its failure
 
 
 class RunTracker:
@@ -186,7 +190,27 @@ class RunTracker:
                 self._emit(messages.RunWarning(run=run.number, warning=UUID_REJECTED))
             exit = adoption.exit_of(run.number, note)
             run.engine_error = exit.engine_error
+            is_failure = exit.ended_by in _OWN_ENDS and not exit.succeeded
+            if is_failure and any(self._services.devices.inventory.reading(share.uuid) for share in shares):
+                run.gpus_tested = trio.Event()
+                self._context.start_soon(self._on_failure, exit, run.gpus_tested)
+            else:
+                self._emit(messages.RunExited(exit=exit))
+
+    async def _on_failure(self, exit: Exit, tested: trio.Event) -> None:
+        """Test the run's GPUs. A batch's end waits for the result, whereas a service must stop getting requests."""
+        id, test = self._context.id, self._services.devices.test_suspects
+        order = self._services.order(id)
+        is_batch = order is not None and order.spec.kind == "batch"
+        if not is_batch:
             self._emit(messages.RunExited(exit=exit))
+        output = await trio.to_thread.run_sync(adoption.output_tail, self._services.sandboxes.logs(id))
+        if test is not None and (broken := await test(self._context.shares, has_driver_error(output))):
+            text = f"{broken.label} on {self._services.node_name}: {broken.unhealthy}"
+            self._emit(messages.RunWarning(run=exit.run, warning=Reason(code="gpu_broken", text=text)))
+        if is_batch:
+            self._emit(messages.RunExited(exit=exit))
+        tested.set()
 
     def _on_gone(self, run: Run) -> None:
         """Emit TreeGone, after the GPU driver (if it can) has confirmed that the devices are free."""
@@ -196,12 +220,14 @@ class RunTracker:
         self.release_port(run)
         if self._context.content.get("image") and (run.is_orphaned or run.is_stopping or run.engine_error):
             self._services.images.remove_strays_soon()
-        if self._services.devices.lists_processes(self._context.shares):
+        if run.gpus_tested is not None or self._services.devices.lists_processes(self._context.shares):
             self._context.start_soon(self._confirm_clear, run)
         else:
             self._emit(messages.TreeGone(run=run.number))
 
     async def _confirm_clear(self, run: Run) -> None:
+        if run.gpus_tested is not None:
+            await run.gpus_tested.wait()
         await self._services.devices.wait_clear(
             self._context.shares, lambda text: self._emit(messages.DevicesNotClear(run=run.number, text=text))
         )

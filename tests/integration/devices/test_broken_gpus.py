@@ -1,0 +1,90 @@
+"""A failed run makes its node test its GPUs, and says why it failed."""
+
+import sys
+import time
+
+import pytest
+
+from gpulayer.runtime.storage.known_devices import KnownDevices
+from tests.fakes.nvml import FakeNvml
+from tests.integration.daemon import wait_for
+from tests.integration.gpus import devices, wait_device
+
+FAILS_AS_TORCHRUN = """
+echo '[rank0]: torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB'
+seq 100
+echo 'torch.distributed.elastic.multiprocessing.errors.ChildFailedError:'
+exit 1
+"""
+
+
+@pytest.fixture
+def nvml(tmp_path):
+    return FakeNvml(tmp_path, gpus=2).add_runtime()
+
+
+def count_tests(daemon):
+    return daemon.log_path.read_text().count("device.self_test_")
+
+
+@pytest.mark.parametrize(
+    ("tasks", "gpus"), [(4, 1), *(pytest.param(30, gpus, marks=pytest.mark.full) for gpus in (1, 0.5))]
+)
+def test_a_broken_gpu_costs_a_sweep_no_task_and_no_retry(make_daemon, nvml, tmp_path, tasks, gpus):
+    bad = nvml.uuids[1]
+    nvml.on("cuMemAlloc_v2", "error", 214, gpu=1)
+    daemon = make_daemon(env=nvml.env()).start()
+    wait_device(daemon, bad, "unhealthy", text="")
+    script = f"test $CUDA_VISIBLE_DEVICES != {bad} || {{ echo >> {tmp_path}/failures; exit 1; }}"
+
+    ended = daemon.wait_ended(daemon.batch(["sh", "-c", script], gpus=gpus, completions=tasks, retries=1))
+    assert (ended["state"], ended["tasks"]["retries"]) == ("succeeded", 0)
+    assert 1 <= len((tmp_path / "failures").read_text()) <= 1 / gpus
+    wait_device(daemon, bad, "unhealthy", text="ECC_UNCORRECTABLE")
+
+
+def test_a_jobs_own_failure_blocks_nothing_but_a_driver_upgrade_does(make_daemon, nvml):
+    nvml.on("cuMemAlloc_v2", "error", 2, gpu=1)  # out of memory
+    daemon = make_daemon(env=nvml.env()).start()
+    began = time.monotonic()
+    for _ in range(2):
+        ended = daemon.wait_ended(daemon.batch(["sh", "-c", FAILS_AS_TORCHRUN], gpus=2))
+    is_within_a_minute = time.monotonic() - began < 60
+    assert count_tests(daemon) == 2 or not is_within_a_minute
+    assert not any(each["unhealthy"] for each in devices(daemon).values())
+    assert ended["replicas"][0]["last_lines"][0].startswith("torch.OutOfMemoryError")
+    assert "--gpu-memory" in ended["reason"]["hint"]
+
+    nvml.on("cuInit", "error", 803)
+    fails = "raise RuntimeError('Unexpected error from cudaGetDeviceCount(). Error 803')"
+    [replica] = daemon.wait_ended(daemon.batch([sys.executable, "-c", fails], gpus=2))["replicas"]
+    assert (replica["reason"]["code"], replica["attempt"]) == ("gpu_broken", 1)
+    for uuid in nvml.uuids:
+        wait_device(daemon, uuid, "unhealthy", text="reboot after a driver upgrade")
+
+
+@pytest.mark.full
+def test_many_failing_tasks_cause_one_test_a_minute(make_daemon, nvml):
+    daemon = make_daemon(env=nvml.env()).start()
+    ended = daemon.wait_ended(daemon.batch(["false"], gpus=1, completions=200))
+    minutes = (ended["ended_at_utc"] - ended["submitted_at_utc"]) // 60 + 1
+    assert ended["tasks"]["failed"] == 200
+    assert 2 <= count_tests(daemon) <= 2 * minutes
+    assert not any(each["unhealthy"] for each in devices(daemon).values())
+
+
+@pytest.mark.full
+def test_a_service_leaves_a_gpu_that_fails_its_test(make_daemon, nvml):
+    bad, good = sorted(nvml.uuids)
+    nvml.on("cuMemAlloc_v2", "error", 214, gpu=nvml.uuids.index(bad))
+    daemon = make_daemon(env=nvml.env()).start()
+    job = daemon.submit(["sh", "-c", f"test $CUDA_VISIBLE_DEVICES = {good} && exec sleep 300"], gpus=1, port=False)
+    wait_device(daemon, bad, "unhealthy", text="its self-test failed")
+    daemon.wait_replica(job, lambda each: each["state"] == "ready" and each["devices"][0]["uuid"] == good)
+
+    wait_for(lambda: any(each.unhealthy for each in KnownDevices(daemon.data_dir).accelerators))
+    daemon.restart9()
+    wait_for(lambda: count_tests(daemon) >= 2)
+    wait_device(daemon, bad, "unhealthy", text="its self-test failed")
+    nvml.relent()
+    wait_device(daemon, bad, "unhealthy", text="")
