@@ -496,7 +496,7 @@ JOBS = (
         old='state or ("recent" if is_recent else "quiet")',
         new='state or "quiet"',
         test="integration/checkpoints/test_checkpoints.py::test_a_save_that_was_killed_is_left_out",
-        fails_at='== "has step-1"',
+        fails_at='== ("has step-1"',
     ),
     Mutant(
         name="leave-abandons-a-checkpoint",
