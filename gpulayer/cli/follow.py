@@ -159,6 +159,10 @@ def _print_last_lines(replicas: Iterable[ReplicaJson]) -> None:
             note(f"  {line}")
 
 
+# How a node's notes in the log begin, when a run starts without some of its files.
+_MISSING_FILES = ("checkpoint: left out", "checkpoint: the files that were not restored", "warning: the inputs lack")
+
+
 class _Output(threading.Thread):
     """Copies a batch's stdout and stderr to ours, while the main thread waits for its end."""
 
@@ -214,8 +218,9 @@ class _Output(threading.Thread):
 
     def _show(self, line: LogLine) -> None:
         self._last = line.offset
-        # Skip the shim's notes, except about lost output. The exit code and this command's last line cover them.
-        if line.kind in ("output", "gap", "rotated"):
+        # Skip the shim's notes, except about what is missing. The exit code and this command's last line cover them.
+        tells_of_missing_files = line.kind == "supervisor" and line.text.startswith(_MISSING_FILES)
+        if tells_of_missing_files or line.kind in ("output", "gap", "rotated"):
             self._printer.show(line)
 
     def close(self, *, message_follows: bool) -> None:

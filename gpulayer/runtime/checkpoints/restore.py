@@ -162,7 +162,7 @@ class Restorer:
         notes.append(f"checkpoint: restored {counted(len(files), 'file')} ({size}) of {what} from {where}")
         without_first = {each.top for each in settled.entries} - {each.top for each in entries}
         for names, text in (
-            (settled.left_out, "left out {}, which was being written when the run ended"),
+            (settled.left_out, "left out {}, which is incomplete or was cut off by a kill"),
             (sorted(without_first), "left out {}, which rank 0 does not have"),
             (settled.unreplaced, "warning: there is no earlier save of {}, and no copy"),
             (settled.doubtful, "warning: {} may be half-written, and there is no earlier save or copy"),

@@ -48,6 +48,15 @@ def test_a_save_that_was_killed_is_left_out(hosts, end):
     assert wait_line(hosts[1], job, "has") == ("has step-1" if "kill" in end else "has step-1 step-2")
 
 
+def test_a_rerun_in_the_foreground_names_the_save_that_it_lacks(hosts):
+    script = "cd ckpt; test -e step-1 && exit; echo a > step-1; echo b > step-2; kill -9 $$"
+    job = hosts[1].batch(["sh", "-c", script], checkpoint="ckpt")
+    hosts[1].wait_ended(job)
+    said = hosts[1].cli("job", "rerun", job, "--resume").stderr
+    assert "'step-2'" in said
+    assert f"job cp {job}.0:. DIR --attempt 1" in said
+
+
 def test_a_checkpoint_that_the_job_replaced_by_a_link_fails_it_with_the_cause(hosts):
     job = hosts[1].batch(["sh", "-c", "rm -r ckpt; mkdir real; ln -s real ckpt; exit 1"], checkpoint="ckpt", retries=1)
     reason = hosts[1].wait_ended(job)["reason"]
