@@ -160,7 +160,12 @@ def _print_last_lines(replicas: Iterable[ReplicaJson]) -> None:
 
 
 # How a node's notes in the log begin, when a run starts without some of its files.
-_MISSING_FILES = ("checkpoint: left out", "checkpoint: the files that were not restored", "warning: the inputs lack")
+_MISSING_FILES = (
+    "checkpoint: left out",
+    "checkpoint: warning",
+    "checkpoint: the files that were not restored",
+    "warning: the inputs lack",
+)
 
 
 class _Output(threading.Thread):

@@ -175,14 +175,14 @@ def test_gpus_on_a_switch_are_peers_of_one_another(tmp_path: Path) -> None:
 
 def test_a_process_that_computes_and_draws_is_told_once(fake: FakeNvml) -> None:
     fake.gpus[0].mps = {11: 300}
-    fake.processes(0, {10: 100, 11: 200}, graphics={10: 150})
+    fake.processes(0, {10: 400, 11: 200}, graphics={10: 450})
     device = once(fake).devices[0]
-    assert device.processes == (DeviceProcess(pid=10, memory_mib=150), DeviceProcess(pid=11, memory_mib=300))
+    assert device.processes == (DeviceProcess(pid=10, memory_mib=450), DeviceProcess(pid=11, memory_mib=300))
     assert device.process_count == 2
 
 
 def test_an_idle_display_is_no_process_and_a_busy_one_is(fake: FakeNvml) -> None:
-    fake.processes(0, {12: 1}, graphics={10: nvml_child.DRAWING_MIB_IGNORED, 11: 400, 13: None})
+    fake.processes(0, {12: 1}, graphics={10: nvml_child.DRAWING_MIB_IGNORED, 11: 8000, 13: None})
     device = once(fake).devices[0]
     assert {process.pid for process in device.processes or ()} == {11, 12, 13}
     assert device.process_count == 3
