@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from gpulayer.core.replica.start_errors import with_errors
+from gpulayer.core.replica.start_errors import SEARCHED_LINES, with_errors
 from gpulayer.core.views.terminal_text import as_displayed
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.process.replica_logs import LogLine, last_lines
 
 LAST_LINES = 20
-# Eight workers may each print a traceback after the error.
-SEARCHED_LINES = 1000
 LAST_LINE_CHARS_MAX = 2000
 
 

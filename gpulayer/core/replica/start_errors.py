@@ -10,6 +10,8 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+# Eight workers may each print a traceback after the error.
+SEARCHED_LINES = 1000
 LINES_MAX = 6
 LINE_CHARS_MAX = 600
 # Without a line that looks like an error, this many of the last ones are shown.
@@ -169,8 +171,8 @@ def with_errors(output: Sequence[str], count: int) -> list[str]:
     return [*lacking(end), "[…]", *end]
 
 
-def has_driver_error(output: bytes) -> bool:
-    return re.search(f"{_DRIVER_ERROR}|{_NO_GPU}".encode(), output) is not None
+def has_driver_error(output: str) -> bool:
+    return re.search(f"{_DRIVER_ERROR}|{_NO_GPU}", output) is not None
 
 
 def plain_line(line: str) -> str:

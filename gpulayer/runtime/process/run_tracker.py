@@ -17,10 +17,11 @@ import trio
 from gpulayer.core.cluster.commands import ReplicaReleased
 from gpulayer.core.replica import messages
 from gpulayer.core.replica.gpu_ids import UUID_REJECTED, GpuNames, rejects_uuid
-from gpulayer.core.replica.start_errors import has_driver_error
+from gpulayer.core.replica.start_errors import LINE_CHARS_MAX, SEARCHED_LINES, has_driver_error
 from gpulayer.model.jobs.replica import Exit, Reason
 from gpulayer.runtime.process import adoption, orphans
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.replica_logs import last_lines
 from gpulayer.runtime.process.shim_connection import ShimConnection
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimProcess, ShimSilent
 from gpulayer.shim import containers, tree
@@ -204,7 +205,8 @@ class RunTracker:
         is_batch = order is not None and order.spec.kind == "batch"
         if not is_batch:
             self._emit(messages.RunExited(exit=exit))
-        output = await trio.to_thread.run_sync(adoption.output_tail, self._services.sandboxes.logs(id))
+        lines = await trio.to_thread.run_sync(last_lines, self._services.sandboxes.logs(id), SEARCHED_LINES, exit.run)
+        output = "\n".join(line.text[-LINE_CHARS_MAX:] for line in lines)
         if test is not None and (broken := await test(self._context.shares, has_driver_error(output))):
             text = f"{broken.label} on {self._services.node_name}: {broken.unhealthy}"
             self._emit(messages.RunWarning(run=exit.run, warning=Reason(code="gpu_broken", text=text)))

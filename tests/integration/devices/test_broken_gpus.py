@@ -1,6 +1,5 @@
 """A failed run makes its node test its GPUs, and says why it failed."""
 
-import sys
 import time
 
 import pytest
@@ -56,8 +55,8 @@ def test_a_jobs_own_failure_blocks_nothing_but_a_driver_upgrade_does(make_daemon
     assert "--gpu-memory" in ended["reason"]["hint"]
 
     nvml.on("cuInit", "error", 803)
-    fails = "raise RuntimeError('Unexpected error from cudaGetDeviceCount(). Error 803')"
-    [replica] = daemon.wait_ended(daemon.batch([sys.executable, "-c", fails], gpus=2))["replicas"]
+    fails = "printf 'RuntimeError: Error 8'; sleep 0.2; echo 03; exit 1"  # in two records of the log
+    [replica] = daemon.wait_ended(daemon.batch(["sh", "-c", fails], gpus=2))["replicas"]
     assert (replica["reason"]["code"], replica["attempt"]) == ("gpu_broken", 1)
     for uuid in nvml.uuids:
         wait_device(daemon, uuid, "unhealthy", text="reboot after a driver upgrade")
