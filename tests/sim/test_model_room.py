@@ -2,7 +2,7 @@
 
 import pytest
 
-from gpulayer.core.cluster.commands import ParkJob
+from gpulayer.core.cluster.commands import ParkJob, SetQuota
 from gpulayer.core.placement.explainer import Explainer, waiting_reasons
 from tests.core.cluster.states import batch, service
 from tests.sim.pool import World, model
@@ -55,6 +55,19 @@ def test_a_job_that_waits_beside_the_room_is_told_how_to_free_it():
     world.do(ParkJob(job="j-chat"))
     world.run(60)
     assert world.running() == ["first", "second"]
+
+
+@pytest.mark.parametrize(("quota", "tasks"), [(3, 2), (1, 1)])
+def test_an_owners_sweep_leaves_a_part_of_the_quota_for_her_models_if_it_can(quota, tasks):
+    world = lab(8, chat=1, code=1)
+    world.do(SetQuota(owner="ann", gpus_milli=1000 * quota))
+    world.submit(batch("sweep", gpus=1, completions=100), DAY, "ann")
+    world.run(HOUR)
+    assert world.running().count("sweep") == tasks
+    for name in ("chat", "code", "chat") if quota > 1 else ():
+        assert answers(world, name)
+        world.run(HOUR)
+        assert world.running() == [name, "sweep", "sweep"]
 
 
 def test_the_room_is_given_out_three_days_after_the_last_request():

@@ -72,6 +72,13 @@ class ModelRooms:
             self._binding[kind] = kept
         return [room for room in self._binding[kind] if room.stand_in.node == node]
 
+    def of_the_owner(self, job: Job) -> list[Job]:
+        """Return the models for which a job must leave a part of its owner's limits, the first choice first."""
+        if not pool.leaves_room_for_models(job):
+            return []
+        own = (each for each in self._models if each.owner == job.owner and each.spec.priority >= job.spec.priority)
+        return sorted(own, key=lambda model: (_size(model)[0], any(_instances(model))), reverse=True)
+
     def displaced(self, job: Job, node: NodeId, placed: Mapping[NodeId, Sequence[Assignment]]) -> tuple[JobId, ...]:
         """Return the models whose last room was taken by the plan's latest placement: the job's, on `node`."""
         # No room is set aside in a place that was already promised.

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from msgspec.structs import replace
 
 from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.needs import ranks_needed
 from gpulayer.core.placement.refusal import OverQuota
 from gpulayer.core.placement.reservations import PlannedReservation, Reservations
 from gpulayer.model.ids import JobId
@@ -24,12 +25,15 @@ class Owners:
         self._limits: dict[str, dict[Limited, int]] = {}
         self._placed = Counter[tuple[str, Limited]]()
         self._claimed = Counter[tuple[str, Limited]]()
+        self._served: set[JobId] = set()
 
     def take(self, job: Job, replicas: int) -> None:
+        self._served.add(job.id)
         for resource in LIMITED:
             self._placed[job.owner, resource] += replicas * getattr(job.spec.requirements, resource)
 
     def claim(self, job: Job, replicas: int) -> None:
+        self._served.add(job.id)
         for resource in LIMITED:
             self._claimed[job.owner, resource] += replicas * getattr(job.spec.requirements, resource)
 
@@ -80,7 +84,7 @@ class Owners:
     def is_exhausted(self, job: Job) -> bool:
         """Return whether nothing is left of some limit that the job needs."""
         limits = self._against_limits(job, 1, self._reservations_on_limits(job)) if self._limits_of(job.owner) else ()
-        return any(each.used_milli + each.reserved_milli >= each.quota_milli for each in limits)
+        return any(each.left_milli <= 0 for each in limits)
 
     def excess_in_the_end(self, job: Job, replicas: int) -> dict[Limited, int]:
         """Like `excess`, if the owner's reserved jobs had all started, and nothing had ended."""
@@ -125,6 +129,20 @@ class Owners:
         limits = self._against_limits(job, replicas, self._reservations.on_limits(job, starts_now=True).binding)
         return replace(min(limits, key=lambda each: each.room), node=node)
 
+    def spared_model(self, job: Job) -> Job | None:
+        """Return the owner's largest model in use beside which the job could run. It keeps its part of the limits."""
+        limits = self._limits_of(job.owner)
+        for model in self._reservations.model_rooms.of_the_owner(job) if limits else ():
+            if all(_needed(job, resource) + _needed(model, resource) <= most for resource, most in limits.items()):
+                return model
+        return None
+
+    def _kept_for(self, model: Job | None, resource: Limited) -> int:
+        """Return a sleeping model's part of a limit. That of any other model is already counted."""
+        if model is None or model.id in self._served or model.id in self._reservations.by_job:
+            return 0
+        return 0 if any(each.instances for each in model.replicas) else _needed(model, resource)
+
     def _is_exempt(self, job: Job) -> bool:
         replicas = map(job.replica, job.waiting_replicas()) if job.spec.kind == "service" else ()
         return any(is_exempt(self._state, job, replica) for replica in replicas)
@@ -144,6 +162,7 @@ class Owners:
     def _against_limits(
         self, job: Job, replicas: int, reservations: Collection[PlannedReservation]
     ) -> Iterator[OverQuota]:
+        model = self.spared_model(job)
         for resource, limit in self._limits_of(job.owner).items():
             if needed := getattr(job.spec.requirements, resource):
                 yield OverQuota(
@@ -153,13 +172,14 @@ class Owners:
                     quota_milli=limit,
                     used_milli=self._used(job.owner, resource),
                     reserved_milli=sum(each.withheld(resource) for each in reservations),
+                    models_milli=self._kept_for(model, resource),
                     needed_milli=needed * replicas,
                 )
 
 
+def _needed(job: Job, resource: Limited) -> int:
+    return int(getattr(job.spec.requirements, resource)) * ranks_needed(job)
+
+
 def _excess(limits: Iterable[OverQuota]) -> dict[Limited, int]:
-    return {
-        each.resource or "gpus_milli": each.used_milli + each.reserved_milli + each.needed_milli - each.quota_milli
-        for each in limits
-        if not each.room
-    }
+    return {each.resource or "gpus_milli": each.needed_milli - each.left_milli for each in limits if not each.room}

@@ -93,11 +93,17 @@ class OverQuota(Struct, frozen=True, kw_only=True):
     """None for GPUs. The amounts of memory are in MiB."""
     reserved_milli: int = 0
     """What is kept for the owner's jobs that are earlier in the queue."""
+    models_milli: int = 0
+    """What is kept for the owner's sleeping models."""
+
+    @property
+    def left_milli(self) -> int:
+        return self.quota_milli - self.used_milli - self.reserved_milli - self.models_milli
 
     @property
     def room(self) -> int:
         """How many times the need fits."""
-        return max(0, (self.quota_milli - self.used_milli - self.reserved_milli) // self.needed_milli)
+        return max(0, self.left_milli // self.needed_milli)
 
 
 class PinnedElsewhere(Struct, frozen=True, kw_only=True):
@@ -439,6 +445,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             if needed > quota:
                 return f"the {what} of {owner} is {shown(quota)}, but the job needs {shown(needed)} at once"
             reserved = f"{shown(refusal.reserved_milli)} reserved for earlier jobs, " if refusal.reserved_milli else ""
+            if refusal.models_milli:
+                reserved += f"{shown(refusal.models_milli)} kept for models in use, "
             return (
                 f"the {what} of {owner} is {shown(quota)}: {shown(used)} in use, {reserved}{shown(needed)} more needed"
             )
@@ -595,7 +603,8 @@ def quota_reason(over: OverQuota) -> Reason:
     if over.needed_milli > over.quota_milli:
         remedy, enough = f"request {'less' if over.resource else 'fewer GPUs'}", over.needed_milli
     else:
-        remedy, enough = f"wait for jobs of {over.owner} to end or cancel one", over.used_milli + over.needed_milli
+        remedy = f"wait for jobs of {over.owner} to end or cancel one"
+        enough = over.used_milli + over.models_milli + over.needed_milli
     command = command_to_allow(over.owner, over.resource or "gpus_milli", enough)
     return Reason(code="quota", text=explain(over), hint=f"{remedy}, or ask an administrator to run `{command}`")
 

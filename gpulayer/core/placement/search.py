@@ -104,6 +104,8 @@ class Search:
                 for resource in excess
                 for each in reservation.counted_on(resource)
             }
+        if (model := site.owners.spared_model(job)) is not None:
+            spoken_for.update(islice((each.id for replica in model.replicas for each in replica.instances), 1))
         # A reservation that the need may borrow from is no part of the excess, so its job's end does not reduce that.
         uncharged = site.reservations.by_job.keys() - {each.job.id for each in reservations}
 

@@ -17,7 +17,7 @@ from gpulayer.node.raft.log_files import unlink_log
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS_NAME
 from gpulayer.runtime.storage.usage_db import FILE_NAME as USAGE_NAME
-from gpulayer.runtime.storage.usage_ledger import DAMAGED_NAME
+from gpulayer.runtime.storage.usage_ledger import DAMAGED_NAME, REWOUND_PATTERN
 
 
 def note_left(data_dir: Path) -> None:
@@ -42,6 +42,8 @@ def forget_cluster_if_left(data_dir: Path) -> None:
         unlink_log(data_dir / "log.db")
         for name in ("peers.json", "voters.json", ORDERS_NAME, CATALOG_NAME, USAGE_NAME, DAMAGED_NAME):
             (data_dir / name).unlink(missing_ok=True)
+        for path in data_dir.glob(REWOUND_PATTERN):
+            path.unlink()
         sync_directory(data_dir)
         (data_dir / LEFT_NAME).unlink()
         sync_directory(data_dir)

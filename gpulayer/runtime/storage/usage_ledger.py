@@ -20,6 +20,7 @@ import trio
 
 from gpulayer.core.usage.meter import HoldChange, Meter
 from gpulayer.core.usage.spans import Period, Segment, to_ms, uncovered
+from gpulayer.files.atomic import atomic_write
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.runtime.storage import usage_db
@@ -34,6 +35,8 @@ FLUSH_SECONDS = 60.0
 # About 20 MB. While writes fail, older segments are dropped and become gaps.
 UNWRITTEN_MAX = 100_000
 DAMAGED_NAME = "usage-damaged.db"
+REWOUND_PATTERN = "usage-rewound-*.db"
+REWOUND_MAX = 4
 
 
 class UsageLedger:
@@ -107,9 +110,20 @@ class UsageLedger:
         # One clock that is far ahead must not expire the records.
         now_ms = min(to_ms(time.time()), self._certain_ms)
         if self._wrong_since_ms is not None:
-            await self._in_thread("write", partial(usage_db.drop_after, self.path, self._wrong_since_ms))
+            await self._in_thread("write", partial(self._set_aside_after, self._wrong_since_ms))
             self._wrong_since_ms = None
         await self._in_thread("write", partial(usage_db.add, self.path, segments, now_ms))
+
+    def _set_aside_after(self, at_ms: int) -> None:
+        """Keep a copy of the file first, because the clock that is behind may be the wrong one."""
+        copy = self.path.with_name(REWOUND_PATTERN.replace("*", str(at_ms // 1000)))
+        # A replay of the log comes here again.
+        if self.path.exists() and not copy.exists():
+            atomic_write(copy, self.path.read_bytes())
+        copies = sorted(self.path.parent.glob(REWOUND_PATTERN), key=lambda each: each.stat().st_mtime)
+        for old in copies[:-REWOUND_MAX]:
+            old.unlink()
+        usage_db.drop_after(self.path, at_ms)
 
     async def totals(self, window: Period, fields: Sequence[str], now_ms: int) -> usage_db.Totals:
         """Sum the usage in a window. The current holds count until `now_ms`. Raise StorageFailed."""

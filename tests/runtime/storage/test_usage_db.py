@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.api.routes.usage import report
+from gpulayer.core.usage.meter import HoldChange
 from gpulayer.core.usage.spans import Account, Segment, Span, clipped
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.state.cluster import ClusterState
@@ -130,6 +131,17 @@ async def test_usage_that_cannot_be_written_is_still_reported_and_written_later(
     await ledger.flush()
     assert not ledger.warning
     assert usage_db.totals(ledger.path, (0, 12_000), ["job"]).milli_ms == {("web",): 7_000_000}
+
+
+async def test_records_are_set_aside_when_the_clock_goes_back_also_twice(tmp_path):
+    """The clock that is behind may be the wrong one."""
+    ledger, state = running_ledger(tmp_path)
+    await ledger.flush()
+    for at_ms in (6000, 4000):
+        ledger.follow(replace(state, time_utc=7.0), [HoldChange(at_ms, None)])
+        await ledger.flush()
+    totals = [usage_db.totals(each, (0, 12_000), ["job"]).milli_ms["web",] for each in tmp_path.glob("*.db")]
+    assert sorted(totals) == [4_000_000, 4_000_000, 7_000_000]
 
 
 async def test_a_damaged_file_is_set_aside_and_its_period_becomes_a_gap(tmp_path):
