@@ -86,6 +86,8 @@ def allowance_lines(allowance: AllowanceJson, authority_path: Callable[[], str])
     if limits is not None:
         spent = allowance["tokens_today"] if limits["budget_period"] == "day" else allowance["tokens_this_month"]
         lines.append(f"limits of all your keys: {_text(limits, spent)}" + (" used" if limits["budget_tokens"] else ""))
+    if (left := allowance.get("outside_budget_left")) is not None:  # absent from the responses of earlier releases
+        lines.append(f"left for providers outside the cluster this month: {left} tokens")
     return lines
 
 

@@ -22,7 +22,7 @@ from gpulayer.core.gateway.engine_paths import why_engines_misread
 from gpulayer.core.gateway.provider_errors import with_cause
 from gpulayer.core.gateway.recent_requests import outcome_of
 from gpulayer.core.gateway.request_body import SMALL_BODY_BYTES
-from gpulayer.core.gateway.tally import COUNT_MARK, Tally
+from gpulayer.core.gateway.tally import COUNT_MARK, ERROR_MARK, Tally
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
 from gpulayer.core.gateway.websocket import CLOSE_FOR_RESTART, Frames
 from gpulayer.gateway import request_ids, rewrite
@@ -239,7 +239,8 @@ class Exchange(Intake):
             service.failed(pool, is_unreachable=True)
         elif upstream.has_expired:
             return self._fail(pool, 504, "sent nothing for an hour")
-        return self._fail(pool, 502, "closed the connection without a response")
+        when = "during its response" if self._is_responding else "without a response"
+        return self._fail(pool, 502, f"closed the connection {when}")
 
     def _fail(self, pool: Pool, status: int, what: str) -> None:
         assert self.service is not None
@@ -258,6 +259,7 @@ class Exchange(Intake):
             and is_event
             and data.startswith(CHUNK_STARTS.get(len(data), ()))
             and COUNT_MARK not in data
+            and ERROR_MARK not in data
         ):
             client.write(data)
             self._plain_events += 1
@@ -537,6 +539,11 @@ class Exchange(Intake):
         if self._plan is not None and self._plan.stream_error:
             self._failure = "replica"
             self._reason = self._plan.stream_error
+        elif self._tally is not None and self._tally.has_error:
+            self._failure = "replica"
+            self._reason = "sent an error event"
+        elif not self._status and self.service is not None and not self.service.has_replica:
+            self._reason = f"{self.service.name} had no ready replica"
         replica = None if self.lease is None or self.pool is None else self.pool.target.replica
         tokens = None
         if self.service is not None:

@@ -50,7 +50,11 @@ class EngineHandler(Handler):
         if not body.get("stream"):
             return self.answer(whole | {"replica": server.name, "model": body.get("model")})
         self.start(200, {"Content-Type": "text/event-stream", "Transfer-Encoding": "chunked"})
+        if body.get("fails_late"):
+            events = [*events[:2], {"error": {"message": "out of memory", "code": 500}}, "[DONE]"]
         for index, event in enumerate(events):
+            if body.get("fails_late"):
+                time.sleep(0.02)  # so that each event is a read of its own
             if index == 2 and body.get("hold") and not self.pause(server.gate):
                 return None
             data = f"data: {event if isinstance(event, str) else json.dumps(event)}\n\n".encode()

@@ -31,3 +31,11 @@ def test_a_request_that_skips_a_sleeping_model_is_no_error_and_no_text_is_kept(g
     assert (record.tokens[:3], record.moves) == ((10, 4, 3), (("old", "old has no ready replica"),))
     assert record.held_seconds < 0.05 <= record.first_token_seconds <= record.seconds
     assert (gateway.record_of(refused).reason, "hush" in repr(gateway.statuses)) == ("model_not_found", False)
+
+
+def test_an_error_in_the_middle_of_a_stream_is_a_failure(gateway, make_engine):
+    gateway.set_routes(route("llm", make_engine("llm").port, models=("m",)))
+    chat = {"model": "m", "stream": True, "pause": 0.01}
+    assert gateway.record_of(gateway.request("POST", CHAT, chat | {"say": '\nerror: {"error": {'})).outcome == "ok"
+    record = gateway.record_of(gateway.request("POST", CHAT, chat | {"fails_late": True}))
+    assert (record.outcome, record.status, record.reason) == ("failed", 200, "sent an error event")

@@ -135,6 +135,7 @@ def test_a_team_moves_from_ollama_to_one_address_that_survives_a_node(machines):
     admin_token = admin.run("gpulayer token create --role admin")
     assert proxy.run(f"echo both | GPULAYER_TOKEN={admin_token} gpulayer job exec llm.0 -- cat") == "both"
 
+    wait_for(lambda: sum(bool(node.daemon.runs_on_host()) for node in nodes) == 2)
     victim = next(node for node in nodes if node.daemon.runs_on_host())
     survivor = next(node for node in nodes if node is not victim)
     victim.host.power_off()

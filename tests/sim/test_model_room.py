@@ -124,6 +124,29 @@ def test_a_woken_model_knows_whether_it_can_start_in_time(task_seconds, is_long)
     assert world.job("chat").reservation.outlasts_hold == is_long
 
 
+def test_a_request_is_held_only_briefly_behind_new_work_of_unknown_length():
+    world = lab(1, chat=1)
+    world.run(HOUR)
+    world.submit(batch("train", gpus=1), HOUR, "bob")
+    world.run(60)
+    world.request("chat")
+    world.run(2)
+    assert world.job("chat").reservation.outlasts_hold
+
+
+def test_no_room_is_kept_for_a_model_that_its_owners_quota_rules_out():
+    world = lab(4, large=3)
+    world.do(SetQuota(owner="ann", gpus_milli=1000))
+    assert sweep(world) == 4
+
+
+def test_no_room_is_kept_for_a_model_that_waits_for_its_training():
+    world = lab(4)
+    world.submit(batch("train", gpus=1), DAY, "ann")
+    world.submit(model("tuned", 2, after=("j-train",)), 10, "ann")
+    assert sweep(world) == 3
+
+
 @pytest.mark.parametrize("submitted_after", [30, 900])
 def test_a_large_job_waits_for_short_tasks_and_not_for_a_notebook(submitted_after):
     world = lab(4, 4)

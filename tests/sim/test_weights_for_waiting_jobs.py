@@ -5,8 +5,9 @@ from msgspec.structs import replace
 
 from gpulayer.core.weights.wants import Wants
 from gpulayer.model.trees.weights import key_of
-from tests.core.cluster.states import admit, batch, gpu
+from tests.core.cluster.states import admit, batch, gpu, service
 from tests.sim.life.world import EventfulWorld
+from tests.sim.pool import model
 
 FETCH_SECONDS = 60
 # The reference decides which of several equal nodes gets the weights.
@@ -65,3 +66,31 @@ def test_a_job_does_not_wait_a_day_at_the_node_that_got_its_weights_first(refere
     world.run(1)
     world.start_sweep()
     assert world.replicas_started_within(500, batch("train", gpus=4, priority=90, weights=(reference,))) == 1
+
+
+def with_an_upload_on(node):
+    world = Fetching()
+    admission = world.admissions[node]
+    world.do(replace(admission, capabilities=replace(admission.capabilities, weights=(key_of(REFERENCES[0]),))))
+    return world
+
+
+@pytest.mark.parametrize(("arrives", "nodes"), [(True, 2), (False, 1)])
+def test_a_second_replica_waits_a_while_for_the_weights_to_reach_a_second_node(arrives, nodes):
+    world = with_an_upload_on("n-n3")
+    world.submit(service("llm", gpus=1, replicas=2, spread="any", weights=(REFERENCES[0],)), 10, "bob")
+    if arrives:
+        world.fetch()
+    world.run(100 if arrives else 2000)
+    assert (len(world.placed), len({instance.node for _, instance in world.placed})) == (2, nodes)
+
+
+def test_the_room_of_a_sleeping_model_is_where_its_weights_are():
+    world = with_an_upload_on("n-n3")
+    world.submit(model("llm", 1, weights=(REFERENCES[0],)), 10, "bob")
+    world.run(1000)
+    world.submit(batch("sweep", gpus=1, completions=100), 9000, "ann")
+    world.run(60)
+    request = world.request("llm")
+    world.run(60)
+    assert request.result == "served"

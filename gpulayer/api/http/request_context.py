@@ -21,11 +21,13 @@ from gpulayer.api.remote.endpoint_probe import EndpointProber
 from gpulayer.api.remote.replica_owner import ReplicaOwners
 from gpulayer.core.placement.capacity import NodeUsage, capacities_of
 from gpulayer.core.placement.explainer import Explainer
+from gpulayer.core.placement.refusal import KEEPS_ROOM
 from gpulayer.core.views.job_status import JobView, job_view, with_hints_for_user
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import Reason, ReplicaStatus
 from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.scheduling.outlook import Outlook
+from gpulayer.model.scheduling.pool import wakes_on_gpus
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.scheduling.reserved_rooms import ReservedRoom, reserved_rooms
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -102,11 +104,15 @@ class ClusterView:
             also=also,
         )
         # A running array shows no waiting task. Its owner would see free GPUs, and no reason why they stay unused.
-        if job.tasks is not None and view.reason is None and limits_of(self.state, job.owner):
+        if job.tasks is not None and view.reason is None and (self._has_models or limits_of(self.state, job.owner)):
             reason = next(map(self._reason_to_wait(job.id), job.waiting_replicas()), None)
-            if reason is not None and reason.code == "quota":
+            if reason is not None and (reason.code == "quota" or KEEPS_ROOM in reason.text):
                 return replace(view, reason=reason)
         return view
+
+    @cached_property
+    def _has_models(self) -> bool:
+        return any(map(wakes_on_gpus, self.state.job_table.active.values()))
 
     def view_for(self, caller: Caller, job: Job, *, suggest_explain: bool = True, also: Iterable[int] = ()) -> JobView:
         """Return `view` with what the caller may know, and with hints that the caller can follow."""

@@ -16,7 +16,7 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.model.access.people import CLIENT_SECRET_OWNER
 from gpulayer.model.ids import JobId, TokenId
 from gpulayer.model.jobs.job import OPTIONS, JobSpec
-from gpulayer.model.scheduling.owner_limits import LIMITS
+from gpulayer.model.scheduling.owner_limits import EVERYONE, LIMITS
 from gpulayer.model.scheduling.quota import limits_set_for
 from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.state.event import CHANGES, HOLDER, TOPIC, Event
@@ -123,7 +123,8 @@ def _token(state: ClusterState, command: cmd.Command, event: Event) -> Token | N
 
 
 def _limits(state: ClusterState, owner: str) -> _Settings:
-    limits = sorted(limits_set_for(state, owner).items())
+    """Return the limits that apply, so that a first exception shows the default that it replaces."""
+    limits = sorted({**limits_set_for(state, EVERYONE), **limits_set_for(state, owner)}.items())
     return {LIMITS[key].option: LIMITS[key].exact(value) for key, value in limits}
 
 

@@ -23,18 +23,24 @@ _USAGE_EVENT: Final = re.compile(rb'(?m)^data: ?(?=\{[^\n]*"choices": ?\[\])(?=[
 # A model's text cannot match, because its line breaks are escaped.
 _END: Final = re.compile(rb"\n(?:data: ?\[DONE\]|event: ?(?:message_stop|response\.completed|response\.incomplete))")
 _END_BYTES_MAX: Final = 32
+ERROR_MARK: Final = b"error"
+"""Every event that reports a failure has this, and must be fed too."""
+_ERROR: Final = re.compile(
+    rb'\n(?:error:|event: ?(?:error|response\.failed)|data: ?\{"(?:error": ?[{"]|(?:object|type)": ?"error"))'
+)
 
 
 class Tally:
     __slots__ = (
         *("_event_mark", "_first", "_has_ended", "_held", "_scanner", "_size", "_tail"),
-        *("events", "hides_usage", "is_stream"),
+        *("events", "has_error", "hides_usage", "is_stream"),
     )
 
     def __init__(self, is_stream: bool, hides_usage: bool, *, is_ndjson: bool = False) -> None:
         """With `hides_usage`, the gateway has asked for the stream's last event, and the client has not."""
         self.is_stream, self.hides_usage = is_stream, hides_usage
         self.events = self._size = 0
+        self.has_error = False
         self._scanner: CountScanner | None = None
         self._first = b""
         """The first part of a response that is no stream. It is usually the only one, and then needs no scanner."""
@@ -55,6 +61,8 @@ class Tally:
         self.events += data.count(self._event_mark)
         recent = self._tail + data
         self._has_ended = self._has_ended or _END.search(recent) is not None
+        if ERROR_MARK in recent and _ERROR.search(recent):
+            self.has_error = True
         self._tail = recent[-_END_BYTES_MAX:]
         if not self.hides_usage or (data[-2:] == b"\n\n" and b"[]" not in data and not self._held):
             return data

@@ -16,8 +16,8 @@ from gpulayer.core.placement import gangs
 from gpulayer.core.placement.allowed_nodes import is_allowed
 from gpulayer.core.placement.choosing import NEXT_BEST, NodeChoice, own_replicas
 from gpulayer.core.placement.claims import Claims, Room, lender_of
-from gpulayer.core.placement.entitlement import Standing
-from gpulayer.core.placement.fit import Choice, Free, fit
+from gpulayer.core.placement.entitlement import FETCH_SECONDS, Standing
+from gpulayer.core.placement.fit import Choice, Free, fit, has_weights, without_weights
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.making_room import RoomMaker
 from gpulayer.core.placement.model_rooms import ModelRooms
@@ -285,6 +285,9 @@ class Draft:
         """
         if self.result_of(job) in (Result.SERVED, Result.NOTHING):
             return
+        if self._awaits_second_node(job):
+            job = replace(job, spec=replace(job.spec, spread="node"))
+            self.rooms.look_again_at(job.submitted_at_utc + FETCH_SECONDS)
         own, together = self._own_nodes(job), starting_together(job)
         waiting, earlier_nodes = self._paused.pop(job.id) if job.id in self._paused else (job.waiting_replicas(), [])
         own.update(earlier_nodes)
@@ -309,6 +312,18 @@ class Draft:
             self._make_room(job, progress.rest, progress.refused_count, progress.own, standing)
         elif progress.together and progress.stop is not _Stop.NO_ROOM:
             self.together.append(job.id)
+
+    def _awaits_second_node(self, job: Job) -> bool:
+        """Return whether a new service's replicas would all share one node, only because it got the weights first."""
+        spec = job.spec
+        is_new = self.site.view.at_utc < job.submitted_at_utc + FETCH_SECONDS
+        is_redundant = spec.kind == "service" and (spec.min_replicas if spec.is_autoscaled else job.size) not in (0, 1)
+        if not (is_new and is_redundant and spec.spread == "any" and spec.requirements.weights):
+            return False
+        lacking = [id for id, node in self._state.nodes.items() if not has_weights(node, spec)]
+        if len(self._state.nodes) - len(lacking) > 1:
+            return False
+        return bool(self.choice.ranked(replace(job, spec=without_weights(spec)), {}, lacking))
 
     def _place_within_limits(
         self,

@@ -7,6 +7,7 @@ from gpulayer.model.state.cluster import Job
 
 # Work of unknown length is assumed to run as long again as it has run, and at least this long.
 GUESSED_SECONDS_MIN = 3600.0
+SHORT_TASK_SECONDS = 1800.0
 
 
 def task_seconds(job: Job) -> float:
@@ -21,9 +22,12 @@ def age_seconds(job: Job, instance: Assignment, now_utc: float) -> float:
 
 
 def measured_seconds_left(job: Job, instance: Assignment, now_utc: float) -> float | None:
-    """Return how long a task still runs if it is like the last one. None if it has already run twice as long."""
+    """Return how long a short task still runs if it is like the last one. None if it has run twice as long.
+
+    A large job that reserved the GPUs of long tasks would keep small jobs from the only GPUs that become free.
+    """
     usual, age = task_seconds(job), age_seconds(job, instance, now_utc)
-    return abs(usual - age) if age < 2 * usual else None
+    return abs(usual - age) if usual < SHORT_TASK_SECONDS and age < 2 * usual else None
 
 
 def task_seconds_at_least(job: Job) -> int:

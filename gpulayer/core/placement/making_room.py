@@ -256,7 +256,7 @@ class RoomMaker:
         leaves_room_idle = bool(place.spots) and self._entitlement.has_idle_room(need, place)
         self.promises.make(need.job, place, is_continued=is_continued, leaves_room_idle=leaves_room_idle)
         for release in place.releases:
-            self._look_again_at(release.at_utc)
+            self.look_again_at(release.at_utc)
         if self._state.feature_level < RESERVATIONS_LEVEL:
             return
         # Movers go while there is room for them, and borrowers so early that they do not delay the start.
@@ -264,7 +264,7 @@ class RoomMaker:
         for release in place.releases:
             if is_borrower(release, need.job.id) and release.is_due(self._now_utc):
                 recall_utc = reservation.needed_at_utc - release.stop_seconds_max - HANDOVER_SECONDS
-                self._look_again_at(recall_utc)
+                self.look_again_at(recall_utc)
                 early += [release] if recall_utc <= self._now_utc else []
         if early:
             self._stop(need, (), early, self._moving.destinations(place) or ())
@@ -279,12 +279,12 @@ class RoomMaker:
 
     def _note_deadlines(self, need: Need, finder: Finder) -> None:
         """Note the times from which the need may do more than it may now."""
-        self._look_again_at(need.patient_until_utc)
-        self._look_again_at(finder.first_stop_utc)
-        self._look_again_at(self._moving.allowed_at_utc(need))
-        self._look_again_at(backoff_ends_utc(need.job))
+        self.look_again_at(need.patient_until_utc)
+        self.look_again_at(finder.first_stop_utc)
+        self.look_again_at(self._moving.allowed_at_utc(need))
+        self.look_again_at(backoff_ends_utc(need.job))
 
-    def _look_again_at(self, at_utc: float) -> None:
+    def look_again_at(self, at_utc: float) -> None:
         if at_utc > self._now_utc:
             self._again_at_utc = min(self._again_at_utc, at_utc)
 

@@ -16,13 +16,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from gpulayer.core.placement.allowed_nodes import is_allowed, restriction_of
-from gpulayer.core.placement.fit import Free, count_fitting, left_of, without_weights
+from gpulayer.core.placement.fit import Free, count_fitting, has_weights, left_of, without_weights
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import ranks_needed
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling import pool
+from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
 
@@ -98,7 +99,7 @@ class ModelRooms:
     def _choose(self, model: Job, *, spares_reserved: bool) -> list[ModelRoom]:
         """Return a room for each rank, or none."""
         nodes = [node for node in self._by_merit if self._is_open(model, node)]
-        nodes.sort(key=lambda node: node not in self.nodes)
+        nodes.sort(key=lambda node: (not has_weights(self._state.nodes[node], model.spec), node not in self.nodes))
         for domain in domains(self._state, model.spec, nodes):
             large_enough = (each for each in domain if self._unpinned_milli(each) >= model.spec.requirements.gpus_milli)
             rooms = (self._room_on(model, node, spares_reserved=spares_reserved) for node in large_enough)
@@ -196,7 +197,13 @@ def _in_use(index: Index, now_utc: float) -> list[Job]:
     if index.state.feature_level < MODEL_ROOMS_LEVEL:
         return []
     models = (job for job in index.queue.models.values() if pool.in_use_until_utc(job) > now_utc)
-    return sorted(models, key=lambda job: (pool.in_use_until_utc(job), job.id))
+    allowed = (job for job in models if _is_within_limits(index, job))
+    return sorted(allowed, key=lambda job: (pool.in_use_until_utc(job), job.id))
+
+
+def _is_within_limits(index: Index, model: Job) -> bool:
+    limits = limits_of(index.state, model.owner).items()
+    return all(getattr(model.spec.requirements, resource) * model.spec.ranks <= most for resource, most in limits)
 
 
 def _size(job: Job) -> tuple[int, int]:

@@ -24,6 +24,7 @@ RENEWAL_SECONDS_MIN = 60.0
 # A place survives a fault of this length, such as a missed probe, so that its job keeps the room that it has collected.
 FAULT_SECONDS_MAX = 60.0
 _STEP_SECONDS = 0.0001
+JUST_BEGUN_SECONDS = 30.0
 
 
 class Change(NamedTuple):
@@ -90,11 +91,12 @@ class Promises:
         return any(self._seconds_left(each) > job.spec.hold_timeout_seconds for each in running)
 
     def _seconds_left(self, release: Release) -> float:
-        """Work that has only just begun may be short, so a request still waits for it."""
-        seconds = measured_seconds_left(release.job, release.instances[0], self._now_utc)
-        if seconds is None:
-            seconds = age_seconds(release.job, release.instances[0], self._now_utc)
-        return min(seconds, release.at_utc - self._now_utc)
+        """Without a measurement or a time limit, a request waits only for work that has just begun."""
+        until_limit = release.at_utc - self._now_utc
+        if (measured := measured_seconds_left(release.job, release.instances[0], self._now_utc)) is not None:
+            return min(measured, until_limit)
+        has_just_begun = age_seconds(release.job, release.instances[0], self._now_utc) < JUST_BEGUN_SECONDS
+        return 0.0 if has_just_begun and until_limit == UNKNOWN else until_limit
 
     def changes(self) -> Iterator[Change]:
         for id, new in sorted(self._decided.items()):

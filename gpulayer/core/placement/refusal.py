@@ -30,6 +30,8 @@ NAMES_SHOWN = 3
 MODELS_SHOWN = 8
 VERSION_NAMES = {"compute-capability": "compute capability", "driver": "driver", "cuda": "CUDA", "rocm": "ROCm"}
 
+KEEPS_ROOM = "keeps room for the model"
+
 
 class NotPlaceable(Struct, frozen=True, kw_only=True):
     """The node is closed to new replicas, because of a restriction or its observed state."""
@@ -427,7 +429,7 @@ def _sentence(refusal: Refusal, where: str) -> str:
         case HeldForEarlier(job=job):
             return f"{where} reserved for job {job}, which is earlier in the queue"
         case KeptForModel(model=model):
-            return f"{where} keeps room for the model {model}"
+            return f"{where} {KEEPS_ROOM} {model}"
         case NotAllAtOnce(needed=needed, found=found, same=same):
             fit = ("fits" if found == 1 else "fit") + (f" in one {same}" if same else "")
             return f"all {needed} replicas must start together, but only {found} {fit} now (room on {where})"

@@ -63,7 +63,7 @@ def with_request(use: Use, at_utc: float) -> Use:
 def wakes_on_gpus(job: Job) -> bool:
     """Return whether a service can lose all its GPUs, and a request would then need them back."""
     has_never_started = job.failed_start is not None and measured_start(job) is None
-    is_off = job.is_parked or job.stopping is not None or has_never_started
+    is_off = job.is_parked or job.stopping is not None or has_never_started or job.awaited or job.begin_utc
     return job.spec.min_replicas == 0 and job.spec.requirements.gpus_milli > 0 and not is_off
 
 

@@ -164,10 +164,9 @@ def test_a_sweep_leaves_room_for_a_model_and_a_caller_learns_at_once_when_none_i
     daemon.batch(SLEEP, name="sweep", gpus=1, completions=5, timeout_seconds=TWO_HOURS)
     daemon.wait_job("chat", lambda status: status["state"] == "idle" and not status["replicas"])
     assert "keeps room for the model chat" in daemon.cli("job", "explain", "sweep").stdout
+    assert "keeps room for the model chat" in daemon.cli("job", "status", "sweep").stdout
     assert request(port, "GET", "/s/chat/").status == 200
 
     hold_a_gpu(daemon, "urgent", priority=60, timeout_seconds=TWO_HOURS)
     assert "urgent has taken the last room for chat" in daemon.cli("job", "events", "chat").stdout
-    # Work that has only just begun may be short, so a request would wait for a while.
-    daemon.cli("job", "update", "chat", "--hold-timeout", "1s", "--detach")
     wait_for(lambda: "batch work holds its GPUs" in request(port, "GET", "/s/chat/").json["message"])
