@@ -571,6 +571,7 @@ class Daemon:
     def _leader_changed(self, leader: NodeId | None) -> None:
         self._leadership.leader_changed(leader)
         self._monitor.reporter.leader_changed()
+        self._host.own_record.leader_link_changed()
 
     def _take_catalog(self, given: CatalogGiven | KeysGiven) -> None:
         self._catalogs.take(given)

@@ -1,156 +1,28 @@
 """Run many real daemons on loopback with default settings, beside Serf: joining, idling, an overload and failover.
 
-    python -m tests.bench.bench_scale --nodes 100 [--systems gpulayer,serf]
+    python -m tests.bench.bench_scale --nodes 100 [--systems gpulayer,release,serf]
 
 Nodes join six at a time. After an idle period, gpulayer places `--replicas` services' replicas. Busy processes then
-starve the nodes for a minute, and the recovery is timed. At last the leader is killed.
+starve the nodes for a minute, and the recovery is timed. At last the leader is killed, several times.
 """
 
 import argparse
-import json
 import os
 import re
 import resource
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 import gpulayer
-from tests.bench.fleet import GOSSIP_KEY
+from tests.bench.many_nodes import Gpulayer, Release, Serf, all_alive, cpu_seconds, join, retried, shown, until
 from tests.integration.daemon import read
 
-AT_ONCE = 6
-FIRST_PORT = 12000
-CONFIG = '[[accelerators]]\nkind = "cuda"\nmodel = "H100"\nmemory = "80GiB"\ncount = 8\n[containers]\nengine = "off"\n'
 WINDOW_SECONDS = 5.0
-
-
-def until(is_so, seconds, pause=0.5):
-    """Return the seconds until `is_so()`, or None."""
-    began = time.monotonic()
-    while time.monotonic() - began < seconds:
-        with suppress(gpulayer.GpulayerError, subprocess.SubprocessError):
-            if is_so():
-                return time.monotonic() - began
-        time.sleep(pause)
-    return None
-
-
-def retried(call):
-    """Return the result of a call that may find no leader while the nodes share too few cores."""
-    results = []
-    if until(lambda: results.append(call()) or True, 180) is None:
-        raise SystemExit("the cluster did not answer for 180 s")
-    return results[0]
-
-
-def shown(seconds):
-    return "NEVER" if seconds is None else f"{seconds:.1f} s"
-
-
-def cpu_seconds(pid):
-    return (
-        sum(int(read(path).split()[0] or 0) for path in map(str, Path(f"/proc/{pid}/task").glob("*/schedstat"))) / 1e9
-    )
-
-
-class Nodes:
-    def __init__(self, home):
-        self.home, self.processes = home, []
-
-    def start(self, number):
-        with open(self.home / f"{number}.log", "ab") as log:
-            self.processes.append(
-                subprocess.Popen(self.command(number), stdout=log, stderr=log, start_new_session=True)
-            )
-
-    def count(self, pattern):
-        return sum(len(re.findall(pattern, path.read_bytes())) for path in self.home.glob("*.log"))
-
-    def accusations(self):
-        return self.count(self.suspicion), self.count(self.death)
-
-    def cores(self, seconds):
-        """Return the cores that each node uses over the next seconds."""
-        before = [cpu_seconds(each.pid) for each in self.processes]
-        time.sleep(seconds)
-        return [(cpu_seconds(each.pid) - was) / seconds for each, was in zip(self.processes, before, strict=True)]
-
-    def end(self):
-        for each in self.processes:
-            each.kill()
-        for each in self.processes:
-            each.wait()
-
-
-class Gpulayer(Nodes):
-    ready, suspicion, death = rb'"daemon.ready"', rb'"member.suspect"', rb'"member.dead"'
-
-    def client(self, number):
-        return gpulayer.connect(data_dir=str(self.home / str(number)))
-
-    def command(self, number):
-        (config := self.home / "config.toml").write_text(CONFIG)
-        words = [sys.executable, "-m", "gpulayer", "up", "--data-dir", self.home / str(number), "--config", config]
-        words += ["--name", f"n{number}", "--api-port", "0", "--peer-port", str(FIRST_PORT + number)]
-        if number == 1:
-            token = self.client(0).create_join_token(uses=1000, advertise="127.0.0.1")["token"]
-            (self.home / "token").write_text(token)
-        joining = ["--join", f"127.0.0.1:{FIRST_PORT}", "--token-file", self.home / "token"] if number else []
-        return [*words, "--log-format", "json", *joining]
-
-    def alive_at(self, number):
-        return sum(node["state"] == "alive" for node in self.client(number).nodes())
-
-    def leader(self):
-        return int(self.client(len(self.processes) - 1).cluster()["leader"][1:])
-
-    def end(self):
-        super().end()
-        # The shims outlive their daemons, and stop their replicas at SIGTERM.
-        for path in self.home.glob("*/sandboxes/*/shim.json"):
-            with suppress(OSError, ValueError):
-                pid = json.loads(path.read_text())["pid"]
-                if b"shim" in read(f"/proc/{pid}/cmdline"):
-                    os.kill(pid, signal.SIGTERM)
-        time.sleep(3)
-
-
-class Serf(Nodes):
-    ready, suspicion, death = rb"Serf agent running", rb"memberlist: Suspect", rb"EventMemberFailed"
-
-    def command(self, number):
-        words = ["serf", "agent", f"-node=n{number}", f"-bind=127.0.0.1:{FIRST_PORT + number}", self._rpc(number)]
-        return [*words, f"-encrypt={GOSSIP_KEY}", *([f"-retry-join=127.0.0.1:{FIRST_PORT}"] if number else [])]
-
-    def _rpc(self, number):
-        return f"-rpc-addr=127.0.0.1:{FIRST_PORT + 1000 + number}"
-
-    def alive_at(self, number):
-        listed = subprocess.check_output(["serf", "members", "-status=alive", self._rpc(number)], timeout=30)
-        return len(listed.splitlines())
-
-
-def all_alive(nodes, everyone=False):
-    count = len(nodes.processes)
-    return all(nodes.alive_at(number) == count for number in range(0, count, 1 if everyone else max(1, count // 3)))
-
-
-def join(nodes, count):
-    began = time.monotonic()
-    for wave in ([0], *(range(first, min(first + AT_ONCE, count)) for first in range(1, count, AT_ONCE))):
-        for number in wave:
-            nodes.start(number)
-        logs = [str(nodes.home / f"{number}.log") for number in wave]
-        if until(lambda logs=logs: all(nodes.ready in read(path) for path in logs), 90, 0.2) is None:
-            raise SystemExit(f"no node joined after number {wave[0]}; suspicions, deaths: {nodes.accusations()}")
-    agreed = until(lambda: all_alive(nodes), 120)
-    print(f"  joined in {time.monotonic() - began:.0f} s, of which agreeing took {shown(agreed)}")
 
 
 def idle(nodes, what, seconds):
@@ -202,12 +74,19 @@ def starve(nodes, options, usual):
     print(f"  suspicions and deaths that were logged meanwhile: {logged}; all agree: {all_alive(nodes, everyone=True)}")
 
 
-def fail_over(nodes):
+def fail_over(nodes, options):
+    """Kill the leader, write through another node, and restart the killed one."""
     other = len(nodes.processes) - 1
-    nodes.processes[leader := retried(nodes.leader)].kill()
+    leader = retried(nodes.leader)
     asked = other if leader != other else 0
+    nodes.processes[leader].kill()
+    killed_at = time.strftime("%T")
     seconds = until(lambda: nodes.client(asked).set_quota("nobody", 1), 60, 0.02)
-    print(f"  kill -9 of the leader, until the next write: {seconds and round(seconds, 2)} s")
+    print(f"  kill -9 of the leader n{leader} at {killed_at}, until the next write: {seconds and round(seconds, 2)} s")
+    time.sleep(WINDOW_SECONDS)
+    nodes.restart(leader)
+    until(lambda: all_alive(nodes), 120, 2.0)
+    time.sleep(options.settle)
 
 
 def measure(nodes, options):
@@ -222,8 +101,8 @@ def measure(nodes, options):
         starve(nodes, options, usual)
     if has_replicas:
         print(f"  replicas that moved or restarted: {len(before - running())}")
-    if isinstance(nodes, Gpulayer):
-        fail_over(nodes)
+    for _ in range(options.kills if isinstance(nodes, Gpulayer) else 0):
+        fail_over(nodes, options)
 
 
 def main():
@@ -231,7 +110,8 @@ def main():
     numbers = {"nodes": 100, "replicas": 400, "burners": 16, "nice": -15, "settle": 60, "idle": 30, "starve": 60}
     for name, default in numbers.items():
         parser.add_argument(f"--{name}", type=int, default=default)
-    parser.add_argument("--systems", default="gpulayer,serf")
+    parser.add_argument("--kills", type=int, default=5)
+    parser.add_argument("--systems", default="gpulayer,release,serf")
     parser.add_argument("--logs", type=Path, help="a directory that keeps the nodes' logs")
     options = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
@@ -239,7 +119,7 @@ def main():
     for name in options.systems.split(","):
         print(f"{name}, {options.nodes} nodes on {os.cpu_count()} cores")
         with tempfile.TemporaryDirectory(prefix="scale", ignore_cleanup_errors=True) as home:
-            nodes = {"gpulayer": Gpulayer, "serf": Serf}[name](Path(home))
+            nodes = {"gpulayer": Gpulayer, "release": Release, "serf": Serf}[name](Path(home))
             try:
                 measure(nodes, options)
             finally:

@@ -212,6 +212,9 @@ class Node:
     def keep_empty(self, node: NodeId, seconds: float) -> None:
         pass
 
+    def tasks_ahead_of_gossip(self):
+        return []
+
     def statuses(self) -> Mapping[AttemptId, ReplicaStatus]:
         return self.observed
 

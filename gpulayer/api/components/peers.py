@@ -11,6 +11,7 @@ import trio
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.node_view import Table
+from gpulayer.model.nodes.record import TaskStates
 from gpulayer.wire.peer.messages import RequestHead
 
 
@@ -38,6 +39,12 @@ class Peers(Protocol):
     def statuses(self) -> Mapping[AttemptId, ReplicaStatus]:
         """Return the status of every replica, from gossip and from this node's agent."""
         ...
+
+    def tasks_ahead_of_gossip(self) -> list[TaskStates]:
+        """Return the states of tasks that this node has not got by gossip. Only the leader has all of them."""
+        ...
+
+    def take_tasks(self, tasks: TaskStates) -> None: ...
 
     def ask(self, node: NodeId, head: RequestHead) -> AbstractAsyncContextManager[PeerAnswer]:
         """Send a request to another node over a bulk link.

@@ -33,6 +33,7 @@ from gpulayer.api.http.page import is_page_request, page_response
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
 from gpulayer.api.http.request_context import BODY, CALLER, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
+from gpulayer.api.remote.leaders_view import catch_up_with_leader
 from gpulayer.api.routes import (
     allowance,
     audit,
@@ -314,6 +315,7 @@ class _Application:
         """Respond from this node's log if that is current enough, and otherwise forward the request."""
         caller: Caller = scope[CALLER]
         if operation.allows_stale and _takes_stale(scope) and self._node.cluster.has_log:
+            await catch_up_with_leader(self._node)
             await _respond(operation, scope, receive, _with_age(self._node.cluster.age_seconds, send))
             return
         until = trio.current_time() + ELECTION_SECONDS

@@ -21,8 +21,8 @@ from gpulayer.api.logs.interleave import BATCH_CHARS, BATCH_LINES, REPLICAS_MAX
 from gpulayer.api.logs.reader_cache import ReaderCache, ReaderPosition
 from gpulayer.api.logs.remote import ExactnessJson, exactness
 from gpulayer.api.logs.tail import last_outputs
+from gpulayer.api.remote.leaders_view import RESERVED_PATH
 from gpulayer.api.remote.replica_owner import ATTEMPTS_PATH, KEPT_PATH, LOGS_PATH, revisions_kept
-from gpulayer.api.remote.reserved_rooms import RESERVED_PATH
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.check import status_to_json
@@ -50,8 +50,12 @@ async def peer_token(request: Request) -> Json:
 
 @operation("GET", RESERVED_PATH, role="peer", served_by="any_node")
 async def peer_reserved_rooms(request: Request) -> Json:
-    """List the room that is reserved for waiting jobs."""
-    return {"rooms": msgspec.to_builtins(reserved_rooms(node_of(request).cluster.state))}
+    """List the room that is reserved for waiting jobs, and the states of tasks that gossip lacks."""
+    node = node_of(request)
+    return {
+        "rooms": msgspec.to_builtins(reserved_rooms(node.cluster.state)),
+        "tasks": msgspec.to_builtins(node.peers.tasks_ahead_of_gossip()),
+    }
 
 
 @operation("POST", ATTEMPTS_PATH, role="peer", served_by="any_node", raw_body="internal")

@@ -12,7 +12,7 @@ from gpulayer import __version__
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, views_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
-from gpulayer.api.remote.reserved_rooms import rooms_of_leader
+from gpulayer.api.remote.leaders_view import catch_up_with_leader
 from gpulayer.core.views.addresses import gateway_of, serving_nodes
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.resolve import resolve_node
@@ -64,7 +64,7 @@ async def resources(request: Request) -> ResourcesJson:
 
 async def _capacity_view(request: Request) -> ClusterView:
     views = views_of(request)
-    return views.recent(() if views.node.cluster.has_log else await rooms_of_leader(views.node))
+    return views.recent(await catch_up_with_leader(views.node))
 
 
 def _jobs_of_log(current: ClusterView) -> JobCounts:

@@ -464,7 +464,7 @@ class ReplicaRefused(Struct, frozen=True, kw_only=True):
 
 
 class WithdrawUnaccepted(Struct, frozen=True, kw_only=True):
-    """Recall an assignment that its node has not acknowledged in time.
+    """Recall an assignment that its node has not acknowledged in time. Only leaders up to 0.4.0 propose it.
 
     The node answers with ReplicaRefused if it has not started the attempt, and with ReplicaAccepted if it has.
     """

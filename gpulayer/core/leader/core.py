@@ -94,7 +94,7 @@ class Leader:
         # Loads are reported often, and only move the deadline.
         if self._state.index < self._log_end or isinstance(event, LoadObserved):
             return []
-        # Node changes and recalls go before the plan, which may depend on them.
+        # Node changes go before the plan, which may depend on them.
         proposals = [Propose(command=command) for command in self._duties.due(now)]
         if isinstance(event, NodeReported):
             return proposals  # records are frequent, and affect plans only once committed

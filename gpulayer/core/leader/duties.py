@@ -24,7 +24,6 @@ from gpulayer.core.leader.node_reports import NodeReported
 from gpulayer.core.leader.planning import Planning
 from gpulayer.core.leader.readiness import Readiness
 from gpulayer.core.leader.rollout import Rollouts
-from gpulayer.core.orders.acceptance import Acceptance
 from gpulayer.core.placement.what_if import WhatIf
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -54,7 +53,6 @@ class Duties:
         self._planning, self._what_if = planning, what_if
         self._ready, self._passing = Readiness(), Readiness()
         self._node_changes = node_changes = NodeChanges(observed_interval)
-        self._acceptance = acceptance = Acceptance()
         self._rollouts = rollouts = Rollouts(
             self._ready, fits_instead=self._fits_instead, fits_beside=self._fits_beside
         )
@@ -72,14 +70,6 @@ class Duties:
                 follow=node_changes.follow,
                 observe=lambda report, now: node_changes.observe(
                     report.node, report.facts if report.is_alive else None, self._state, now
-                ),
-            ),
-            _Duty(
-                acceptance,
-                acceptance.overdue,
-                follow=acceptance.follow,
-                observe=lambda report, now: acceptance.observe(
-                    report.node, report.attempts if report.is_alive else None, now
                 ),
             ),
             _Duty(duplicates, duplicates.due, follow=duplicates.follow),
@@ -137,7 +127,6 @@ class Duties:
 
     def check(self) -> None:
         """Assert the invariants that hold between steps."""
-        self._acceptance.check()
         self._node_changes.check()
 
     def _observe_rollouts(self, report: NodeReported, now: Instant) -> None:

@@ -222,7 +222,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
 
     Is it wanted? (`withdrawn`, `recalled`; see `phase`)
 
-        wanted ── its node does not acknowledge it, or is lost ──> recalled ── the node has started it ──> wanted
+        wanted ── a lost node returns with an earlier attempt ──> recalled ── the node has started it ──> wanted
         wanted or recalled ── a stop of any kind ──> withdrawn, which is final
         any state ── the node reports the release ──> removed from the replica
 

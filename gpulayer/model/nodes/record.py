@@ -5,6 +5,7 @@ A record is a small map in which each value carries the version at which it was 
     node            NodeFacts
     load            Load
     r/<attempt>     ReplicaRecord, one for each attempt that the daemon knows
+    tasks           the epoch and the serial of the TaskStates that these entries include
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from gpulayer.model.serving.gateway import GatewayFacts
 NODE_KEY = "node"
 LOAD_KEY = "load"
 REPLICA_KEYS = "r/"
+TASKS_KEY = "tasks"
 # Exceeding these limits produces a warning. Nothing is truncated silently.
 RECORD_BYTES_MAX = 256 * 1024
 RECORDS_BYTES_MAX = 64 * 1024 * 1024
@@ -93,6 +95,20 @@ class ReplicaRecord(Struct, frozen=True, kw_only=True):
     """Where it serves its own Prometheus metrics."""
     ranks: int = 1
     """The size of its service's groups."""
+
+    @property
+    def is_task(self) -> bool:
+        """Batch work has no endpoint, so no gateway or client needs to find it."""
+        return self.kind == "batch"
+
+
+class TaskStates(Struct, frozen=True, kw_only=True):
+    """All entries of a node's tasks. They replace those of its gossiped record, unless that is at least as new."""
+
+    node: NodeId
+    epoch: int
+    serial: int
+    entries: dict[str, bytes]
 
 
 class NodeRecord(Struct, frozen=True, kw_only=True):

@@ -351,6 +351,7 @@ FEATURES: tuple[Feature, ...] = (
             "ExposedService.is_behind_long_work",
         ),
     ),
+    Feature(level=4, name="reporting tasks to the leader", formats=("TaskStates",)),
     # Add new features above this line.
 )
 

@@ -14,6 +14,7 @@ from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.node_view import Table
+from gpulayer.model.nodes.record import TaskStates
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.worker.node_record import OwnRecord
 from gpulayer.wire.peer.messages import RequestHead
@@ -59,6 +60,13 @@ class MeshPeers:
             if not node.is_self:
                 found.update({attempt: replica.status for attempt, replica in node.replicas.items()})
         return {**found, **self._own_record.statuses()}
+
+    def tasks_ahead_of_gossip(self) -> list[TaskStates]:
+        return [] if self._context.mesh is None else self._context.mesh.peers.tasks_ahead_of_gossip()
+
+    def take_tasks(self, tasks: TaskStates) -> None:
+        assert self._context.mesh is not None, "they came from a peer"
+        self._context.mesh.peers.take_tasks(tasks)
 
     def ask(self, node: NodeId, head: RequestHead) -> AbstractAsyncContextManager[PeerAnswer]:
         if self._context.bulk is None:

@@ -49,6 +49,10 @@ class ClosedNodes:
         now = trio.current_time()
         return {node for node, until in self._kept_empty.items() if until > now}
 
+    def is_open(self, node: NodeId) -> bool:
+        """Return whether the leader loop was last told that it may place replicas on a node."""
+        return self._reported is not None and self._reported[1].get(node) == ""
+
     def notify_if_changed(self) -> None:
         """Notify the leader loop if anything has changed."""
         leader_loop = self._context.leader_loop

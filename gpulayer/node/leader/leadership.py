@@ -148,7 +148,7 @@ class Leadership:
                     if len(raft.last_known.nodes) > 1:
                         self._own_events.report_election(leader_loop.term)
                     for node in context.mesh.gossip.members():
-                        self.record_changed(node)
+                        self._report_to_leader_loop(node)
                 self._closed_nodes.notify_if_changed()
                 early, self._early = self._early, []
                 for node, frame in early:
@@ -221,7 +221,8 @@ class Leadership:
 
     def member_changed(self, change: MemberChanged) -> None:
         node = change.after.id
-        self.record_changed(node)
+        self._report_to_leader_loop(node)
+        self._closed_nodes.notify_if_changed()
         if change.after.state == "dead":
             self._context.raft.unreachable(node, refused=False)
         mesh = self._context.mesh
@@ -236,13 +237,18 @@ class Leadership:
             self._own_events.keep_member_change(change)
 
     def record_changed(self, node: NodeId) -> None:
+        self._report_to_leader_loop(node)
+        # A record can only open its node, and checking all nodes for each record would cost too much.
+        if not self._closed_nodes.is_open(node):
+            self._closed_nodes.notify_if_changed()
+
+    def _report_to_leader_loop(self, node: NodeId) -> None:
         leader_loop, mesh = self._context.leader_loop, self._context.mesh
         if leader_loop is not None and mesh is not None and node != self._node:
             member, record = mesh.gossip.member(node), mesh.peers.record(node)
             is_alive = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
             statuses = {attempt: reported.status for attempt, reported in record.replicas.items()}
             leader_loop.node_reported(node, record.facts, statuses, is_alive=is_alive)
-            self._closed_nodes.notify_if_changed()
 
     def defer_or_refuse(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:
         status = self._context.raft.status.value

@@ -25,6 +25,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.member import RESTARTING, Run
 from gpulayer.model.nodes.node_view import Table
+from gpulayer.model.nodes.record import TaskStates
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.node.config import Seed
 from gpulayer.node.membership.clone_check import CloneCheck
@@ -429,6 +430,9 @@ class Mesh:
                     log.warning("gossip.frame_unreadable", node=run.node, reason=str(error))
                 else:
                     self._inbox.put_nowait(swim.Received(source=run, messages=messages))
+            case TaskStates() if frame.node == run.node:
+                self.peers.take_tasks(frame)
+                self._on_record(run.node)
             case KeyRingWanted(have=have):
                 self.keys.requested(run.node, have)
             case KeyRingGiven(ring=ring):

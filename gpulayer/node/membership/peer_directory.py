@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.messages import MemberChanged
@@ -16,9 +17,9 @@ from gpulayer.model.ids import NODE_ID_PATTERN, NodeId
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.member import Member
 from gpulayer.model.nodes.node_view import Table
-from gpulayer.model.nodes.record import NODE_KEY, NodeFacts, NodeRecord
+from gpulayer.model.nodes.record import NODE_KEY, TASKS_KEY, NodeFacts, NodeRecord, TaskStates
 from gpulayer.runtime.storage.peer_cache import CachedPeer, PeerCache
-from gpulayer.wire.peer.record import ReadRecord, read
+from gpulayer.wire.peer.record import ReadRecord, read, version_of
 
 log = structlog.get_logger()
 
@@ -39,6 +40,8 @@ class PeerDirectory:
         """Whether this node has passed the clone check."""
         self._name, self._gossip, self._access, self._cache, self._on_change = name, gossip, access, cache, on_change
         self._records: dict[NodeId, ReadRecord] = {}
+        self._tasks: dict[NodeId, tuple[TaskStates, ReadRecord]] = {}
+        """The states that are newer than their node's gossiped record."""
         self._table: tuple[float, Table] | None = None
         self._unnamed: dict[NodeId, MemberChanged] = {}
         """Arrivals that are logged once the node's record gives its name."""
@@ -76,9 +79,25 @@ class PeerDirectory:
         return NODE_ID_PATTERN.sub(named, text)
 
     def record(self, node: NodeId) -> NodeRecord:
-        """Return the node's gossiped record, or an empty one."""
+        """Return the node's gossiped record with the latest known states of its tasks, or an empty record."""
         found = self._records[node] = read(self._gossip.record(node), self._records.get(node))
-        return found.record
+        if node not in self._tasks:
+            return found.record
+        others = {attempt: each for attempt, each in found.record.replicas.items() if not each.is_task}
+        return replace(found.record, replicas=self._tasks[node][1].record.replicas | others)
+
+    def take_tasks(self, tasks: TaskStates) -> None:
+        known, decoded = self._tasks.get(tasks.node, (None, None))
+        is_newer = known is None or version_of(tasks) > version_of(known)
+        if is_newer and self._is_ahead_of_gossip(tasks):
+            self._tasks[tasks.node] = tasks, read(tasks.entries, decoded)
+            self.changed()
+
+    def tasks_ahead_of_gossip(self) -> list[TaskStates]:
+        return [tasks for tasks, _ in self._tasks.values()]
+
+    def _is_ahead_of_gossip(self, tasks: TaskStates) -> bool:
+        return version_of(tasks) > self._gossip.record(tasks.node).get(TASKS_KEY, b"")
 
     def is_voter(self, node: NodeId) -> bool:
         facts = self._facts(node)
@@ -144,6 +163,8 @@ class PeerDirectory:
         self.changed()
 
     def record_changed(self, node: NodeId) -> None:
+        if node in self._tasks and not self._is_ahead_of_gossip(self._tasks[node][0]):
+            del self._tasks[node]
         if (change := self._unnamed.pop(node, None)) is not None:
             self._log(change, self.name_of(node))
             self._remember(change.after, self.name_of(node))
@@ -151,6 +172,7 @@ class PeerDirectory:
 
     def forget(self, node: NodeId) -> None:
         self._records.pop(node, None)
+        self._tasks.pop(node, None)
         self._unnamed.pop(node, None)
         self.changed()
 

@@ -136,6 +136,8 @@ class PeerRouter:
             self._context.send(leader, frame)
 
     def link_changed(self, node: NodeId, is_up: bool) -> None:
+        if node == self._context.leader:
+            self._host.own_record.leader_link_changed()
         self._context.session.link(node, is_up)
         self._activity.link_changed(node, is_up)
         if self._context.leader_loop is not None:

@@ -35,6 +35,7 @@ from gpulayer.model.serving.gateway import GatewayFacts
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.node.config import Config
 from gpulayer.node.node_context import NodeContext
+from gpulayer.node.worker.task_reports import TaskReports
 from gpulayer.runtime.accelerators.declared import declared_drivers
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.accelerators.nvml import PciGpu
@@ -55,6 +56,8 @@ PUBLISH_SECONDS = 0.02
 # The interval while changes keep coming, as with a sweep of short tasks. Each publication costs about a millisecond.
 BUSY_PUBLISH_SECONDS = 0.1
 PUBLISH_BURST = 20
+# How often a node whose gossip lags behind its tasks checks whether it may catch up.
+CATCH_UP_SECONDS = 1.0
 LOAD_SECONDS = 10.0
 # Every node gets every change of a load, so a large cluster measures less often.
 LOAD_SECONDS_PER_NODE = 2.0
@@ -74,6 +77,7 @@ class OwnRecord:
         self,
         *,
         node: NodeId,
+        epoch: int,
         config: Config,
         data_dir: Path,
         host: Host,
@@ -112,6 +116,7 @@ class OwnRecord:
         self._volume_checks = trio.CapacityLimiter(VOLUME_CHECKS_MAX)
         self._volumes: tuple[tuple[str, str], ...] = ()
         """The configured volumes that currently exist."""
+        self._tasks = TaskReports(node, epoch, members=context.member_count)
         self._published: Watch[int] = Watch(0)
         self._pinned_level = pinned_level(data_dir)
 
@@ -140,6 +145,10 @@ class OwnRecord:
         """Schedule the record for publication."""
         self._published.set(self._published.value + 1)
         self._on_published()
+
+    def leader_link_changed(self) -> None:
+        self._tasks.link_changed()
+        self.publish()
 
     def capabilities(self) -> Capabilities:
         host, inventory = self._host, self._devices.inventory
@@ -270,7 +279,8 @@ class OwnRecord:
             nursery.start_soon(self._pin_supported_levels)
             seen, pace = -1, Pace(burst=PUBLISH_BURST, seconds_min=PUBLISH_SECONDS, seconds_max=BUSY_PUBLISH_SECONDS)
             while True:
-                seen = await self._published.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
+                with trio.move_on_after(CATCH_UP_SECONDS if self._tasks.is_ahead_of_gossip else math.inf):
+                    seen = await self._published.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
                 self._publish()
                 self.notify_leader()
                 await trio.sleep(pace.pause_after(trio.current_time()))
@@ -285,7 +295,13 @@ class OwnRecord:
         if mesh is None:
             return
         record = self.now()
-        entries = entries_of(facts=record.facts, load=record.load, replicas=record.replicas.values())
+        tasks = [each for each in record.replicas.values() if each.is_task]
+        others = [each for each in record.replicas.values() if not each.is_task]
+        leader = self._context.leader if self._context.session.is_current else None
+        entries = {
+            **self._tasks.publish(mesh, entries_of(replicas=tasks), leader=leader, level=self._pinned_level),
+            **entries_of(facts=record.facts, load=record.load, replicas=others),
+        }
         # Compare with what gossip accepted, so that an entry that was too large is retried.
         changed = changes(mesh.gossip.record(self._node), entries)
         if changed:

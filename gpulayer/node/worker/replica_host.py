@@ -101,6 +101,7 @@ class ReplicaHost:
         self.supervisor = self._make_supervisor(nofile, provide_bundle)
         self.own_record = OwnRecord(
             node=data.node_id,
+            epoch=data.epoch,
             config=config,
             data_dir=data.path,
             host=detect_host(data.path),

@@ -16,6 +16,7 @@ from gpulayer.model.nodes.activity import Activity, HistoryIndex
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.member import Run
 from gpulayer.model.nodes.node import Capabilities
+from gpulayer.model.nodes.record import TaskStates
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.serving.gateway import Catalog, GatewayKey, ServiceLoad
 from gpulayer.model.state.event import Event
@@ -383,6 +384,7 @@ PeerFrame: TypeAlias = (
     | UseReport
     | UseUpdate
     | ActivityReported
+    | TaskStates
     | RequestHead
     | RequestPart
     | ResponseHead

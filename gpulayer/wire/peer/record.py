@@ -12,7 +12,17 @@ import msgspec
 from msgspec import Struct
 
 from gpulayer.model.ids import AttemptId
-from gpulayer.model.nodes.record import LOAD_KEY, NODE_KEY, REPLICA_KEYS, Load, NodeFacts, NodeRecord, ReplicaRecord
+from gpulayer.model.nodes.record import (
+    LOAD_KEY,
+    NODE_KEY,
+    REPLICA_KEYS,
+    TASKS_KEY,
+    Load,
+    NodeFacts,
+    NodeRecord,
+    ReplicaRecord,
+    TaskStates,
+)
 from gpulayer.wire.codec import DecodeError, decode, encode
 
 
@@ -48,6 +58,15 @@ def entries_of(
     if load is not None:
         entries[LOAD_KEY] = encode(load)
     return entries
+
+
+def entries_of_tasks(tasks: TaskStates) -> dict[str, bytes]:
+    return {**tasks.entries, TASKS_KEY: version_of(tasks)}
+
+
+def version_of(tasks: TaskStates) -> bytes:
+    """Encode a version so that a later one sorts higher."""
+    return b"%016x%016x" % (tasks.epoch, tasks.serial)
 
 
 def changes(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> dict[str, bytes | None]:

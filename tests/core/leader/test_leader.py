@@ -25,7 +25,6 @@ from gpulayer.core.leader.forgetting import ANSWERS_KEPT_SECONDS, ENDED_JOBS_MAX
 from gpulayer.core.leader.node_changes import OBSERVED_SECONDS
 from gpulayer.core.leader.node_reports import NodeReported
 from gpulayer.core.leader.planning import REFUSED_DELAY, RETRY_DELAY
-from gpulayer.core.orders.acceptance import ACCEPT_SECONDS
 from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
@@ -50,7 +49,6 @@ from tests.core.cluster.states import (
     submit,
 )
 from tests.core.leader.led import NOW, Led
-from tests.wording import pin
 
 
 def test_a_submitted_job_is_placed_by_one_plan() -> None:
@@ -346,87 +344,26 @@ def placed() -> tuple[Led, AttemptId]:
     return led, assignment.id
 
 
-def test_an_order_that_its_node_says_nothing_of_is_recalled_after_five_seconds() -> None:
-    led, attempt = placed()
-    says(led)
-    assert wait(led, ACCEPT_SECONDS - 0.1) == []
-    [command] = wait(led, 0.2)
-    assert isinstance(command, WithdrawUnaccepted)
-    assert (command.job, command.replica, command.attempt) == (attempt.replica.job, 0, 1)
-    assert command.reason.code == "not_accepted"
-    pin(command.reason.text)
-    led.commit()
-    assert wait(led, 60.0) == [], "said once; what follows is its node's answer"
-
-
-def test_an_order_that_is_in_its_nodes_record_is_not_recalled() -> None:
-    led, attempt = placed()
-    says(led)
-    wait(led, 1.0)
-    says(led, attempt)
-    assert wait(led, 60.0) == []
-    says(led)
-    assert wait(led, 60.0) == [], "it was taken up; what became of it is not told by its absence"
-
-
-def test_an_order_that_was_taken_up_before_its_commit_was_heard_of_is_not_recalled() -> None:
-    led = Led(admit("n1", gpu("g0")), submit(service(gpus=1)))
-    says(led, AttemptId(ReplicaId(JobId("j-web"), 0), 1))
-    led.commit()
-    assert wait(led, 60.0) == []
-
-
-def test_orders_of_a_node_that_is_not_heard_stay_and_get_their_time_when_it_is_back() -> None:
-    led, _ = placed()
-    assert wait(led, 60.0) == [], "nothing was heard of it yet"
-    says(led)
-    wait(led, 3.0)
-    says(led, is_alive=False)
-    assert wait(led, 60.0) == []
-    says(led)
-    assert wait(led, ACCEPT_SECONDS - 0.1) == []
-    assert len(wait(led, 0.2)) == 1
-
-
-def test_a_withdrawn_order_is_not_recalled_too() -> None:
+def test_an_assignment_that_is_only_late_is_not_recalled() -> None:
     led, _ = placed()
     says(led)
-    led.do(StopJob(job=JobId("j-web"), reason=CANCELLED))
-    assert wait(led, 60.0) == []
+    assert wait(led, 600.0) == []
 
 
-def test_a_recall_that_did_not_get_into_the_log_is_tried_again() -> None:
-    led, _ = placed()
-    says(led)
-    [command] = wait(led, ACCEPT_SECONDS)
-    led.proposed.clear()
-    led.step(ProposalFailed(command=command))
-    assert wait(led, ACCEPT_SECONDS - 0.1) == []
-    assert wait(led, 0.2) == [command]
-
-
-def test_a_recalled_replica_is_placed_again_when_its_node_has_refused_and_stays_when_it_has_begun() -> None:
+def test_a_replica_that_an_older_leader_recalled_is_placed_again_unless_it_has_begun() -> None:
+    why = Reason(code="not_accepted")
     for answer in (
-        ReplicaRefused(job=JobId("j-web"), replica=0, attempt=1, reason=Reason(code="not_accepted")),
+        ReplicaRefused(job=JobId("j-web"), replica=0, attempt=1, reason=why),
         ReplicaAccepted(job=JobId("j-web"), replica=0, attempt=1),
     ):
         led, attempt = placed()
         says(led)
-        wait(led, ACCEPT_SECONDS)
-        led.commit()
+        led.do(WithdrawUnaccepted(job=JobId("j-web"), replica=0, attempt=1, reason=why))
         if isinstance(answer, ReplicaAccepted):
             says(led, attempt)
         led.do(answer)
         wait(led, 60.0)
         assert [type(command) for command in led.proposed] == [CommitPlan] * isinstance(answer, ReplicaRefused)
-
-
-def test_recalls_of_a_node_that_does_nothing_any_more_are_all_made() -> None:
-    led = Led(admit("n1", cpus=1000), submit(service(replicas=200, cpus_milli=1000, spread="any")))
-    led.commit()
-    says(led)
-    recalled = wait(led, ACCEPT_SECONDS)
-    assert len({(command.replica) for command in recalled if isinstance(command, WithdrawUnaccepted)}) == 200
 
 
 def test_a_node_that_changed_is_committed_at_once_and_then_once_in_ten_seconds() -> None:

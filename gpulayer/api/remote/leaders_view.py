@@ -1,4 +1,4 @@
-"""Ask the leader which room is reserved. Gossip does not have that, so a node without the log cannot know it."""
+"""Ask the leader for what gossip lacks: the reserved room, and the latest states of a sweep's tasks."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import trio
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.model.errors import GpulayerError
+from gpulayer.model.nodes.record import TaskStates
 from gpulayer.model.scheduling.reserved_rooms import ReservedRoom
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -16,12 +17,13 @@ RESERVED_PATH = "/v1/local/reserved"
 LEADER_SECONDS_MAX = 0.25
 
 
-class ReservedRooms(msgspec.Struct, frozen=True):
+class LeadersView(msgspec.Struct, frozen=True):
     rooms: tuple[ReservedRoom, ...]
+    tasks: tuple[TaskStates, ...] = ()
 
 
-async def rooms_of_leader(node: NodeFacade) -> tuple[ReservedRoom, ...]:
-    """Return the reserved rooms, or none if the leader does not respond in time or is of an earlier release."""
+async def catch_up_with_leader(node: NodeFacade) -> tuple[ReservedRoom, ...]:
+    """Bring the tasks in the node's table up to date, and return the reserved rooms, if the leader responds in time."""
     table = node.peers.table()
     leader = None if table.leader is None else table.nodes.get(table.leader)
     if leader is None or leader.is_self or leader.state != "alive":
@@ -29,6 +31,9 @@ async def rooms_of_leader(node: NodeFacade) -> tuple[ReservedRoom, ...]:
     head = RequestHead(method="GET", path=RESERVED_PATH, query="", headers=(), role="node", body=b"")
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):
-            return msgspec.json.decode(await ask_node(node.peers, leader.id, head), type=ReservedRooms).rooms
+            view = msgspec.json.decode(await ask_node(node.peers, leader.id, head), type=LeadersView)
     except (trio.TooSlowError, GpulayerError, msgspec.DecodeError):
         return ()
+    for tasks in view.tasks:
+        node.peers.take_tasks(tasks)
+    return view.rooms

@@ -1,0 +1,63 @@
+"""Send the states of this node's batch tasks to the leader while gossip lags (core/gossip/task_budget.py).
+
+A link delivers in order or closes, so a report needs no acknowledgement. It is repeated on each new link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import trio
+
+from gpulayer.core.gossip.task_budget import TaskBudget
+from gpulayer.model.ids import NodeId
+from gpulayer.model.nodes.record import RECORD_BYTES_MAX, TaskStates
+from gpulayer.model.state.features import level_of
+from gpulayer.node.membership.mesh import Mesh
+from gpulayer.wire.peer.record import entries_of_tasks
+
+_LEVEL = level_of("TaskStates")
+
+
+class TaskReports:
+    def __init__(self, node: NodeId, epoch: int, *, members: Callable[[], int]) -> None:
+        self._members = members
+        self._budget = TaskBudget()
+        self._latest = TaskStates(node=node, epoch=epoch, serial=0, entries={})
+        self._gossiped = self._latest
+        self._sent: tuple[NodeId, int] | None = None
+        """The leader, and the serial that it has got over the current link."""
+
+    @property
+    def is_ahead_of_gossip(self) -> bool:
+        return self._latest is not self._gossiped
+
+    def link_changed(self) -> None:
+        self._sent = None
+
+    def publish(
+        self, mesh: Mesh, entries: dict[str, bytes], *, leader: NodeId | None, level: int
+    ) -> Mapping[str, bytes]:
+        """Take the tasks' current entries, and return those that belong in the gossiped record."""
+        if level < _LEVEL:
+            return entries
+        latest = self._latest
+        if entries != latest.entries:
+            latest = TaskStates(node=latest.node, epoch=latest.epoch, serial=latest.serial + 1, entries=entries)
+            self._latest = latest
+        if self.is_ahead_of_gossip:
+            members = self._members()
+            # Gossip publishes what fits, and warns about the rest.
+            is_too_large = sum(map(len, entries.values())) > RECORD_BYTES_MAX
+            if is_too_large or self._budget.spend(trio.current_time(), members=members, has_leader=leader is not None):
+                self._gossiped = latest
+            elif leader is not None and self._sent != (leader, latest.serial):
+                self._send(mesh, leader)
+        return entries_of_tasks(self._gossiped)
+
+    def _send(self, mesh: Mesh, leader: NodeId) -> None:
+        self._sent = leader, self._latest.serial
+        if leader == self._latest.node:
+            mesh.peers.take_tasks(self._latest)
+        else:
+            mesh.send(leader, self._latest)

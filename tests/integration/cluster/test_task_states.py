@@ -1,0 +1,39 @@
+"""A sweep's tasks reach only the leader at once, and every node still shows them, also without a leader."""
+
+import re
+from contextlib import ExitStack
+
+from gpulayer.core.gossip.task_budget import BURST
+from tests.integration.daemon import wait_for
+from tests.integration.local_cluster import Hosts
+
+GPU = '[[accelerators]]\nkind = "cuda"\nmodel = "H100"\nmemory = "80GiB"\ncount = 1\n'
+
+
+def test_other_nodes_show_tasks_that_gossip_has_not_carried(tmp_path):
+    hosts = Hosts(tmp_path, 4, config=GPU)
+    with ExitStack() as stack:
+        stack.callback(hosts.end)
+        leader = hosts.start().leader()
+        voters = hosts.status()["voters"]
+        (worker,) = (each for each in hosts.all if each.name not in voters)
+        asked, third = (each for each in hosts.all if each not in (leader, worker))
+
+        def start_after_a_sweep(name):
+            leader.wait_ended(leader.batch(["sleep", "0.05"], gpus=1, node=worker.name, completions=BURST))
+            job = leader.batch(["sh", "-c", "echo up; sleep 300"], gpus=1, node=worker.name, name=name)
+            leader.wait_replica(job, lambda replica: replica["pid"])
+            return job
+
+        def shown():
+            return re.findall("first|second", str(asked.call("GET", f"/v1/nodes/{worker.name}")))
+
+        job = start_after_a_sweep("first")
+        wait_for(lambda: "first" in shown())
+        leader.cancel(job)
+        job = start_after_a_sweep("second")
+        third.kill9()
+        leader.kill9()
+        wait_for(lambda: set(shown()) == {"second"})
+        wait_for(lambda: asked.call("GET", f"/v1/jobs/{job}?stale=ok")["state"] == "running")
+        assert asked.output(job) == ["up"]

@@ -1,0 +1,86 @@
+"""The leader knows each change of a task at once, and gossip carries only a few of a sweep's."""
+
+from types import SimpleNamespace
+
+import trio
+
+from gpulayer.core.gossip.task_budget import BURST
+from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.jobs.replica import ReplicaStatus
+from gpulayer.model.nodes.record import ReplicaRecord
+from gpulayer.node.membership.peer_directory import PeerDirectory
+from gpulayer.node.worker.task_reports import TaskReports
+from gpulayer.wire.peer.record import entries_of
+
+
+class Pair:
+    """A node with one task at a time in a cluster of 100, and its leader."""
+
+    def __init__(self):
+        self.gossiped = [{}]
+        self.sent = []
+        self.reports = TaskReports("n", 1, members=lambda: 100)
+        gossip = SimpleNamespace(own=SimpleNamespace(id="leader"), record=lambda node: self.gossiped[-1])
+        self.leader = PeerDirectory("leader", gossip, None, None, lambda: None)
+
+    def send(self, node, tasks):
+        self.sent.append(tasks)
+        self.leader.take_tasks(tasks)
+
+    def run(self, index, leader="leader", level=4):
+        status = ReplicaStatus(attempt=AttemptId(ReplicaId("j-a", index), 1), state="ready")
+        entries = entries_of(replicas=[ReplicaRecord(status=status, job_name="a", kind="batch")])
+        if (record := self.reports.publish(self, entries, leader=leader, level=level)) != self.gossiped[-1]:
+            self.gossiped.append(record)
+            self.leader.record_changed("n")
+
+    def known(self):
+        return [each.replica.index for each in self.leader.record("n").replicas]
+
+    def sweep(self, **options):
+        for index in range(50):
+            self.run(index, **options)
+            assert self.known() == [index]
+        return self
+
+
+async def test_gossip_carries_a_burst_and_later_catches_up(autojump_clock):
+    pair = Pair().sweep()
+    assert len(pair.gossiped) == 1 + BURST
+    await trio.sleep(200)
+    pair.run(49)
+    assert len(pair.gossiped) == 2 + BURST
+    assert pair.leader.tasks_ahead_of_gossip() == []
+
+
+async def test_without_a_leader_gossip_catches_up_after_the_time_for_an_election(autojump_clock):
+    pair = Pair().sweep()
+    pair.run(50, leader=None)
+    assert pair.known() == [49]
+    await trio.sleep(5)
+    pair.run(50, leader=None)
+    assert pair.known() == [50]
+
+
+async def test_a_report_is_repeated_only_on_a_new_link():
+    pair = Pair().sweep()
+    pair.sent.clear()
+    pair.run(49)
+    assert not pair.sent
+    pair.reports.link_changed()
+    pair.run(49)
+    assert len(pair.sent) == 1
+
+
+async def test_a_late_report_replaces_neither_a_newer_one_nor_a_restarted_nodes_record():
+    pair = Pair().sweep()
+    pair.leader.take_tasks(pair.sent[0])
+    assert pair.known() == [49]
+    pair.reports = TaskReports("n", 2, members=lambda: 100)
+    pair.run(50)
+    pair.leader.take_tasks(pair.sent[-1])
+    assert pair.known() == [50]
+
+
+async def test_beside_older_releases_gossip_carries_everything():
+    assert Pair().sweep(level=3).sent == []
