@@ -39,6 +39,8 @@ PENDING_MAX = 20_000
 # How many past states are kept for checking plans. A plan usually commits two or three entries after its base. With
 # 10,000 jobs, each state costs half a megabyte.
 RECENT_MAX = 16
+# Each holds a state, of up to 0.5 MB.
+PROPOSED_MAX = 32
 
 
 class CommandWanted(Struct, frozen=True, kw_only=True):
@@ -172,9 +174,11 @@ class ReplicatedState:
         self.state = state
         self._write, self._read = write, read
         self._tip: ClusterState | None = None
-        """The state after the uncommitted entries. Intermediate states, up to 0.5 MB each, are not kept."""
+        """The state after the uncommitted entries."""
         self._tip_events: list[Event | HoldChange] = []
         """The events and hold changes of the entries between `state` and the tip."""
+        self._proposed: deque[tuple[bytes, Applied]] = deque(maxlen=PROPOSED_MAX)
+        """The payloads and results of the latest proposals, which a busy leader would otherwise apply twice."""
         self._pending: deque[_Pending] = deque()
         """Sorted by index."""
         self._unconfirmed: dict[int, _Pending] = {}
@@ -254,6 +258,7 @@ class ReplicatedState:
                 unconfirmed.append(_Pending(tip.index, tip.term, wanted.id, refused))
                 continue
             self._tip_events += _outputs(tip, applied)
+            self._proposed.append((payload, applied))
             self._tip = tip = applied.state
             self._pending.append(_Pending(entry.index, entry.term, wanted.id, applied.result))
             proposed.append(raft.Proposed(id=wanted.id, term=entry.term, payload=payload))
@@ -328,16 +333,26 @@ class ReplicatedState:
             self._tip, self._tip_events = None, []
         for entry in entries:
             if entry.index > self.state.index:
-                applied = self._applied(self.state, entry)
+                own = self._own_result(entry)
+                applied = own or self._applied(self.state, entry)
                 outputs = _outputs(self.state, applied)
                 self._recent.append(self.state)
                 self.state = applied.state
-                self._record_plan(entry)
+                if own is None:
+                    self._record_plan(entry)
                 self._events += outputs
                 # The tip produced the same events. Do not emit them twice.
                 del self._tip_events[: len(outputs)]
             while self._pending and self._pending[0].index <= entry.index:
                 self._answer(self._pending.popleft(), entry.term)
+        while self._proposed and self._proposed[0][1].state.index <= last:
+            self._proposed.popleft()
+
+    def _own_result(self, entry: Entry) -> Applied | None:
+        for payload, applied in self._proposed:
+            if payload is entry.payload and applied.state.index == entry.index:
+                return applied
+        return None
 
     def _record_plan(self, entry: Entry) -> None:
         """Record the entry that was just applied if it is a plan whose base state is available."""

@@ -9,7 +9,6 @@ import sys
 import time
 from contextlib import suppress
 from functools import cached_property
-from pathlib import Path
 
 import gpulayer
 from tests.bench.fleet import GOSSIP_KEY
@@ -46,9 +45,8 @@ def shown(seconds):
 
 
 def cpu_seconds(pid):
-    return (
-        sum(int(read(path).split()[0] or 0) for path in map(str, Path(f"/proc/{pid}/task").glob("*/schedstat"))) / 1e9
-    )
+    """Read Linux's CPU clock of a process, which includes the threads that have ended."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 class Nodes:
@@ -65,7 +63,8 @@ class Nodes:
 
     def _spawn(self, number):
         with open(self.home / f"{number}.log", "ab") as log:
-            return subprocess.Popen(self.command(number), stdout=log, stderr=log, start_new_session=True)
+            # In the repository, a release would import the present source.
+            return subprocess.Popen(self.command(number), cwd=self.home, stdout=log, stderr=log, start_new_session=True)
 
     def count(self, pattern):
         return sum(len(re.findall(pattern, path.read_bytes())) for path in self.home.glob("*.log"))

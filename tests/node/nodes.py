@@ -215,6 +215,9 @@ class Node:
     def tasks_ahead_of_gossip(self):
         return []
 
+    def search_for_leader(self):
+        pass
+
     def statuses(self) -> Mapping[AttemptId, ReplicaStatus]:
         return self.observed
 

@@ -46,6 +46,10 @@ class Peers(Protocol):
 
     def take_tasks(self, tasks: TaskStates) -> None: ...
 
+    def search_for_leader(self) -> None:
+        """Ask a voter now. After an election, a node of a large cluster otherwise waits for its turn."""
+        ...
+
     def ask(self, node: NodeId, head: RequestHead) -> AbstractAsyncContextManager[PeerAnswer]:
         """Send a request to another node over a bulk link.
 

@@ -68,6 +68,7 @@ async def wait_for_leader(node: NodeFacade, *, beside: NodeId | None = None) -> 
                 return leader
             if node.cluster.leads or not may_elect(node.peers.table()):
                 break
+            node.peers.search_for_leader()
             with trio.move_on_after(POLL_SECONDS):
                 await node.changes.wait(seen)
     raise _no_leader(node.peers.table())

@@ -189,7 +189,7 @@ class Consensus:
         """Reset timeouts after a process pause: messages are still unread, so the silence means nothing."""
         if self._leading is not None:
             self._leading.forgive(self._now)
-        elif self._timer.at != NEVER:
+        elif self._timer.at != NEVER and not self._known_leader.is_down:
             self._timer.restart(self._now)
 
     def _tick(self) -> None:
@@ -301,6 +301,16 @@ class Consensus:
             and not self._has_leader_other_than(source)
         )
         self._send(source, msg.PreVoteAnswered(term=self.term, ballot=asked.ballot, granted=granted))
+        if granted:
+            self._give_way(source, asked)
+
+    def _give_way(self, rival: NodeId, asked: msg.PreVoteAsked) -> None:
+        """Avoid a split vote. Of two nodes that ask at once, the longer log goes on, or else the higher id."""
+        if self.role == "follower":
+            self._timer.postpone(self._now)
+        is_outranked = (asked.last_term, asked.last_index, rival) > (self.log.last_term, self.log.last, self.own)
+        if self.role == "precandidate" and is_outranked:
+            self._ballot = None
 
     def _on_pre_vote_answered(self, source: NodeId, answer: msg.PreVoteAnswered) -> None:
         if self.role != "precandidate" or self._ballot is None or answer.ballot != self._ballot.number:

@@ -35,6 +35,10 @@ class KnownLeader:
         """Take note that the leader is down or refuses connections."""
         self._is_refused = True
 
+    @property
+    def is_down(self) -> bool:
+        return self.leader is not None and self._is_refused
+
     def forget(self) -> None:
         self.leader = None
 
@@ -75,6 +79,12 @@ class ElectionTimer:
     def soon(self, now: Instant) -> None:
         """Fire soon, with jitter, because other voters may be doing the same."""
         self.at = min(self.at, Instant(now + self._random.uniform(0.0, self._profile.refused_jitter)))
+
+    def postpone(self, now: Instant) -> None:
+        """Leave another node the time for its election."""
+        seconds = self._profile.rival_wait * self.timeout_factor
+        if self.at < now + seconds:
+            self.at = Instant(now + seconds)
 
     def stop(self) -> None:
         self.at = NEVER

@@ -17,6 +17,8 @@ class Profile(Struct, frozen=True, kw_only=True):
     """Under overload, T grows up to this factor: a new leader costs every node a handshake, and would be as late."""
     refused_jitter: float = 0.05
     """The longest delay before an election after the leader refuses a connection, which most voters notice at once."""
+    rival_wait: float = 0.1
+    """After granting a pre-vote, a follower starts no election of its own for this long."""
     late_wake: float = 0.3
     """A step that is this late means that the process was paused."""
     stall_quiet: float = 0.5

@@ -18,6 +18,12 @@ ANSWER_SECONDS = Duration(1.0)
 PAUSE_SECONDS = Duration(0.2)
 # In a larger cluster, the handshakes of all nodes would delay the election. They wait for it, and ask different voters.
 CROWD = 16
+CROWD_WAIT_SECONDS = Duration(0.5)
+# They then take turns, so that the new leader answers its first requests between the handshakes.
+CROWD_TURN_SECONDS = Duration(0.015)
+CROWD_TURNS_SECONDS_MAX = Duration(1.5)
+# A voter that knows no leader is asked again this often, before the next one costs another handshake.
+CROWD_REPEATS = 5
 # There, a node also waits twice as long after each request that was not answered, instead of dialing every voter.
 CROWD_ANSWER_SECONDS_MAX = Duration(8.0)
 
@@ -39,6 +45,9 @@ class LeaderSearch:
         self._answer_seconds = ANSWER_SECONDS
         self._missed: NodeId | None = None
         """The node that was most recently unreachable."""
+        self._undecided: NodeId | None = None
+        """The voter that has just responded without naming a leader."""
+        self._repeats = 0
 
     def leader_elected(self, leader: NodeId | None) -> None:
         """Set the leader according to the local Raft server, or None if there is no server or it knows of no leader."""
@@ -61,6 +70,7 @@ class LeaderSearch:
             # A standby names the last leader it knew, even to that same node after it has lost its log.
             self.leader = leader if leader not in (node, self._own) else None
             self.asked = None
+            self._undecided = node if self.leader is None else None
 
     def unreached(self, node: NodeId) -> None:
         """Record that a node is unreachable."""
@@ -70,8 +80,11 @@ class LeaderSearch:
         if node == self.leader:
             self.leader, self._has_lost_leader = None, True
 
-    def poll(self, voters: Collection[NodeId], now: Instant, members: int = 1) -> None:
-        """Choose the node to ask next, among the `voters` that may be alive. `members` is the cluster's size."""
+    def poll(self, voters: Collection[NodeId], now: Instant, members: int = 1, *, is_urgent: bool = False) -> None:
+        """Choose the node to ask next, among the `voters` that may be alive.
+
+        `members` is the cluster's size. `is_urgent` means that a request or a lease is waiting for the leader.
+        """
         if self._agreed is not None:
             self._ask_known_leader(self._agreed, now)
             return
@@ -82,11 +95,17 @@ class LeaderSearch:
             if members > CROWD:
                 self._answer_seconds = min(Duration(2 * self._answer_seconds), CROWD_ANSWER_SECONDS_MAX)
         if self._has_lost_leader and members > CROWD:
-            self._not_before = Instant(now + PAUSE_SECONDS)
+            turn = crc32(f"{self._own}".encode()) / 2**32 * min(CROWD_TURNS_SECONDS_MAX, members * CROWD_TURN_SECONDS)
+            self._not_before = Instant(now + CROWD_WAIT_SECONDS + turn)
         self._has_lost_leader = False
-        if now < self._not_before:
+        if now < self._not_before and not is_urgent:
             self.deadline = self._not_before
             return
+        if members > CROWD and self._undecided is not None and self._repeats < CROWD_REPEATS:
+            self._ask_again(self._undecided, now, PAUSE_SECONDS if is_urgent else CROWD_WAIT_SECONDS)
+            return
+        self._undecided = None
+        self._repeats = 0
         candidates = {*voters, *([self._first] if self._first is not None and not voters else [])}
         if self.leader is not None:
             candidates.add(self.leader)
@@ -103,6 +122,15 @@ class LeaderSearch:
         chosen = min(fresh, key=merit)
         self._tried[chosen] = now
         self.asked, self.deadline = chosen, Instant(now + self._answer_seconds)
+
+    def _ask_again(self, voter: NodeId, now: Instant, pause: Duration) -> None:
+        self.deadline = Instant(self._tried.get(voter, -NEVER) + pause)
+        if now >= self.deadline:
+            self._undecided = None
+            self._repeats += 1
+            self._tried[voter] = now
+            self.asked = voter
+            self.deadline = Instant(now + self._answer_seconds)
 
     def _ask_known_leader(self, leader: NodeId, now: Instant) -> None:
         """Ask the leader from the local log, with a pause between failures: a standby may keep naming a dead leader."""

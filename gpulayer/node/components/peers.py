@@ -68,6 +68,9 @@ class MeshPeers:
         assert self._context.mesh is not None, "they came from a peer"
         self._context.mesh.peers.take_tasks(tasks)
 
+    def search_for_leader(self) -> None:
+        self._context.session.hurry()
+
     def ask(self, node: NodeId, head: RequestHead) -> AbstractAsyncContextManager[PeerAnswer]:
         if self._context.bulk is None:
             raise Unreachable(

@@ -6,6 +6,7 @@ through commits, so a deposed leader that has not noticed yet changes nothing.
 
 from __future__ import annotations
 
+import math
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -107,6 +108,8 @@ PLAN_PAUSE_SECONDS = 0.003
 # heartbeats still reach the followers in time. It does not after a node's report, which may have freed a GPU.
 PAUSE_PER_LATENESS = 4.0
 PLAN_PAUSE_SECONDS_MAX = 0.2
+# A plan costs more in a larger cluster, so changes that keep coming are planned together there.
+PLAN_INTERVAL_SECONDS_PER_NODE = 0.001
 # As many as one node forwards at a time. Admission validates only a few concurrently.
 FORWARDED_MAX = 64
 _WARMING_LEVEL = level_of("WeightsAwaited")
@@ -315,10 +318,11 @@ class LeaderLoop:
     async def _follow_state(self) -> None:
         """Pass each new state to the cores."""
         seen: ClusterState | None = None
+        next_at = -math.inf
         while True:
             await self.raft.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
             # Let pending responses go first, and batch the changes that arrive together.
-            due_at = trio.current_time() + PLAN_PAUSE_SECONDS
+            due_at = max(next_at, trio.current_time() + PLAN_PAUSE_SECONDS)
             await trio.sleep_until(due_at)
             late_seconds = trio.current_time() - due_at
             if late_seconds > PLAN_PAUSE_SECONDS and not self._has_reports:
@@ -329,6 +333,9 @@ class LeaderLoop:
                 for node, references in newly_claimed(seen, state).items():
                     self._callbacks.send(node, WeightsAwaited(references=tuple(references)))
             seen = state
+            next_at = trio.current_time() + min(
+                PLAN_PAUSE_SECONDS_MAX, len(state.nodes) * PLAN_INTERVAL_SECONDS_PER_NODE
+            )
             self._inbox.put_nowait(StateAdvanced(state=state))
             self._losses_inbox.put_nowait(StateAdvanced(state=state))
             self._autoscaler_inbox.put_nowait(StateAdvanced(state=state))

@@ -5,6 +5,7 @@ The audit is best-effort: it runs after a plan is applied, within a time budget,
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 
 import trio
@@ -19,7 +20,7 @@ from gpulayer.node.raft.raft_server import RaftServer
 # Placements to recompute per plan. This takes about 10 ms with 2,000 nodes.
 PLACEMENTS_CHECKED_MAX = 32
 # The largest share of time that audits may take.
-TIME_PART_MAX = 0.05
+TIME_PART_MAX = 0.002
 
 
 class Planning:
@@ -53,13 +54,13 @@ class Planning:
             plan, self._newest = self._newest, None
             if plan is None:
                 continue
-            began = trio.current_time()
+            began = time.thread_time()
             found = difference(self.planner, plan, placements_max=PLACEMENTS_CHECKED_MAX)
             self._counts["plans_checked"] += 1
             if found:
                 self._counts["plans_that_differ"] += 1
                 self._report(found)
-            await trio.sleep((trio.current_time() - began) / TIME_PART_MAX)
+            await trio.sleep((time.thread_time() - began) / TIME_PART_MAX)
 
     async def _warm_up(self) -> None:
         """Build the capacity index once in a thread, because it takes 0.2 s for thousands of nodes."""

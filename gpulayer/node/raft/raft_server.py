@@ -65,6 +65,7 @@ log = structlog.get_logger()
 # While a write has been pending for this long, commands are refused instead of queued.
 HUNG_SECONDS = 10.0
 DISK_POLL_SECONDS = 1.0
+EVENTS_HELD_MAX = 1000
 
 
 class RaftStatus(Struct, frozen=True, kw_only=True):
@@ -141,6 +142,7 @@ class RaftServer:
         """The latest committed timestamp, and when it arrived."""
         self._clock = SteadyClock(self.callbacks.now_utc(), now())
         self._is_rewinding = False
+        self._events: list[Event] = []
         self._members: tuple[Config, bool] | None = None
         self._nursery: trio.Nursery | None = None
 
@@ -256,6 +258,7 @@ class RaftServer:
         generation = recovery_generation(self.disk.generation, secrets.SystemRandom())
         state = recovered_state(replicated.tip, self.own, generation)
         self.callbacks.on_holds(state, replicated.uncommitted_holds())
+        self._hand_over_events()
         await self.callbacks.before_snapshot()
         if is_restored:
             state = replace(state, time_utc=max(state.time_utc, self.callbacks.now_utc()))
@@ -460,6 +463,7 @@ class RaftServer:
         late = 0
         while self.failed is None:
             await next_tick(DISK_POLL_SECONDS)
+            self._hand_over_events()
             is_late = self.store is not None and self.store.stats().oldest_pending_seconds > HUNG_SECONDS
             # A single late poll may mean that this process was paused.
             late = late + 1 if is_late else 0
@@ -512,7 +516,10 @@ class RaftServer:
                 failpoint("voter.after_append")
                 self._publish(state)
                 self.counts.advanced(state, events, leads=self.leads)
-                self.callbacks.on_events(events)
+                self._events += events
+                # Only the leader's feed has readers, so a follower writes its own in batches.
+                if self.status.value.role != "follower" or len(self._events) >= EVENTS_HELD_MAX:
+                    self._hand_over_events()
                 self.callbacks.on_holds(state, holds)
                 if plan is not None:
                     self.callbacks.on_plan(plan)
@@ -528,6 +535,11 @@ class RaftServer:
                         f"voter.{'leads' if role == 'leader' else 'follows'}", term=term, leader=leader, reason=why
                     )
                 self._update_status(why)
+
+    def _hand_over_events(self) -> None:
+        if self._events:
+            self.callbacks.on_events(tuple(self._events))
+            self._events.clear()
 
     @property
     def _store(self) -> LogStore:
@@ -610,6 +622,7 @@ class RaftServer:
         """Write a snapshot, so that old entries can be dropped."""
         try:
             state = self.state.value  # entries that commit during the flush must stay in the log
+            self._hand_over_events()
             await self.callbacks.before_snapshot()
             if await self._snapshots.save(state, lambda: self.store):
                 self._inbox.put_nowait(raft.SnapshotMade(index=state.index))

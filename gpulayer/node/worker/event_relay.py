@@ -63,7 +63,8 @@ class EventRelay:
         """Wait for events after `kept`, and return a batch."""
         while True:
             written = self._events.written
-            if batch := await self._events.read_source(self._own, kept, BATCH_EVENTS):
+            has_own = self._events.last(self._own) > kept
+            if has_own and (batch := await self._events.read_source(self._own, kept, BATCH_EVENTS)):
                 return EventBatch(events=batch)
             await self._events.wait_for_more(written)
 

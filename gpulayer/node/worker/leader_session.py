@@ -144,8 +144,13 @@ class LeaderSession:
             self._unreached()
             self._poll_search()
 
-    def _poll_search(self) -> None:
-        self._search.poll(self._transport.voters(), now(), self._transport.members())
+    def hurry(self) -> None:
+        """Search for the leader now, because a request is waiting for it."""
+        self._poll_search(is_urgent=True)
+
+    def _poll_search(self, *, is_urgent: bool = False) -> None:
+        has_leases = any(order.spec.stop_after_seconds is not None for order in self.orders.values())
+        self._search.poll(self._transport.voters(), now(), self._transport.members(), is_urgent=is_urgent or has_leases)
         asked = self._search.asked
         if asked != self._asked:
             if self._asked is not None:

@@ -47,7 +47,7 @@ from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.storage.data_dir import Membership, pin_level, pinned_level
 from gpulayer.runtime.ticks import Pace, next_tick
 from gpulayer.runtime.watch import Watch
-from gpulayer.wire.peer.record import changes, entries_of
+from gpulayer.wire.peer.record import EntryCache, changes, key_of
 
 log = structlog.get_logger()
 
@@ -117,6 +117,7 @@ class OwnRecord:
         self._volumes: tuple[tuple[str, str], ...] = ()
         """The configured volumes that currently exist."""
         self._tasks = TaskReports(node, epoch, members=context.member_count)
+        self._encoded = EntryCache()
         self._published: Watch[int] = Watch(0)
         self._pinned_level = pinned_level(data_dir)
 
@@ -295,13 +296,11 @@ class OwnRecord:
         if mesh is None:
             return
         record = self.now()
-        tasks = [each for each in record.replicas.values() if each.is_task]
-        others = [each for each in record.replicas.values() if not each.is_task]
+        entries = self._encoded.entries_of(record)
+        keys_of_tasks = [key_of(attempt) for attempt, each in record.replicas.items() if each.is_task]
+        tasks = {key: entries.pop(key) for key in keys_of_tasks}
         leader = self._context.leader if self._context.session.is_current else None
-        entries = {
-            **self._tasks.publish(mesh, entries_of(replicas=tasks), leader=leader, level=self._pinned_level),
-            **entries_of(facts=record.facts, load=record.load, replicas=others),
-        }
+        entries |= self._tasks.publish(mesh, tasks, leader=leader, level=self._pinned_level)
         # Compare with what gossip accepted, so that an entry that was too large is retried.
         changed = changes(mesh.gossip.record(self._node), entries)
         if changed:

@@ -60,6 +60,25 @@ def entries_of(
     return entries
 
 
+class EntryCache:
+    """Encodes only the values that differ from those of the previous call."""
+
+    def __init__(self) -> None:
+        self._values: Mapping[str, Struct | None] = {}
+        self._entries: dict[str, bytes] = {}
+
+    def entries_of(self, record: NodeRecord) -> dict[str, bytes]:
+        replicas = {key_of(attempt): each for attempt, each in record.replicas.items()}
+        values = {NODE_KEY: record.facts, **replicas, LOAD_KEY: record.load}
+        self._entries = {
+            key: self._entries[key] if value == self._values.get(key) else encode(value)
+            for key, value in values.items()
+            if value is not None
+        }
+        self._values = values
+        return dict(self._entries)
+
+
 def entries_of_tasks(tasks: TaskStates) -> dict[str, bytes]:
     return {**tasks.entries, TASKS_KEY: version_of(tasks)}
 

@@ -251,6 +251,28 @@ def test_when_the_leaders_host_refuses_its_followers_another_leads_in_a_moment(s
     assert world.now - began < 0.25
 
 
+@pytest.mark.parametrize("stalls", [False, True])
+def test_slow_voters_that_all_notice_the_leaders_death_neither_split_their_votes_nor_wait(stalls: bool) -> None:
+    """Under strain, a second round came only after 3 to 5 s."""
+    slow = []
+    for seed in range(30):
+        world = World(seed, 5)
+        old = lead(world)
+        world.run(0.5)
+        old.crash()
+        world.run(0.005)
+        world.delay = (0.05, 0.15)
+        for machine in others(world, old):
+            machine.give(Strained(factor=10))
+            machine.give(Unreachable(node=old.node, refused=True))
+            if stalls:
+                machine.is_paused = True
+                world.after(0.4, machine.resume)
+        if not world.run(1.5, lambda world=world: world.leader is not None):
+            slow.append(seed)
+    assert not slow
+
+
 def test_one_follower_whose_own_way_to_the_leader_is_broken_disturbs_nobody() -> None:
     world = World(1, 3)
     leader = lead(world)
