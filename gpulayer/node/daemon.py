@@ -459,6 +459,7 @@ class Daemon:
                 reach=self._context.reach,
                 members=self._context.member_count,
                 voters=self._context.voters,
+                announced=self._context.announced_leaders,
                 on_leader=self._leader_changed,
             ),
             on_orders=self._host.follow_orders,

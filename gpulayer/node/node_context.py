@@ -11,6 +11,7 @@ from gpulayer.core.leader.node_loss import MemberView, member_view
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.nodes.address import Address
+from gpulayer.model.nodes.member import LEADS
 from gpulayer.model.nodes.record import NodeRecord
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.node.leader.leader_loop import LeaderLoop
@@ -118,6 +119,12 @@ class NodeContext:
             for id, member in members.items()
             if id != self.own and member.state in ("alive", "suspect") and peers.is_voter(id)
         ]
+
+    def announced_leaders(self) -> Collection[NodeId] | None:
+        """Return the other live nodes that say they lead; None if no member says so, not even a dead one."""
+        members = self.mesh.gossip.members().values() if self.mesh is not None else ()
+        leaders = [member for member in members if member.flags & LEADS and member.id != self.own]
+        return [member.id for member in leaders if member.state == "alive"] if leaders else None
 
     async def answers(self, node: NodeId) -> bool:
         """Return whether gossip, which probes every half second, considers the node alive or suspect."""

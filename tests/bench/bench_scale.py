@@ -74,8 +74,8 @@ def starve(nodes, options, usual):
     print(f"  suspicions and deaths that were logged meanwhile: {logged}; all agree: {all_alive(nodes, everyone=True)}")
 
 
-def fail_over(nodes, options):
-    """Kill the leader, write through another node, and restart the killed one."""
+def fail_over(nodes):
+    """Kill the leader, write through another node, and return the killed node's number."""
     other = len(nodes.processes) - 1
     leader = retried(nodes.leader)
     asked = other if leader != other else 0
@@ -83,8 +83,12 @@ def fail_over(nodes, options):
     killed_at = time.strftime("%T")
     seconds = until(lambda: nodes.client(asked).set_quota("nobody", 1), 60, 0.02)
     print(f"  kill -9 of the leader n{leader} at {killed_at}, until the next write: {seconds and round(seconds, 2)} s")
+    return leader
+
+
+def bring_back(nodes, number, options):
     time.sleep(WINDOW_SECONDS)
-    nodes.restart(leader)
+    nodes.restart(number)
     until(lambda: all_alive(nodes), 120, 2.0)
     time.sleep(options.settle)
 
@@ -101,8 +105,10 @@ def measure(nodes, options):
         starve(nodes, options, usual)
     if has_replicas:
         print(f"  replicas that moved or restarted: {len(before - running())}")
-    for _ in range(options.kills if isinstance(nodes, Gpulayer) else 0):
-        fail_over(nodes, options)
+    for left in reversed(range(options.kills if isinstance(nodes, Gpulayer) else 0)):
+        killed = fail_over(nodes)
+        if left:
+            bring_back(nodes, killed, options)
 
 
 def main():

@@ -455,10 +455,17 @@ class Gossip:
             return
         if event.why == "refused":
             self._detection.stream_refused(event.node, now)
-        elif event.why == "closed":
+        elif event.why == "closed" and self._checks_closed_link(event.node):
             self._detection.probe_now(event.node, now)
         elif event.why in ("timeout", "failed"):
             self._tcp_health.failed(event.node, now)
+
+    def _checks_closed_link(self, node: NodeId) -> bool:
+        """Every node sees the leader's link close. In a large cluster, their probes would delay the election."""
+        members = self._members.count
+        if node != self._record_sync.leader or members <= self._profile.slow_leader_above:
+            return True
+        return self._random.random() < self._profile.leader_witnesses / members
 
     def _set_registry(self, event: msg.SetRegistry, now: Instant) -> None:
         dropped, admitted = self._members.set_registry(event.nodes, event.in_leave_grace)

@@ -62,6 +62,8 @@ class Profile(Struct, frozen=True, kw_only=True):
     slow_leader_stall: float = 1.0
     slow_leader_life: float = 30.0
     """Above that many members, a leader that has stalled for that long raises the strain to its limit for this time."""
+    leader_witnesses: int = 8
+    """Above that many members, about this many probe a leader whose links have closed."""
     sync_interval: float = 10.0
     reconnect_interval: float = 10.0
     refusal_grace: float = 0.1

@@ -1,7 +1,8 @@
 """Find the leader, from which a node requests its assignments. Pure.
 
 A Raft member knows the leader from its own log. Any other node asks the voters in turn. Each one responds with
-assignments, with the leader's id, or with no leader if an election is in progress.
+assignments, with the leader's id, or with no leader if an election is in progress. In a large cluster, a node first
+waits for the new leader to announce itself by gossip.
 """
 
 from __future__ import annotations
@@ -18,12 +19,10 @@ ANSWER_SECONDS = Duration(1.0)
 PAUSE_SECONDS = Duration(0.2)
 # In a larger cluster, the handshakes of all nodes would delay the election. They wait for it, and ask different voters.
 CROWD = 16
-CROWD_WAIT_SECONDS = Duration(0.5)
-# They then take turns, so that the new leader answers its first requests between the handshakes.
-CROWD_TURN_SECONDS = Duration(0.015)
-CROWD_TURNS_SECONDS_MAX = Duration(1.5)
-# A voter that knows no leader is asked again this often, before the next one costs another handshake.
-CROWD_REPEATS = 5
+ANNOUNCEMENT_SECONDS_MAX = Duration(10.0)
+# They take turns at an announced leader, which can then answer requests between the handshakes.
+TURN_SECONDS = Duration(0.015)
+TURNS_SECONDS_MAX = Duration(2.0)
 # There, a node also waits twice as long after each request that was not answered, instead of dialing every voter.
 CROWD_ANSWER_SECONDS_MAX = Duration(8.0)
 
@@ -45,9 +44,9 @@ class LeaderSearch:
         self._answer_seconds = ANSWER_SECONDS
         self._missed: NodeId | None = None
         """The node that was most recently unreachable."""
-        self._undecided: NodeId | None = None
-        """The voter that has just responded without naming a leader."""
-        self._repeats = 0
+        self._awaits_announcement_until = Instant(-NEVER)
+        self._announced: frozenset[NodeId] = frozenset()
+        self._turn_at = Instant(-NEVER)
 
     def leader_elected(self, leader: NodeId | None) -> None:
         """Set the leader according to the local Raft server, or None if there is no server or it knows of no leader."""
@@ -70,7 +69,6 @@ class LeaderSearch:
             # A standby names the last leader it knew, even to that same node after it has lost its log.
             self.leader = leader if leader not in (node, self._own) else None
             self.asked = None
-            self._undecided = node if self.leader is None else None
 
     def unreached(self, node: NodeId) -> None:
         """Record that a node is unreachable."""
@@ -80,10 +78,19 @@ class LeaderSearch:
         if node == self.leader:
             self.leader, self._has_lost_leader = None, True
 
-    def poll(self, voters: Collection[NodeId], now: Instant, members: int = 1, *, is_urgent: bool = False) -> None:
-        """Choose the node to ask next, among the `voters` that may be alive.
+    def poll(
+        self,
+        voters: Collection[NodeId],
+        now: Instant,
+        members: int = 1,
+        *,
+        announced: Collection[NodeId] | None = None,
+        is_urgent: bool = False,
+    ) -> None:
+        """Choose the node to ask next, among the `voters` that may be alive. `members` is the cluster's size.
 
-        `members` is the cluster's size. `is_urgent` means that a request or a lease is waiting for the leader.
+        `announced` are the nodes that lead according to gossip, or None if the last leader did not announce itself.
+        `is_urgent` means that a request or a lease is waiting for the leader.
         """
         if self._agreed is not None:
             self._ask_known_leader(self._agreed, now)
@@ -95,18 +102,16 @@ class LeaderSearch:
             if members > CROWD:
                 self._answer_seconds = min(Duration(2 * self._answer_seconds), CROWD_ANSWER_SECONDS_MAX)
         if self._has_lost_leader and members > CROWD:
-            turn = crc32(f"{self._own}".encode()) / 2**32 * min(CROWD_TURNS_SECONDS_MAX, members * CROWD_TURN_SECONDS)
-            self._not_before = Instant(now + CROWD_WAIT_SECONDS + turn)
+            self._not_before = Instant(now + PAUSE_SECONDS)
+            self._awaits_announcement_until = Instant(now + ANNOUNCEMENT_SECONDS_MAX)
+            self._announced = frozenset()
         self._has_lost_leader = False
-        if now < self._not_before and not is_urgent:
+        if now < self._not_before:
             self.deadline = self._not_before
             return
-        if members > CROWD and self._undecided is not None and self._repeats < CROWD_REPEATS:
-            self._ask_again(self._undecided, now, PAUSE_SECONDS if is_urgent else CROWD_WAIT_SECONDS)
-            return
-        self._undecided = None
-        self._repeats = 0
         candidates = {*voters, *([self._first] if self._first is not None and not voters else [])}
+        if announced is not None and now < self._awaits_announcement_until and not is_urgent:
+            candidates = self._in_turn(announced, now, members)
         if self.leader is not None:
             candidates.add(self.leader)
         fresh = [node for node in candidates if now - self._tried.get(node, Instant(-NEVER)) >= PAUSE_SECONDS]
@@ -123,14 +128,13 @@ class LeaderSearch:
         self._tried[chosen] = now
         self.asked, self.deadline = chosen, Instant(now + self._answer_seconds)
 
-    def _ask_again(self, voter: NodeId, now: Instant, pause: Duration) -> None:
-        self.deadline = Instant(self._tried.get(voter, -NEVER) + pause)
-        if now >= self.deadline:
-            self._undecided = None
-            self._repeats += 1
-            self._tried[voter] = now
-            self.asked = voter
-            self.deadline = Instant(now + self._answer_seconds)
+    def _in_turn(self, announced: Collection[NodeId], now: Instant, members: int) -> set[NodeId]:
+        """Return the announced leaders, once this node's turn to dial has come."""
+        if not self._announced.issuperset(announced):
+            self._announced = frozenset(announced)
+            position = crc32(f"{self._own}".encode()) / 2**32
+            self._turn_at = Instant(now + position * min(TURNS_SECONDS_MAX, members * TURN_SECONDS))
+        return set(announced) if now >= self._turn_at else set()
 
     def _ask_known_leader(self, leader: NodeId, now: Instant) -> None:
         """Ask the leader from the local log, with a pause between failures: a standby may keep naming a dead leader."""

@@ -23,7 +23,7 @@ from gpulayer.model.access.trust import KeyRing
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.address import Address
-from gpulayer.model.nodes.member import RESTARTING, Run
+from gpulayer.model.nodes.member import LEADS, RESTARTING, Run
 from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.nodes.record import TaskStates
 from gpulayer.model.state.features import SUPPORTED_LEVEL
@@ -242,6 +242,7 @@ class Mesh:
         """Keep a link to this leader, and push record changes to it at once."""
         self.peers.leader = leader
         self._inbox.put_nowait(swim.SetLeader(node=leader))
+        self.set_flag(LEADS, self._is_leader)
         self.links.keep([leader] if leader is not None and leader != self._own_run.node else [])
         self.peers.changed()
 

@@ -56,6 +56,7 @@ class SessionTransport(Struct, frozen=True, kw_only=True):
     """Returns whether a link is open. If not, it opens one, and `link` reports the result."""
     voters: Callable[[], Collection[NodeId]]
     """Returns the voters that may be alive."""
+    announced: Callable[[], Collection[NodeId] | None] = lambda: None
     members: Callable[[], int] = lambda: 1
     on_leader: Callable[[NodeId | None], None]
     """Called with the new leader, or None if it is unknown."""
@@ -150,7 +151,13 @@ class LeaderSession:
 
     def _poll_search(self, *, is_urgent: bool = False) -> None:
         has_leases = any(order.spec.stop_after_seconds is not None for order in self.orders.values())
-        self._search.poll(self._transport.voters(), now(), self._transport.members(), is_urgent=is_urgent or has_leases)
+        self._search.poll(
+            self._transport.voters(),
+            now(),
+            self._transport.members(),
+            announced=self._transport.announced(),
+            is_urgent=is_urgent or has_leases,
+        )
         asked = self._search.asked
         if asked != self._asked:
             if self._asked is not None:

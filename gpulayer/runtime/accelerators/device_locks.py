@@ -21,6 +21,7 @@ import stat
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -220,10 +221,7 @@ class DeviceLocks:
 
     def path(self, uuid: str, *, is_declared: bool = False) -> Path:
         """Return the path of a device's lock file, which need not exist."""
-        name = _quoted(uuid)
-        if len(name) > NAME_CHARACTERS_MAX:
-            name = f"{name[:100]}+{sha256(name.encode()).hexdigest()}"
-        return (self._data_dir / "devices" if is_declared else self._place) / f"gpulayer-{name}.lock"
+        return _lock_path(uuid, self._data_dir, "devices") if is_declared else _lock_path(uuid, self._place)
 
     def acquire(self, uuid: str, milli: int, *, parent: str = "", is_declared: bool = False) -> Hold | Held:
         """Lock `milli` of a device without waiting, all or nothing. `parent` is the GPU of a MIG instance.
@@ -447,6 +445,15 @@ def _gaps(ranges: Iterable[Range]) -> list[Range]:
 
 
 # --- lock files ---
+
+
+# Every device's lock is checked once a second.
+@lru_cache(maxsize=1024)
+def _lock_path(uuid: str, *directory: Path | str) -> Path:
+    name = _quoted(uuid)
+    if len(name) > NAME_CHARACTERS_MAX:
+        name = f"{name[:100]}+{sha256(name.encode()).hexdigest()}"
+    return Path(*directory, f"gpulayer-{name}.lock")
 
 
 def _quoted(uuid: str) -> str:

@@ -96,41 +96,17 @@ def test_when_the_own_log_knows_no_leader_any_more_nobody_is_followed() -> None:
 
 
 def test_the_nodes_of_a_large_cluster_wait_for_the_election_and_ask_different_voters() -> None:
-    asked, delays = set(), []
+    asked = set()
     for number in range(20):
         search = LeaderSearch(A, own=NodeId(f"n{number}"))
         search.poll((), START, 100)
         search.confirmed(A)
         search.unreached(A)
         search.poll((A, B, C), later(5), 100)
-        assert search.asked is None
-        delays.append(search.deadline - later(5))
+        assert (search.asked, search.deadline) == (None, later(5) + PAUSE_SECONDS)
         search.poll((A, B, C), search.deadline, 100)
         asked.add(search.asked)
     assert asked == {B, C}
-    assert 0.5 <= min(delays) < 1 < 1.5 < max(delays) <= 2
-
-
-def test_a_node_of_a_large_cluster_stays_with_one_voter_during_an_election_but_not_for_ever() -> None:
-    """Each further voter costs a handshake, and those of a hundred nodes starved the election."""
-    search, asked = LeaderSearch(None, own=NodeId("n")), []
-    for tenths in range(100):
-        search.poll((A, B, C), later(tenths / 10), 100)
-        if search.asked is not None:
-            asked.append((tenths, search.asked))
-            search.denied(search.asked, None)
-    assert len({node for tenths, node in asked if tenths < 25}) == 1
-    assert {node for _, node in asked} == {A, B, C}
-
-
-def test_a_node_that_needs_the_leader_does_not_wait_for_its_turn() -> None:
-    search = LeaderSearch(A, own=NodeId("n"))
-    search.poll((), START, 100)
-    search.confirmed(A)
-    search.unreached(A)
-    search.poll((B,), later(5), 100)
-    search.poll((B,), later(5), 100, is_urgent=True)
-    assert search.asked == B
 
 
 def test_the_nodes_of_a_large_cluster_wait_ever_longer_for_a_busy_leader() -> None:
@@ -144,3 +120,31 @@ def test_the_nodes_of_a_large_cluster_wait_ever_longer_for_a_busy_leader() -> No
         return found
 
     assert (waits(5), waits(100)) == ([1] * 5, [1, 2, 4, 8, 8])
+
+
+def after_the_leaders_death(number: int = 0) -> LeaderSearch:
+    search = LeaderSearch(A, own=NodeId(f"n{number}"))
+    search.poll((), START, 100)
+    search.confirmed(A)
+    search.unreached(A)
+    search.poll((B, C), later(5), 100, announced=())
+    return search
+
+
+def test_the_nodes_of_a_large_cluster_dial_no_voter_and_then_take_turns_at_the_announced_leader() -> None:
+    """The handshakes of a hundred nodes starved the election."""
+    delays = []
+    for search in map(after_the_leaders_death, range(20)):
+        while search.asked is None:
+            now = search.deadline
+            search.poll((B, C), now, 100, announced=[C] if now > later(8) else [])
+        assert search.asked == C
+        delays.append(now - later(8))
+    assert 0 < min(delays) < 0.6 < 1.2 < max(delays) < 2
+
+
+def test_a_node_asks_the_voters_if_no_leader_is_announced_for_long_or_it_cannot_wait() -> None:
+    patient, urgent = after_the_leaders_death(), after_the_leaders_death()
+    patient.poll((B,), later(16), 100, announced=())
+    urgent.poll((B,), later(5.3), 100, announced=(), is_urgent=True)
+    assert patient.asked == urgent.asked == B
