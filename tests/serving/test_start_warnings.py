@@ -1,12 +1,16 @@
-"""A start that has gone silent, and an engine that has not found its GPU."""
+"""A start that has gone silent, and an engine that does not use its GPU or its CPU fully."""
 
 import os
+import shutil
 import sys
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 import gpulayer as gl
+from gpulayer.core.serving.cpu_builds import slow_build
+from gpulayer.runtime.host.software import cpuinfo
 from tests.fakes.nvml import FakeNvml
 from tests.fakes.webhook import Receiver
 from tests.integration.daemon import wait_for
@@ -45,3 +49,43 @@ def test_llama_cpp_on_the_cpu_is_not_reported_as_on_its_gpu(make_daemon, tmp_pat
     job = node.client().submit(gl.model(str(smollm2.model_path()), gpus=1))
     status = node.wait_job(job.id, lambda status: status["ready"] and status["warning"])
     assert status["warning"]["code"] == "gpu_unused"
+
+
+LISTED = "system_info: n_threads = 2 (n_threads_batch = 2) / 2 | CPU : {} | LLAMAFILE = 1 | OPENMP = 1 | "
+BASELINE = LISTED.format("SSE3 = 1")
+with_vector_instructions = pytest.mark.skipif(not slow_build([BASELINE], cpuinfo()), reason="this CPU is too old")
+
+
+@pytest.mark.parametrize(
+    ("built_with", "flags", "is_slow"),
+    [
+        ("SSE3 = 1", "avx avx2", True),
+        ("SSE3 = 1", "avx", False),
+        ("AVX = 1 | AVX2 = 1", "avx2 avx512f", False),
+        ("NEON = 1", "asimd asimddp", True),
+        ("NEON = 1 | DOTPROD = 1", "asimd asimddp", False),
+    ],
+)
+def test_a_build_is_slow_only_if_it_lacks_what_the_cpu_has(built_with, flags, is_slow):
+    assert bool(slow_build([LISTED.format(built_with)], f"flags : {flags}")) == is_slow
+
+
+@with_vector_instructions
+def test_a_slow_build_is_named_by_doctor_and_in_the_status(make_daemon, tmp_path):
+    program = tmp_path / "llama-server"
+    program.write_text(f"#!/bin/sh\necho '{BASELINE}'\n[ $# != 0 ] || exec sleep 600\n")
+    program.chmod(0o755)
+    node = make_daemon(config=f'[env]\nPATH = "{tmp_path}:/usr/bin:/bin"\n').start()
+    job = node.submit(["llama-server"], model=["m"])
+    assert node.wait_job(job, lambda status: status["warning"])["warning"]["code"] == "slow_cpu_build"
+    assert "was built without" in node.cli("doctor", "--config", str(node.config_path), "--json").stdout
+
+
+@pytest.mark.full
+@with_vector_instructions
+def test_serve_says_that_conda_forges_llama_server_is_slow(make_daemon):
+    llama_server()  # skips without it
+    if not (Path(shutil.which("llama-server")).resolve().parents[1] / "conda-meta").exists():
+        pytest.skip("llama-server is not conda-forge's")
+    served = make_daemon().start().cli("serve", str(smollm2.model_path()))
+    assert "was built without" in served.stderr

@@ -240,7 +240,7 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
         # An idempotency key can outlive its job.
         "revision": job.revision if job is not None else 1,
         "replayed": accepted.replayed,
-        "warning": warning_of(node, command.spec, accepted.name, command.owner),
+        "warning": warning_of(node, job.spec if job else command.spec, accepted.name, command.owner),
     }
 
 

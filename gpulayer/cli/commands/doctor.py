@@ -190,7 +190,7 @@ def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:
 
 def _gpu_findings(config: Config, query: DriverQuery, own_node: NodeJson | None) -> Iterator[Finding]:
     """Check the drivers, and then the container engine and the inference engines with the GPUs that work."""
-    from gpulayer.cli.doctor.engines import inference_engines
+    from gpulayer.cli.doctor.engines import cpu_build, inference_engines
     from gpulayer.runtime.accelerators.host_root import host_root
     from gpulayer.runtime.accelerators.survey import survey
     from gpulayer.runtime.containers.diagnosis import check_engine
@@ -212,6 +212,8 @@ def _gpu_findings(config: Config, query: DriverQuery, own_node: NodeJson | None)
     engine = check_engine(config.containers, nvidia_uuids, device_files)
     yield from engine.findings
     yield from inference_engines(own_node, config, [each.device for each in usable], found.drivers, engine)
+    if not usable:
+        yield from cpu_build(config)
 
 
 def _process_findings(config: Config, pid: int) -> Iterator[Finding]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterator, Sequence
 
+from gpulayer.core.serving.cpu_builds import slow_build
 from gpulayer.core.serving.host_findings import check_engines
 from gpulayer.model.jobs.image import Containers
 from gpulayer.model.nodes.finding import Finding
@@ -13,8 +15,10 @@ from gpulayer.model.nodes.software import software_of_node
 from gpulayer.node.config import Config
 from gpulayer.runtime.accelerators.declared import declared_drivers
 from gpulayer.runtime.containers.diagnosis import EngineCheck
-from gpulayer.runtime.host.software import detect_software
+from gpulayer.runtime.host.software import cpuinfo, detect_software
 from gpulayer.wire.api.node_types import NodeJson
+
+ASK_SECONDS_MAX = 3.0
 
 
 def inference_engines(
@@ -39,6 +43,20 @@ def inference_engines(
         software=software_of_node(on_host, devices, containers_pass_gpus=engine.passes_gpus),
     )
     return check_engines(has)
+
+
+def cpu_build(config: Config) -> Iterator[Finding]:
+    """Ask llama-server which instructions it uses. With an empty model, it lists them and exits."""
+    command = ["llama-server", "--model", os.devnull, "--host", "127.0.0.1", "--port", "0"]
+    env = {key: value for key, value in (*os.environ.items(), *config.env) if not key.startswith("LLAMA_ARG_")}
+    try:
+        done = subprocess.run(
+            command, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=ASK_SECONDS_MAX, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return
+    if slow := slow_build(os.fsdecode(done.stdout + done.stderr).splitlines(), cpuinfo()):
+        yield Finding("serve", "warning", slow.text, slow.hint)
 
 
 def _as_reported(node: NodeJson) -> Capabilities:

@@ -96,6 +96,7 @@ HINTS: dict[str, str] = {
     ),
     "node_lost": "check the host and its daemon; use --retry-max-attempts to reschedule after a node loss",
     "gpu_broken": "that GPU takes no work until it passes the test, so run `RERUN`; --retries does that by itself",
+    "slow_cpu_build": "install one of llama.cpp's own releases",
     "gpu_unused": "install a llama-server that is built for this GPU, or serve it with --engine llama.cpp:image",
     "build_failed": "choose another build with --engine or --image",
     "build_replaced": "nothing needs to be done; to try the first choice again, cancel the job and serve the model",

@@ -104,6 +104,7 @@ REASON_CODES: tuple[str, ...] = (
     "not_synced",
     "gpu_broken",
     "gpu_unused",
+    "slow_cpu_build",
     "build_failed",
     "build_replaced",
     "silent_start",

@@ -8,6 +8,7 @@ import shutil
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from gpulayer.core.serving.engines import BUILT_IN
@@ -33,6 +34,12 @@ def detect_software(env: Mapping[str, str]) -> dict[str, str]:
     elif python.has_headers:
         found[PYTHON_HEADERS] = python.version
     return found | dict(_engine_versions(path))
+
+
+@cache
+def cpuinfo() -> str:
+    """Return the description of the first CPU."""
+    return os.fsdecode(tree.read("/proc/cpuinfo")).partition("\n\n")[0]
 
 
 def find_uv(env: Mapping[str, str]) -> str | None:

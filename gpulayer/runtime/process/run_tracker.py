@@ -86,7 +86,9 @@ class RunTracker:
         pid = run.pid or 0
         self._emit(messages.RunStarted(run=run.number, pid=pid, port=run.port, at_utc=time.time(), warning=warning))
         self.watch_port(run, fresh=True)
-        if run.port is not None and self._context.shares:
+        order = self._context.services.order(self._context.id)
+        is_model = order is not None and bool(order.spec.models)
+        if run.port is not None and (self._context.shares or is_model):
             self._context.start_soon(watch_start, self._context, run.number, run.start_ended)
 
     async def _adopt_if_started(self, run: Run, error: Json) -> None:

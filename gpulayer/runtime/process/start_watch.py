@@ -1,4 +1,4 @@
-"""Warn about a service whose start has gone silent, or whose engine has not found its GPU."""
+"""Warn about a service whose start has gone silent, or whose engine does not use its GPU or its CPU fully."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import trio
 from gpulayer.core.replica import causes
 from gpulayer.core.replica.messages import RunWarning
 from gpulayer.core.replica.start_errors import SEARCHED_LINES
+from gpulayer.core.serving.cpu_builds import slow_build
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.units import format_duration
+from gpulayer.runtime.host.software import cpuinfo
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.replica_logs import LogLine, last_lines
 
@@ -42,10 +44,12 @@ async def watch_start(context: AttemptContext, run: int, start_ended: trio.Event
         lines = await output_of(context, run)
         last_output_utc = lines[-1].at_utc if lines else began_utc
         warning = None
-        if any(line.text.startswith(causes.LLAMA_CPP_WITHOUT_GPU) for line in lines):
+        if context.shares and any(line.text.startswith(causes.LLAMA_CPP_WITHOUT_GPU) for line in lines):
             warning = Reason(code="gpu_unused", text="llama.cpp has found no usable GPU, and runs on the CPU")
         elif is_starting and time.time() - last_output_utc >= SILENT_SECONDS:
             warning = _silence(context)
+        elif not context.shares:
+            warning = slow_build((line.text for line in lines), cpuinfo())
         if warning != shown:
             shown = warning
             context.emit(RunWarning(run=run, warning=warning))

@@ -69,9 +69,11 @@ def read_submit(document: object) -> SubmitRequest:
     """Like `submit_from_json`, but raise InvalidOption where possible, which any surface can spell."""
     fields = Fields(document, SPEC_KEYS)
     kind = cast(JobKind, fields.one_of("kind", ("service", "batch")) if fields.has("kind") else "batch")
+    keys = cast(Json, document).keys()
     values = {}
     for name, each in OPTIONS.items():
-        if (fields.given(each.json) if each.nullable else fields.has(each.json)) or each.kind == "command":
+        is_given = each.json in keys and (fields.given(each.json) or not each.nullable)
+        if is_given or each.kind == "command":
             with blaming(each.json):
                 values[name] = _read(fields, each)
     is_derived = "name" not in values
