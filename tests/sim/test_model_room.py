@@ -70,6 +70,16 @@ def test_an_owners_sweep_leaves_a_part_of_the_quota_for_her_models_if_it_can(quo
         assert world.running() == [name, "sweep", "sweep"]
 
 
+def test_a_job_takes_the_models_part_of_a_quota_whose_rest_a_service_holds():
+    world = lab(8, chat=1)
+    world.do(SetQuota(owner="ann", gpus_milli=2000))
+    world.submit(service("db", gpus=1), 10, "ann")
+    world.run(60)
+    world.submit(batch("train", gpus=1), DAY, "ann")
+    world.run(HOUR)
+    assert world.running() == ["db", "train"]
+
+
 def test_the_room_is_given_out_three_days_after_the_last_request():
     world = lab(4, chat=1)
     sweep(world)

@@ -20,6 +20,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS, BLOCK_SECONDS_MAX
 from gpulayer.model.nodes.node_view import NodeView, Table
+from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import DURATION_MAX, counted
 from gpulayer.wire.api.jobs import reason_to_json
 from gpulayer.wire.api.nodes import blocks_to_json
@@ -148,7 +149,7 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
     is_abandoned = body.abandon_replicas
     name = node.cluster.state.nodes[named].name
     seen = _away(node, named, name)
-    what = _may_run_on(node.peers.table(), seen) if seen is not None else ""
+    what = _may_run_on(node.cluster.state, node.peers.table(), seen) if seen is not None else ""
     if what and not is_abandoned and await node.peers.host_answers(named):
         raise Refused(
             f"the daemon on {name} is down but its host is up: {what}, and nothing could stop them after a removal",
@@ -191,18 +192,23 @@ def _away(node: NodeFacade, named: NodeId, name: str) -> NodeView | None:
     return seen
 
 
-def _may_run_on(table: Table, away: NodeView) -> str:
-    """Describe what an unreachable node may still run according to its last record; empty if nothing."""
+def _may_run_on(state: ClusterState, table: Table, away: NodeView) -> str:
+    """Describe what an unreachable node may still run; empty if nothing."""
     if any(
         other.id != away.id and other.state == "alive" and other.peer_address == away.peer_address
         for other in table.nodes.values()
         if away.peer_address is not None
     ):
         return ""  # the host was reinstalled and joined as another node
-    if away.facts is None:
-        return "it may still run replicas"
-    running = sum(record.status.state != "ended" for record in away.replicas.values())
-    return f"{counted(running, 'replica')} may still be running" if running else ""
+    # A new leader may have a record that lacks the node's latest tasks, so those in the log count too.
+    lost = (each for job in state.jobs.values() for replica in job.replicas for each in replica.lost)
+    unreported = {
+        each.id for each in (*state.assignments(away.id), *lost) if each.node == away.id
+    } - away.replicas.keys()
+    running = len(unreported) + sum(record.status.state != "ended" for record in away.replicas.values())
+    if running:
+        return f"{counted(running, 'replica')} may still be running"
+    return "it may still run replicas" if away.facts is None else ""
 
 
 def _resolve(request: Request) -> tuple[NodeFacade, NodeId]:

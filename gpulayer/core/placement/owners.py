@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
+from functools import cached_property
 
 from msgspec.structs import replace
 
@@ -133,9 +134,21 @@ class Owners:
         """Return the owner's largest model in use beside which the job could run. It keeps its part of the limits."""
         limits = self._limits_of(job.owner)
         for model in self._reservations.model_rooms.of_the_owner(job) if limits else ():
-            if all(_needed(job, resource) + _needed(model, resource) <= most for resource, most in limits.items()):
+            left = {resource: most - self._permanent[job.owner, resource] for resource, most in limits.items()}
+            if all(_needed(job, resource) + _needed(model, resource) <= most for resource, most in left.items()):
                 return model
         return None
+
+    @cached_property
+    def _permanent(self) -> Counter[tuple[str, Limited]]:
+        """What each owner's started services never give up."""
+        held = Counter[tuple[str, Limited]]()
+        for job in self._state.job_table.active.values():
+            if job.spec.kind == "service" and job.attempts and not job.is_parked:
+                replicas = (job.spec.min_replicas or 0) if job.spec.is_autoscaled else job.size
+                for resource in LIMITED:
+                    held[job.owner, resource] += replicas * job.spec.ranks * getattr(job.spec.requirements, resource)
+        return held
 
     def _kept_for(self, model: Job | None, resource: Limited) -> int:
         """Return a sleeping model's part of a limit. That of any other model is already counted."""

@@ -104,10 +104,14 @@ class Search:
                 for resource in excess
                 for each in reservation.counted_on(resource)
             }
-        if (model := site.owners.spared_model(job)) is not None:
-            spoken_for.update(islice((each.id for replica in model.replicas for each in replica.instances), 1))
         # A reservation that the need may borrow from is no part of the excess, so its job's end does not reduce that.
         uncharged = site.reservations.by_job.keys() - {each.job.id for each in reservations}
+        if (model := site.owners.spared_model(job)) is not None:
+            # Its part of the limits stays kept when its last replica goes.
+            running = (each for replica in model.replicas for each in replica.instances)
+            placed = (each for on_node in site.placed.values() for each in on_node if each.replica.job == model.id)
+            spoken_for.update(each.id for each in [*running, *placed][:1])
+            uncharged.add(model.id)
 
         shortfall = _Shortfall(job.owner, excess, spoken_for, uncharged)
         for release in place.releases:

@@ -46,18 +46,16 @@ class TaskReports:
             latest = TaskStates(node=latest.node, epoch=latest.epoch, serial=latest.serial + 1, entries=entries)
             self._latest = latest
         if self.is_ahead_of_gossip:
-            members = self._members()
-            # Gossip publishes what fits, and warns about the rest.
-            is_too_large = sum(map(len, entries.values())) > RECORD_BYTES_MAX
-            if is_too_large or self._budget.spend(trio.current_time(), members=members, has_leader=leader is not None):
+            if self._may_gossip(leader):
                 self._gossiped = latest
             elif leader is not None and self._sent != (leader, latest.serial):
-                self._send(mesh, leader)
+                self._sent = leader, latest.serial
+                mesh.send(leader, latest)
         return entries_of_tasks(self._gossiped)
 
-    def _send(self, mesh: Mesh, leader: NodeId) -> None:
-        self._sent = leader, self._latest.serial
+    def _may_gossip(self, leader: NodeId | None) -> bool:
         if leader == self._latest.node:
-            mesh.peers.take_tasks(self._latest)
-        else:
-            mesh.send(leader, self._latest)
+            return True  # no other node would know the leader's own tasks once it has died
+        if sum(map(len, self._latest.entries.values())) > RECORD_BYTES_MAX:
+            return True  # gossip publishes what fits, and warns about the rest
+        return self._budget.spend(trio.current_time(), members=self._members(), has_leader=leader is not None)

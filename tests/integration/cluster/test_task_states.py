@@ -37,3 +37,15 @@ def test_other_nodes_show_tasks_that_gossip_has_not_carried(tmp_path):
         wait_for(lambda: set(shown()) == {"second"})
         wait_for(lambda: asked.call("GET", f"/v1/jobs/{job}?stale=ok")["state"] == "running")
         assert asked.output(job) == ["up"]
+
+
+def test_a_node_is_not_removed_with_a_task_that_only_the_previous_leader_has_seen(tmp_path):
+    hosts = Hosts(tmp_path, 2, config=GPU)
+    with ExitStack() as stack:
+        stack.callback(hosts.end)
+        leader, worker = hosts.start().all
+        job = leader.batch(["sleep", "300"], node=worker.name)
+        leader.wait_replica(job, lambda replica: replica["pid"])
+        worker.kill9()
+        leader.restart9()
+        wait_for(lambda: "1 replica may still be running" in leader.cli("node", "remove", worker.name, "--yes").stderr)

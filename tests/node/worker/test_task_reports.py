@@ -84,3 +84,7 @@ async def test_a_late_report_replaces_neither_a_newer_one_nor_a_restarted_nodes_
 
 async def test_beside_older_releases_gossip_carries_everything():
     assert Pair().sweep(level=3).sent == []
+
+
+async def test_the_leader_gossips_all_of_its_own_tasks_because_nobody_else_would_know_them():
+    assert len(Pair().sweep(leader="n").gossiped) == 51

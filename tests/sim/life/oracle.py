@@ -12,7 +12,7 @@ These are all the excuses:
 - every observation begins again after a host's fault, a change of leader or a user's command (EXCUSING), and while
   more than RESERVING_MAX needs wait;
 - a need of higher priority spoils the place and the promise of one with which it shares a node or its owner's limits;
-- room that is kept for models counts as taken, for the needs that must leave it;
+- room that is kept for models, on a node or in their owner's limits, counts as taken, for the needs that must leave it;
 - a woken service whose clients have left need not stop anything, and has no promise;
 - an earlier claim, an older reservation and a service's replacement may start on kept room;
 - a replacement may exceed its owner's limits, and may start after "never";
@@ -412,7 +412,7 @@ class Oracle:
         if self._infers_reservations:
             others = [each for each in scene.needs if each.id != job.id and each.spec.priority >= job.spec.priority]
             usable = [node for node in usable if not any(self._could_keep(each, node) for each in others)]
-        return len(usable) >= job.at_once and fit.is_within_limits(state, job, in_limits)
+        return len(usable) >= job.at_once and scene.is_within_limits(job, in_limits)
 
     def _has_swapped_with_a_gang(self, job, node):
         """A rank that waits for the others keeps a GPU that is already free, and leaves its claimed one to the job."""

@@ -8,6 +8,7 @@ from enum import IntEnum
 from functools import cached_property
 
 from gpulayer.core.placement.plan import Planner
+from gpulayer.model.jobs.replica import DeviceShare
 from tests.sim.life import fit
 
 _PLANNER = Planner()
@@ -90,13 +91,26 @@ class Scene:
         draft = _PLANNER.draft(self.state, {})
         rooms = draft.reservations.model_rooms
         return {
-            job.id: [each.stand_in for node in sorted(rooms.nodes) for each in rooms.binding(job, node)]
-            for job in self.needs
+            job.id: [each for node in sorted(rooms.nodes) for each in rooms.binding(job, node)] for job in self.needs
         }
 
     def left_for_models(self, job):
         """Return the room that a need must leave. The planner may choose where; test_model_room.py checks how much."""
-        return self._model_rooms.get(job.id, [])
+        return [each.stand_in for each in self._model_rooms.get(job.id, [])]
+
+    @cached_property
+    def _spared_models(self):
+        limited = [job for job in self.needs if fit.limits(self.state, job.owner)]
+        owners = _PLANNER.draft(self.state, {}).owners if limited else None
+        return {job.id: owners.spared_model(job) for job in limited}
+
+    def is_within_limits(self, job, copies):
+        """Count the part of its owner's limits that a need must leave for a model as taken."""
+        model = self._spared_models.get(job.id)
+        if model is not None and not any(copy.replica.job == model.id for copy in copies):
+            share = DeviceShare(uuid="", milli=model.spec.requirements.gpus_milli)
+            copies = [*copies, *[model.assignment_on("", (share,))] * model.spec.ranks]
+        return fit.is_within_limits(self.state, job, copies)
 
     def stopped_for(self, job):
         """Return the replicas that a need is certain to stop, because it cannot take its kept place beside them."""
@@ -116,8 +130,12 @@ class Scene:
 
     def _fits(self, job, copies, horizon, rooms):
         if horizon <= Horizon.SURE:
-            on_nodes = fit.fits_nodes(self.state, job, [*copies, *self.left_for_models(job)], rooms)
-            return on_nodes and fit.is_within_limits(self.state, job, copies)
+            # A model that runs in its own room does not count twice.
+            running = {(copy.replica.job, copy.node, copy.devices) for copy in copies}
+            kept = [
+                each for each in self.left_for_models(job) if (each.replica.job, each.node, each.devices) not in running
+            ]
+            return fit.fits_nodes(self.state, job, [*copies, *kept], rooms) and self.is_within_limits(job, copies)
         # A replacement that the cluster forces may exceed its owner's limits.
         is_replacement = any(copy.replica.job == job.id and copy.leaving for copy in self.instances)
         is_restart = any(claim.is_restart for claim in job.claims)
