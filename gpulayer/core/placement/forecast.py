@@ -94,6 +94,8 @@ def _of_reserved(draft: Draft, need: Need, releases: Releases, unknown: Outlook)
     at_utc = None if reservation is None else reservation.start_by_utc
     if reservation is None or (at_utc is not None and at_utc <= now_utc):
         at_utc = start_by_utc(going, job.id, now_utc)
+    if place is None and not going:
+        at_utc = None  # its claimed room is free, so something else holds it up
     behind = tuple(each.job.id for each in going if each.is_queued)
     # What those jobs are waiting for is in this one's way too.
     planned = draft.site.reservations.by_job

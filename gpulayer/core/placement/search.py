@@ -274,9 +274,11 @@ class Search:
         allowed = [release for release in releases.values() if release.how != "yields"]
         counted = Counter[tuple[JobId, bool]]()
         for release in sorted((each for each in releases.values() if each.how == "yields"), key=_by_loss):
-            counted[release.job.id, release.is_spare] += 1
-            if counted[release.job.id, release.is_spare] <= self._may_give_up(release):
+            if counted[release.job.id, release.is_spare] < self._may_give_up(release):
                 allowed.append(release)
+            # `_may_give_up` has already deducted those that another job waits for.
+            if release.job.size == 1 or release.id not in self._site.reservations.awaited_by_others(self._need.job):
+                counted[release.job.id, release.is_spare] += 1
         return allowed
 
     def _may_give_up(self, release: Release) -> int:

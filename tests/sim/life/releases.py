@@ -7,6 +7,8 @@ what the narrower reading grants, and forbids only what the wider one excludes.
 from enum import IntEnum
 from functools import cached_property
 
+from msgspec.structs import replace
+
 from gpulayer.core.placement.plan import Planner
 from gpulayer.model.jobs.replica import DeviceShare
 from tests.sim.life import fit
@@ -96,7 +98,14 @@ class Scene:
 
     def left_for_models(self, job):
         """Return the room that a need must leave. The planner may choose where; test_model_room.py checks how much."""
-        return [each.stand_in for each in self._model_rooms.get(job.id, [])]
+        found = []
+        for each in (room.stand_in for room in self._model_rooms.get(job.id, [])):
+            # The models of one node share their CPUs and memory.
+            others = [other for other in found if other.node == each.node]
+            cpus_milli = max(0, each.cpus_milli - sum(other.cpus_milli for other in others))
+            memory_mib = max(0, each.memory_mib - sum(other.memory_mib for other in others))
+            found.append(replace(each, cpus_milli=cpus_milli, memory_mib=memory_mib))
+        return found
 
     @cached_property
     def _spared_models(self):
