@@ -27,7 +27,7 @@ from tests.bench.light_node import GPUS, HOST, LightNode
 from tests.bench.many_nodes import FIRST_PORT, Gpulayer, cpu_seconds, join, until
 
 VOTERS = 3
-STATUS_EVERY_SECONDS = 10
+STATUS_EVERY_SECONDS = 5
 
 
 def pin(pid, core):
@@ -41,14 +41,21 @@ def submit(client, options):
         client.submit(gpulayer.batch(["true"], gpus=1, completions=None if options.jobs else tasks))
 
 
-async def time_status(real, through, samples):
-    """Run the command at the leader and at another node in turn."""
+def time_status(real, number):
+    """Return the seconds of the request, and of the whole command, which shares its core with the light nodes."""
+    began = time.monotonic()
+    request = ["curl", "-sf", "--unix-socket", real.home / str(number) / "gpulayer.sock", "http://localhost/v1/status"]
+    subprocess.run(request, stdout=subprocess.DEVNULL, check=True)
+    answered = time.monotonic()
+    command = [*real.program, "status", "--data-dir", real.home / str(number)]
+    subprocess.run(command, stdout=subprocess.DEVNULL, check=True, start_new_session=True)
+    return answered - began, time.monotonic() - answered
+
+
+async def keep_timing_status(real, samples):
     while True:
-        for number in through:
-            began = time.monotonic()
-            command = [*real.program, "status", "--data-dir", real.home / str(number)]
-            await trio.run_process(command, stdout=subprocess.DEVNULL)
-            samples.append(time.monotonic() - began)
+        for number, found in samples.items():
+            found.append(await trio.to_thread.run_sync(time_status, real, number))
             await trio.sleep(STATUS_EVERY_SECONDS)
 
 
@@ -68,8 +75,9 @@ async def load(real, leader, options):
         await trio.to_thread.run_sync(submit, client, options)
         await trio.sleep(options.task_seconds / 2)
 
-        status_seconds, allocated = [], []
-        nursery.start_soon(time_status, real, (leader, (leader + 1) % VOTERS), status_seconds)
+        allocated = []
+        status_seconds = {leader: [], (leader + 1) % VOTERS: []}
+        nursery.start_soon(keep_timing_status, real, status_seconds)
         pids = real.processes[leader].pid, os.getpid()
         before = list(map(cpu_seconds, pids))
         ended = sum(node.ended for node in nodes)
@@ -81,7 +89,11 @@ async def load(real, leader, options):
         rate = (sum(node.ended for node in nodes) - ended) / options.seconds
         print(f"  {statistics.mean(allocated):.1%} of {len(nodes) * GPUS} GPUs allocated, {rate:.1f} tasks/s")
         print(f"  cores: the leader {cores[0]:.2f}, the light nodes {cores[1]:.2f}")
-        print(f"  status: median {statistics.median(status_seconds):.2f} s, longest {max(status_seconds):.2f} s")
+        for where, samples in zip(("the leader", "another voter"), status_seconds.values(), strict=True):
+            for what, seconds in zip(("request", "command"), zip(*samples, strict=True), strict=True):
+                print(
+                    f"  status at {where}, {what}: median {statistics.median(seconds):.2f} s, most {max(seconds):.2f} s"
+                )
         print(f"  elections: {real.count(rb'leader.begun') - elections}; suspicions, deaths: {real.accusations()}")
         nursery.cancel_scope.cancel()
 

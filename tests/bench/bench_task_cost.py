@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 
 import gpulayer
@@ -75,17 +76,17 @@ def main():
     beside.add_option(parser)
     options = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
-    for name, system in (("release", Release), ("now", Gpulayer)):
-        if options.only not in (None, name):
-            continue
-        for count in options.nodes:
-            print(f"{name}, {count} nodes")
-            with cluster(system, count) as nodes:
-                cost_of_a_task(nodes, options.tasks)
-        if options.starts:
-            print(f"{name}, a restart until the first status")
-            with cluster(system, 1) as nodes:
-                print(f"  {statistics.median(cost_of_a_start(nodes) for _ in range(options.starts)):.2f} s of CPU")
+    systems = {name: each for name, each in (("release", Release), ("now", Gpulayer)) if options.only in (None, name)}
+    for count, (name, system) in product(options.nodes, systems.items()):
+        print(f"{name}, {count} nodes")
+        with cluster(system, count) as nodes:
+            cost_of_a_task(nodes, options.tasks)
+    starts = {name: [] for name in systems}
+    for _, (name, system) in product(range(options.starts), systems.items()):
+        with cluster(system, 1) as nodes:
+            starts[name].append(cost_of_a_start(nodes))
+    for name, seconds in starts.items() if options.starts else ():
+        print(f"{name}, a restart until the first status: {statistics.median(seconds):.2f} s of CPU")
 
 
 if __name__ == "__main__":

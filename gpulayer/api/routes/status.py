@@ -49,7 +49,8 @@ async def status(request: Request) -> StatusJson:
         "uptime_seconds": round(current.now_utc - node.started_at_utc, 3),
         "nodes_by_state": nodes_by_state(usage),
         "away": away_to_json(usage),
-        "nodes": current.node_documents,
+        # Another node asks only for the jobs.
+        "nodes": [] if PEER_REQUEST in request.scope else current.node_documents,
         "gpus": gpu_capacity(usage),
         "warnings": list(node.lifecycle.warnings),
         **jobs,

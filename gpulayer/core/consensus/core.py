@@ -350,8 +350,10 @@ class Consensus:
     def _on_vote_answered(self, source: NodeId, answer: msg.VoteAnswered) -> None:
         if answer.term > self.term:
             self._follow(answer.term, None, f"{source} has a higher term")
-        elif self.role == "candidate" and self._ballot is not None and answer.term == self.term and answer.granted:
-            self._ballot.granted.add(source)
+        elif self.role == "candidate" and self._ballot is not None and answer.term == self.term:
+            (self._ballot.granted if answer.granted else self._ballot.denied).add(source)
+            if self._ballot.is_tied(self.config, absent=self._known_leader.down):
+                self._timer.soon(self._now)
             self._count_votes()
 
     def _count_votes(self) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from random import Random
 
+from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant
@@ -25,19 +26,22 @@ class KnownLeader:
         self._last_seen_at: Instant = Instant(float("-inf"))
         self._quorum_at: Instant = Instant(float("-inf"))
         """When a quorum last responded to the leader, as the leader reports it."""
-        self._is_refused = False
+        self.down: NodeId | None = None
+        """The last leader, if it is down or refuses connections."""
 
     def observe(self, leader: NodeId, quorum_age: float, now: Instant) -> None:
-        self.leader, self._last_seen_at, self._is_refused = leader, now, False
+        self.leader = leader
+        self.down = None
+        self._last_seen_at = now
         self._quorum_at = Instant(now - quorum_age)
 
     def refused(self) -> None:
         """Take note that the leader is down or refuses connections."""
-        self._is_refused = True
+        self.down = self.leader
 
     @property
     def is_down(self) -> bool:
-        return self.leader is not None and self._is_refused
+        return self.leader is not None and self.leader == self.down
 
     def forget(self) -> None:
         self.leader = None
@@ -48,7 +52,7 @@ class KnownLeader:
 
     def holds(self, now: Instant, timeout_factor: int = 1) -> bool:
         """Return whether the leader is alive and has a quorum, so that no election is needed."""
-        if self.leader is None or self._is_refused:
+        if self.leader is None or self.is_down:
             return False
         return now < min(self._last_seen_at, self._quorum_at) + self._profile.election_min * timeout_factor
 
@@ -60,6 +64,12 @@ class Ballot:
         self.number = number
         self.is_transfer = is_transfer
         self.granted: set[NodeId] = set()
+        self.denied: set[NodeId] = set()
+
+    def is_tied(self, config: Config, *, absent: NodeId | None) -> bool:
+        """Return whether all but the absent voter have responded, and neither this node nor a rival can have won."""
+        is_complete = config.electors <= {*self.granted, *self.denied, absent}
+        return is_complete and not config.has_majority(self.granted) and not config.has_majority(self.denied)
 
 
 class ElectionTimer:

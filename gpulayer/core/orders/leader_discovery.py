@@ -20,9 +20,10 @@ PAUSE_SECONDS = Duration(0.2)
 # In a larger cluster, the handshakes of all nodes would delay the election. They wait for it, and ask different voters.
 CROWD = 16
 ANNOUNCEMENT_SECONDS_MAX = Duration(10.0)
-# They take turns at an announced leader, which can then answer requests between the handshakes.
-TURN_SECONDS = Duration(0.015)
-TURNS_SECONDS_MAX = Duration(2.0)
+# They leave an announced leader some time for waiting requests, and then take turns with their handshakes.
+TURN_SECONDS = Duration(0.04)
+TURNS_SECONDS_MAX = Duration(4.0)
+FIRST_TURN = 0.3
 # There, a node also waits twice as long after each request that was not answered, instead of dialing every voter.
 CROWD_ANSWER_SECONDS_MAX = Duration(8.0)
 
@@ -132,7 +133,7 @@ class LeaderSearch:
         """Return the announced leaders, once this node's turn to dial has come."""
         if not self._announced.issuperset(announced):
             self._announced = frozenset(announced)
-            position = crc32(f"{self._own}".encode()) / 2**32
+            position = FIRST_TURN + (1 - FIRST_TURN) * crc32(f"{self._own}".encode()) / 2**32
             self._turn_at = Instant(now + position * min(TURNS_SECONDS_MAX, members * TURN_SECONDS))
         return set(announced) if now >= self._turn_at else set()
 

@@ -273,6 +273,24 @@ def test_slow_voters_that_all_notice_the_leaders_death_neither_split_their_votes
     assert not slow
 
 
+def test_a_tie_among_the_surviving_voters_is_repeated_at_once() -> None:
+    ties = 0
+    for seed in range(100):
+        world = World(seed, 5)
+        old = lead(world)
+        term = core(old).term
+        world.run(0.5)
+        old.crash()
+        world.run(0.005)
+        world.delay = (0.001, 0.3)
+        for machine in others(world, old):
+            machine.give(Strained(factor=10))
+            machine.give(Unreachable(node=old.node, refused=True))
+        assert world.run(2.7, lambda world=world: world.leader is not None), seed
+        ties += core(lead(world)).term > term + 1
+    assert ties
+
+
 def test_one_follower_whose_own_way_to_the_leader_is_broken_disturbs_nobody() -> None:
     world = World(1, 3)
     leader = lead(world)

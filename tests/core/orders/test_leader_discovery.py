@@ -140,7 +140,7 @@ def test_the_nodes_of_a_large_cluster_dial_no_voter_and_then_take_turns_at_the_a
             search.poll((B, C), now, 100, announced=[C] if now > later(8) else [])
         assert search.asked == C
         delays.append(now - later(8))
-    assert 0 < min(delays) < 0.6 < 1.2 < max(delays) < 2
+    assert 1 < min(delays) < 2 < 3 < max(delays) < 4.5
 
 
 def test_a_node_asks_the_voters_if_no_leader_is_announced_for_long_or_it_cannot_wait() -> None:
