@@ -307,6 +307,8 @@ def calm(lived: Life) -> None:
     _be_well(together)  # as far as the drained nodes allow
     lived.people.end()
     _be_well(together)
+    if wanted == 1:
+        together.run(CALL_SECONDS_MAX)  # a vote that was lent for a drain returns
     led, elections = together.leading(), together.promises.elections
     together.run(CALL_SECONDS_MAX + 2.0)
     assert together.leading() is led, f"another leads, and nothing has happened\n{together.tail()}"

@@ -13,6 +13,7 @@ These are all the excuses:
   more than RESERVING_MAX needs wait;
 - a need of higher priority spoils the place and the promise of one with which it shares a node or its owner's limits;
 - room that is kept for models, on a node or in their owner's limits, counts as taken, for the needs that must leave it;
+- any of an owner's models may start in the part of the limits that is kept for the largest;
 - a woken service whose clients have left need not stop anything, and has no promise;
 - an earlier claim, an older reservation and a service's replacement may start on kept room;
 - a replacement may exceed its owner's limits, and may start after "never";
@@ -289,6 +290,14 @@ class Oracle:
         is_older = not is_lower and earlier is not None and earlier.since_utc <= job.reservation.since_utc
         # In UTC, because a claim's time is rounded, and the two may come from one plan.
         if claimed_at_utc <= EPOCH_UTC + place.since or is_replacement or is_older:
+            return
+        is_elsewhere = all(room.node != copy.node for room in place.rooms)
+        if (
+            is_elsewhere
+            and other.spec.min_replicas == 0
+            and scene.spared_models.get(job.id)
+            and other.owner == job.owner
+        ):
             return
         place.later = [each for each in place.later if each in present]
         if not scene.can_start(job, Horizon.SURE, place.rooms, place.later):

@@ -108,14 +108,14 @@ class Scene:
         return found
 
     @cached_property
-    def _spared_models(self):
+    def spared_models(self):
         limited = [job for job in self.needs if fit.limits(self.state, job.owner)]
         owners = _PLANNER.draft(self.state, {}).owners if limited else None
         return {job.id: owners.spared_model(job) for job in limited}
 
     def is_within_limits(self, job, copies):
         """Count the part of its owner's limits that a need must leave for a model as taken."""
-        model = self._spared_models.get(job.id)
+        model = self.spared_models.get(job.id)
         if model is not None and not any(copy.replica.job == model.id for copy in copies):
             share = DeviceShare(uuid="", milli=model.spec.requirements.gpus_milli)
             copies = [*copies, *[model.assignment_on("", (share,))] * model.spec.ranks]
