@@ -1,23 +1,37 @@
 """List the simple commands in a job's command line.
 
-Used for hints (command_lint.py) and to recognise known programs (programs.py). A command that cannot be parsed has no
-steps.
+Used for hints (command_lint.py) and to recognise known programs (programs.py). Commands that cannot be parsed are left
+out.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
-from gpulayer.core.replica.shell_syntax import Choice, Group, Node, Output, Simple, Unreadable, parse, unquoted
+from gpulayer.core.replica.shell_syntax import (
+    Choice,
+    Group,
+    Loop,
+    Node,
+    Output,
+    Simple,
+    Unreadable,
+    Word,
+    parse,
+    unquoted,
+)
 
 SHELLS = frozenset(("sh", "bash", "dash", "ash", "zsh", "ksh", "fish"))
 # Programs that only start another program.
 WRAPPERS = frozenset(("env", "exec", "nohup", "timeout", "nice", "ionice", "stdbuf", "time", "numactl", "taskset"))
 # A wrapper's own arguments: options, durations, lists or masks of CPUs, and names of signals or variables.
 _WRAPPER_ARGUMENT = r"-.*|[\d.,-]+[smhd]?|0x[0-9a-f]+|[A-Z_0-9]{2,}"
+# The text between two operators or parentheses. Those in quotes, in comments and in `2>&1` do not count.
+_FRAGMENT = r"""(?s)(?:'[^']*'|"[^"]*"|\\.|(?<!\S)#[^\n]*|[<>]&|[^;&|()\n])+"""
 # Limits above anything typed by hand. A command may be 512 KiB, and the daemon parses it after every exit.
 _WORDS_MAX = 500
 _SCRIPT_CHARACTERS_MAX = 4096
@@ -125,7 +139,7 @@ def _steps(script: str) -> tuple[Step, ...]:
     try:
         nodes = parse(script)
     except Unreadable:
-        return ()  # the shell will report it
+        nodes = _readable_fragments(script)
     # The walk goes backwards, and has its own stack because chains of && can nest deeper than Python's.
     steps: list[Step] = []
     precedes_ampersand = False
@@ -141,10 +155,25 @@ def _steps(script: str) -> tuple[Step, ...]:
     return tuple(reversed(steps))
 
 
+def _readable_fragments(script: str) -> list[Node]:
+    """Parse each command alone. The syntax of fish and zsh differs from that of bash, but their commands do not."""
+    nodes: list[Node] = []
+    for fragment in re.findall(_FRAGMENT, script):
+        with suppress(Unreadable):
+            nodes += parse(fragment)
+    return nodes
+
+
 def _children(node: Node) -> list[Node]:
     if isinstance(node, Choice):
         return [*node.test, *node.then, *node.otherwise]
     if isinstance(node, Simple):
-        substitutions = [part for word in node.words for part in word if isinstance(part, Output)]
-        return [child for each in substitutions for child in each.body]
+        return _substituted(node.words)
+    if isinstance(node, Loop):
+        return [*_substituted(node.values), *node.body]
     return node.body
+
+
+def _substituted(words: Sequence[Word]) -> list[Node]:
+    substitutions = [part for word in words for part in word if isinstance(part, Output)]
+    return [child for each in substitutions for child in each.body]

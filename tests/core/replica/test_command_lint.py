@@ -339,7 +339,9 @@ def test_no_command_is_too_strange_to_be_looked_at(argv: list[str], code: int, l
 
 @given(st.text(max_size=200))
 def test_no_script_is_too_strange_to_be_read(script: str) -> None:
-    assert all(step.words or step.before for step in read(["sh", "-c", script]).steps)
+    first, *others = read(["sh", "-c", f"app --fast\n{script}"]).steps
+    assert first.words == ("app", "--fast")
+    assert all(step.words or step.before for step in others)
 
 
 def test_a_command_as_long_as_may_be_is_looked_at_in_no_time() -> None:

@@ -21,6 +21,21 @@ def test_quotes_and_wrappers_are_read_as_a_shell_reads_them(script, steps):
     assert [step.words for step in read(["sh", "-c", script]).steps] == steps
 
 
+@pytest.mark.parametrize(
+    ("shell", "script"),
+    [
+        ("fish", "set -x N (nproc); vllm serve 'a;b' 2>&1"),
+        ("fish", "if test -d x; cd x; end; vllm serve 'a;b'"),
+        ("zsh", "ls *.json(N)\nvllm serve 'a;b'"),
+        ("sh", "true && " * 70 + "vllm serve 'a;b'"),
+        ("sh", "for x in $(vllm serve 'a;b'); do true; done"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_a_program_is_found_beside_unusual_syntax(shell, script):
+    assert ("vllm", "serve", "a;b") in [step.words for step in read([shell, "-c", script]).steps]
+
+
 def test_the_deepest_command_that_is_parsed_raises_nothing():
     script = "(" * 22 + "a" + ("&&a" * 58 + ")") * 22
     assert len(read(["sh", "-c", script]).steps) == 1 + 58 * 22
