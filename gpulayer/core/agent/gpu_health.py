@@ -35,6 +35,8 @@ _FILLED = "a process that the driver does not list holds most of its memory"
 # On these, the host's page cache can fill the GPU's memory, and counts as used.
 _COHERENT = re.compile(r"\bG[HB][0-9]{3}\b")
 _INTEGRATED = "as an integrated GPU; to use it, declare it under [[accelerators]] with its uuid"
+# The names of Ryzen's GPUs, such as 780M and Vega 8. The 6800M and the Vega 64 are cards.
+_INTEGRATED_MODEL = re.compile(r"\b([0-9]{3}M|Vega 1?[0-9])\b", re.IGNORECASE)
 # What ROCR_VISIBLE_DEVICES accepts: an index, or a UUID or a prefix of one.
 _ROCM_ID = re.compile(r"[0-9]+|GPU-[0-9a-f]{1,16}", re.IGNORECASE)
 
@@ -458,20 +460,16 @@ class Inventory:
             _mark_unhealthy(self._found[uuid], failure.text)
 
     def _pair_declarations(self, devices: Sequence[DeviceReading]) -> None:
-        """Match declarations to devices by UUID. Other ROCm declarations take the device that is closest in memory."""
+        """Match declarations to devices by UUID. Other ROCm declarations take the device that is most like them."""
         declared = {uuid.casefold(): device.facts for uuid, device in self._declared.items()}
         for device in devices:
             if device.uuid.casefold() in declared:
                 self._declarations[device.uuid] = declared[device.uuid.casefold()]
         paired = {declaration.uuid for declaration in self._declarations.values()}
         for declaration in (each for each in declared.values() if each.kind == "rocm" and each.uuid not in paired):
-            candidates = [
-                (each.needs_declaration, abs(each.memory_mib - declaration.memory_mib), each.index, each.uuid)
-                for each in devices
-                if each.kind == "rocm" and each.uuid not in self._declarations
-            ]
-            if candidates:
-                self._declarations[min(candidates)[-1]] = declaration
+            unpaired = [each for each in devices if each.kind == "rocm" and each.uuid not in self._declarations]
+            if unpaired:
+                self._declarations[_most_like(declaration, unpaired).uuid] = declaration
 
     def _completed(self, device: DeviceReading) -> DeviceReading:
         """Fill in from a device's declaration what its driver cannot report."""
@@ -723,6 +721,13 @@ def _processes_on(devices: Iterable[DeviceReading], seen: Mapping[int, SeenProce
         if not device.is_split  # a GPU in MIG mode also lists the processes of its instances
         for each in _listed(device)
     )
+
+
+def _most_like(declaration: Accelerator, devices: Sequence[DeviceReading]) -> DeviceReading:
+    """Prefer an integrated GPU or a card, as the declared model says, and then the closest in memory."""
+    names_integrated_gpu = _INTEGRATED_MODEL.search(declaration.model) is not None
+    of_that_type = [each for each in devices if each.needs_declaration == names_integrated_gpu]
+    return min(of_that_type or devices, key=lambda each: abs(each.memory_mib - declaration.memory_mib))
 
 
 def _named_once(devices: Sequence[DeviceReading]) -> dict[str, DeviceReading]:

@@ -74,6 +74,22 @@ def test_an_integrated_gpu_is_used_only_if_it_is_declared() -> None:
     assert [each.memory_mib for each in found] == [16384, 65536]
 
 
+@pytest.mark.parametrize(
+    ("model", "models"),
+    [
+        ("Radeon 780M", ["Radeon 780M", "driver's"]),
+        ("Radeon Vega 8", ["Radeon Vega 8", "driver's"]),
+        ("Radeon RX Vega 64", ["Radeon RX Vega 64"]),
+        ("Radeon RX 6800M", ["Radeon RX 6800M"]),
+    ],
+)
+def test_the_declaration_of_an_integrated_gpu_does_not_rename_the_card_beside_it(model, models):
+    apu = gpu(0, "GPU-9", kind="rocm", memory_mib=512, needs_declaration=True, shares_host_memory=True)
+    declaration = Accelerator(uuid="x", kind="rocm", vendor="amd", model=model, memory_mib=16384)
+    inventory = read(Inventory(declared=[declaration]), [apu, AMD[1]])
+    assert [each.model for each in inventory.accelerators] == models
+
+
 def test_rocm_ids_are_real_uuids_or_indices() -> None:
     assert [read(Inventory(), AMD).rocm_id(each.uuid) for each in AMD] == ["GPU-0a", "GPU-1b", "2"]
     names = ["n-1-rocm-mi210-1-0", "n-1-rocm-mi210-1-1", "GPU-00000000deadbeef", "7"]
