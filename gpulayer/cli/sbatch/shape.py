@@ -123,22 +123,24 @@ def _stated_tasks(nodes: int, options: Options) -> int:
 
 def _gpu_request(nodes: int, options: Options) -> _GpuRequest:
     """Combine the GPU options, which must agree on the number for a node and on the type."""
-    names = [name for name in _GPU_OPTIONS if name in options]
-    per_node: set[int] = set()
+    # Each value that is asked for, with the first option that asks for it.
+    per_node: dict[int, str] = {}
+    types: dict[tuple[str, ...], str] = {}
     per_task = 0
-    types: set[tuple[str, ...]] = set()
-    for name in names:
+    for name in (each for each in _GPU_OPTIONS if each in options):
         asked = values.gpus(options[name])
         if name == "gpus-per-task":
             per_task = asked.number
         elif name == "gpus":  # the total of the job
-            per_node.add(_divided(asked.number, nodes))
+            per_node.setdefault(_divided(asked.number, nodes), name)
         else:
-            per_node.add(asked.number)
+            per_node.setdefault(asked.number, name)
         if asked.patterns:
-            types.add(asked.patterns)
-    if len(per_node - {0}) > 1 or len(types) > 1:
-        raise options[names[1]].invalid(f"contradicts --{names[0]}", "remove one of them")
+            types.setdefault(asked.patterns, name)
+    per_node.pop(0, None)
+    for names in (list(per_node.values()), list(types.values())):
+        if len(names) > 1:
+            raise options[names[1]].invalid(f"contradicts --{names[0]}", "remove one of them")
     return _GpuRequest(per_node=max(per_node, default=0), per_task=per_task, patterns=next(iter(types), ()))
 
 

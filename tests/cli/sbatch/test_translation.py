@@ -75,6 +75,7 @@ def test_directives_become_options_of_submit(directives: str, expected: dict[str
         ("-m arbitrary", "distribution"),
         ("-N 2 --array=1-2", "array"),
         ("-N1 --gres=gpu:2 --gpus=4", "gpus"),
+        ("-N1 --gres=gpu:2 --gpus-per-node=2 --gpus-per-task=t4:1 --gpus=a40:2", "gpus-per-task"),
         ("--time=1 --signal=USR1@90", "signal"),
         ("--mem-per-gpu=1G", "mem-per-gpu"),
         ("--url=http://127.0.0.1:1", "url"),
