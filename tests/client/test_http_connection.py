@@ -2,11 +2,14 @@
 
 import socket
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
 from gpulayer.client import http_connection
 from gpulayer.client.http_connection import HttpConnection
+from gpulayer.client.session import Session
+from gpulayer.model.errors import Unreachable
 
 OK = b"HTTP/1.1 200 OK\r\n"
 SIZED = OK + b"Content-Length: 5\r\n\r\nhello"
@@ -56,3 +59,14 @@ def test_another_protocol_or_an_oversized_response_is_an_error(response, monkeyp
     monkeypatch.setattr(http_connection, "_HEAD_BYTES_MAX", 100)
     with receiving(response) as connection, pytest.raises(ConnectionError, match=r"not valid HTTP|exceeds 100"):
         fetch(connection)
+
+
+def test_a_session_opens_after_an_interim_response():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        theirs.sendall(b"HTTP/1.1 100 Continue\r\n\r\n" + OK + b"Transfer-Encoding: chunked\r\n\r\n")
+        session = Session(SimpleNamespace(connect=lambda: (ours, {"Host": "localhost"})), "/exec", {})
+        assert theirs.recv(1000).startswith(b"POST /exec ")
+        theirs.sendall(b"0\r\n\r\n")
+        with pytest.raises(Unreachable):
+            session.poll()
