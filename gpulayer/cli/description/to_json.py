@@ -115,13 +115,7 @@ class Converter:
         ships_script = not digest and table.get("bundle") != NO_BUNDLE
         if table.get("bundle") == NO_BUNDLE:
             del table["bundle"]
-        for key, value in table.items():
-            if (
-                isinstance(value, dict)
-                and value.keys() & {"command", "source", "cron"}
-                and key not in ("env", "check", "labels", "label")
-            ):
-                raise InvalidRequest("a job's name cannot have a dot", hint="use - instead", field=key)
+        _check_nested_jobs(table)
         keys = {"name": entry.keys[1]} | job_keys(table, entry.file)
         is_service = section != "schedules"
         if keys.setdefault("service", is_service) != is_service:
@@ -198,6 +192,15 @@ def _real_path(name: str) -> str:
     """Return where a file's own entry is, also if it is a link."""
     directory, base = os.path.split(os.path.abspath(name))
     return os.path.join(os.path.realpath(directory), base)
+
+
+def _check_nested_jobs(table: Json) -> None:
+    """TOML reads `[services.a.b]` as a table `b` inside the job `a`."""
+    for key, value in table.items():
+        looks_like_job = isinstance(value, dict) and value.keys() & {"command", "source", "cron"}
+        may_have_those_keys = key in ("env", "check", "labels", "label")
+        if looks_like_job and not may_have_those_keys:
+            raise InvalidRequest("a job's name cannot have a dot", hint="use - instead", field=key)
 
 
 def _check_misplaced(entry: DescribedObject) -> None:

@@ -235,25 +235,13 @@ class Tables:
         tasks = job["tasks"]
         has_ended = job["state"] in ENDED_STATES
         gpus = {id(gpu): gpu for _, gpu in holdings}.values()
-        notes = [reason_sentence(job["warning"] or job["reason"])] if state != "succeeded" else []
-        if idle := sum(bool(gpu.idle_seconds) for gpu in gpus):
-            notes.append(f"{counted(idle, 'GPU')} idle")
-        if tasks:
-            failed = f", {tasks['failed']} failed" if tasks["failed"] else ""
-            notes.insert(0, f"{tasks['succeeded']}/{tasks['total']} done{failed}")
-        if job.get("user_job"):
-            notes.insert(0, f"by {job['owner']}")
+        idle_gpus = sum(bool(gpu.idle_seconds) for gpu in gpus)
         if has_ended:
             ready = ""
         elif tasks:
             ready = str(tasks["running"])
         else:
             ready = f"{job['ready']}/{job['replicas']}"
-        notes_style: Style = ""
-        if has_ended:
-            notes_style = "dim"
-        elif idle or _has_problem(job):
-            notes_style = "warning"
         return [
             (job["name"], "dim" if has_ended else ""),
             (state, _JOB_STYLES.get(state, "warning")),
@@ -268,7 +256,7 @@ class Tables:
             str(job["restarts"] or ""),
             self._age(job["submitted_at_utc"]),
             first_of(job["node"], job["nodes"]),
-            ("; ".join(filter(None, notes)), notes_style),
+            _job_notes(job, idle_gpus),
             " ".join(job["node_names"]),
         ]
 
@@ -293,6 +281,23 @@ class Tables:
         if omitted := self.overview["waiting_omitted"]:
             rows.append([(f"{omitted} more", "dim"), "", "", "", ("see gpulayer job list", "dim")])
         return Table(_QUEUE_COLUMNS, rows)
+
+
+def _job_notes(job: OverviewJobJson, idle_gpus: int) -> Cell:
+    notes = []
+    if job.get("user_job"):
+        notes.append(f"by {job['owner']}")
+    if tasks := job["tasks"]:
+        failed = f", {tasks['failed']} failed" if tasks["failed"] else ""
+        notes.append(f"{tasks['succeeded']}/{tasks['total']} done{failed}")
+    if job_state(job) != "succeeded":
+        notes.append(reason_sentence(job["warning"] or job["reason"]))
+    if idle_gpus:
+        notes.append(f"{counted(idle_gpus, 'GPU')} idle")
+    text = "; ".join(filter(None, notes))
+    if job["state"] in ENDED_STATES:
+        return text, "dim"
+    return text, "warning" if idle_gpus or _has_problem(job) else ""
 
 
 def _has_problem(job: OverviewJobJson) -> bool:

@@ -14,6 +14,7 @@ from gpulayer.core.cluster.applied import Applied, event_of, rejected
 from gpulayer.core.cluster.commands import DeviceFailed
 from gpulayer.core.cluster.gangs import regrouped
 from gpulayer.core.cluster.instances import (
+    active_instance,
     node_name,
     stopped,
     stopped_there,
@@ -22,7 +23,7 @@ from gpulayer.core.cluster.instances import (
     with_replica,
 )
 from gpulayer.core.cluster.termination import by_policy, finish, with_instances_on
-from gpulayer.model.ids import NodeId
+from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
 from gpulayer.model.nodes.node import Block, Node
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
@@ -76,17 +77,10 @@ def block_over(node: Node, instance: Assignment) -> Block | None:
 
 
 def device_failed(state: ClusterState, command: DeviceFailed) -> Applied:
-    job = state.jobs.get(command.job)
-    replica = job.find_replica(command.replica) if job is not None else None
-    instance = replica.instance(command.attempt) if replica is not None else None
-    if (
-        job is None
-        or replica is None
-        or instance is None
-        or instance.withdrawn is not None
-        or replica.outcome is not None
-    ):
+    found = active_instance(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
+    if found is None:
         return rejected(state, "refused", f"attempt {command.attempt} of {command.job}.{command.replica} has ended")
+    job, replica, instance = found
     if (command.reason is None) == (instance.device_fault is None):
         return rejected(
             state, "refused", f"the GPU state of attempt {command.attempt} of {job.name}.{replica.index} is unchanged"

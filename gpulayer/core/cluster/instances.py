@@ -165,14 +165,23 @@ def failed_on(replica: Replica, node: NodeId, time_utc: float) -> Replica:
 def running(state: ClusterState, attempt: AttemptId) -> tuple[Job, Replica, Assignment] | None:
     """Return an instance with its job and replica, unless it is stopping or gone."""
     job = state.jobs.get(attempt.replica.job)
-    if job is None or job.stopping is not None or (replica := job.find_replica(attempt.replica.index)) is None:
+    if job is not None and job.stopping is not None:
+        return None
+    return active_instance(state, attempt)
+
+
+def active_instance(state: ClusterState, attempt: AttemptId) -> tuple[Job, Replica, Assignment] | None:
+    """Return an instance with its job and replica, unless it is withdrawn or has ended. The job may be stopping."""
+    job = state.jobs.get(attempt.replica.job)
+    if job is None:
+        return None
+    replica = job.find_replica(attempt.replica.index)
+    if replica is None or replica.outcome is not None:
         return None
     instance = replica.instance(attempt.attempt)
-    return (
-        None
-        if instance is None or instance.withdrawn is not None or replica.outcome is not None
-        else (job, replica, instance)
-    )
+    if instance is None or instance.withdrawn is not None:
+        return None
+    return job, replica, instance
 
 
 def node_name(state: ClusterState, node: NodeId) -> str:

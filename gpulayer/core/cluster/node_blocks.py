@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import BlockNode, CountFailedStart, EndBlocks, UnblockNode
 from gpulayer.core.cluster.eviction import block_over, with_leaving
-from gpulayer.core.cluster.instances import with_instance, with_job
-from gpulayer.model.ids import NodeId
+from gpulayer.core.cluster.instances import active_instance, with_instance, with_job
+from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import HOST_FAULT_REASONS, Assignment
 from gpulayer.model.nodes.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS_MAX, Block, FailedStart, Node
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -104,17 +104,10 @@ def _why_over(state: ClusterState, node: Node, block: Block, now_utc: float) -> 
 
 
 def count_failed_start(state: ClusterState, command: CountFailedStart) -> Applied:
-    job = state.jobs.get(command.job)
-    replica = job.find_replica(command.replica) if job is not None else None
-    instance = replica.instance(command.attempt) if replica is not None else None
-    if (
-        job is None
-        or replica is None
-        or instance is None
-        or instance.withdrawn is not None
-        or replica.outcome is not None
-    ):
+    found = active_instance(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
+    if found is None:
         return rejected(state, "refused", f"attempt {command.attempt} of {command.job}.{command.replica} has ended")
+    job, replica, instance = found
     if instance.start_failed:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name))
     counted = replace(instance, start_failed=True)

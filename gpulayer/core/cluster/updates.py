@@ -61,23 +61,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
             f"{job.name} is now at revision {job.revision}, not {command.revision}",
             f"check gpulayer job history {job.name} for the concurrent update, then retry",
         )
-    fixed = {
-        "kind": job.spec.kind,
-        "name": job.name,
-        "on_worker_loss": job.spec.on_worker_loss,
-        "nodes": job.spec.nodes,
-    }
-    if spec.requirements.user != job.spec.requirements.user:
-        return rejected(state, "refused", f"an update cannot change the account of {job.name}")
-    for what, value in fixed.items():
-        if getattr(spec, what) != value:
-            return rejected(
-                state,
-                "refused",
-                f"{what}: an update cannot change {job.name} from {value} to {getattr(spec, what)}",
-                "submit a new job instead",
-                field=what,
-            )
+    if (refusal := _refuse_fixed_fields(state, job, spec)) is not None:
+        return refusal
     if (conflict := exposure_conflict(state, job.id, spec)) is not None:
         return Applied(state=state, result=conflict)
     if isinstance(allowed := admitted(state, job.owner, spec, job.spec), Rejected):
@@ -118,6 +103,28 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     if command.is_patch:
         revised = replace(revised, declared_access=job.declared_access)
     return finish(state, revised, (*events, event))
+
+
+def _refuse_fixed_fields(state: ClusterState, job: Job, spec: JobSpec) -> Applied | None:
+    """Refuse a change to what a job keeps for its whole life."""
+    fixed = {
+        "kind": job.spec.kind,
+        "name": job.name,
+        "on_worker_loss": job.spec.on_worker_loss,
+        "nodes": job.spec.nodes,
+    }
+    if spec.requirements.user != job.spec.requirements.user:
+        return rejected(state, "refused", f"an update cannot change the account of {job.name}")
+    for what, value in fixed.items():
+        if getattr(spec, what) != value:
+            return rejected(
+                state,
+                "refused",
+                f"{what}: an update cannot change {job.name} from {value} to {getattr(spec, what)}",
+                "submit a new job instead",
+                field=what,
+            )
+    return None
 
 
 def _size_after(job: Job, command: UpdateJob) -> int:

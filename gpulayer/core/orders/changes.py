@@ -106,6 +106,12 @@ def order_changes(before: ClusterState, after: ClusterState) -> dict[NodeId, Ord
     return found
 
 
+def _orders_by_attempt(state: ClusterState, job: Job | None, replica: Replica | None) -> dict[AttemptId, Order]:
+    if job is None or replica is None:
+        return {}
+    return {order.assignment.id: order for order in _orders(state, job, replica)}
+
+
 def _compare(
     old: Job | None, new: Job | None, states: tuple[ClusterState, ClusterState], found: dict[NodeId, OrderChanges]
 ) -> None:
@@ -126,12 +132,8 @@ def _compare(
         now = new_replicas.get(index)
         if was is now and is_same_job:
             continue
-        before = (
-            {o.assignment.id: o for o in _orders(states[0], old, was)} if old is not None and was is not None else {}
-        )
-        after = (
-            {o.assignment.id: o for o in _orders(states[1], new, now)} if new is not None and now is not None else {}
-        )
+        before = _orders_by_attempt(states[0], old, was)
+        after = _orders_by_attempt(states[1], new, now)
         for attempt, order in before.items():
             if attempt not in after:
                 found.setdefault(order.assignment.node, OrderChanges()).gone.append(attempt)

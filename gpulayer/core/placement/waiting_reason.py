@@ -166,7 +166,7 @@ def _never_fits_hint(refusals: Sequence[Refusal]) -> str:
         if _all_are(PinnedElsewhere, refusals):
             return f"join a node named {pinned}, or change --node"
         return f"change --node or the job's requirements; see `gpulayer node status {pinned}`"
-    # Only the nodes that the job may use matter from here on.
+    # The other hints concern only the nodes that the job may use.
     refusals = [refusal for refusal in refusals if not isinstance(refusal, NotChosen)]
     if not refusals:
         return "change --on-nodes or --exclude-node; see `gpulayer node list`"
