@@ -115,8 +115,8 @@ BREAKING = {
     "names: cluster-file.is_needless was removed": (r"\bis_needless\b", "is_obsolete"),
     "api: POST /v1/cluster/rotate-keys was removed": (r"/v1/cluster/rotate-keys", "/v1/keys/rotate"),
     "Node.gpus_excluded was removed": (r"gpus_excluded: Annotated", "excluded: Annotated"),
-    "levels: JobSpec.check was removed": (r'"JobSpec\.check"', '"JobSpec.chek"'),
-    "levels: JobSpec.prts is in the feature table, but in no format": (r'"JobSpec\.ports"', '"JobSpec.prts"'),
+    "levels: JobSpec.git was removed": (r'"JobSpec\.git"', '"JobSpec.gt"'),
+    "levels: JobSpec.inpts is in the feature table, but in no format": (r'"JobSpec\.inputs"', '"JobSpec.inpts"'),
 }
 
 
