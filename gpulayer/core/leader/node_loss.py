@@ -495,6 +495,8 @@ class LossDetector:
         what = "the host is not responding" if doubt.silent_since != NEVER else "the daemon is down"
         if sight is not None and sight.has_lost_address:
             what = "its host no longer has its advertised address"
+        elif self._state_of(node) == "suspect":
+            what = "the host is down, or a firewall blocks it"
         elif self._state_of(node) != "dead":
             what = "it sends gossip, but cannot be connected to; check its firewall"
         why = Reason(code="node_lost", text=f"{known.name} unreachable for {quiet} ({what})")

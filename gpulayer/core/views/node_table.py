@@ -205,6 +205,8 @@ def _state_of(member: Member, now: float, *, host_answers: bool, host_is_silent:
     if host_is_silent and (member.state == "suspect" or member.flags & TCP_IMPAIRED):
         if member.flags & ADDRESS_LOST:
             return "silent", "its host no longer has its advertised address; restart its daemon"
+        if member.state == "suspect":
+            return "silent", "the host is down, or a firewall blocks it"
         return "silent", "sends gossip, but accepts no connections; check its firewall"
     if member.flags & RESTARTING:
         # Every orderly exit sets this flag, whether or not anything starts the daemon again.
