@@ -85,7 +85,7 @@ def test_a_consumer_lands_in_the_chat_and_makes_no_request_that_is_refused(page,
     expect(last_answer(page).locator("strong")).to_have_text("Hello")
     expect(page.get_by_label("Model", exact=True).locator("option")).to_have_text(["org/llm"])
     expect(page.get_by_role("navigation", name="Sections").get_by_role("link")).to_have_text(
-        ["Playground", "Keys", "Usage"]
+        ["Playground", "Keys", "Usage", "Requests"]
     )
     wait_for(lambda: any(row["owner"] == "carol" for row in daemon.client().token_usage()["rows"]))
 
@@ -97,6 +97,7 @@ def test_a_consumer_lands_in_the_chat_and_makes_no_request_that_is_refused(page,
     follow(page, "Usage")
     expect(region(page, "Tokens").locator("tbody tr")).to_have_text([re.compile("carol.*org/llm.*12$")])
     expect(region(page, "Tokens")).not_to_contain_text("GPU-hours")
+    follow(page, "Requests")
     page.goto(f"{address_of(daemon)}/nodes")
     expect(page.get_by_label("Message")).to_be_focused()
     assert refused == []
