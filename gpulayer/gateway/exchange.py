@@ -6,7 +6,8 @@ Invariants:
 - `end` runs once, whichever side fails, and closes the replica's connection unless its response was complete;
 - a request that was written to a replica goes to no other: it may have crashed the first. It is sent to the same one
   again, once, if a reused connection closes unanswered, as when a server closes an idle one.
-  Only a GET or HEAD whose replica is lost before it has responded goes to another;
+  If the replica is lost before it has responded, a GET or HEAD goes to another, and so does a request for a model
+  that the host never acknowledged;
 - until the client gets the first byte of a response, the request may start again as its plan (plan.py) directs. While
   the plan has another target, a response is held back until its first event (held_response.py).
 """
@@ -363,10 +364,21 @@ class Exchange(Intake):
     def is_cut_off(self) -> bool:
         return self._upstream is not None and self._upstream.is_cut_off()
 
+    def _may_repeat(self) -> bool:
+        """Return whether the request may go to another replica, now that its own is lost."""
+        if self._is_responding:
+            return False
+        only_reads = self._request.method in (b"GET", b"HEAD") and not self._request.length
+        if only_reads or not self._was_sent:
+            return True
+        # An idle connection to a dead host still takes a request. Perhaps only the acknowledgements were lost, so
+        # the request must be harmless if it runs twice. The body is kept for a reused connection.
+        is_for_model = self._destination is not None and self._destination.model is not None
+        return is_for_model and self._is_reused and self.is_cut_off()
+
     def replica_lost(self, refusal: Refusal) -> None:
         assert self.service is not None
-        is_safe = self._request.method in (b"GET", b"HEAD") and not self._request.length
-        if self._is_responding or not (is_safe or not self._was_sent):
+        if not self._may_repeat():
             return self.refuse(refusal)
         if self._upstream is not None:
             self._upstream.abandon()

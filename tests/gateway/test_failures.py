@@ -1,10 +1,13 @@
 """Replicas that fail, hang, disappear or are not there yet: retries, ejection, holding and the counts."""
 
+import ctypes
 import socket
 import struct
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+from msgspec.structs import replace
 
 from gpulayer.core.gateway.ejection import FAILURES_MAX
 from gpulayer.gateway.service import HELD_MAX
@@ -12,6 +15,9 @@ from tests.gateway.harness import route
 from tests.gateway.sockets import head, read_all, read_response, read_until, send
 from tests.integration.daemon import wait_for
 from tests.own_ports import free_port
+
+SO_ATTACH_FILTER = 26
+BPF_RETURN = 6
 
 
 def served_by(gateway, count=6):
@@ -49,6 +55,34 @@ def test_a_request_that_reached_a_replica_is_not_repeated(gateway, web, make_rep
     response = gateway.request("POST", "/s/web/drop", b"{}")
     assert (response.status, response.code) == (502, "replica_failed")
     assert web.paths + other.paths == ["/drop"]
+
+
+def power_off(replica):
+    """Make the kernel drop all that arrives at a replica's sockets, without an acknowledgement."""
+    keep_nothing = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
+    for sock in (replica.socket, *replica.connections):
+        sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(keep_nothing)))
+
+
+def test_a_model_request_that_a_dead_host_never_acknowledged_goes_to_another_replica(gateway, make_replica):
+    dead, other = make_replica("a"), make_replica("b")
+    question = b'{"model": "m", "messages": []}'
+    gateway.set_routes(
+        route("llm", dead.port, models=("m",), is_autoscaled=True), route("web", dead.port, is_autoscaled=True)
+    )
+    paths = ("/v1/chat/completions", "/s/web/pay")
+    for path in paths:
+        assert gateway.request("POST", path, question).json["replica"] == "a"
+    wait_for(lambda: gateway.load("llm").in_flight + gateway.load("web").in_flight == 0)
+    power_off(dead)
+    with ThreadPoolExecutor(2) as clients:
+        chat, payment = (clients.submit(gateway.request, "POST", path, question) for path in paths)
+        wait_for(lambda: gateway.load("llm").in_flight + gateway.load("web").in_flight == 2)
+        moved = (route("llm", other.port, models=("m",)), route("web", other.port))
+        gateway.set_routes(*(replace(each, lost=(f"127.0.0.1:{dead.port}",)) for each in moved))
+        assert (chat.result().status, payment.result().status) == (200, 502)
+    assert chat.result().json["size"] == len(question)
+    assert other.paths == ["/v1/chat/completions"]
 
 
 @pytest.mark.parametrize(
