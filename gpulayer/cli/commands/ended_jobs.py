@@ -23,7 +23,8 @@ from gpulayer.model.units import counted, parse_duration
         "Run the failed tasks again.": "gpulayer job rerun sweep --failed",
         "Do so with corrected code.": "gpulayer job rerun sweep --failed --bundle .",
         "Continue from the checkpoint.": "gpulayer job rerun train --resume",
-    }
+    },
+    common_options="--failed --resume --bundle --gpus --gpu-memory --memory --timeout --detach",
 )
 def job_rerun(
     job: JobName,

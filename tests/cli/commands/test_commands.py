@@ -537,7 +537,7 @@ def test_the_first_failed_run_is_explained_and_each_restart_is_one_line(daemon: 
     assert all(re.fullmatch(ended, line) for line in lines[7:]), lines
     status = daemon.cli("job", "status", "loop").stdout
     assert status.count("reason: ") == 1
-    assert status.count("the cause") == 2  # once in the command, and once in the last run's output
+    assert status.count("  the cause\n") == 1  # only the last run's output
     # During the backoff, every run counts as previous.
     daemon.wait_replica("loop", lambda replica: replica["state"] == "backing_off" and replica["run"] >= 3)
     previous = daemon.cli("job", "logs", "loop", "--previous").stdout
