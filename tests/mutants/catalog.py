@@ -690,7 +690,7 @@ SERVICES = (
         new="job.spec.notify is not None",
         test="integration/observing/test_notifications.py::"
         "test_only_the_destination_that_a_job_names_gets_its_output_and_without_its_secrets",
-        fails_at='wide["output"]',
+        fails_at='wide["hint"]',
     ),
     Mutant(
         name="a-handover-does-not-wait",
@@ -1059,8 +1059,8 @@ QUEUE = (
     Mutant(
         name="derived-name-hides-blocked",
         file="api/routes/jobs.py",
-        old="observed_state, named, owner",
-        new="observed_state, spec, owner",
+        old="job.spec if job else command.spec, accepted.name",
+        new="command.spec, command.spec.name",
         test="integration/placement/test_outlook.py::test_a_job_that_can_never_start_is_accepted_with_a_warning_and_reserves_nothing",
         fails_at='twin)["warning"]',
     ),
