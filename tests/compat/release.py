@@ -22,9 +22,10 @@ COMMITS = {
     "0.2.0": "2e4f6fda25133cea1e6f1628be522702129033f3",
     "0.3.0": "cfd84ce0dc8ba6945d03f25a9453aa22e9dd9d3e",
     "0.4.0": "f806a50f810acd8750caf1bf56bf57bf51df946d",
+    "0.5.0": "6490c568dc68bed234439d33feea028e3e54eb6b",
 }
-LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3}
-LATEST = "0.4.0"
+LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3, "0.5.0": 4}
+LATEST = "0.5.0"
 """The gate tests this release, and the full suite the earlier ones."""
 
 

@@ -22,7 +22,7 @@ from tests.own_ports import free_port
 from tests.serving.serve_command import engine_in_wheel, offline_index
 from tests.suite import gate_runs_only
 
-pytestmark = pytest.mark.parametrize("version", gate_runs_only(["0.3.0", "0.4.0"], LATEST))
+pytestmark = pytest.mark.parametrize("version", gate_runs_only(["0.3.0", "0.4.0", "0.5.0"], LATEST))
 
 CHAT = {"model": "chat", "messages": [{"role": "user", "content": "hi"}]}
 # The first attempt saves and waits. A later one succeeds only with that checkpoint.
@@ -82,6 +82,12 @@ def populate(release, node, engine, directory):
         node.call("POST", "/v1/tokens", {"role": "consumer", "user": "carol"})
         node.client().set_policy(limits={"max_kept_mib": 1024}, owner="alice")
         node.call("POST", "/v1/jobs/later/keep", {"kept": True})
+    if LEVELS[release.version] >= 4:
+        node.client().set_policy(limits={"outside_tokens_per_month": 1000}, owner="alice")
+        node.submit(SERVER, name="movable", movable=True, gpus=1, gpu_model="none-such")
+        url = f"http://127.0.0.1:{free_port()}/v1?api-version=1"
+        output_of(release.cli(node, "route", "set", "outside", url, "--model", "big"))
+    node.wait_ended(node.batch(["true"], name="measured"))
     return {"Authorization": f"Bearer {key}"}
 
 
@@ -101,6 +107,7 @@ def stored(node):
     schedules = [{key: each[key] for key in ("name", "cron", "paused")} for each in get("/v1/schedules")["schedules"]]
     found = {"keys": keys, "schedules": schedules, "later": get("/v1/jobs/later")["reason"]["code"]}
     found |= {key: value for key, value in get("/v1/jobs/later").items() if key in ("number", "results")}
+    found |= {key: value for key, value in get("/v1/jobs/measured").items() if key in ("use", "interruptions")}
     return found | {path: get(path) for path in ("/v1/jobs/tiny/spec", "/v1/export")}
 
 
