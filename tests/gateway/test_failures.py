@@ -1,6 +1,5 @@
 """Replicas that fail, hang, disappear or are not there yet: retries, ejection, holding and the counts."""
 
-import ctypes
 import socket
 import struct
 from concurrent.futures import ThreadPoolExecutor
@@ -16,8 +15,8 @@ from tests.gateway.sockets import head, read_all, read_response, read_until, sen
 from tests.integration.daemon import wait_for
 from tests.own_ports import free_port
 
-SO_ATTACH_FILTER = 26
-BPF_RETURN = 6
+IP_MINTTL = 21
+TTL_MAX = 255
 
 
 def served_by(gateway, count=6):
@@ -59,9 +58,8 @@ def test_a_request_that_reached_a_replica_is_not_repeated(gateway, web, make_rep
 
 def power_off(replica):
     """Make the kernel drop all that arrives at a replica's sockets, without an acknowledgement."""
-    keep_nothing = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
     for sock in (replica.socket, *replica.connections):
-        sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(keep_nothing)))
+        sock.setsockopt(socket.IPPROTO_IP, IP_MINTTL, TTL_MAX)  # unlike a socket filter, this needs no privileges
 
 
 def test_a_model_request_that_a_dead_host_never_acknowledged_goes_to_another_replica(gateway, make_replica):
