@@ -22,6 +22,7 @@ import pytest
 import gpulayer
 from tests.forking.process import in_namespaces
 from tests.integration.daemon import GPULAYER
+from tests.root import require_root
 
 # Unassigned on Debian and by systemd.
 FIRST_ID = 60600
@@ -35,15 +36,16 @@ class User(NamedTuple):
     home: Path
 
 
-def require_root():
-    if os.geteuid() or not shutil.which("unshare") or subprocess.run(["unshare", "--mount", "true"]).returncode:
-        pytest.skip("needs root and mount namespaces to switch accounts")
+def require_mount_namespaces():
+    require_root()
+    if not shutil.which("unshare") or subprocess.run(["unshare", "--mount", "true"]).returncode:
+        pytest.skip("needs mount namespaces to switch accounts")
 
 
 @contextmanager
 def open_directory():
     """Provide a short temporary path that every account can search, unlike pytest's."""
-    require_root()
+    require_mount_namespaces()
     path = Path(tempfile.mkdtemp(prefix="gl"))
     path.chmod(0o755)
     try:
@@ -54,7 +56,7 @@ def open_directory():
 
 class Accounts:
     def __init__(self, directory):
-        require_root()
+        require_mount_namespaces()
         self.directory, self._next_id = directory, FIRST_ID
         directory.mkdir(parents=True, exist_ok=True)
         directory.chmod(0o755)

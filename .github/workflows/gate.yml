@@ -1,4 +1,5 @@
-# Run the gate without root, on the oldest and the newest supported Python. See docs/contributing/development.md.
+# Run the gate without root, on the oldest and the newest supported Python, and its other tests as root.
+# See docs/contributing/development.md.
 name: gate
 
 on:
@@ -30,6 +31,20 @@ jobs:
         with:
           path: ~/.cache/gpulayer-tests
           key: tests-${{ steps.python.outputs.python-version }}-${{ hashFiles('.ci/requirements.txt') }}
+      # Some tests mount a file system in a user namespace, which Ubuntu forbids by default.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
         env:
           GPULAYER_TEST_BASE_PYTHON: ${{ steps.python.outputs.python-path }}
+
+  root:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      # The accounts that the tests create must be able to read the clone.
+      - run: sudo cp -r . /opt/clone
+      - run: sudo -H /opt/clone/.ci/run root

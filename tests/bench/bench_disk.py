@@ -16,6 +16,7 @@ from gpulayer.core.disk.budget import Shortage, choose
 from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.results import EndedSandbox, Standing, Standings, result_of
 from tests.integration.daemon import Daemon, wait_for
+from tests.root import IS_ROOT
 
 COUNTS = (10_000, 100_000)
 
@@ -90,6 +91,6 @@ def in_daemon(count, home):
 if __name__ == "__main__":
     for count in COUNTS:
         decision(count)
-    for count in COUNTS if os.geteuid() == 0 else ():
+    for count in COUNTS if IS_ROOT else ():
         with tempfile.TemporaryDirectory() as directory:
             in_daemon(count, Path(directory))

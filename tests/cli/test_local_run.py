@@ -796,7 +796,8 @@ def as_nobody(home: Path, *words: str, data_dir: str) -> subprocess.CompletedPro
     )
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="becomes another user")
+@pytest.mark.root
+@pytest.mark.skipif(shutil.which("setpriv") is None, reason="needs setpriv")
 @pytest.mark.full
 def test_an_unprivileged_user_needs_a_writable_data_directory() -> None:
     home = Path("/tmp") / f"gpulayer-test-{os.getpid()}"
@@ -818,7 +819,7 @@ def test_an_unprivileged_user_needs_a_writable_data_directory() -> None:
         shutil.rmtree(home)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
+@pytest.mark.root
 @pytest.mark.full
 def test_a_full_disk_is_reported_without_a_traceback(host: Host) -> None:
     host.data_dir.mkdir()
@@ -835,7 +836,7 @@ def test_a_full_disk_is_reported_without_a_traceback(host: Host) -> None:
         subprocess.run(["umount", str(host.data_dir)], check=True)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
+@pytest.mark.root
 @pytest.mark.full
 def test_a_job_that_filled_the_disk_can_still_be_stopped(host: Host) -> None:
     """The cancellation is written to the disk reserve."""
@@ -865,7 +866,7 @@ def test_a_job_that_filled_the_disk_can_still_be_stopped(host: Host) -> None:
         subprocess.run(["umount", "-l", str(host.data_dir)], check=True)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
+@pytest.mark.root
 def test_a_read_only_disk_is_reported_with_a_hint(host: Host) -> None:
     host.data_dir.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "ro", "tmpfs", str(host.data_dir)], check=True)

@@ -20,6 +20,7 @@ import pytest
 
 from tests.integration.daemon import SECONDS_MAX, read, wait_for
 from tests.own_ports import free_port
+from tests.root import require_root
 
 # The wrapper records its arguments, and fails or hangs for the subcommands that a test has named.
 WRAPPER = """#!/bin/sh
@@ -47,10 +48,9 @@ SERVE = ["sh", "-c", 'exec httpd -f -p "$HOST:$PORT" -h /www']
 
 
 def require(*programs):
+    require_root()
     if missing := [name for name in programs if shutil.which(name) is None]:
         pytest.skip(f"needs {', '.join(missing)}")
-    if os.geteuid():
-        pytest.skip("needs root to run containers")
 
 
 def root_filesystem(files, without=()):

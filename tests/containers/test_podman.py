@@ -12,6 +12,8 @@ from tests.integration.daemon import GPULAYER, wait_for
 from tests.integration.leaks import FINGERPRINT, command_lines, files_below, fingerprint, holding
 from tests.integration.terminals import Screen
 
+pytestmark = pytest.mark.root
+
 IMAGE = "localhost/box:1"
 
 

@@ -228,8 +228,6 @@ def test_the_tasks_of_an_array_each_get_a_container(node, image):
 
 
 def test_a_container_gets_the_limits_and_reports_an_out_of_memory_kill(node, image):
-    if os.geteuid():
-        pytest.skip("needs root to write cgroups")
     files = " ".join(
         f"/sys/fs/cgroup/{each}" for each in ("pids.max", "pids/pids.max", "cpu.max", "cpu/cpu.cfs_quota_us")
     )

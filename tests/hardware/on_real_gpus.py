@@ -15,6 +15,7 @@ import pytest
 from tests import host_devices
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.gpus import devices, node
+from tests.root import IS_ROOT, REASON
 
 HOLD = """
 import ctypes, time
@@ -102,9 +103,9 @@ def test_every_gpu_passes_its_self_test_at_the_start(start):
 
 
 def test_an_isolated_job_works_and_cannot_reach_other_gpus(start):
-    if os.geteuid():
+    if not IS_ROOT:
         start()
-        pytest.skip("isolation needs root")
+        pytest.skip(REASON)
     assert_doctor_passes(daemon := start("gpu_isolation = true\n"), "--no-containers")
     nvidia_only(daemon)
     for gpus in (0, 1):

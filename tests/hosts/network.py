@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.forking.process import in_namespaces
+from tests.root import IS_ROOT, REASON, check_marker
 
 # One command sends requests to a service for the duration of an update.
 COMMAND_SECONDS_MAX = 180.0
@@ -25,8 +26,9 @@ _TABLE = "gpulayer"
 
 def missing() -> str:
     """Return why namespaces cannot be used here, or an empty string if they can."""
-    if os.geteuid() != 0:
-        return "network namespaces need root"
+    check_marker()
+    if not IS_ROOT:
+        return REASON
     for program in ("ip", "nft", "nsenter", "unshare"):
         if shutil.which(program) is None:
             return f"there is no {program} here (packages iproute2, nftables, util-linux)"

@@ -8,6 +8,8 @@ import pytest
 from tests.hosts.hosts import stays_so
 from tests.integration.daemon import wait_for
 
+pytestmark = pytest.mark.root
+
 NEW_ADDRESS = "10.77.9.10"
 
 

@@ -107,7 +107,7 @@ def drawn(chance, lab):
     return [(chance.choice(single), chance.choice(lab.nodes))]
 
 
-@pytest.mark.parametrize(("seed", "hosts"), enumerate([1, 1, 2, 2, 2, 2, 3, 3, 3, 3]))
+@pytest.mark.parametrize(("seed", "hosts"), list(enumerate([1, 1, 2, 2, 2, 2, 3, 3, 3, 3])))
 def test_every_fault_is_named_and_then_heals(tmp_path, seed, hosts):
     chance = random.Random(seed)
     with lab_of(tmp_path, hosts, is_hurried=False) as lab:

@@ -9,6 +9,8 @@ import pytest
 from gpulayer.model.jobs.batch import MASTER_PORTS
 from tests.hosts.hosts import PEER_PORT
 
+pytestmark = pytest.mark.root
+
 
 @pytest.fixture(scope="module")
 def pair(make_cluster):

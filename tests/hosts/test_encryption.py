@@ -15,6 +15,8 @@ from tests.hosts.hosts import PEER_PORT, Cluster, Node
 from tests.integration.daemon import remove
 from tests.integration.programs import python, serve
 
+pytestmark = pytest.mark.root
+
 
 @pytest.fixture(scope="module")
 def whole(make_cluster: ClusterMaker) -> Cluster:

@@ -17,6 +17,8 @@ from tests.integration.daemon import GPULAYER
 from tests.integration.local_cluster import once_led
 from tests.integration.programs import python, serve, sh
 
+pytestmark = pytest.mark.root
+
 
 @pytest.fixture(scope="module")
 def whole(make_cluster: ClusterMaker) -> Cluster:

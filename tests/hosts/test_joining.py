@@ -20,6 +20,8 @@ from tests.hosts.conftest import ClusterMaker
 from tests.hosts.hosts import PEER_PORT, Cluster, Node, Watched, stays_so
 from tests.integration.daemon import GPULAYER, wait_for
 
+pytestmark = pytest.mark.root
+
 BRIDGE_ADDRESS = "172.30.0.1"
 # For a test's second extra node. Otherwise both would become voters after two seconds, and stopping them would cost n1
 # its quorum.

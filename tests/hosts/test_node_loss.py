@@ -20,7 +20,7 @@ from tests.integration.local_cluster import once_led
 from tests.integration.programs import python, serve, sh
 from tests.wording import pin
 
-pytestmark = pytest.mark.production_timing
+pytestmark = [pytest.mark.root, pytest.mark.production_timing]
 
 # Longer than a daemon's downtime during an upgrade.
 AWAY_SECONDS = 20.0

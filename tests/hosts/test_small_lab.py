@@ -6,7 +6,7 @@ from tests.hosts.hosts import stays_so
 from tests.hosts.lab import DAY, lab_of
 from tests.integration.daemon import wait_for
 
-pytestmark = pytest.mark.production_timing
+pytestmark = [pytest.mark.root, pytest.mark.production_timing]
 
 
 def wait_for_voter(lab, node):

@@ -9,8 +9,9 @@ import pytest
 
 from tests.fakes.kfd import FakeKfd
 from tests.fakes.nvml import FakeNvml
-from tests.house.sources import ROOT
+from tests.house.sources import ROOT, python_files
 from tests.parts import PARTS
+from tests.root import IS_ROOT
 
 
 @pytest.mark.parametrize("arguments", [["typo"], ["full", "typo"]])
@@ -19,6 +20,44 @@ def test_a_wrong_argument_installs_nothing_and_lists_every_part(arguments, tmp_p
     done = subprocess.run([ROOT / ".ci/run", *arguments], env=env, capture_output=True, text=True, timeout=60)
     assert (done.returncode, os.listdir(tmp_path)) == (2, [])
     assert sorted(done.stderr.rpartition(":")[2].split()) == sorted(PARTS)
+
+
+def test_the_mode_root_refuses_another_account():
+    done = subprocess.run(
+        ["bash", "-c", "id() { echo 1000; }; source .ci/run root"], cwd=ROOT, capture_output=True, text=True, timeout=60
+    )
+    assert (done.returncode, "these tests need root" in done.stderr) == (1, True)
+
+
+def test_only_the_marker_skips_a_test_for_lack_of_root():
+    """Otherwise `.ci/run root` would leave it out. Use `pytest.mark.root`, and `require_root` in a helper."""
+    own_check = re.compile(r"skipif\(.*(uid\(|IS_ROOT)| if os\.gete?uid\(\)(:| != 0| or)|(skip\(|reason=).*needs? root")
+    files = [path for path in python_files("tests") if str(path) != __file__]
+    assert [path for path in files if own_check.search(path.read_text())] == []
+
+
+SAMPLE = """
+import pytest
+from tests.root import require_root
+
+@pytest.mark.root
+@pytest.mark.parametrize("case", [1, 2])
+def test_marked(case): require_root()
+
+def test_forgotten(): require_root()
+def test_one(): pytest.skip("no compiler")
+def test_two(): pytest.skip("no compiler")
+"""
+
+
+def test_a_forgotten_marker_fails_and_the_failure_follows_the_causes_of_skips(tmp_path):
+    (tmp_path / "test_sample.py").write_text(SAMPLE)
+    options = ["-q", "--disable-plugin-autoload", "-p", "tests.root", "-p", "tests.skips", "-c", os.devnull]
+    command = [sys.executable, "-m", "pytest", *options, "--rootdir", tmp_path, tmp_path]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60).stdout
+    assert output.index("2 skipped: no compiler") < output.index("::test_forgotten")
+    assert ("2 skipped: needs root" in output) != IS_ROOT
+    assert "1 failed" in output
 
 
 def test_the_parts_name_only_paths_that_exist():

@@ -18,6 +18,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.root import require_root
+
 REPOSITORY = Path(__file__).parents[2]
 
 # Runs in the container after boot, and writes `seen` as JSON. The container's timeout bounds it.
@@ -58,8 +60,9 @@ ExecStart={sys.executable} /opt/drill.py
 
 def run_booted(place: Path, program: object, script: str, files: Mapping[str, bytes]) -> dict:
     """Boot with `files` added, run `script` with `program` as G, and return what it put into `seen`."""
-    if os.getuid() != 0 or not shutil.which("systemd-nspawn") or not Path("/lib/systemd/systemd").exists():
-        pytest.skip("needs root, systemd and systemd-nspawn (packages systemd, systemd-container)")
+    require_root()
+    if not shutil.which("systemd-nspawn") or not Path("/lib/systemd/systemd").exists():
+        pytest.skip("needs systemd and systemd-nspawn (packages systemd, systemd-container)")
     drill = f"G = {str(program)!r}" + FRAME.replace("SCRIPT", textwrap.indent(script, "    "))
     with _this_host_again(place) as root:
         # Hide any node that is installed on this host.

@@ -1,6 +1,5 @@
 """Daemons on small disks, and jobs that leave results."""
 
-import os
 import shutil
 import subprocess
 from contextlib import ExitStack, suppress
@@ -9,6 +8,7 @@ import pytest
 
 import gpulayer as gl
 from tests.integration.local_cluster import Hosts
+from tests.root import require_root
 
 MIB = 2**20
 # On 200 MiB, room is short below 21 MiB, a shortage is urgent below 15 MiB, and the floor is 14 MiB.
@@ -18,6 +18,7 @@ CONFIG = '[storage]\nfree_min = "12MiB"\n'
 @pytest.fixture
 def small_disks(tmp_path):
     """Return a function that starts a cluster whose last node has a disk of 200 MiB."""
+    require_root()
 
     def start(count=1, options="size=200m", command=None):
         hosts = Hosts(tmp_path, count, config=CONFIG)
@@ -25,10 +26,7 @@ def small_disks(tmp_path):
             each.command = list(command)
         disk = hosts[count].data_dir
         disk.mkdir(parents=True)
-        if (
-            os.geteuid()
-            or subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", disk], check=False).returncode
-        ):
+        if subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", disk], check=False).returncode:
             pytest.skip("cannot mount a file system")
         stack.callback(subprocess.run, ["umount", "-l", disk], check=True)
         stack.callback(hosts.end)

@@ -24,11 +24,11 @@ from tests.integration.conftest import make_daemon  # noqa: F401
 from tests.integration.daemon import Daemon, is_alive
 from tests.integration.programs import sh
 from tests.platforms.tools import as_another_version, conda_environment, passed_in_pytest, run
+from tests.root import require_root
 from tests.serving.serve_command import engine_in_wheel, offline_index
 
 pytestmark = pytest.mark.full
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 NOBODY = 65533
 SYSTEM_PATH = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
 UV_PROJECT = "export UV_OFFLINE=1 UV_NO_CACHE=1; uv -q init --bare --name own && uv -q run python -c 'print(42)'"
@@ -100,7 +100,7 @@ def test_its_uv_runs_a_project_unless_the_host_has_one(executable, env, make_dae
     assert daemon.cli("submit", "--", "uv", "of the host").stdout == "of the host\n"
 
 
-@needs_root
+@pytest.mark.root
 def test_its_uv_runs_the_project_of_an_account(executable, env):
     with open_directory() as home:
         accounts = Accounts(home / "accounts")
@@ -136,7 +136,7 @@ def test_deleted_files_are_unpacked_again(executable, base, env):
     [
         (lambda base: base.chmod(0o777), "other users can write"),
         (lambda base: base.parent.chmod(0o777), "parent directories"),
-        pytest.param(lambda base: os.chown(base, NOBODY, NOBODY), "another user owns", marks=needs_root),
+        pytest.param(lambda base: os.chown(base, NOBODY, NOBODY), "another user owns", marks=pytest.mark.root),
     ],
     ids=["writable", "parent", "owner"],
 )
@@ -163,7 +163,7 @@ def test_a_damaged_copy_says_so_and_unpacks_nothing(executable, tmp_path, base, 
     assert "truncated or damaged" in done.stderr
 
 
-@needs_root
+@pytest.mark.root
 @pytest.mark.parametrize(("options", "cause"), [("size=5m", "No space left"), ("noexec", "noexec")])
 def test_a_full_or_noexec_file_system_is_named(executable, base, env, options, cause):
     base.mkdir()
@@ -246,8 +246,9 @@ def test_an_upgrade_keeps_replicas_and_their_version_until_they_end(executable, 
 @pytest.fixture(scope="module")
 def bare_host(executable, tmp_path_factory):
     """Provide a shared directory, and the command that enters a root with only glibc 2.28, busybox and gpulayer."""
-    if os.geteuid() != 0 or platform.machine() != "x86_64" or not shutil.which("busybox"):
-        pytest.skip("needs root, x86-64 and busybox-static")
+    require_root()
+    if platform.machine() != "x86_64" or not shutil.which("busybox"):
+        pytest.skip("needs x86-64 and busybox-static")
     root, shared = tmp_path_factory.mktemp("root"), tempfile.mkdtemp(dir="/tmp", prefix="")
     sysroot = conda_environment("sysroot_linux-64=2.28") / "x86_64-conda-linux-gnu/sysroot"
     for name in ("bin", "lib64", "proc", "dev", "sys", "old", "run/lock", f".{shared}", f".{programs.HERE}"):

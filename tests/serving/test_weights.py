@@ -260,6 +260,7 @@ def test_bad_input_gets_its_cause(hosts, hub):
     )
 
 
+@pytest.mark.root
 def test_a_gated_model_is_only_for_owners_with_access(hub):
     """Cases W4 and W5."""
     repository = hub.add("org/private", files := chat_model(), token="hf_of_alice")

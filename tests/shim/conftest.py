@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from gpulayer.shim import tree
+from tests.root import require_root
 
 SPAWNER = Path(__file__).parents[2] / "gpulayer" / "shim" / "__main__.py"
 Json = dict[str, Any]
@@ -230,6 +231,7 @@ def cgroup() -> Iterator[str]:
     """Yield a private v2 cgroup."""
     with open("/proc/self/mountinfo") as mounts:
         roots = [line.split()[4] for line in mounts if " - cgroup2 " in line]
+    require_root()
     path = f"{roots[0]}/gpulayer-test-{os.getpid()}-{time.monotonic_ns()}" if roots else ""
     try:
         os.mkdir(path)
@@ -245,8 +247,9 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     """Yield a 4 MiB file system that a test can fill."""
     path = tmp_path / "disk"
     path.mkdir()
+    require_root()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", str(path)], capture_output=True)
     if mounted.returncode:
-        pytest.skip(f"cannot mount a small tmpfs (needs root): {mounted.stderr.decode().strip()}")
+        pytest.skip(f"cannot mount a small tmpfs: {mounted.stderr.decode().strip()}")
     yield path
     subprocess.run(["umount", "-l", str(path)], check=True)

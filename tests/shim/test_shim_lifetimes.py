@@ -203,9 +203,8 @@ def test_files_are_for_their_owner_only(attempt: Any) -> None:
             assert stat.S_IMODE(path.lstat().st_mode) & 0o077 == 0, path
 
 
+@pytest.mark.root
 def test_a_user_of_another_id_is_not_answered(attempt: Any) -> None:
-    if os.geteuid() != 0:
-        pytest.skip("becoming another user needs root")
     directory_fd = os.open(attempt.directory, os.O_RDONLY)
     pid = os.fork()
     if pid == 0:

@@ -112,6 +112,7 @@ def test_a_following_reader_sees_every_line_across_rotation_or_is_told_what_it_m
     assert missed > 0 or seen == list(range(40_000))
 
 
+@pytest.mark.root
 def test_a_full_disk_costs_the_replica_nothing(new_attempt: Any, small_disk: Path) -> None:
     attempt = new_attempt(directory=small_disk / "sandbox", log={"max_bytes": 16 * 1024 * 1024, "keep": 2})
     attempt.python("print('before', flush=True)\nfor n in range(20_000): print('x' * 499)")  # 10 MB on a 4 MiB disk
@@ -124,6 +125,7 @@ def test_a_full_disk_costs_the_replica_nothing(new_attempt: Any, small_disk: Pat
     assert lost["lost_lines"] + sum(text == "x" * 499 for _, text in stored) == pytest.approx(20_000, abs=1)
 
 
+@pytest.mark.root
 def test_what_was_lost_is_counted_where_it_was_lost(new_attempt: Any, small_disk: Path) -> None:
     attempt = new_attempt(directory=small_disk / "sandbox", log={"max_bytes": 16 * 1024 * 1024, "keep": 2})
     witness = small_disk.parent / "witness"

@@ -277,6 +277,7 @@ def test_a_process_that_kept_a_core_limit_of_zero_has_dumped_none(attempt: Any) 
     assert (event["signal"], event["core_dumped"]) == (signal.SIGABRT, False)
 
 
+@pytest.mark.root
 def test_a_full_disk_refuses_the_run_and_executes_nothing(new_attempt: Any, small_disk: Path) -> None:
     attempt = new_attempt(directory=small_disk / "sandbox")
     with pytest.raises(OSError, match="No space"):
@@ -290,6 +291,7 @@ def test_a_full_disk_refuses_the_run_and_executes_nothing(new_attempt: Any, smal
     assert (attempt.directory / "work" / "executed").exists()
 
 
+@pytest.mark.root
 def test_a_disk_that_fills_up_during_the_run_cannot_swallow_the_exit(new_attempt: Any, small_disk: Path) -> None:
     attempt = new_attempt(directory=small_disk / "sandbox")
     os.mkfifo(attempt.directory / "work" / "go")

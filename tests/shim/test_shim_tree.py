@@ -105,7 +105,7 @@ def is_gone(attempt: Any) -> bool:
 
 
 @pytest.mark.parametrize("name", TREES)
-@pytest.mark.parametrize("has_cgroup", [False, True])
+@pytest.mark.parametrize("has_cgroup", [False, pytest.param(True, marks=pytest.mark.root)])
 def test_after_a_stop_nothing_of_the_tree_is_left(
     new_attempt: Any, request: pytest.FixtureRequest, name: str, has_cgroup: bool
 ) -> None:
@@ -124,7 +124,7 @@ def test_after_a_stop_nothing_of_the_tree_is_left(
 
 
 @pytest.mark.parametrize("code", [CHAIN, BOMB], ids=["chain", "bomb"])
-@pytest.mark.parametrize("has_cgroup", [False, True])
+@pytest.mark.parametrize("has_cgroup", [False, pytest.param(True, marks=pytest.mark.root)])
 def test_a_tree_that_forks_faster_than_one_can_look_is_ended_as_well(
     new_attempt: Any, request: pytest.FixtureRequest, code: str, has_cgroup: bool
 ) -> None:
@@ -217,6 +217,7 @@ def test_quit_is_refused_while_anything_is_there(attempt: Any, eventually: Any) 
     assert not (attempt.directory / "shim.json").exists()
 
 
+@pytest.mark.root
 def test_the_run_is_in_its_cgroup_and_the_shim_is_not(new_attempt: Any, cgroup: str) -> None:
     attempt = new_attempt(cgroup=cgroup)
     answer = attempt.shell("sleep 600")
@@ -232,6 +233,7 @@ def test_a_cgroup_that_cannot_be_joined_is_said_and_the_run_starts(new_attempt: 
     attempt.client.wait_for("gone")
 
 
+@pytest.mark.root
 def test_what_an_earlier_shim_left_in_the_cgroup_keeps_the_next_one_busy_until_it_is_stopped(
     new_attempt: Any, spawner: Any, connect: Any, cgroup: str, eventually: Any
 ) -> None:
@@ -304,6 +306,7 @@ def test_both_ways_to_look_for_descendants_agree() -> None:
         process.stdout.close()
 
 
+@pytest.mark.root
 def test_a_run_lives_in_a_cgroup_that_was_killed_before(new_attempt: Any, cgroup: str, eventually: Any) -> None:
     """Regression: on Linux 6.18, after one stop that needed SIGKILL, every later run in the cgroup died at once."""
     attempt = new_attempt(cgroup=cgroup)
@@ -318,6 +321,7 @@ def test_a_run_lives_in_a_cgroup_that_was_killed_before(new_attempt: Any, cgroup
     assert attempt.client.wait_for("exited")["ended_by"] == "stop:test"
 
 
+@pytest.mark.root
 def test_a_new_daemon_that_saw_a_session_between_two_runs_learns_of_its_end(new_attempt: Any, cgroup: str) -> None:
     """Without the event, a held replica that was adopted while a shell was still ending would stay in `stopping`."""
     attempt = new_attempt(cgroup=cgroup)

@@ -2,7 +2,6 @@
 
 import http.client
 import json
-import os
 import socket
 import subprocess
 import sys
@@ -113,7 +112,7 @@ def test_the_relay_refuses_another_host_name(opened):
     assert ask(opened["url"], "/v1/whoami", headers={**opened["session"], "Host": "localhost:9"})[0] == 200
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
+@pytest.mark.root
 def test_the_link_in_the_browsers_arguments_is_useless_to_other_users(daemon, tmp_path):
     seen = tmp_path / "link"
     with relay(

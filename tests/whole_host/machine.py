@@ -15,6 +15,7 @@ import time
 import pytest
 
 from tests.platforms.tools import CACHE, REPOSITORY, run
+from tests.root import require_root
 
 PACKAGES = (
     "systemd,systemd-sysv,udev,dbus,python3,iproute2,procps,openssh-server,nfs-kernel-server,linux-image-cloud-amd64"
@@ -55,8 +56,9 @@ def until(look, what=""):
 
 class Machine:
     def __init__(self, directory):
-        if os.geteuid() or os.uname().machine != "x86_64" or not all(map(shutil.which, PROGRAMS)):
-            pytest.skip(f"needs root on x86_64, and {', '.join(PROGRAMS)}")
+        require_root()
+        if os.uname().machine != "x86_64" or not all(map(shutil.which, PROGRAMS)):
+            pytest.skip(f"needs x86_64, and {', '.join(PROGRAMS)}")
         self._directory, self._qemu, self._port = directory, None, 0
         root = directory / "root"
         run("cp", "-a", debian(), root)

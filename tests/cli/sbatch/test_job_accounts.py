@@ -10,6 +10,8 @@ from tests.accounts import Accounts, UserOf, open_directory
 from tests.cli.sbatch.project import Project, lines, output
 from tests.integration.local_cluster import Hosts
 
+pytestmark = pytest.mark.root
+
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Hosts]:

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.accounts import Accounts, UserOf, open_directory, require_root
+from tests.accounts import Accounts, UserOf, open_directory, require_mount_namespaces
 from tests.containers.conftest import site  # noqa: F401
 from tests.integration.conftest import ONE_GPU
 from tests.integration.counting import COUNTER, wait_line
@@ -82,7 +82,7 @@ def test_a_restored_checkpoint_belongs_to_the_account_of_the_job_on_any_node():
 
 @pytest.mark.full
 def test_a_job_whose_checkpoint_does_not_fit_on_the_free_node_waits_and_says_why(tmp_path):
-    require_root()
+    require_mount_namespaces()
     (disk := tmp_path / "disk").mkdir()
     hosts = Hosts(tmp_path, 2, config=ONE_GPU)
     hosts[2].place(disk / "data")

@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.accounts import UserOf, require_root
+from tests.accounts import UserOf, require_mount_namespaces
 from tests.integration.checkpoint_copies import copies, in_sandboxes, resume, wait_for_copy
 from tests.integration.conftest import ONE_GPU, cancel_live_jobs
 from tests.integration.counting import COUNTER, directory_of, wait_line
 from tests.integration.daemon import GPULAYER, Answered, wait_for
 from tests.integration.local_cluster import SLEEP, Hosts
 from tests.integration.preempting import PREEMPTIBLE, preempt, running
+from tests.root import IS_ROOT
 
 # Stores real paths as Lightning does, and shows whether they are those of the first attempt.
 PATHS = """
@@ -56,8 +57,9 @@ def flip_a_bit(path):
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
+@pytest.mark.root
 def test_paths_stay_valid_on_another_node_and_in_a_resumed_job_and_only_the_last_checkpoint_remains(hosts):
-    require_root()  # the nodes' data directories differ
+    require_mount_namespaces()  # the nodes' data directories differ
     daemon = hosts[1]
     job = daemon.batch(["sh", "-c", PATHS], **PREEMPTIBLE)
     wait_line(daemon, job, "start 1")
@@ -80,7 +82,7 @@ def test_paths_stay_valid_on_another_node_and_in_a_resumed_job_and_only_the_last
 
 def test_paths_stay_valid_under_a_daemon_that_may_not_mount(make_daemon, tmp_path):
     daemon = make_daemon(config=ONE_GPU)
-    if os.geteuid() == 0:
+    if IS_ROOT:
         daemon.command = ["setpriv", "--bounding-set=-sys_admin", *GPULAYER]
     job = daemon.start().batch(["sh", "-c", PATHS], **PREEMPTIBLE)
     wait_line(daemon, job, "start 1")

@@ -15,7 +15,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from tests.accounts import require_root
+from tests.accounts import require_mount_namespaces
 from tests.integration.checkpoint_copies import in_sandboxes, resume
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import ENDED, wait_for
@@ -123,7 +123,7 @@ print("ended", final, "best", saves.best_model_score.item(), weights(model))
 
 @pytest.fixture
 def hosts(tmp_path):
-    require_root()
+    require_mount_namespaces()
     (disk := tmp_path / "disk").mkdir()
     made = Hosts(tmp_path, 2, config=ONE_GPU)
     made[2].place(disk / "data")

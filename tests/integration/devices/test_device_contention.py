@@ -22,6 +22,7 @@ import pytest
 
 from tests.fakes.nvml import FakeNvml
 from tests.integration.daemon import GPULAYER, SECONDS_MAX, Daemon, environment, living, read, wait_for
+from tests.root import IS_ROOT
 from tests.suite import seed_from
 
 SECONDS = float(os.environ.get("GPULAYER_TEST_FIGHT_SECONDS", "15"))
@@ -61,7 +62,7 @@ def as_stranger() -> list[str]:
 
 def why_no_stranger() -> str:
     """Return why processes cannot run as another user, or an empty string if they can."""
-    if os.geteuid() != 0:
+    if not IS_ROOT:
         return "only root can start processes of another user"
     try:
         command = [*as_stranger(), *GPULAYER, "--version"]

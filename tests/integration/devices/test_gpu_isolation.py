@@ -18,7 +18,7 @@ from tests.integration.gpus import devices
 
 CONFIG = "gpu_isolation = true\n"
 CAPS_MAJOR = 509
-needs_isolation = pytest.mark.skipif(bool(isolation_error("auto")), reason="needs root, cgroup v2 and eBPF")
+needs_isolation = pytest.mark.skipif(bool(isolation_error("auto")), reason="needs cgroup v2 and eBPF")
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +68,7 @@ def allowed(site, uuids):
     return " ".join(sorted({"nvidiactl"}.union(*(site.files[uuid] for uuid in uuids))))
 
 
+@pytest.mark.root
 @needs_isolation
 @pytest.mark.parametrize(
     "needs",
@@ -79,6 +80,7 @@ def test_a_job_opens_only_its_own_gpus(site, needs):
     assert (opened, len(held) > 1) == (allowed(site, filter(None, [held[1:]])), bool(needs))
 
 
+@pytest.mark.root
 @needs_isolation
 def test_restarts_checks_and_sessions_are_isolated_too(site):
     daemon, script = site.daemon, f"{site.show}; exec sleep 300"
@@ -97,6 +99,7 @@ def test_restarts_checks_and_sessions_are_isolated_too(site):
 
 
 @pytest.mark.full
+@pytest.mark.root
 @needs_isolation
 def test_indices_count_only_the_gpus_of_the_replica(site):
     probe = (os.path.dirname(__file__), "../../../gpulayer/probes/gpu.py")
@@ -110,6 +113,7 @@ def test_indices_count_only_the_gpus_of_the_replica(site):
         assert (index, found.visible, found.uuid) == ("0", 1, found.assigned[4:].replace("-", ""))
 
 
+@pytest.mark.root
 @needs_isolation
 @pytest.mark.full
 def test_a_running_replica_keeps_its_isolation_when_the_setting_changes(site):
@@ -124,6 +128,7 @@ def test_a_running_replica_keeps_its_isolation_when_the_setting_changes(site):
     daemon.restart9()
 
 
+@pytest.mark.root
 @needs_isolation
 @pytest.mark.full
 def test_a_declared_gpu_cannot_be_isolated_so_its_job_does_not_start(make_daemon):
@@ -139,7 +144,7 @@ def test_a_daemon_that_cannot_isolate_does_not_start(make_daemon):
     assert "gpu_isolation is on, but" in daemon.log_tail()
 
 
-@pytest.mark.skipif(os.geteuid(), reason="needs root to create device nodes")
+@pytest.mark.root
 def test_a_root_daemon_creates_the_device_file_that_cuda_needs(make_daemon, tmp_path):
     nvml = FakeNvml(tmp_path)
     nvml.proc_file("driver/nvidia/version", "NVRM version: NVIDIA UNIX x86_64 Kernel Module  550.54.15\n")

@@ -14,6 +14,8 @@ from tests.integration.daemon import GPULAYER, SECONDS_MAX, Daemon
 from tests.integration.sshd import PATH, PRIVATE_RUN, provide_sshd
 from tests.integration.terminals import Screen
 
+pytestmark = pytest.mark.root
+
 GPU = '[[accelerators]]\nkind = "cuda"\nmodel = "A10"\nmemory = "24GiB"\nuuid = "GPU-a"\n'
 
 

@@ -89,6 +89,7 @@ def test_a_run_without_a_daemon_leaves_the_compilers_their_own_caches(make_daemo
     assert done.stdout == "at home\n", done.stderr
 
 
+@pytest.mark.root
 def test_each_account_has_its_own_cache_also_without_a_home():
     with open_directory() as home:
         accounts = Accounts(home / "accounts")

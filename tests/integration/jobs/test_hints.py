@@ -14,6 +14,8 @@ from tests.accounts import Accounts, open_directory
 from tests.integration.daemon import Daemon
 from tests.own_ports import free_port
 
+pytestmark = pytest.mark.root
+
 SLEEP = ["sleep", "600"]
 # A usage error, something that does not exist, and a refusal.
 REFUSED = (2, 4, 5)

@@ -9,9 +9,10 @@ import pytest
 from gpulayer.runtime.process.limit_groups import detect
 from tests.integration.daemon import Daemon, wait_for
 
-pytestmark = pytest.mark.skipif(
-    bool(detect("probe").unenforced), reason="needs writable memory, cpu and pids controllers"
-)
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.skipif(bool(detect("probe").unenforced), reason="needs writable memory, cpu and pids controllers"),
+]
 
 HOG = [sys.executable, "-c", "data = b'x' * 400 * 2**20"]
 FORKS = """

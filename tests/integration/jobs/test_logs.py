@@ -17,6 +17,7 @@ import pytest
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import Daemon, UnixConnection, get, is_alive, wait_for
 from tests.integration.programs import python, serve, sh
+from tests.root import require_root
 
 
 @pytest.mark.shared_daemon
@@ -188,13 +189,11 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     """Provide a file system of 80 MiB that a test can fill."""
     place = tmp_path / "disk"
     place.mkdir()
-    if (
-        os.geteuid() != 0
-        or subprocess.run(
-            ["mount", "-t", "tmpfs", "-o", "size=80m", "gpulayer-test", str(place)], capture_output=True, check=False
-        ).returncode
-    ):
-        pytest.skip("needs to mount a tmpfs: not root, or not allowed")
+    require_root()
+    if subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=80m", "gpulayer-test", str(place)], capture_output=True, check=False
+    ).returncode:
+        pytest.skip("cannot mount a file system")
     yield place
     subprocess.run(["umount", "-l", str(place)], check=True)
 

@@ -212,6 +212,7 @@ def test_a_cached_virtual_environment_is_the_python_of_later_jobs(hosts):
     assert len({line for job in jobs for line in hosts[1].output(job)[-2:]}) == 1
 
 
+@pytest.mark.root
 def test_users_get_their_own_results_inputs_and_caches_and_not_those_of_others():
     with open_directory() as home:
         accounts = Accounts(home / "accounts")

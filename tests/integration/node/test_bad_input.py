@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import socket
 import subprocess
@@ -17,6 +16,7 @@ import pytest
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import GPULAYER, Answered, Daemon, get, wait_for
 from tests.integration.programs import serve, sh
+from tests.root import require_root
 from tests.suite import gate_runs_first
 from tests.wording import pin
 
@@ -314,11 +314,10 @@ def test_a_daemon_whose_epoch_is_damaged_takes_up_what_runs_and_says_so(daemon: 
 
 def mounted(place: Path, *options: str) -> None:
     place.mkdir(parents=True, exist_ok=True)
-    done = (
-        subprocess.run(["mount", *options, str(place)], capture_output=True, check=False) if os.geteuid() == 0 else None
-    )
-    if done is None or done.returncode:
-        pytest.skip("needs to mount a file system: not root, or not allowed")
+    require_root()
+    done = subprocess.run(["mount", *options, str(place)], capture_output=True, check=False)
+    if done.returncode:
+        pytest.skip("cannot mount a file system")
 
 
 @pytest.mark.full

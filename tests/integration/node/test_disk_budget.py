@@ -39,6 +39,7 @@ def age(paths):
         os.utime(path, (time.time() - 3600,) * 2)
 
 
+@pytest.mark.root
 def test_caches_go_first_and_then_the_results_of_the_owner_who_holds_most(small_disks, tmp_path):
     """Fault D1. The node that removes them is not the leader."""
     leader, node = small_disks(2).all
@@ -122,6 +123,7 @@ def test_an_unused_cache_of_a_job_goes_when_room_is_short_and_one_in_use_stays(s
     assert os.listdir(in_use) == ["kernels"]
 
 
+@pytest.mark.root
 def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disks):
     node = small_disks()[1]
     ann = client_of(node, "ann")
@@ -149,6 +151,7 @@ def test_kept_results_stay_and_close_the_node_until_they_are_released(small_disk
     assert (has_files(node, model), len(events(node, "results.removed"))) == (False, 2)
 
 
+@pytest.mark.root
 def test_a_replica_that_fills_the_disk_moves_and_takes_no_smaller_owners_result(small_disks):
     """Fault D4."""
     leader, node = small_disks(2).all

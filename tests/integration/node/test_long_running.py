@@ -72,7 +72,7 @@ def test_a_name_that_two_other_owners_use_cancels_nothing(daemon):
     run(daemon, "job", "cancel", "web")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
+@pytest.mark.root
 def test_the_job_that_fills_the_disk_is_stopped_while_there_is_room(make_daemon):
     node = make_daemon()
     node.data_dir.mkdir()

@@ -14,9 +14,10 @@ import pytest
 
 from tests.gateway.harness import make_trust
 from tests.integration.daemon import wait_for
+from tests.root import require_root
 
 # A forked daemon would be outside the namespace.
-pytestmark = pytest.mark.real_start
+pytestmark = [pytest.mark.root, pytest.mark.real_start]
 
 CLONE_NEWNET = 0x40000000
 PUBLIC, EXEMPT, PRIVATE = "11.0.0.1", "11.0.1.1", "10.0.0.1"
@@ -72,10 +73,11 @@ class Company:
 
 @pytest.fixture
 def namespace():
+    require_root()
     libc = ctypes.CDLL(None)
     with open("/proc/thread-self/ns/net") as original:
         if not shutil.which("tinyproxy") or libc.unshare(CLONE_NEWNET):
-            pytest.skip("needs root and tinyproxy (package tinyproxy-bin)")
+            pytest.skip("needs network namespaces and tinyproxy (package tinyproxy-bin)")
         try:
             subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
             for address in (PUBLIC, EXEMPT, PRIVATE, Company.PROXY_ADDRESS):

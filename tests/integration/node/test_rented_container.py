@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.accounts import require_root
+from tests.accounts import require_mount_namespaces
 from tests.configs import clean_environment
 from tests.fakes.nvml import FakeNvml
 from tests.integration.daemon import SECONDS_MAX
@@ -36,7 +36,7 @@ gpulayer doctor --gpus --json >gpus.json
 
 @pytest.mark.full
 def test_the_recipe_for_a_rented_container(tmp_path):
-    require_root()
+    require_mount_namespaces()
     recipe = re.search(r"## A rented container\n.*?```sh\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
     env = clean_environment() | FakeNvml(tmp_path).add_runtime().env()
     env |= {

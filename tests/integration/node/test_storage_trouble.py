@@ -87,6 +87,7 @@ def test_a_host_that_is_alone_goes_on_without_what_its_disk_has_lost_and_says_so
     assert "disk has lost" not in daemon.cli("status").stdout
 
 
+@pytest.mark.root
 def test_a_disk_that_is_too_small_from_the_start_is_refused_with_words(
     small_disk: Path, make_daemon: DaemonMaker
 ) -> None:

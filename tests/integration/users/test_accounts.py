@@ -15,6 +15,8 @@ from tests.accounts import Accounts, UserOf, open_directory
 from tests.integration.conftest import cancel_live_jobs
 from tests.integration.daemon import GPULAYER, Daemon, children, read, wait_for
 
+pytestmark = pytest.mark.root
+
 CONFIG = '[supervision]\nrun_as = "jobs"\n'
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 SLEEP = ["sleep", "300"]

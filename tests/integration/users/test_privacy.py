@@ -16,6 +16,8 @@ from tests.integration.daemon import WAIT_SECONDS, Daemon, wait_for
 from tests.integration.programs import sh
 from tests.own_ports import free_port
 
+pytestmark = pytest.mark.root
+
 MIB = 2**20
 # Each marker ends with the kind of thing that it stands in.
 MARKER = re.compile(r"planted[a-z]+", re.IGNORECASE)

@@ -59,6 +59,7 @@ def at_socket(site, name, path, body=None, *, method=None, is_member=True):
     return int(done.stdout[-3:]), done.stdout[:-3]
 
 
+@pytest.mark.root
 def test_a_member_of_the_group_is_a_user_at_the_socket(site):
     caller = json.loads(at_socket(site, "alice", "/v1/whoami")[1])
     assert (caller["role"], caller["name"]) == ("user", "alice")
@@ -72,6 +73,7 @@ def test_a_member_of_the_group_is_a_user_at_the_socket(site):
     assert at_socket(site, "mallory", "/v1/whoami")[0] == 403
 
 
+@pytest.mark.root
 def test_one_account_cannot_take_all_connections(site):
     with ExitStack() as stack:
         for _ in range(CONNECTIONS_PER_ADDRESS_MAX + 1):
@@ -93,6 +95,7 @@ def test_a_second_daemon_does_not_take_the_socket(site, tmp_path):
     assert at_socket(site, "alice", "/v1/whoami")[0] == 200
 
 
+@pytest.mark.root
 def test_a_token_works_through_a_follower_and_its_changes_name_the_user(site):
     alice, bob = (UserOf(site.follower, name) for name in ("alice", "bob"))
     (code := site.home / "code").mkdir()
@@ -116,6 +119,7 @@ def test_a_token_works_through_a_follower_and_its_changes_name_the_user(site):
     assert "root" in {by for _, by in actors()}
 
 
+@pytest.mark.root
 def test_a_secret_reaches_only_its_owners_job_and_no_file_or_command_line(site):
     alice, bob = (UserOf(site.follower, name) for name in ("alice", "bob"))
     value = os.urandom(16).hex()
@@ -132,6 +136,7 @@ def test_a_secret_reaches_only_its_owners_job_and_no_file_or_command_line(site):
     site.leader.wait_ended(job)
 
 
+@pytest.mark.root
 def test_a_user_neither_lists_nor_removes_the_secrets_of_another(site):
     assert at_socket(site, "alice", "/v1/secrets/KEY", {"value": "private"})[0] == 200
     assert json.loads(at_socket(site, "bob", "/v1/secrets")[1]) == {"secrets": []}
@@ -142,6 +147,7 @@ def test_a_user_neither_lists_nor_removes_the_secrets_of_another(site):
     assert at_socket(site, "alice", "/v1/secrets/KEY", method="DELETE")[0] == 204
 
 
+@pytest.mark.root
 def test_an_expired_token_is_refused_by_the_leader_and_by_a_follower(site):
     made = site.leader.call("POST", "/v1/tokens", {"role": "read", "lasts_seconds": 1})
     wait_for(lambda: time.time() > made["expires_at_utc"])
@@ -150,6 +156,7 @@ def test_an_expired_token_is_refused_by_the_leader_and_by_a_follower(site):
             gl.connect(node.url, token=made["token"]).jobs()
 
 
+@pytest.mark.root
 def test_a_revoked_token_changes_nothing_through_a_follower_that_has_cached_it(site):
     made = site.leader.call("POST", "/v1/tokens", {"role": "submit"})
     client = gl.connect(site.follower.url, token=made["token"])
@@ -159,6 +166,7 @@ def test_a_revoked_token_changes_nothing_through_a_follower_that_has_cached_it(s
         client.submit(gl.batch(["true"]))
 
 
+@pytest.mark.root
 def test_work_above_the_quota_waits_until_it_is_raised(site):
     bob = UserOf(site.follower, "bob")
     assert site.follower.cli("quota", "set", "bob", "--max-gpus", "1").returncode == 0

@@ -32,7 +32,6 @@ GPU = "GPU-5a1f0c6e-0000-4000-8000-000000000001"
 MIG = "MIG-0b7c0c6e-0000-4000-8000-00000000000a"
 MIG_TOO = "MIG-0b7c0c6e-0000-4000-8000-00000000000b"
 NOBODY = 65534
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can be two users")
 
 # Holds a device until its stdin closes, or until it has sent its descriptors and is told to exit.
 HOLDER = """
@@ -225,7 +224,7 @@ def test_another_process_is_excluded_and_its_death_frees_the_device(locks: Devic
         taken(locks.acquire(GPU, 1000)).close()
 
 
-@needs_root
+@pytest.mark.root
 def test_users_exclude_one_another_whoever_made_the_file(locks: DeviceLocks, place: Path) -> None:
     for first, second in ((None, NOBODY), (NOBODY, None)):
         with holder(place, GPU, 600, uid=first) as (process, said):
@@ -639,7 +638,7 @@ def test_a_hold_whose_file_was_replaced_by_something_else_says_so(locks: DeviceL
     hold.close()
 
 
-@needs_root
+@pytest.mark.root
 def test_a_file_that_others_may_not_open_is_refused_with_its_owner(locks: DeviceLocks, place: Path) -> None:
     locks.path(GPU).touch(mode=0o600)
     with holder(place, GPU, uid=NOBODY) as (_, said):
@@ -702,13 +701,13 @@ def test_a_read_only_or_full_directory_is_refused(place: Path, options: str, cod
     )
     script = 'mount -t tmpfs -o "$3" tmpfs "$0" || exit 9; exec "$1" -c "$2" "$0"'
     done = subprocess.run(
-        ["unshare", "-m", "sh", "-c", script, str(place), sys.executable, program, f"mode=1777,{options}"],
+        ["unshare", "-rm", "sh", "-c", script, str(place), sys.executable, program, f"mode=1777,{options}"],
         capture_output=True,
         text=True,
         timeout=60,
     )
     if done.returncode in (1, 9) and "Traceback" not in done.stderr:
-        pytest.skip("needs the right to mount (root)")
+        pytest.skip("needs user namespaces")
     assert done.stdout.startswith(code), done.stdout + done.stderr
     assert f"{place}/gpulayer-GPU-1.lock" in done.stdout
     assert hint in done.stdout

@@ -23,6 +23,7 @@ from gpulayer.runtime.accelerators import nvml, nvml_child
 from gpulayer.runtime.accelerators.nvml import NvmlChild, PciGpu, driver_is_likely, parse_answer, pci_gpus, read_once
 from tests.fakes.nvml import FakeNvml, Link
 from tests.host_devices import without_installed_driver  # noqa: F401
+from tests.root import require_root
 from tests.wording import pin
 
 WAIT_SECONDS_MAX = 60.0
@@ -832,12 +833,13 @@ class Freezer:
     """Freezes processes, so that they survive every signal as they do in a hung driver."""
 
     def __init__(self) -> None:
+        require_root()
         self._directory = Path(f"/sys/fs/cgroup/freezer/gpulayer-test-{os.getpid()}")
         try:
             self._directory.mkdir()
             self._set("FROZEN")
         except OSError:
-            pytest.skip("needs root and the freezer of cgroup v1, which SIGKILL does not reach")
+            pytest.skip("needs the freezer of cgroup v1, which SIGKILL does not reach")
 
     def freeze(self, pid: int) -> None:
         (self._directory / "cgroup.procs").write_text(str(pid))
@@ -864,6 +866,7 @@ def freezer() -> Iterator[Freezer]:
     freezer.remove()
 
 
+@pytest.mark.root
 async def test_children_that_cannot_be_killed_are_counted_and_no_more_than_three(
     fake: FakeNvml, freezer: Freezer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

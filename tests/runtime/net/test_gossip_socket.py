@@ -297,7 +297,7 @@ def test_a_free_port_is_free_in_both_families_or_another_is_taken() -> None:
         pass  # the sockets are released, even after the refusal
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs CAP_NET_ADMIN, or a large net.core.rmem_max")
+@pytest.mark.root
 def test_the_receive_buffer_holds_what_comes_while_we_stand_still() -> None:
     with bind_datagrams([V4], 0) as bound:
         assert bound.receive_buffer_bytes >= gossip_socket.RECEIVE_BUFFER_BYTES
@@ -341,7 +341,7 @@ async def captured(path: Path, port: int) -> AsyncIterator[None]:
             tcpdump.wait(60)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="capturing needs root")
+@pytest.mark.root
 @pytest.mark.skipif(shutil.which("tcpdump") is None, reason="there is no tcpdump here")
 async def test_who_captures_reads_nothing_and_changes_nothing_by_sending_it_again(tmp_path: Path) -> None:
     record = b'{"name":"n1","endpoint":"10.0.0.5:20001","job":"llama-70b"}' * 4

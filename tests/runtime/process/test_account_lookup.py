@@ -46,6 +46,7 @@ CASES = [
 ]
 
 
+@pytest.mark.root
 def test_a_job_gets_only_an_account_that_its_user_may_have(tmp_path):
     accounts = Accounts(tmp_path)
     ids = {"alias": accounts.add("alice").uid, "guests": 990, "postgres": 105, "toor": 0}
@@ -93,6 +94,7 @@ def test_an_engine_whose_arguments_grant_privileges_cannot_confine_a_job(run_arg
     assert (engine.confinement_error == "") == is_confined
 
 
+@pytest.mark.root
 def test_a_volume_is_mounted_only_if_root_controls_every_link_on_its_path():
     with open_directory() as home:
         for name in ("safe", "open/inner"):

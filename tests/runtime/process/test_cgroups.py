@@ -11,6 +11,7 @@ import pytest
 
 from gpulayer.runtime.process import cgroups
 from gpulayer.shim import tree
+from tests.root import require_root
 from tests.wording import pin
 
 SYSTEMD = """
@@ -26,6 +27,7 @@ HYBRID = """
 
 @pytest.fixture
 def base() -> Iterator[cgroups.CgroupBase]:
+    require_root()
     prepared = cgroups.prepare(f"gpulayer-test-{os.getpid()}")
     if isinstance(prepared, cgroups.Unavailable):
         pytest.skip(prepared.reason)
@@ -75,6 +77,7 @@ def test_off_is_off() -> None:
     assert isinstance(cgroups.prepare("gpulayer-n-1", mode="off"), cgroups.Unavailable)
 
 
+@pytest.mark.root
 def test_empty_leftovers_go_and_those_with_processes_or_an_owner_stay(base: cgroups.CgroupBase) -> None:
     for name in ("empty", "kept", "busy"):
         base.make(name)
@@ -90,6 +93,7 @@ def test_empty_leftovers_go_and_those_with_processes_or_an_owner_stay(base: cgro
     assert set(base.remove_leftovers(keep=())) == {"kept", "busy"}
 
 
+@pytest.mark.root
 def test_the_base_is_there_only_while_it_holds_something(base: cgroups.CgroupBase) -> None:
     assert not os.path.exists(base.path)
     base.make("one")

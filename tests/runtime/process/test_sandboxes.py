@@ -119,7 +119,7 @@ def test_a_link_in_a_sandbox_is_not_followed(tmp_path: Path) -> None:
     assert (precious / "file").read_text() == "keep"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
+@pytest.mark.root
 def test_a_sandbox_that_cannot_be_removed_is_not_offered_again(tmp_path: Path) -> None:
     usage = SandboxUsage(sandboxes := Sandboxes(tmp_path))
     attempt = ended(sandboxes, 1, at_utc=NOW)

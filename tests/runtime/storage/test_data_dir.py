@@ -220,7 +220,7 @@ def test_a_directory_that_is_open_to_others_is_tightened_with_a_warning(path: Pa
     assert opened(path).warnings == ()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to somebody else")
+@pytest.mark.root
 def test_a_directory_of_another_user_is_refused(path: Path) -> None:
     opened(path)
     os.chown(path, 12345, -1)
@@ -276,13 +276,13 @@ def test_a_read_only_or_full_disk_is_refused(path: Path, options: str, code: str
     script = 'mount -t tmpfs -o "$3" tmpfs "$0" || exit 9; exec "$1" -c "$2" "$0"'
     path.mkdir()
     done = subprocess.run(
-        ["unshare", "-m", "sh", "-c", script, str(path), sys.executable, program, f"mode=700,{options}"],
+        ["unshare", "-rm", "sh", "-c", script, str(path), sys.executable, program, f"mode=700,{options}"],
         capture_output=True,
         text=True,
         timeout=60,
     )
     if done.returncode in (1, 9) and "Traceback" not in done.stderr:
-        pytest.skip("needs the right to mount (root)")
+        pytest.skip("needs user namespaces")
     assert done.stdout.startswith(code), done.stdout + done.stderr
     assert hint in done.stdout
 

@@ -501,24 +501,24 @@ async def test_the_reserve_is_kept_for_what_ends_something(path: Path) -> None:
 
 def full_disk(path: Path, free_min: int) -> str:
     """Run the child on its own 700 KiB file system, print its output, and check what remains."""
-    probe = subprocess.run(["unshare", "-m", "true"], capture_output=True)
+    probe = subprocess.run(["unshare", "-rm", "true"], capture_output=True)
     if probe.returncode:
-        pytest.skip("needs the right to mount (root), to have a disk that is really full")
+        pytest.skip("needs user namespaces")
     check = "import sys, trio; from tests.runtime.storage.test_raft_store import *\n" + (
         "told = Told(open(sys.argv[2]).read()); told.check(trio.run(reopened, Path(sys.argv[1])))"
     )
     (path.parent / "disk").mkdir()
     script = (
         'mount -t tmpfs -o size=700k tmpfs "$0" || exit 9; "$1" -c "$2" "$0/log.db" "$4" > "$5" || exit 8;'
-        ' rm -f "$0/filler"; mount -o remount,size=10m "$0"; exec "$1" -c "$3" "$0/log.db" "$5"'
+        ' rm -f "$0/filler"; mount --options-mode ignore -o remount,size=10m "$0"; exec "$1" -c "$3" "$0/log.db" "$5"'
     )
     told = path.parent / "told"
     arguments = [str(path.parent / "disk"), sys.executable, CHILD, check, str(free_min), str(told)]
     done = subprocess.run(
-        ["unshare", "-m", "sh", "-c", script, *arguments], capture_output=True, text=True, timeout=60, cwd=Path.cwd()
+        ["unshare", "-rm", "sh", "-c", script, *arguments], capture_output=True, text=True, timeout=60, cwd=Path.cwd()
     )
     if done.returncode == 9:
-        pytest.skip("needs the right to mount")
+        pytest.skip("needs user namespaces")
     assert (done.returncode, done.stderr) == (0, "")
     return told.read_text()
 
