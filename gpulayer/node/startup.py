@@ -49,6 +49,7 @@ from gpulayer.runtime.net.peer_sockets import PeerSockets, bind_peer_sockets
 from gpulayer.runtime.observe.logging_setup import configure_logs
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.pki.secret_keys import parse_key_file
+from gpulayer.runtime.process.shim_link import lock_holders
 from gpulayer.runtime.storage.data_dir import (
     ABANDONED,
     DataDir,
@@ -64,6 +65,7 @@ from gpulayer.runtime.storage.mounts import missing_disk
 from gpulayer.runtime.storage.raft_store import LogDamaged
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 from gpulayer.runtime.timing import consensus_profile
+from gpulayer.runtime.weights.protection import release_sets
 from gpulayer.wire.peer.join_secret import parse_join_secret
 
 log = structlog.get_logger()
@@ -351,6 +353,8 @@ async def run_node(
         await _closed(raft.close)
         await _closed(events.close)
     forget_cluster_if_left(data.path)
+    if not lock_holders(data.path / "sandboxes"):
+        release_sets(config.weights_dir or data.path / "weights")
     log.info("daemon.stopped")
     return _START_AGAIN if daemon.is_moving else 0
 

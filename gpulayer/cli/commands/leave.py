@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import select
+import sys
 import time
 from collections import Counter
 from pathlib import Path
@@ -19,8 +20,8 @@ from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.locations import LEFT_NAME
 from gpulayer.model.units import counted
 
-# The daemon has responded by then, and only has to close its files.
-GONE_SECONDS_MAX = 10.0
+# The daemon has responded by then, and only has to close its files and release the directories of its weights.
+GONE_SECONDS_MAX = 60.0
 # The most jobs that are listed by name.
 JOBS_NAMED_MAX = 50
 
@@ -48,6 +49,7 @@ def leave(*, stop_all: bool = False, connection: Connection = LOCAL) -> None:
         _print_what_ends(client)
     leave_and_wait(client, stop_all=stop_all)
     _check_nothing_is_kept(address)
+    _make_data_removable(address)
     note("left the cluster; the daemon has exited")
 
 
@@ -58,6 +60,16 @@ def _check_nothing_is_kept(address: Address) -> None:
             "the daemon has left, but could not remove all of the cluster's keys and log",
             hint=f"see its log, and remove {noted.parent} manually before giving this host to others",
         )
+
+
+def _make_data_removable(address: Address) -> None:
+    """Let `rm -rf` remove the data directory. Jobs leave read-only directories there, such as Go's cache."""
+    if sys.platform == "linux" and isinstance(address, UnixSocket):
+        from gpulayer.runtime.storage.removal import make_removable
+
+        directory = Path(address.path).parent.resolve()
+        if os.path.isfile(directory / "node.json"):  # a forwarded socket can be anywhere
+            make_removable(directory)
 
 
 def _print_what_ends(client: Client) -> None:

@@ -26,6 +26,13 @@ def remove_tree(root: Path) -> None:
         root.rmdir()
 
 
+def make_removable(root: Path) -> None:
+    """Give this account full access to its own directories in a tree, as far as possible."""
+    with suppress(OSError):
+        for _ in _entries(root, unlocks=True):
+            pass
+
+
 def usage_below(roots: Iterable[Path], *, without: Collection[str] = ()) -> tuple[int, int]:
     """Return the bytes and inodes that trees occupy. A file with several hard links counts once.
 

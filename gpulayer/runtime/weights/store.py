@@ -34,6 +34,7 @@ from gpulayer.runtime.storage.room import Demand, space_of
 from gpulayer.runtime.weights.neighbours import neighbours_of
 from gpulayer.runtime.weights.pack_files import are_intact, are_unchanged, hasher_of
 from gpulayer.runtime.weights.pack_store import PackStore
+from gpulayer.runtime.weights.protection import protect_set
 
 log = structlog.get_logger()
 
@@ -279,7 +280,7 @@ class WeightStore:
     # --- using and removing -----------------------------------------------------------------------------------------
 
     def use(self, key: str) -> bool:
-        """Mark a set as used, and return whether it is intact. One whose files have changed is removed."""
+        """Mark a set as used, protect it, and return whether it is intact. One whose files have changed is removed."""
         if (stored := self.sets.get(key)) is None:
             return False
         is_intact = self.directory(key).is_dir() and self._has_unchanged_packs(stored)
@@ -292,6 +293,7 @@ class WeightStore:
         if is_intact:
             with suppress(OSError):
                 os.utime(f"{self.directory(key)}.json")
+                protect_set(self.directory(key))
         else:
             log.warning("weights.changed", weights=stored.manifest.reference)
             self._forget(key)  # its intact blobs are used again
