@@ -39,6 +39,7 @@ from gpulayer.node.membership.wipe import forget_cluster_if_left
 from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from gpulayer.node.raft.snapshots import TRAILING_ENTRIES
 from gpulayer.node.sd_notify import ServiceNotifier
+from gpulayer.node.terminal_summary import summarize
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
 from gpulayer.runtime.accelerators.device_files import ISOLATION_HINT, isolation_error
 from gpulayer.runtime.accelerators.survey import DriverQuery, survey
@@ -119,7 +120,10 @@ def _run(config: Config) -> int:
         raise Refused(f"gpu_isolation is on, but {error}", hint=ISOLATION_HINT)
     # Override the parent's umask: the owner must have full access, and other users none.
     os.umask(0o077)
-    configure_logs(config.log_format)
+    if config.log_format == "auto" and os.isatty(2):
+        configure_logs("text", summarize=summarize)
+    else:
+        configure_logs(config.log_format)
     notifier = ServiceNotifier(os.environ)
     _wait_for_disk(config.data_dir, notifier)
     if _is_in_background():

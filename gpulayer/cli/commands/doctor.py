@@ -22,7 +22,7 @@ from gpulayer.system.host import needs_linux
 if TYPE_CHECKING:
     from gpulayer.model.nodes.finding import Finding
     from gpulayer.node.config import Config
-    from gpulayer.runtime.accelerators.survey import DriverQuery
+    from gpulayer.runtime.accelerators.survey import DriverQuery, Survey
     from gpulayer.wire.api.node_types import DiskJson, NodeJson
     from gpulayer.wire.api.responses.diagnosis import ConnectivityJson
 
@@ -152,16 +152,25 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
     """Yield the findings of all checks, in the order in which they are shown."""
     from gpulayer.cli.doctor.cluster import check_cluster
     from gpulayer.model.nodes.finding import Finding
+    from gpulayer.runtime.accelerators.survey import survey
     from gpulayer.runtime.host import diagnosis
 
     if daemon.connectivity:
         yield from check_cluster(daemon.connectivity, daemon.nodes)
     for warning in config.warnings:
         yield Finding("config", "warning", warning)
-    yield from _gpu_findings(config, query, daemon.own_node)
+    found = survey(
+        query,
+        data_dir=config.data_dir,
+        declared=config.accelerators,
+        excluded=config.devices_excluded,
+        foreign_processes=config.foreign_processes,
+    )
+    yield from _gpu_findings(config, found, daemon.own_node)
     yield from diagnosis.check_accounts(config.accounts)
+    may_use_nccl = len(found.devices) > 1 or len(daemon.nodes) > 1
     # The pid is 0 if the daemon is in another pid namespace.
-    yield from _process_findings(config, daemon.pid or os.getpid())
+    yield from _process_findings(config, daemon.pid or os.getpid(), may_use_nccl=may_use_nccl)
     yield from _disk_findings(config, daemon)
     yield from _network_findings(daemon)
 
@@ -197,21 +206,13 @@ def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:
     return daemon, Finding("daemon", "ok", f"{daemon.connectivity['node']} is running with pid {daemon.pid}")
 
 
-def _gpu_findings(config: Config, query: DriverQuery, own_node: NodeJson | None) -> Iterator[Finding]:
+def _gpu_findings(config: Config, found: Survey, own_node: NodeJson | None) -> Iterator[Finding]:
     """Check the drivers, and then the container engine and the inference engines with the GPUs that work."""
     from gpulayer.cli.doctor.engines import cpu_build, inference_engines
     from gpulayer.runtime.accelerators.host_root import host_root
-    from gpulayer.runtime.accelerators.survey import survey
     from gpulayer.runtime.containers.diagnosis import check_engine
     from gpulayer.runtime.host import diagnosis
 
-    found = survey(
-        query,
-        data_dir=config.data_dir,
-        declared=config.accelerators,
-        excluded=config.devices_excluded,
-        foreign_processes=config.foreign_processes,
-    )
     yield from diagnosis.check_driver(found)
     yield from diagnosis.check_fabric_manager()
     yield from diagnosis.check_uvm(host_root())
@@ -225,7 +226,7 @@ def _gpu_findings(config: Config, query: DriverQuery, own_node: NodeJson | None)
         yield from cpu_build(config)
 
 
-def _process_findings(config: Config, pid: int) -> Iterator[Finding]:
+def _process_findings(config: Config, pid: int, *, may_use_nccl: bool) -> Iterator[Finding]:
     """Check what jobs inherit from the process `pid` and its host: cgroups, limits, isolation and shared memory."""
     from msgspec.structs import replace
 
@@ -243,7 +244,8 @@ def _process_findings(config: Config, pid: int) -> Iterator[Finding]:
     if config.isolates_gpus:
         yield from diagnosis.check_isolation(config.cgroups)
     if sys.platform == "linux":  # for mypy: `doctor` has refused any other system
-        yield from environments.check_shared_memory(os.geteuid())
+        if may_use_nccl:
+            yield from environments.check_shared_memory(os.geteuid())
         if os.geteuid() == 0:
             yield from environments.check_selinux(own_command()[0])
 
@@ -263,7 +265,10 @@ def _network_findings(daemon: _Daemon) -> Iterator[Finding]:
     from gpulayer.runtime.host import diagnosis
 
     if daemon.connectivity:
-        yield from diagnosis.check_clock([*daemon.connectivity["peers"]])
+        if diagnosis.is_alone_on_loopback(daemon.connectivity):
+            yield Finding("clock", "skipped", "no other host has to agree with it")
+        else:
+            yield from diagnosis.check_clock([*daemon.connectivity["peers"]])
         yield from diagnosis.check_network(daemon.connectivity, daemon.nodes)
     else:
         yield from diagnosis.check_clock([])

@@ -96,7 +96,8 @@ def up(
     run_as
         The Unix account for the jobs of the roles admin and submit. Default: the daemon's own.
     log_format
-        The format of the log on stderr: auto and text for people, json for one object per line. Default: auto.
+        The format of the log on stderr: text for people, json for one object per line. auto is text, but leaves out
+        routine records on a terminal. Default: auto.
     abandon_state
         Move the data directory's content aside and start as a new node, without its jobs and its cluster.
     stop_replicas

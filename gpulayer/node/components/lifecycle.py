@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass, field
 
 import structlog
@@ -24,6 +25,7 @@ from gpulayer.node.node_context import NodeContext
 from gpulayer.node.worker.leaderless import Leaderless
 from gpulayer.node.worker.replica_host import ReplicaHost
 from gpulayer.runtime.failpoints import failpoint
+from gpulayer.runtime.host.environments import should_have_cgroups
 from gpulayer.runtime.storage.data_dir import DataDir
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 
@@ -69,7 +71,12 @@ class NodeLifecycle:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        found = [*self.config.warnings, *self.host.supervisor.warnings, *self.host.devices.warnings]
+        found = [*self.config.warnings]
+        if should_have_cgroups(os.getpid()):
+            found += self.host.supervisor.warnings
+        else:
+            found += self.host.supervisor.accounts.warnings
+        found += self.host.devices.warnings
         if self.host.devices.inventory.gpu_detect == "error":
             found += self.host.devices.inventory.undetected
         raft = self.context.raft

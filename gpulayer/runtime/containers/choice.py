@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
@@ -10,6 +11,11 @@ from msgspec.structs import replace
 from gpulayer.runtime.containers import cdi
 from gpulayer.runtime.containers.client import EngineClient, EngineFailed, find_engine
 from gpulayer.runtime.containers.settings import EngineSettings
+
+
+def should_work(settings: EngineSettings) -> bool:
+    """Return whether an unusable engine is a fault. Many hosts have one that ordinary accounts may not use."""
+    return settings.engine != "auto" or os.geteuid() == 0
 
 
 async def working_client(

@@ -37,6 +37,8 @@ _INIT_PATHS = ("/usr/libexec/podman/catatonit", "/usr/local/libexec/podman/catat
 _TRANSPORTS = ("tarball:", "docker-daemon:")
 # gpulayer's own settings may be secret. With systemd's, podman would report to systemd in the daemon's name.
 _WITHHELD = ("GPULAYER_", "NOTIFY_SOCKET", "WATCHDOG_", "LISTEN_")
+# With the time of podman's log records, a lasting failure would look like a new one at every poll.
+_LOG_TIME = re.compile(r'^time="[^"]*" ', re.MULTILINE)
 
 
 class EngineFailed(Exception):
@@ -236,6 +238,7 @@ class EngineClient:
                 if not await process.wait():
                     return out.decode("utf-8", "replace")
                 message = err[-LINE_BYTES_MAX:].decode("utf-8", "replace")
+                message = _LOG_TIME.sub("", message)
                 raise EngineFailed(one_line(message) or f"{self.engine.kind} exited with code {process.returncode}")
         raise EngineFailed(f"{self.engine.kind} did not respond within {format_duration(limit)}")
 

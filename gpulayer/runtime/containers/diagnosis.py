@@ -10,7 +10,7 @@ import trio
 
 from gpulayer.model.jobs.image import Containers
 from gpulayer.model.nodes.finding import Finding
-from gpulayer.runtime.containers.choice import working_client
+from gpulayer.runtime.containers.choice import should_work, working_client
 from gpulayer.runtime.containers.client import EngineClient, EngineFailed, find_engine
 from gpulayer.runtime.containers.commands import Engine, needs_group
 from gpulayer.runtime.containers.gpu_access import gpu_problems
@@ -39,7 +39,9 @@ def check_engine(settings: EngineSettings, nvidia_uuids: Sequence[str], amd_file
         version = trio.run(client.version)
     except EngineFailed as error:
         hint = f'repair {client.engine.kind} for the daemon\'s user, or set engine = "off" in [containers]'
-        failed = Finding("engine", "warning", f"--image cannot be used: {error}", hint)
+        failed = Finding(
+            "engine", "warning" if should_work(settings) else "skipped", f"--image cannot be used: {error}", hint
+        )
         return EngineCheck([failed], Containers(engine=client.engine.kind, error=str(error)))
     of_gpus = list(gpu_problems(client.engine, version, nvidia_uuids)) if nvidia_uuids else []
     findings = [

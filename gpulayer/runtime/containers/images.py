@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gpulayer.core.replica.engine_output import PullProgress, pull_failure
 from gpulayer.model.jobs.image import Containers, ImagePin, WantedImage, image_key, is_reference, repository_of
 from gpulayer.model.jobs.replica import Reason
-from gpulayer.runtime.containers.choice import working_client
+from gpulayer.runtime.containers.choice import should_work, working_client
 from gpulayer.runtime.containers.client import EngineClient, EngineFailed, LocalImage, find_engine
 from gpulayer.runtime.containers.commands import Engine
 from gpulayer.runtime.containers.gpu_access import gpu_problems
@@ -169,7 +169,9 @@ class Images:
             self._may_have_strays = True
         if (state, verdict) != (self.state, self._gpu_verdict):
             if state.error:
-                log.warning("engine.unusable", engine=client.engine.path, reason=state.error)
+                has_worked = bool(state.version)
+                report = log.warning if has_worked or should_work(self._settings) else log.info
+                report("engine.unusable", engine=client.engine.path, reason=state.error)
             self.state = state
             self._gpu_verdict = verdict
             self._changed()

@@ -13,9 +13,10 @@ from gpulayer.core.diagnosis.network import LOCKED_BYTES_MIN
 from gpulayer.core.views.lost_address import address_lost
 from gpulayer.model.nodes.finding import NAMES_MAX, Finding, some_names
 from gpulayer.model.units import counted, format_duration, format_size
-from gpulayer.runtime.accelerators import device_files
+from gpulayer.runtime.accelerators import device_files, nvml
 from gpulayer.runtime.accelerators.survey import Survey
 from gpulayer.runtime.host.detect import Host
+from gpulayer.runtime.host.environments import should_have_cgroups
 from gpulayer.runtime.process import account_lookup, cgroups
 
 # Three descriptors per replica, and a few for each peer and client.
@@ -30,7 +31,7 @@ _USE_THE_UNIT = "run the daemon with `gpulayer systemd --now`, whose unit sets"
 _SYNCHRONIZE = "synchronize the clocks, for example with `timedatectl set-ntp true`"
 
 
-def check_driver(found: Survey) -> Iterator[Finding]:
+def check_driver(found: Survey, root: str | None = None) -> Iterator[Finding]:
     for text in found.undetected:
         if found.gpu_detect == "error":
             yield Finding("driver", "error", text, "repair the driver; `gpulayer resources detect` shows the details")
@@ -44,10 +45,18 @@ def check_driver(found: Survey) -> Iterator[Finding]:
     if usable:
         versions = "".join(f", {name} {version}" for name, version in found.drivers)
         yield Finding("driver", "ok", f"{counted(len(usable), 'GPU')}{versions}")
-    elif found.gpu_detect != "error":
+    elif found.gpu_detect == "error":
+        return
+    elif not found.devices and not _has_signs_of_a_gpu(root):
+        yield Finding("driver", "skipped", "this host has no NVIDIA or AMD GPU, so only CPU jobs can run")
+    else:
         reasons = sorted({each.why_not for each in found.devices}) or found.undetected
         hint = "see `gpulayer resources detect`" if found.devices else "if it has GPUs, install their driver"
         yield Finding("driver", "warning", "; ".join(("no usable GPU, so only CPU jobs can run", *reasons)), hint)
+
+
+def _has_signs_of_a_gpu(root: str | None) -> bool:
+    return nvml.driver_is_likely(root=root) or any(gpu.vendor != "intel" for gpu in nvml.pci_gpus(root=root))
 
 
 def check_fabric_manager(proc: Path = Path("/proc")) -> Iterator[Finding]:
@@ -82,6 +91,9 @@ def check_cgroups(pid: int, mode: cgroups.CgroupMode) -> Iterator[Finding]:
         yield Finding("cgroups", "ok", "each replica gets a cgroup")
     elif mode == "off":
         yield Finding("cgroups", "skipped", base.reason)
+    elif not should_have_cgroups(pid):
+        text = "jobs are tracked by process ancestry, and their memory and CPUs cannot be limited"
+        yield Finding("cgroups", "skipped", text, "if you need limits, run: gpulayer systemd --user --now")
     else:
         text = f"replicas get no cgroup, so a process that detaches itself may survive its job ({base.reason})"
         yield Finding("cgroups", "warning", text, f"mount cgroup v2, and {_USE_THE_UNIT} Delegate=yes")
@@ -126,7 +138,7 @@ def _may_use(device: Path, groups: tuple[int, ...]) -> bool:
     return found.st_mode >> (3 if found.st_gid in groups else 0) & 0o6 == 0o6
 
 
-def check_limits(pid: int) -> Iterator[Finding]:
+def check_limits(pid: int, root: Path = Path("/")) -> Iterator[Finding]:
     """Check the limits of the process `pid`, which replicas inherit."""
     files = _limit(pid, "open files")[1]  # the daemon raises its soft limit
     locked = _limit(pid, "locked memory")[0]
@@ -134,7 +146,7 @@ def check_limits(pid: int) -> Iterator[Finding]:
     problems = []
     if files < OPEN_FILES_MIN:
         problems.append((f"only {files:.0f} files can be open", "LimitNOFILE"))
-    if locked < LOCKED_BYTES_MIN:
+    if locked < LOCKED_BYTES_MIN and device_files.rdma_files(root):
         text = f"only {locked / 2**20:.3g}MiB of memory can be locked, too little for NCCL over InfiniBand"
         problems.append((text, "LimitMEMLOCK"))
     if tasks < TASKS_MIN:
@@ -219,6 +231,12 @@ def check_clock(peers: list[Mapping[str, Any]]) -> Iterator[Finding]:
         yield Finding("clock", "ok", "synchronized")
 
 
+def is_alone_on_loopback(report: Mapping[str, Any]) -> bool:
+    """Return whether the node that has answered POST /v1/connectivity has no peer, and no other host can join it."""
+    address: str = report["address"] or ""
+    return not report["peers"] and address.startswith(("127.", "[::1]"))
+
+
 def check_network(report: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]] = ()) -> Iterator[Finding]:
     """Interpret the response of POST /v1/connectivity, beside that of GET /v1/nodes."""
     address = report["address"] or ""
@@ -233,7 +251,7 @@ def check_network(report: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]] 
         why = address_lost(name, node["address"])
         yield Finding("network", "warning", why.text, why.hint)
     if not peers:
-        hint = "start it with --bind to let other hosts join" if address.startswith(("127.", "[::1]")) else None
+        hint = "start it with --bind to let other hosts join" if is_alone_on_loopback(report) else None
         yield Finding("network", "skipped", "the cluster has no other node", hint)
     peers = [peer for peer in peers if peer["node"] not in lost]
     port = address.rpartition(":")[2]

@@ -26,6 +26,11 @@ def is_plain_container(root: Path = Path("/")) -> bool:
     return False
 
 
+def should_have_cgroups(pid: int) -> bool:
+    """Return whether a daemon's lack of cgroups is a fault. An ordinary account's shell has none to give."""
+    return os.geteuid() == 0 or "/gpulayer.service" in _text(Path(f"/proc/{pid}/cgroup"))
+
+
 def check_container(*, unavailable: Sequence[str]) -> Iterator[Finding]:
     always = ("a restart of the daemon by systemd", "seeing other containers' GPU processes")
     text = f"this is a container without systemd; unavailable here: {', '.join((*always, *unavailable))}"

@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn
 
 import structlog
@@ -25,9 +26,14 @@ RECENT_MAX = 20
 REASON_CHARS_MAX = 300
 _recent: deque[LoggedError] = deque(maxlen=RECENT_MAX)
 
+Summarizer = Callable[[EventDict], list[str]]
 
-def configure_logs(log_format: str, *, least: int = logging.INFO) -> None:
-    """Set up logging at level `least` and above. `log_format` is `json`, `text` or `auto` (the same as `text`)."""
+
+def configure_logs(log_format: str, *, least: int = logging.INFO, summarize: Summarizer | None = None) -> None:
+    """Set up logging at level `least` and above. `log_format` is `json`, `text` or `auto` (the same as `text`).
+
+    With `summarize`, the lines that it returns replace each record of the level info.
+    """
     renderer: Processor
     if log_format == "json":
         renderer = structlog.processors.JSONRenderer()
@@ -40,7 +46,7 @@ def configure_logs(log_format: str, *, least: int = logging.INFO) -> None:
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,
             _remembered,
-            _LineWriter(renderer),
+            _LineWriter(renderer, summarize),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(least),
         cache_logger_on_first_use=True,
@@ -67,7 +73,8 @@ class _LineWriter:
     Write errors (a full disk, a closed pipe) are not raised; the next line reports their count in `lines_lost`.
     """
 
-    def __init__(self, render: Processor) -> None:
+    def __init__(self, render: Processor, summarize: Summarizer | None) -> None:
+        self._summarize = summarize
         self._render = render
         self._writing = threading.RLock()
         self._lost = 0
@@ -77,8 +84,12 @@ class _LineWriter:
         with self._writing:
             if self._lost:
                 event["lines_lost"] = self._lost
-            line = escaped(str(self._render(logger, method, event))).encode() + b"\n"
-            rest = b"\n" + line if self._is_cut else line
+            if self._summarize is not None and event["level"] == "info":
+                lines = self._summarize(event)
+            else:
+                lines = [str(self._render(logger, method, event))]
+            text = "".join(f"{escaped(line)}\n" for line in lines).encode()
+            rest = b"\n" + text if self._is_cut else text
             try:
                 while rest:
                     # Bypass the buffer, which would keep the rejected data and fail again at exit.

@@ -10,6 +10,7 @@ import sys
 import pytest
 from msgspec.structs import replace
 
+from gpulayer.runtime.accelerators.survey import DriverQuery, survey
 from gpulayer.runtime.host import diagnosis, environments
 from gpulayer.runtime.host.detect import detect_host
 from tests.configs import clean_environment
@@ -45,11 +46,14 @@ def test_only_an_nvswitch_host_needs_the_fabric_manager(tmp_path):
     assert not list(diagnosis.check_fabric_manager(tmp_path))
 
 
-def test_the_limits_are_those_of_the_given_process():
+def test_the_limits_are_those_of_the_given_process(tmp_path):
+    (tmp_path / "dev/infiniband/uverbs0").mkdir(parents=True)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (100, 200))
         resource.prlimit(process.pid, resource.RLIMIT_MEMLOCK, (0, 0))
-        files, locked, *_ = diagnosis.check_limits(process.pid)
+        files, locked, *_ = diagnosis.check_limits(process.pid, tmp_path)
+        without_rdma = list(diagnosis.check_limits(process.pid, tmp_path / "none"))
+    assert locked not in without_rdma
     assert "200" in files.text
     assert "LimitNOFILE" in files.hint
     assert "LimitMEMLOCK" in locked.hint
@@ -65,6 +69,16 @@ def test_the_innermost_and_latest_mount_decides_the_file_system():
     mounts = [("/", "ext4"), ("/my\\040home", "xfs"), ("/my\\040home", "nfs4"), ("/my", "tmpfs")]
     mountinfo = "".join(f"1 0 0:1 / {point} rw - {kind} source rw\n" for point, kind in mounts)
     assert [diagnosis.file_system_of(path, mountinfo) for path in ("/my home/a", "/myself")] == ["nfs4", "ext4"]
+
+
+@pytest.mark.parametrize(("vendor", "status"), [("0x10de", "warning"), ("0x1002", "warning"), ("0x8086", "skipped")])
+def test_a_missing_driver_is_a_warning_only_on_a_host_with_a_supported_gpu(tmp_path, vendor, status):
+    found = survey(DriverQuery(), data_dir=tmp_path, declared=(), excluded=(), foreign_processes="skip")
+    card = tmp_path / "sys/bus/pci/devices/0000:3b:00.0"
+    card.mkdir(parents=True)
+    (card / "vendor").write_text(vendor)
+    (card / "class").write_text("0x030000")
+    assert [each.status for each in diagnosis.check_driver(found, str(tmp_path))] == [status]
 
 
 def test_the_largest_clock_offset_is_reported():
