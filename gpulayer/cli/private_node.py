@@ -11,7 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -21,6 +21,7 @@ from gpulayer.cli.render import note
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.sync import Client, connect
 from gpulayer.model.errors import BY_CODE, GpulayerError, Unreachable
+from gpulayer.model.locations import LOCAL_RESULTS_NAME
 from gpulayer.runtime.process.child_env import without_users_modules
 
 # Added to the job's stop grace. A node whose replicas have ended exits within 0.1 s.
@@ -158,8 +159,12 @@ class _Node:
             self._process.terminate()  # it may not be watching its stdin yet
         self._wait_for_end(grace_seconds)
         self._log.close()
-        if self._directory is not None and self._directory.exists():
+        if self._directory is None:
+            return
+        if self._directory.exists():
             _tidy_up(self._directory, self._signals)
+        with suppress(OSError):  # if stderr is closed, the notices stay for the next run
+            _report_results(self._directory)
 
     def _wait_for_end(self, grace_seconds: float) -> None:
         assert self._process.stdout is not None
@@ -193,9 +198,37 @@ class _NodeLiveness(OutageReporter):
 def _tidy_up(directory: Path, signals: Signals) -> None:
     """Remove the processes and files that a killed node has left."""
     # Imported here, because it loads much of the runtime.
-    from gpulayer.runtime.storage.local_run_dirs import end_runs, remove
+    from gpulayer.runtime.storage.local_run_dirs import end_runs, remove_all_but_results
 
     for process in end_runs(directory, at_once=lambda: signals.is_urgent):
         note(f"warning: pid {process.pid} ({process.comm}) is stuck in the kernel and cannot be killed; see dmesg")
-    if not remove(directory):
+    try:
+        is_gone = remove_all_but_results(directory)
+    except OSError as error:
+        note(f"warning: the files of this run cannot be moved ({error.strerror}), and are in {directory}/sandboxes")
+        return
+    if not is_gone:
         note(f"warning: cannot remove {directory}; remove it manually")
+
+
+def _report_results(directory: Path) -> None:
+    """Say where this run's files are, after the notices about other runs (runtime/storage/local_results.py)."""
+    root = directory.parent.parent / LOCAL_RESULTS_NAME
+    own = list(root.glob(f"*-{directory.name}"))
+    for notice in sorted([*root.glob(".*.kept"), *root.glob(".*.removed")]):
+        result = root / notice.stem.removeprefix(".")
+        if result in own:
+            continue
+        if notice.suffix == ".removed":
+            note(f"warning: {result} was removed, because the disk was nearly full")
+        elif result.exists():
+            note(f"gpulayer: the files of an earlier run are in {_place_of_files(result)}")
+        notice.unlink(missing_ok=True)
+    for result in own:
+        note(f"gpulayer: the files of this run are in {_place_of_files(result)}")
+        (root / f".{result.name}.kept").unlink(missing_ok=True)
+
+
+def _place_of_files(result: Path) -> Path:
+    replicas = list(result.iterdir())
+    return replicas[0] if len(replicas) == 1 else result

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+LOCAL_RESULTS_NAME = "local-results"
 SOCKET_NAME = "gpulayer.sock"
 SYSTEM_DATA_DIR = "/var/lib/gpulayer"
 SYSTEM_SOCKET = f"{SYSTEM_DATA_DIR}/{SOCKET_NAME}"

@@ -141,6 +141,8 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     weights_max_mib: int | None = None
     weights_dir: Path | None = None
     """Set for a private node, whose data directory is temporary."""
+    local_results_dir: Path | None = None
+    """Likewise."""
     log_format: str = "auto"
     abandon_state: bool = False
     stop_replicas: bool = False

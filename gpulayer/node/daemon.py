@@ -147,7 +147,14 @@ class Daemon:
             freeable_bytes=lambda: self._disk.freeable_bytes,
         )
         self._disk: DiskKeeper = DiskKeeper(
-            Stores(data.path, host.supervisor.sandboxes, self._checkpoints.store, self._weights.store, self._chunks),
+            Stores(
+                data.path,
+                host.supervisor.sandboxes,
+                self._checkpoints.store,
+                self._weights.store,
+                self._chunks,
+                config.local_results_dir,
+            ),
             lambda: self.facade,
             self._own_events,
             free_min_bytes=config.disk_free_min_mib * 2**20,

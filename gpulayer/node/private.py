@@ -5,7 +5,8 @@
 It uses the same daemon, configuration and device locks as `gpulayer up`, but a temporary data directory
 (runtime/storage/local_run_dirs.py), and serves HTTP on its unix socket only.
 
-- stdin is a pipe. On EOF, SIGTERM or SIGINT the node stops every job, removes its directory and exits.
+- stdin is a pipe. On EOF, SIGTERM or SIGINT the node stops every job, removes its directory and exits. The files
+  that a job has written stay (runtime/storage/local_results.py).
 - stdout has one JSON object per line: `{"directory": …}`, then `{"ready": true}`; or `{"error": {"kind", "code",
   "message", "hint"}}` before exit code 1. Warnings go to stderr.
 - Replicas are tethered (shim/shim.py): they end if the node is killed.
@@ -36,7 +37,7 @@ from gpulayer.api.http.server import bind_sockets
 from gpulayer.core.cluster.commands import StopJob
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.jobs.replica import Reason
-from gpulayer.model.locations import SOCKET_NAME
+from gpulayer.model.locations import LOCAL_RESULTS_NAME, SOCKET_NAME
 from gpulayer.node.config import Config, DeviceOwner, UpOptions
 from gpulayer.node.config_loader import load_config
 from gpulayer.node.sd_notify import ServiceNotifier
@@ -44,7 +45,7 @@ from gpulayer.node.startup import run_node
 from gpulayer.runtime.net.source_address import default_source
 from gpulayer.runtime.observe.logging_setup import configure_logs
 from gpulayer.runtime.storage.data_dir import known_node_id, open_data_dir
-from gpulayer.runtime.storage.local_run_dirs import end_runs, open_private_dir, remove, remove_leftovers
+from gpulayer.runtime.storage.local_run_dirs import end_runs, open_private_dir, remove_all_but_results, remove_leftovers
 
 # Longer than the driver timeout (runtime/accelerators/nvml.py), so that a GPU job is refused with the real reason.
 FIRST_POLL_SECONDS = 4.0
@@ -86,6 +87,7 @@ def _serve(config: Config) -> None:
                 peer_port=None,
                 shares_devices_with=_device_owner(config),
                 weights_dir=weights_dir,
+                local_results_dir=config.data_dir / LOCAL_RESULTS_NAME,
                 tethered=True,
                 first_poll_seconds=FIRST_POLL_SECONDS,
                 observed_seconds=OBSERVED_SECONDS,
@@ -96,7 +98,8 @@ def _serve(config: Config) -> None:
         finally:
             # Normally none is left, but an unwritable log cannot stop replicas.
             end_runs(data.path)
-            remove(data.path)
+            with suppress(OSError):  # the command tries again, and reports the error
+                remove_all_but_results(data.path)
 
 
 @contextmanager

@@ -890,3 +890,90 @@ def test_an_invalid_configuration_is_a_usage_error(tmp_path: Path) -> None:
 
 def _hosts(tmp_path: Path, config: str) -> Iterator[Host]:
     yield from _cleaned_up(Host(tmp_path, config))
+
+
+# --- the files of a run -----------------------------------------------------------------------------------------------
+
+
+def bundled(host: Host, script: str, *options: str) -> tuple[str, ...]:
+    code = host.home / "code"
+    (code / "lib").mkdir(parents=True, exist_ok=True)
+    (code / "lib" / "utils.py").write_text("RATE = 1\n")
+    return "--name", "train", "--bundle", str(code), *options, "--", "sh", "-c", script
+
+
+def printed_directory(stderr: str) -> Path:
+    (path,) = re.findall(r"files .* are in (/\S+)", stderr)
+    return Path(path)
+
+
+def test_the_new_files_of_a_run_stay_and_their_path_is_printed(host: Host) -> None:
+    """The run used to exit with 0, and delete its model."""
+    done = host.submit(*bundled(host, "echo weights > model.pt"))
+    assert done.returncode == 0
+    model = printed_directory(done.stderr) / "model.pt"
+
+    unchanged = host.submit(*bundled(host, "mkdir out lib/__pycache__; cp lib/utils.py lib/__pycache__/utils.pyc"))
+    assert (unchanged.returncode, "local-results" in unchanged.stderr) == (0, False)
+    assert len(os.listdir(host.data_dir / "local-results")) == 1
+    assert model.read_text() == "weights\n"
+    assert host.is_clean()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("script", "options", "path"),
+    [
+        ("echo 2 > model.pt; exit 3", (), "model.pt"),
+        ("echo 2 > model.pt; touch -d 2001-01-01 model.pt", (), "model.pt"),
+        ("sleep 0.1; echo 'RATE = 2' > lib/utils.py", (), "lib/utils.py"),
+        ("echo 2 > model.pt", ("--reuse", "key"), "model.pt"),
+        ("mkdir -p saves; echo 2 > saves/last", ("--checkpoint", "saves"), "saves/last"),
+        ("echo $GPULAYER_INDEX > n", ("--completions", "3"), "2/n"),
+        ("echo 2 > n; exit 1", ("--retries", "1"), "0.attempt-1/n"),
+    ],
+)
+def test_every_kind_of_result_stays(host: Host, script: str, options: tuple[str, ...], path: str) -> None:
+    done = host.submit(*bundled(host, script, *options))
+    assert "2" in (printed_directory(done.stderr) / path).read_text()
+    assert host.is_clean()
+
+
+@pytest.mark.full
+def test_neither_an_environment_nor_a_workdir_is_kept_as_a_result(host: Host) -> None:
+    assert host.submit(*bundled(host, "true", "--setup", "mkdir .venv; touch .venv/pyvenv.cfg")).returncode == 0
+    assert host.submit("--workdir", ".", "--", "touch", "model.pt").returncode == 0
+    assert (host.home / "model.pt").exists()
+    assert not (host.data_dir / "local-results").exists()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("killed", ["nothing", "command", "node", "node and command"])
+def test_files_stay_however_a_run_is_interrupted(host: Host, killed: str) -> None:
+    command = host.start(*bundled(host, "echo weights > model.pt; echo saved >&2; exec sleep 300"))
+    lines_until(command, "saved")
+    node = host.node()
+    if killed == "nothing":
+        interrupt(command)
+    if "node" in killed:
+        os.kill(node, signal.SIGSTOP)
+    if "command" in killed:
+        command.kill()
+    if "node" in killed:
+        os.kill(node, signal.SIGKILL)
+    _, stderr = command.communicate(timeout=60)
+    host.wait_for_nothing()
+    if "command" in killed:
+        until_tidy = f"until [ $(ls {host.data_dir}/local | wc -l) = 1 ]; do sleep 0.1; done"
+        stderr = host.submit("--", "sh", "-c", until_tidy).stderr
+    assert (printed_directory(stderr) / "model.pt").read_text() == "weights\n"
+    assert host.is_clean()
+
+
+@pytest.mark.full
+def test_files_that_cannot_be_moved_stay_where_they_are(host: Host) -> None:
+    host.data_dir.mkdir(mode=0o700)
+    (host.data_dir / "local-results").touch()
+    done = host.submit(*bundled(host, "echo weights > model.pt"))
+    assert done.returncode == 0
+    assert list(printed_directory(done.stderr).glob("*/work/model.pt"))

@@ -7,7 +7,9 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-Kind: TypeAlias = Literal["running", "results", "checkpoints", "weights", "uploads", "setups", "caches", "bundles"]
+Kind: TypeAlias = Literal[
+    "running", "results", "local_results", "checkpoints", "weights", "uploads", "setups", "caches", "bundles"
+]
 Unit: TypeAlias = Literal["bytes", "inodes", "count"]
 
 

@@ -33,7 +33,7 @@ def report_of(name: str, space: Space, items: Sequence[Item]) -> Report:
     freeable = Counter[str]()
     kept_inodes = 0
     for item in items:
-        part = "kept" if item.cost is Cost.KEPT else item.kind
+        part = _part_of(item)
         used[part] += item.size.bytes
         freeable[part] += item.size.bytes if item.cost <= Cost.RESULT else 0
         kept_inodes += item.size.inodes if item.cost is Cost.KEPT else 0
@@ -50,6 +50,12 @@ def report_of(name: str, space: Space, items: Sequence[Item]) -> Report:
         freeable_now=sum(each.size.bytes for each in removable(items)),
         is_full_of_kept=0 < lacking_bytes <= used["kept"] or 0 < lacking_inodes <= kept_inodes,
     )
+
+
+def _part_of(item: Item) -> str:
+    if item.cost is Cost.KEPT:
+        return "kept"
+    return "results" if item.kind == "local_results" else item.kind
 
 
 def rounded(report: Report) -> DiskUse:

@@ -95,6 +95,14 @@ def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float
     )
 
 
+def local_result_of(name: str, size: Size, ended_at_utc: float, now_utc: float) -> Item:
+    """No cluster lists a local run, but its owner has been told where the files are. So they never expire."""
+    is_fresh = now_utc - ended_at_utc < FRESH_SECONDS
+    return Item(
+        kind="local_results", name=name, cost=Cost.RESULT, size=size, used_at_utc=ended_at_utc, is_fresh=is_fresh
+    )
+
+
 def too_many(sandboxes: Collection[EndedSandbox]) -> list[Shortage]:
     surplus = len(sandboxes) - SANDBOXES_MAX
     return [Shortage(cause="count", unit="count", amount=surplus, among=("results",))] if surplus > 0 else []

@@ -66,7 +66,7 @@ async def _needed_bundles(node: NodeFacade) -> list[str]:
 def grouped(
     victims: Iterable[Victim], sandboxes: Iterable[EndedSandbox], sets: Mapping[str, Stored]
 ) -> list[tuple[Removal, list[Victim]]]:
-    """Return one removal for each job and for each upload, with its victims."""
+    """Return one removal for each job, local run and upload, with its victims."""
     by_name = {each.name: each for each in sandboxes}
     groups: dict[tuple[str, str], list[Victim]] = {}
     for victim in victims:
@@ -84,6 +84,8 @@ def grouped(
             sandbox = by_name[first.name]
             with_files = sum(each.item.size != each.item.logs for each in group)
             found.append((replace(removal, job=sandbox.job, name=sandbox.job_name, sandboxes=with_files), group))
+        elif first.kind == "local_results":
+            found.append((replace(removal, job=JobId(""), name=f"the local run {first.name}", sandboxes=1), group))
         elif first.name in sets:
             # The name of the directory is private to its owner.
             digest = parse_reference(sets[first.name].manifest.reference).revision

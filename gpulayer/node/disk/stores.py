@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -15,11 +15,13 @@ from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.results import EndedSandbox, Growth, Standings, result_of
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.ids import AttemptId
+from gpulayer.model.locations import LOCAL_RESULTS_NAME
 from gpulayer.model.units import Instant
 from gpulayer.runtime.checkpoints.store import CheckpointStore
 from gpulayer.runtime.process.sandbox_usage import SandboxUsage
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
 from gpulayer.runtime.storage.chunk_store import ChunkStore
+from gpulayer.runtime.storage.local_results import LocalResults
 from gpulayer.runtime.storage.removal import usage_below
 from gpulayer.runtime.weights import usage as weight_usage
 from gpulayer.runtime.weights.store import WeightStore
@@ -59,6 +61,7 @@ class Stores:
         checkpoints: CheckpointStore,
         weights: WeightStore,
         chunks: ChunkStore,
+        local_results_dir: Path | None,
     ) -> None:
         self.data_dir = data_dir
         self.sandboxes = sandboxes
@@ -66,6 +69,7 @@ class Stores:
         self.chunks = chunks
         self._checkpoints = checkpoints
         self._usage = SandboxUsage(sandboxes)
+        self._local_results = LocalResults(local_results_dir or data_dir / LOCAL_RESULTS_NAME)
         self._growth = Growth()
 
     def has_weights_and_chunks(self) -> tuple[bool, bool]:
@@ -100,6 +104,7 @@ class Stores:
                 "checkpoints": [Item(kind="checkpoints", name="copies", cost=Cost.IN_USE, size=copies)],
                 "weights": weight_usage.items(self.weights, needs.weights, now_utc),
                 "chunks": self.chunks.items(needs.bundles, now_utc),
+                LOCAL_RESULTS_NAME: self._local_results.items(now_utc),
             }
         )
 
@@ -135,6 +140,7 @@ class Stores:
             "checkpoints": self._checkpoints.root,
             "weights": self.weights.root,
             "chunks": self.chunks.root,
+            LOCAL_RESULTS_NAME: self._local_results.root,
         }
         found: dict[int, FileSystem] = {}
         for name, path in roots.items():
@@ -145,11 +151,13 @@ class Stores:
             found.setdefault(device, FileSystem(name, path)).items += items.get(name, ())
         return found
 
-    def are_as_surveyed(self, victims: Iterable[Victim]) -> bool:
+    def are_as_surveyed(self, victims: Sequence[Victim]) -> bool:
         """Measure the results among the victims again. They may have been changed by hand, or be being copied."""
         attempts = (attempt_id(each.item.name) for each in victims if each.item.kind == "results")
         changed = [each for each in attempts if each is not None and not self._usage.is_as_surveyed(each)]
-        return not changed
+        local = (victim.item for victim in victims if victim.item.kind == "local_results")
+        changed_local = [item for item in local if not self._local_results.is_as_surveyed(item)]
+        return not changed and not changed_local
 
     def remove(self, victims: Iterable[Victim], live: Container[AttemptId]) -> None:
         """Remove the victims, except those that have come into use since the survey."""
@@ -161,6 +169,8 @@ class Stores:
                     if attempt is not None and attempt not in live and attempt not in self._checkpoints:
                         self._usage.remove(attempt, keeps_logs=keeps_logs)
                         has_removed_sandbox = True
+                case "local_results":
+                    self._local_results.remove(item)
                 case "weights" | "uploads":
                     weight_usage.remove(self.weights, item)
                 case "setups":

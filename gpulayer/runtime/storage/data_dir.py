@@ -51,7 +51,7 @@ _HARMLESS = ("lock", "epoch", "node.json")
 # If any of these exists without node.json, data was lost.
 _TRACES = frozenset({"log.db", "cluster.json", "trust"})
 # Not part of the node's state: local runs (local_run_dirs.py) and the device locks shared with them.
-_NOT_ABANDONED = ("lock", "local", "devices")
+_NOT_ABANDONED = ("lock", "local", "local-results", "devices")
 
 
 # How to treat a copied data directory. `look` opens it but leaves it marked as a copy. `take` makes it the node, after

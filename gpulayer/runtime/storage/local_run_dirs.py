@@ -2,7 +2,8 @@
 
 The run's node holds the directory's lock (data_dir.py) and removes the directory when it exits. A killed node leaves
 the directory behind, and its tethered shims exit by themselves. The command that started the node then cleans up or, if
-it is gone too, the next local run does. All functions block.
+it is gone too, the next local run does. Each of them first moves the job's files out (local_results.py). All functions
+block.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from gpulayer.runtime.process.adoption import OnDisk, number
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import ShimProcess, kill_shim_and_tree, lock_holders
 from gpulayer.runtime.storage.data_dir import DataDir, open_data_dir
+from gpulayer.runtime.storage.local_results import keep_results
 from gpulayer.shim import tree
 from gpulayer.shim.linux import boot_id
 
@@ -69,7 +71,8 @@ def remove_leftovers(data_dir: Path) -> None:
                 continue
             try:
                 if not lock_holders(path / "sandboxes") and not end_runs(path):
-                    remove(path)
+                    with suppress(OSError):  # a later run tries again
+                        remove_all_but_results(path)
             finally:
                 os.close(lock_fd)
 
@@ -110,6 +113,12 @@ def end_shims(path: Path, *, at_once: Callable[[], bool] = lambda: False) -> int
             break
         time.sleep(POLL_SECONDS)
     return len(signalled)
+
+
+def remove_all_but_results(path: Path) -> bool:
+    """Return whether the run's directory is gone. Raises OSError, and removes nothing, if its results cannot move."""
+    keep_results(path)
+    return remove(path)
 
 
 def remove(path: Path) -> bool:

@@ -296,3 +296,20 @@ def test_a_checkpoints_copy_takes_no_result_of_an_owner_who_holds_less(small_dis
     )
     wait_for(lambda: any("has not been copied" in each["text"] for each in leader.log_lines(job.id)))
     assert has_files(node, small)
+
+
+@pytest.mark.full
+def test_the_files_of_local_runs_count_as_results_and_go_only_for_a_shortage(small_disks):
+    (node,) = small_disks(1).all
+    root = node.data_dir / "local-results"
+    for name, days in (("old-0000000a", 60), ("newer-0000000b", 30), ("renamed-by-hand", 90)):
+        (root / name / "0").mkdir(parents=True)
+        (root / name / "0" / "model").write_bytes(bytes(25 * MIB))
+        os.utime(root / name, (time.time() - days * 86400,) * 2)
+    result(node.client(), "causes-a-survey", 0)
+    wait_for(lambda: parts(node).get("results") == (50, 50), what=lambda: parts(node))
+
+    leave_free(node, 2)
+    wait_for((root / ".old-0000000a.removed").exists)
+    assert sorted(path.name for path in root.glob("[!.]*")) == ["newer-0000000b", "renamed-by-hand"]
+    assert "the local run old-0000000a" in events(node, "results.removed")[0]["text"]
