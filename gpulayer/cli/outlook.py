@@ -77,6 +77,16 @@ def _listed(names: Sequence[str]) -> str:
     return ", ".join(names[:_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
+def _own_jobs_in_the_way(status: JobStatusJson, outlook: OutlookJson) -> list[str]:
+    """Return the names of the owner's other jobs that keep their room, such as one that Ctrl-C has left running."""
+    owner = status.get("owner")
+    if owner is None:
+        return []
+    keeping = [other for other in outlook["in_the_way"] if other["how"] in ("ends", "stays")]
+    names = {other["name"] for other in keeping if other["owner"] == owner}
+    return sorted(names - {status["name"]})
+
+
 class OutlookNews:
     """Tells someone who follows a job its outlook: once, and again when the expected start changes."""
 
@@ -92,6 +102,9 @@ class OutlookNews:
         if outlook is None or is_routine or status["state"] == "idle" or not self._is_news(outlook):
             return []
         self._told = outlook
+        if own := _own_jobs_in_the_way(status, outlook):
+            hint = f"it waits for your own work; if you no longer need that: gpulayer job cancel {' '.join(own)}"
+            outlook = {**outlook, "hint": hint}
         lines = outlook_lines(outlook)
         if outlook["start"] == "never":
             lines.insert(0, f"warning: {status['name']} cannot start beside the running jobs, but stays in the queue")

@@ -149,3 +149,21 @@ def test_a_follower_hears_the_outlook_again_only_if_the_start_changes():
     assert not any((is_news(told("now")), is_news(told("never")), is_news(told("unknown"), rollout={})))
     assert [is_news(told("known", seconds=seconds)) for seconds in (1000, 1030, 500)] == [True, False, True]
     assert [is_news(told("never", "stays")) for _ in range(2)] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("change", "is_offered"),
+    [
+        ({}, True),
+        ({"how": "stays"}, True),
+        ({"how": "stopping"}, False),
+        ({"how": "yields"}, False),
+        ({"owner": "bob"}, False),
+        ({"name": "big"}, False),
+    ],
+)
+def test_a_follower_is_offered_to_cancel_only_their_own_other_jobs_that_keep_the_room(change, is_offered):
+    outlook = told("unknown", "ends")
+    outlook["in_the_way"][0] |= {"owner": "ann"} | change
+    status = {"name": "big", "owner": "ann", "state": "waiting", "rollout": None, "outlook": outlook}
+    assert any("job cancel" in line for line in OutlookNews().lines(status)) == is_offered
