@@ -9,6 +9,7 @@ import socket
 import stat
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Literal
@@ -42,6 +43,17 @@ def is_terminal(fd: int) -> bool:
     if sys.platform == "win32":
         return windows_console.mode_of(fd) is not None  # isatty is also true for NUL
     return os.isatty(fd)
+
+
+def has_input(seconds: float) -> bool:
+    """Return whether the terminal has unread input within this time. In its usual mode, only a whole line counts."""
+    if sys.platform == "win32":
+        import msvcrt
+
+        time.sleep(seconds)
+        return bool(msvcrt.kbhit())
+    readable, _, _ = select.select([0], [], [], seconds)
+    return bool(readable)
 
 
 def size(fd: int) -> tuple[int, int]:

@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 
 import httpx
 
+from gpulayer.cli.chat_input import messages_of
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.model_access import ModelAccess, access_to, access_to_model, way_to
@@ -40,7 +41,7 @@ _LISTING_SECONDS_MAX = 5.0
     arguments="[MESSAGE…]",
 )
 def chat(model: str, /, *message: str, system: str | None = None, connection: Connection = LOCAL) -> None:
-    """Talk to a served model. Each line is a message, and Ctrl-D ends the conversation.
+    """Talk to a served model. Each line or paste is a message, and /bye or Ctrl-D ends the conversation.
 
     It uses the key in $GPULAYER_KEY. Without one, it creates a key of yours, and revokes it afterwards.
 
@@ -49,12 +50,12 @@ def chat(model: str, /, *message: str, system: str | None = None, connection: Co
     model
         The name of a model, of its job, or of a route.
     message
-        Send only this message.
+        Send only this message. A - before or after it adds what is piped in.
     system
         The system prompt.
     """
     wanted = served_name(model)
-    lines = iter([" ".join(message)]) if message else _lines()
+    lines = messages_of(message)
     if not connection.names_a_daemon() and not connection.wait_for_start():
         _talk(*_find_in_foreground(connection, wanted, None), system, lines)
         return
@@ -157,17 +158,6 @@ def _find(client: Client, wanted: str) -> tuple[list[str], str]:
     others = f"use one of {', '.join(dict.fromkeys(served)):.400}; or " if served else ""
     hint = f"{others}serve it with: gpulayer serve {wanted:.120}"
     raise NotFound(f"no service has the model {wanted!r:.120}", hint=hint)
-
-
-def _lines() -> Iterator[str]:
-    is_terminal = sys.stdin.isatty()
-    if is_terminal:
-        with suppress(ImportError):
-            import readline  # noqa: F401  # for editing and history
-    with suppress(EOFError):
-        while True:
-            if line := input("> " if is_terminal else "").strip():
-                yield line
 
 
 def _answer(gateway: httpx.Client, model: str, history: list[dict[str, str]]) -> str:
