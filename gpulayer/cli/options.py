@@ -11,6 +11,7 @@ from gpulayer.cli.connection import Connection
 from gpulayer.cli.parameter import Parameter
 from gpulayer.client.calls import is_model_name
 from gpulayer.model.errors import GpulayerError, InvalidRequest
+from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.jobs.job_numbers import TASK_NUMBER, parse_number
 from gpulayer.model.units import parse_duration
 
@@ -43,7 +44,7 @@ def parse_time(what: str, text: str) -> float:
 def whole_job(text: str, command: str, otherwise: str = "") -> str:
     """Return `text`, unless it names a replica (`web.2`), which `command` does not accept."""
     job, separator, index = _with_dot(text).rpartition(".")
-    if separator and job and index.isdecimal() and not is_model_name(text):
+    if separator and NAME_PATTERN.fullmatch(job) and index.isdecimal():
         raise InvalidRequest(
             f"{command} takes a job, but {text} is a replica",
             hint=f"use gpulayer job {command} {job}{otherwise and f'; {otherwise} {text}'}",
@@ -77,6 +78,10 @@ def job_and_replica(text: str, connection: Connection) -> tuple[str, int | None]
     job, separator, index = _with_dot(text).rpartition(".")
     if not separator or is_model_name(text):
         return text, None
+    if not NAME_PATTERN.fullmatch(job) or not index.isdecimal():
+        # A model's name can have dots, as in Qwen2.5-7B.
+        with suppress(GpulayerError):
+            return connection.client().job(text).id, None
     if not job or not index.isdecimal():
         raise InvalidRequest(f"{text!r} is not a valid replica name", hint="use JOB, or JOB.N with N starting at 0")
     return job, int(index)

@@ -37,15 +37,23 @@ def is_projector(path: str) -> bool:
     return "mmproj" in path.lower()
 
 
+def only_model_file(sizes: Mapping[str, int]) -> str:
+    """Return the first file of the model, if these are the files of exactly one GGUF model. Otherwise it is empty."""
+    models = list(_models_in(sizes).values())
+    if len(models) != 1 or len(gguf_files(sizes)) != len(sizes):
+        return ""
+    return models[0][0]
+
+
 def choose_model(sizes: Mapping[str, int], wanted: str) -> GgufChoice:
     """`wanted` is a quantization, a file's path, or empty for a usual quantization. Raises InvalidRequest."""
     models = _models_in(sizes)
     if (path := PART.sub("", wanted)) in models:
-        return GgufChoice(models[path], _quantization_of(path))
+        return GgufChoice(models[path], quantization_of(path))
 
     candidates: dict[str, list[str]] = {}
     for each in _without_companions({path: sum(sizes[part] for part in parts) for path, parts in models.items()}):
-        candidates.setdefault(_quantization_of(each) or each.upper(), []).append(each)
+        candidates.setdefault(quantization_of(each) or each.upper(), []).append(each)
     defaults = (*_USUAL_QUANTIZATIONS, *(candidates if len(candidates) == 1 else ()))
     chosen = wanted.upper() or next((each for each in defaults if each in candidates), "")
     if chosen not in candidates:
@@ -58,14 +66,14 @@ def choose_model(sizes: Mapping[str, int], wanted: str) -> GgufChoice:
     if len(best) > 1:
         hint = f"name a file after a colon: {', '.join(best):.400}"
         raise InvalidRequest(f"it has {len(best)} models in {chosen:.80}", hint=hint)
-    return GgufChoice(models[best[0]], _quantization_of(best[0]))
+    return GgufChoice(models[best[0]], quantization_of(best[0]))
 
 
 def choose_projector(sizes: Mapping[str, int], model: str) -> str:
     """Return the mmproj file that belongs to a model's file, or an empty string."""
 
     def rank(path: str) -> tuple[int, bool, int]:
-        precision = _quantization_of(path)
+        precision = quantization_of(path)
         order = _PROJECTOR_PRECISIONS.index(precision) if precision in _PROJECTOR_PRECISIONS else 4
         is_elsewhere = path.rpartition("/")[0] != model.rpartition("/")[0]
         common_letters = sum(takewhile(bool, map(eq, _title(path), _title(model))))
@@ -96,7 +104,7 @@ def _remoteness(path: str) -> tuple[int, int]:
     return len(_COMPANION.findall(path)), path.count("/")
 
 
-def _quantization_of(path: str) -> str:
+def quantization_of(path: str) -> str:
     found: list[str] = _QUANTIZATION.findall(path)
     return found[-1].upper() if found else ""
 

@@ -15,6 +15,7 @@ from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.remote.weight_names import references_named
 from gpulayer.api.remote.weight_sets import ask, holders_of, needed_by, pinned_reference
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.ids import NodeId
@@ -194,8 +195,10 @@ async def pull_weights(request: Request, body: PullBody) -> PulledJson:
 async def remove_weights(request: Request, body: RemoveWeightsBody) -> RemovedWeightsJson:
     """Delete weights that no live job uses from every reachable node, and end their pull."""
     node = node_of(request)
-    listed = await _listed(node_of(request), caller_of_request(request))
-    found = [each for each in listed if body.name in (each["reference"], each["name"], f"hf://{each['name']}")]
+    caller = caller_of_request(request)
+    listed = {stored["reference"]: stored for stored in await _listed(node, caller)}
+    references = references_named(node.cluster.state, list(listed), body.name, caller.name)
+    found = [listed[reference] for reference in references]
     if not found:
         raise NotFound(f"no node has weights named {body.name!r:.120}", hint="see gpulayer model list")
     if jobs := sorted({job for each in found for job in each["jobs"]}):

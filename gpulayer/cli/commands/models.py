@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
@@ -87,7 +88,7 @@ def model_pull(
     client.on_upload = UploadPrinter()
     is_reference = "://" in source and not source.startswith(("https://", "http://"))
     if not is_reference and not is_rooted(source) and not source.startswith((".", "~")) and not os.path.exists(source):
-        source = client.plan_model(model(source))["spec"]["weights"][0]
+        source = _reference_of_model(client, source)
     pulled = client.pull_weights(source, node)
     try:
         if not detach:
@@ -98,6 +99,18 @@ def model_pull(
         print_json(pulled)
     else:
         print_line(pulled["reference"])
+
+
+def _reference_of_model(client: Client, name: str) -> str:
+    """Return the files that serve would take from the hub, or else those of the model that it serves by this name."""
+    try:
+        return str(client.plan_model(model(name))["spec"]["weights"][0])
+    except GpulayerError:
+        with suppress(GpulayerError):  # the hub's error says more
+            spec = client.job(name).spec()
+            if name in spec["model"] and spec["weights"]:
+                return spec["weights"][0]
+        raise
 
 
 def _until_fetched(client: Client, reference: str, nodes: set[str]) -> None:
@@ -153,7 +166,7 @@ def model_remove(name: str, /, *, json: Json = False, connection: Connection = L
     Parameters
     ----------
     name
-        A name from gpulayer model list, which means all its revisions, or a whole reference.
+        A name from gpulayer model list or serve, which means all its revisions, or a whole reference.
     """
     found = connection.client().remove_weights(name)
     if json:

@@ -10,6 +10,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.ids import JobId, NodeId, name_from_host
 from gpulayer.model.jobs.job_numbers import TASK_NUMBER, find_number, parse_number
 from gpulayer.model.nodes.node import Accelerator, Node
+from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
 CANDIDATES_SHOWN = 5
@@ -20,8 +21,9 @@ NEAR_NAMES_MAX = 500
 def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
     """Return the job that `text` names when `owner` uses it.
 
-    Tries an id, a name or a number, then a prefix of an id or of a live job's name. At each step the owner's jobs come
-    first, even ended ones. Raises InvalidRequest for an ambiguous prefix or a task, and NotFound with suggestions.
+    Tries an id, a name or a number, then a prefix of an id or of a live job's name, and then the name of a model from
+    `serve`. At each step the owner's jobs come first, even ended ones. Raises InvalidRequest for an ambiguous prefix or
+    a task, and NotFound with suggestions.
     """
     if not text:
         raise InvalidRequest("no job specified", hint="give a job name or id; see `gpulayer job list`")
@@ -43,11 +45,27 @@ def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
     begun = [job for job in begun if owner and job.owner == owner] or begun
     if len(begun) == 1 and not _is_numbered_otherwise(text, begun[0].name):
         return begun[0]
+    if (serving := job_of_model(state, text, owner)) is not None:
+        return serving
     if len(begun) > 1:
         raise InvalidRequest(
             f"{text!r} matches {len(begun)} jobs: {_candidates(begun)}", hint="give a longer prefix, or the id"
         )
     raise NotFound(f"job {text!r} not found", hint=_near(state, text))
+
+
+def job_of_model(state: ClusterState, model: str, owner: str) -> Job | None:
+    """Return the job for which `serve` has printed this name: the owner's before others, and a live or newer one."""
+    jobs = [job for job in state.jobs.values() if model in job.spec.models and _planned_model(job) == model]
+    jobs = [job for job in jobs if job.owner == owner] or jobs
+    if len({job.owner for job in jobs}) != 1:
+        return None
+    return max(jobs, key=lambda job: (job.is_live, job.submitted_at_utc))
+
+
+def _planned_model(job: Job) -> str | None:
+    record = record_in(dict(job.spec.env))
+    return None if record is None else record.model
 
 
 def resolve_number(state: ClusterState, text: str, owner: str = "") -> tuple[Job, int | None] | None:
