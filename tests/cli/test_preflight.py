@@ -352,18 +352,17 @@ def test_python_output_is_unbuffered(daemon: Daemon) -> None:
 # --- requirements ---------------------------------------------------------------------------------------------------
 
 
-@row("`--gpu-model A100`")
 @pytest.mark.full
 def test_an_unknown_gpu_model_gets_a_suggestion(daemon: Daemon) -> None:
-    words = ("--gpus", "1", "--gpu-model", "A100", "--", "true")
+    words = ("--gpus", "1", "--gpu-model", "A100*", "--", "true")
     meant = "did you mean --gpu-model 'NVIDIA A100-SXM4-40GB'?"
     for mode in (["--detach"], ["--dry-run"], ["--wait", "1s"], ["--detach", "--json"], ["--dry-run", "--json"]):
         output = submit(daemon, *mode, *words)
-        assert "GPUs on n1 are 2 x NVIDIA A100-SXM4-40GB, A100 needed" in output
+        assert "GPUs on n1 are 2 x NVIDIA A100-SXM4-40GB, A100* needed" in output
         assert meant in output.replace("\\\\", "")
     with warnings.catch_warnings(record=True) as collected:
         warnings.simplefilter("always")
-        daemon.client().submit(gpulayer.batch(["true"], gpus=1, gpu_model="A100", name="meant"))
+        daemon.client().submit(gpulayer.batch(["true"], gpus=1, gpu_model="A100*", name="meant"))
     (warning,) = collected
     pin(warning.message)
     assert meant in str(warning.message)

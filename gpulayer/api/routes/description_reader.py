@@ -21,6 +21,7 @@ from gpulayer.core.cluster.applied import namesake_of
 from gpulayer.core.cluster.description import Wanted
 from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.schedules import schedule_named
+from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.model.access.owners import OWNER_PATTERN, QUOTA_GPUS_MAX
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Refused
 from gpulayer.model.ids import JobId
@@ -253,7 +254,7 @@ class DescriptionReader:
         """Return the owner, and the specification with its account and pinned weights."""
         owner, user = self.owner_of(spec.name, whose, old)
         before = None if old is None else old[1]
-        spec = for_user(spec, user)
+        spec = with_gpu_models(self.state, for_user(spec, user), before)
         check_options(self._request, spec, before)
         if before is None or (spec.node, spec.on_nodes, spec.nodes) != (before.node, before.on_nodes, before.nodes):
             resolved(self.state, spec, owner)

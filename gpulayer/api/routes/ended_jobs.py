@@ -20,6 +20,7 @@ from gpulayer.api.routes.user_jobs import check_bundle
 from gpulayer.core.cluster import resumption
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
 from gpulayer.core.leader.forgetting import FORGET_BATCH
+from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import spec_of_rerun
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
@@ -94,7 +95,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     owner = job.owner or caller_of_request(request).name
     spec = resolved(state, spec_of_rerun(state, job, owner), owner)
     if body.resources:
-        spec = _with_resources(spec, body.resources)
+        spec = with_gpu_models(state, _with_resources(spec, body.resources))
     if body.bundle is not None:
         if spec.workdir is not None:
             raise Refused(f"job {job.name} runs in a --workdir, so it cannot have a bundle", hint="omit --bundle")

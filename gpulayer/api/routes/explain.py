@@ -16,6 +16,7 @@ from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.core.cluster.submission import new_job, obstacle_to_wait
 from gpulayer.core.placement.allowed_nodes import sized_for_limit
 from gpulayer.core.placement.explainer import Explainer, ReplicaExplained, Verdict
+from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.placement.refusal import Preempting, Refusal, code_of
 from gpulayer.core.placement.refusal_text import explain as explain_refusal
 from gpulayer.core.placement.refusal_text import summary
@@ -73,6 +74,7 @@ def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
         what = "each group" if spec.has_groups else "the gang"
         message = f"nodes: {what} needs {spec.nodes} nodes, but the cluster has {len(state.nodes)}"
         raise Refused(message, hint=f"use at most {len(state.nodes)}, or join more nodes", field="nodes")
+    spec = with_gpu_models(state, spec)
     spec = sized_for_limit(state, spec, owner)
     if not spec.dependencies:
         return spec
@@ -97,6 +99,7 @@ async def resources_fits(request: Request) -> FitsJson:
     require_pinned_node(node.cluster.state, spec)
     caller = caller_of_request(request)
     spec = replace(spec, after=(), after_any=(), after_each=(), singleton=None)
+    spec = with_gpu_models(node.cluster.state, spec)
     spec = sized_for_limit(node.cluster.state, for_user(spec, caller.user), caller.name)
     job = _as_submitted(node.cluster.state, spec, caller.name)
     nodes: list[NodeRoom] = [

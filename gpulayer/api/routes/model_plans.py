@@ -27,6 +27,7 @@ from gpulayer.api.routes.model_services import (
     service_for,
 )
 from gpulayer.api.routes.user_jobs import for_user
+from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.serving.addressing import names_and_rest
 from gpulayer.core.serving.builds import Source, parse_engine
 from gpulayer.core.serving.engines import Engine
@@ -203,6 +204,9 @@ async def new_plan(
 ) -> ModelPlanJson:
     """The repositories that `earlier` has stay at their commits, so that a change of options swaps no weights."""
     options = body.options
+    if given.requirements.gpu_models:
+        given = with_gpu_models(node.cluster.state, given, earlier)
+        options = options | {"gpu_model": list(given.requirements.gpu_models)}
     families = families_of(body.families)
     engine, origin = _engine_of(body)
     require_pinned_node(node.cluster.state, given)

@@ -20,6 +20,7 @@ from gpulayer.api.routes.jobs import GIT_HEADERS, new_job_id, warning_of, with_g
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.commands import RemoveSchedule, RunSchedule, SetSchedule, TimeSchedule
 from gpulayer.core.leader.timetable import next_due
+from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.schedule import Schedule
@@ -59,6 +60,7 @@ async def create_schedule(request: Request, body: ScheduleRequestBody) -> Schedu
     node = node_of(request)
     caller = caller_of_request(request)
     spec = for_user(spec_from_json(body.spec), caller.user)
+    spec = with_gpu_models(node.cluster.state, spec)
     made = timed(body, spec, caller.name)
     require_level(node, SetSchedule(schedule=made), node.cluster.state.feature_level)
     check_options(request, spec)

@@ -20,6 +20,7 @@ from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
 from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.submission import BATCH_UPDATES
+from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.core.weights.wants import live_specs
 from gpulayer.model.errors import NotFound, Refused
@@ -132,6 +133,8 @@ async def _updated(
 ) -> UpdatedJson:
     node = node_of(request)
     spec = for_user(spec, job.spec.requirements.user)
+    if not back_to:
+        spec = with_gpu_models(node.cluster.state, spec, job.spec)
     check_options(request, spec, job.spec)
     require_secrets(node, job.owner, spec)
     await check_bundle(request, spec)

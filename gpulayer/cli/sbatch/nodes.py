@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
-from gpulayer.cli.sbatch import values
 from gpulayer.cli.sbatch.options import Given, Options
+from gpulayer.model.jobs.gpu_names import gpu_patterns
 from gpulayer.model.jobs.limits import GPU_MODELS_MAX
 from gpulayer.runners.slurm_job import hostlist
 from gpulayer.runners.slurm_job.errors import CommandError
@@ -218,7 +218,7 @@ def _has(node: Node, feature: str) -> bool:
         return True
     if feature.lower() in ("gpu", "cpu"):
         return feature.lower() == "cpu" or bool(node.gpus)
-    return bool(re.fullmatch(r"[\w.-]+", feature)) and node.count_of(values.gpu_patterns(feature)) > 0
+    return bool(re.fullmatch(r"[\w.-]+", feature)) and node.count_of(gpu_patterns(feature)) > 0
 
 
 def _gpu_patterns(given: Given, alternatives: list[list[str]], nodes: Sequence[Node]) -> list[str]:
@@ -229,7 +229,7 @@ def _gpu_patterns(given: Given, alternatives: list[list[str]], nodes: Sequence[N
         return []
     if any(_has_label(node, each) for node in nodes for each in types):
         return []
-    patterns = [pattern for each in types for pattern in values.gpu_patterns(each)]
+    patterns = [pattern for each in types for pattern in gpu_patterns(each)]
     return patterns if len(patterns) <= GPU_MODELS_MAX else []
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from itertools import pairwise
 from typing import NamedTuple
 
 from gpulayer.cli.sbatch.options import Given
@@ -11,15 +10,13 @@ from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX, indices_of
 from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.jobs.gpu_names import gpu_patterns
 from gpulayer.model.jobs.signals import SIGNAL_NAMES
 
 _NUMBER = "[0-9]{1,9}"
 _KIB_OF_UNIT = {"K": 1, "": 2**10, "M": 2**10, "G": 2**20, "T": 2**30}
 _SIGNAL_LEAD_SECONDS = 60
 _DEPENDENCIES = {"afterok": "after", "afterany": "after_any", "aftercorr": "after_each"}
-# Sites put these in a type, and drivers do not always report them.
-_BRANDS = ("nvidia", "tesla", "geforce", "quadro", "amd", "instinct")
-_BOUNDARY = "[!a-z0-9]"
 
 
 def count(given: Given) -> int:
@@ -89,26 +86,6 @@ def resources(given: Given) -> list[tuple[str, str]]:
             raise given.invalid("is not supported", "request whole GPUs, as in --gres=gpu:2 or --gres=gpu:a100:2")
         found.append((parts[1], parts[2] or ""))
     return found
-
-
-def gpu_patterns(name: str) -> tuple[str, ...]:
-    """Return the patterns that match a site's type of GPU as whole words in the driver's name of a model.
-
-    So `a100` matches NVIDIA A100-SXM4-80GB and `rtx3090` matches GeForce RTX 3090, but `a10` matches neither.
-    """
-    words = [
-        word for word in re.split(r"[_.-]+|(?<=[rg]tx)(?=[0-9a])|(?<=[0-9])(?=ti|super|ada)", name.lower()) if word
-    ]
-    words = [word for word in words if word not in _BRANDS] or words or [name]
-    core = words[0]
-    for before, word in pairwise(words):
-        # Other words may lie between, as in a100_80gb. But RTX 6000 is not RTX A6000.
-        gap = _BOUNDARY if before in ("rtx", "gtx") else f"{_BOUNDARY}*"
-        memory = re.fullmatch(r"([0-9]{2,3})(gb?)?", word)
-        core += gap + (f"{memory[1]}gb" if memory else word)
-    whole = [f"{start}{core}{end}" for start in ("", f"*{_BOUNDARY}") for end in ("", f"{_BOUNDARY}*")]
-    # A model that is declared in a node's configuration may be spelt as the site spells it.
-    return tuple(dict.fromkeys([*whole, name.lower()]))
 
 
 class Array(NamedTuple):

@@ -67,7 +67,7 @@ _DESKTOP_PERCENT_IGNORED = 5
 # A display card is small, and several times smaller than another GPU of its host.
 _DISPLAY_MIB_MAX, _DISPLAY_RATIO = 8192, 5
 # A model pattern that names MIG, or a profile such as 1g.10gb.
-_ASKS_FOR_MIG = re.compile(r"mig|[0-9*?\]]g\.", re.IGNORECASE)
+ASKS_FOR_MIG = re.compile(r"mig|[0-9*?\]]g\.", re.IGNORECASE)
 _NOT_REPORTED = "no support reported"
 # No owner has this name.
 _ANY_USER = "*"
@@ -400,7 +400,7 @@ def could_use(needs: Requirements, device: DeviceKind) -> bool:
     return (
         needs.accelerator in (None, device.kind)
         and (needs.vendor is None or needs.vendor.casefold() == device.vendor.casefold())
-        and (not needs.gpu_models or _is_named(device, needs.gpu_models))
+        and (not needs.gpu_models or is_named(device, needs.gpu_models))
         and _is_combinable(needs, device)
         and _has_memory(needs, device.memory_mib)
         and (not needs.compute_capability or accepts(needs.compute_capability, device.compute_capability))
@@ -409,7 +409,7 @@ def could_use(needs: Requirements, device: DeviceKind) -> bool:
     )
 
 
-def _is_named(device: Accelerator | DeviceKind, patterns: Iterable[str]) -> bool:
+def is_named(device: Accelerator | DeviceKind, patterns: Iterable[str]) -> bool:
     """Return whether a pattern matches the device's model, or an AMD architecture such as gfx942."""
     names = (device.model, device.compute_capability) if device.compute_capability[:3] == "gfx" else (device.model,)
     return any(fnmatchcase(name.casefold(), pattern.casefold()) for pattern in patterns for name in names)
@@ -419,7 +419,7 @@ def _is_combinable(needs: Requirements, device: Accelerator | DeviceKind) -> boo
     """Return False for a MIG instance that a multi-GPU replica did not ask for: a CUDA process sees only one."""
     if needs.gpus_milli <= MILLI or not device.is_instance:
         return True
-    return _is_named(device, filter(_ASKS_FOR_MIG.search, needs.gpu_models))
+    return is_named(device, filter(ASKS_FOR_MIG.search, needs.gpu_models))
 
 
 def gpu_memory_needed(needs: Requirements) -> int:
@@ -502,7 +502,7 @@ def _by_vendor(needs: Requirements, node: Node, devices: list[Accelerator]) -> l
 def _by_model(needs: Requirements, node: Node, devices: list[Accelerator]) -> list[Accelerator] | Refusal:
     if not needs.gpu_models:
         return devices
-    if found := [device for device in devices if _is_named(device, needs.gpu_models)]:
+    if found := [device for device in devices if is_named(device, needs.gpu_models)]:
         return found
     there = tuple(sorted(device.model for device in devices))
     return WrongModel(node=node.name, needed=needs.gpu_models, there=there)

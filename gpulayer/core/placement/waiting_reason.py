@@ -200,7 +200,7 @@ def _requirements_hint(refusals: Sequence[Refusal]) -> str:
     if wrong_models := _of_kind(WrongModel, refusals):
         models = sorted({model for refusal in wrong_models for model in refusal.there})
         if near := _nearest(wrong_models[0].needed, models):
-            return f"did you mean --gpu-model {shlex.quote(near)}? A pattern must match the whole name"
+            return f"did you mean --gpu-model {shlex.quote(near)}?"
         return f"request {_one_of(models)}{otherwise}"
     if too_small := _of_kind(TooLittleGpuMemory, refusals):
         largest_mib = max(refusal.largest_mib for refusal in too_small)

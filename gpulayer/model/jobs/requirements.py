@@ -44,7 +44,7 @@ class Requirements(Struct, frozen=True, kw_only=True):
         tuple[str, ...],
         option(
             "patterns",
-            "GPU model, as a pattern such as '*A100*' in any case. One of several must match.",
+            "GPU model, such as A100, or a pattern such as '*A100*'. One of several must match.",
             group="resources",
             json="gpu_model",
             nullable=True,
