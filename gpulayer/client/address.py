@@ -12,6 +12,8 @@ from gpulayer.model.locations import API_PORT
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.system.host import IS_WINDOWS, needs_linux
 
+HTTPS_PORT = 443
+
 
 class UnixSocket(Struct, frozen=True):
     path: str
@@ -112,6 +114,15 @@ def parse_url(url: str, what: str = "url") -> Address:
         f"{what}: {url!r} is not a node's URL",
         hint="use https://HOST:7450, http://127.0.0.1:7450 or unix:///path/gpulayer.sock",
     )
+
+
+def behind_proxy(url: str, address: Secure) -> Secure | None:
+    """Return what else a URL without a port can mean: a reverse proxy on the port of HTTPS. `address` is its parse."""
+    host, _ = address.endpoints[0]
+    authority = url.removeprefix("https://").removesuffix("/")
+    if authority not in (host, f"[{host}]"):
+        return None
+    return Secure(((host, HTTPS_PORT),))
 
 
 def _host_and_port(rest: str, url: str, what: str) -> tuple[str, int]:

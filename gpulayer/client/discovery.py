@@ -95,9 +95,10 @@ def _trusted(url: str, what: str, environ: Mapping[str, str]) -> Address:
         return address
     if environ.get("GPULAYER_CA_FILE"):
         return replace(address, trusts=(Trust(cluster="", ca_pem=_ca_in(environ["GPULAYER_CA_FILE"])),))
-    from gpulayer.client.logins import read_logins
+    from gpulayer.client.logins import as_logged_in, read_logins
 
     logins = read_logins(environ)
+    address = as_logged_in(url, address, logins)
     # For an unknown node, try every login: its certificate shows which cluster it belongs to.
     known = [login for login in logins if address.endpoints[0] in login.endpoints] or logins
     if not known:

@@ -11,10 +11,10 @@ import json
 import os
 import re
 import ssl
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
-from gpulayer.client.address import Secure, Trust
+from gpulayer.client.address import Secure, Trust, behind_proxy
 from gpulayer.model.errors import InvalidRequest, PermissionDenied, StorageFailed
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.system.files import O_NOFOLLOW, is_private
@@ -157,3 +157,12 @@ def _path_of(cluster: str, environ: Mapping[str, str]) -> str:
             f"{cluster!r:.120} is not a cluster id", hint="check that the URL is that of a gpulayer daemon"
         )
     return os.path.join(logins_directory(environ), f"{cluster}.json")
+
+
+def as_logged_in(url: str, address: Secure, logins: Sequence[Login]) -> Secure:
+    """Return `address`, unless the URL has no port and a login was made at that host's reverse proxy."""
+    known = {endpoint for login in logins for endpoint in login.endpoints}
+    proxy = behind_proxy(url, address)
+    if proxy is None or address.endpoints[0] in known:
+        return address
+    return proxy if proxy.endpoints[0] in known else address

@@ -121,7 +121,7 @@ def test_a_team_moves_from_ollama_to_one_address_that_survives_a_node(machines):
     start_proxy(proxy, nodes)
     admin.run(set_budget + connect_web_ui)
     web_ui_key = admin.run("cat open-webui.key")
-    login = f"GPULAYER_TOKEN={admin.run(invite)} gpulayer login {URL}:443"
+    login = f"GPULAYER_TOKEN={admin.run(invite)} gpulayer login {URL}"
     proxy.run_until_it_works(ask(web_ui_key))
 
     proxy.run(login)
@@ -145,7 +145,7 @@ def test_a_team_moves_from_ollama_to_one_address_that_survives_a_node(machines):
         print(f"answered in {time.monotonic() - began:.1f}s without {victim.daemon.name}")
         assert "<html" in proxy.run(f"{CURL} {URL}/ui")
     survivor.daemon.by_leader()
-    proxy.run(f"gpulayer logout {URL}:443; {login}")
+    proxy.run(f"gpulayer logout {URL}; {login}")
     wait_for(lambda: "alice" in survivor.run(show_usage))
     survivor.run(remove)
     wait_for(lambda: "401" in proxy.run(f"{ask(key)} | head -n 1"))

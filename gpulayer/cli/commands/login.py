@@ -16,12 +16,12 @@ from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, note, print_json, print_table
 from gpulayer.cli.sign_in import has_single_sign_on, sign_in
 from gpulayer.client import cluster_calls, logins, people_calls
-from gpulayer.client.address import Secure, Trust, https_url, parse_url
-from gpulayer.client.logins import Login, forget, read_logins, save
+from gpulayer.client.address import Secure, Trust, behind_proxy, https_url, parse_url
+from gpulayer.client.logins import Login, as_logged_in, forget, read_logins, save
 from gpulayer.client.pinning import fetch_ca, is_trusted_proxy
 from gpulayer.client.transport import Transport
 from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_text
-from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Unreachable
 from gpulayer.model.locations import API_PORT
 from gpulayer.model.nodes.address import split_host_port
 
@@ -53,7 +53,7 @@ def login(
     Parameters
     ----------
     url
-        The URL of any node, such as https://10.0.0.5:7450. The default port is 7450, so add :443 for a reverse proxy.
+        The URL of any node or of a reverse proxy, such as https://10.0.0.5. Without a port, it tries 7450 and then 443.
     fingerprint
         The CA's sha256:… fingerprint, as `gpulayer cluster status` shows it on a node.
     token_file
@@ -68,10 +68,8 @@ def login(
         raise InvalidRequest(
             "no URL was given", hint="use gpulayer login https://HOST:7450; --list shows the saved logins"
         )
-    address = _address(url)
-    known = _known(address)
-    trust = _establish_trust(address, fingerprint, known)
-    token = _token(token_file, known, trust, address)
+    address, trust = _find_server(url, fingerprint)
+    token = _token(token_file, _known(address), trust, address)
     made = _tried(address, replace(trust, token=token))
     save(made, os.environ)
     note(f"logged in to cluster {made.cluster} at {address}; commands use it unless you run a local daemon")
@@ -88,7 +86,9 @@ def logout(url: str, /) -> None:
     """
     known = read_logins(os.environ)
     found = [each for each in known if each.cluster == url]
-    found = found or [each for each in known if _address(url).endpoints[0] in each.endpoints]
+    if not found:
+        address = as_logged_in(url, _address(url), known)
+        found = [each for each in known if address.endpoints[0] in each.endpoints]
     if not found:
         raise NotFound(f"you are not logged in to {url}", hint="gpulayer login --list shows the saved logins")
     for each in found:
@@ -127,6 +127,24 @@ def _address(url: str) -> Secure:
 
 def _known(address: Secure) -> Login | None:
     return next((each for each in read_logins(os.environ) if address.endpoints[0] in each.endpoints), None)
+
+
+def _find_server(url: str, fingerprint: str | None) -> tuple[Secure, Trust]:
+    """Return the node at the URL, or else its host's reverse proxy, and how to verify that server."""
+    node = _address(url)
+    try:
+        return node, _establish_trust(node, fingerprint, _known(node))
+    except Unreachable as error:
+        proxy = behind_proxy(url, node)
+        # A node's outage must not replace its pinned CA with the system's.
+        if proxy is None or (_known(node) and not _known(proxy)):
+            raise
+        try:
+            return proxy, _establish_trust(proxy, fingerprint, _known(proxy))
+        except GpulayerError as of_proxy:
+            # The host may have an unrelated web server, so the error and its exit code stay those of the node.
+            hint = error.hint if isinstance(of_proxy, Unreachable) else of_proxy.hint
+            raise Unreachable(f"{error.message}, and {of_proxy.message}", hint=hint) from of_proxy
 
 
 def _establish_trust(address: Secure, wanted: str | None, known: Login | None) -> Trust:

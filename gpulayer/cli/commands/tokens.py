@@ -18,6 +18,7 @@ from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table, utc
 from gpulayer.client.address import Loopback, Secure, is_loopback, parse_url
 from gpulayer.client.sync import Client
+from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
 from gpulayer.model.units import counted, format_duration, parse_duration
@@ -172,9 +173,18 @@ def _print_token(
         note(f"it opens {_some(opens)}")
     for text in made.get("notes", ()):
         note(f"note: {text}")
+    if made["role"] in ("submit", "admin") and not made.get("user"):
+        with suppress(GpulayerError):  # the token exists, so the command has succeeded
+            _note_separate_owner(client)
     if user is not None and not is_key:
         with suppress(GpulayerError):  # the token exists, so the command has succeeded
             _print_how_to_connect(client, user)
+
+
+def _note_separate_owner(client: Client) -> None:
+    name = client.whoami().get("name")  # absent before 0.2.0
+    if name and USER_PATTERN.fullmatch(name):
+        note(f"note: this token is a new owner, without your secrets; for a machine of your own, add --user {name}")
 
 
 def _some(names: list[str]) -> str:
@@ -258,6 +268,8 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
 
 
 def _job_of(token: ListedToken) -> str:
+    if scope := token.get("scope"):
+        return f"({scope.replace('_', ' ')})"
     every = "(own)" if token.get("own_services_only") else "(all)"
     return token.get("job") or (every if token["role"] == "invoke" else "-")
 
