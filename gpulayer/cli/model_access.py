@@ -72,6 +72,21 @@ def access_to(client: Client, job: str, *others: str, label: str, key: str | Non
     return access
 
 
+def access_to_own_models(client: Client, job: str, *, label: str) -> ModelAccess:
+    """Create a key for every model that the caller serves, now or later. An older cluster gives one for `job` only."""
+    found = client.job(job).url_document()
+    url = _base_url(found)
+    authority = _authority_of(client, url)
+    try:
+        created = client.create_token("invoke", label, scope="own_models")
+    except GpulayerError:
+        return access_to(client, job, label=label)
+    access = ModelAccess(url, created["token"], created["id"], authority=authority)
+    if found["base_url"]:
+        _wait_or_revoke(client, access)
+    return access
+
+
 def access_to_model(client: Client, base_url: str, model: str, *, label: str, key: str | None) -> ModelAccess:
     """Unless there is a `key`, create one that expires, for a model or a route that the caller may use."""
     authority = _authority_of(client, base_url)

@@ -202,4 +202,5 @@ HISTORY = """
 0.5.0 POST /v1/notifications/* events=job.unreachable
 0.5.0 POST /v1/resources/fits movable
 0.5.0 POST /v1/start-services
+0.6.0 POST /v1/tokens scope scope=own_models
 """

@@ -76,6 +76,9 @@ class Grant:
     def refusal(self, service: ExposedService | None = None) -> Refusal:
         create = f"create one with gpulayer token create --role invoke{f' --job {service.name}' if service else ''}"
         if self.keys and service is not None:
+            if all(key.rules.scope == "own_models" for key in self.keys):
+                text = f"this key opens only its owner's models, and {service.name} is not one of them"
+                return Refusal(403, "permission_denied", text, create)
             if service.is_private:
                 text = f"{service.name} is private, and this key does not belong to its owner"
                 return Refusal(403, "permission_denied", text, "ask its owner for a key")

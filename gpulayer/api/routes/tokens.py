@@ -21,7 +21,7 @@ from gpulayer.api.routes.quotas import Gpus, quota_of
 from gpulayer.core.cluster.commands import CreateToken, RevokeToken, SetLimits
 from gpulayer.core.gateway.key_reach import reach_of
 from gpulayer.model.access.calendar import day_of, spent_in
-from gpulayer.model.access.keys import KeyRules, Limits
+from gpulayer.model.access.keys import KeyRules, KeyScope, Limits
 from gpulayer.model.access.owners import USER_PATTERN, token_owner
 from gpulayer.model.access.people import is_derived_name
 from gpulayer.model.access.token_counts import Spent
@@ -40,7 +40,7 @@ from gpulayer.wire.api.schema import doc
 _LABEL = r"^[^\u0000-\u001f\u007f-\u009f\u200e\u200f\u2028-\u202e\u2066-\u2069]{0,200}$"
 _LABEL_HINT = hint("use at most 200 characters and no control characters")
 _NULL = {"type": "null"}
-_ONLY_FOR_KEYS = dict.fromkeys((*GivenLimits.__struct_fields__, "manages"), _NULL)
+_ONLY_FOR_KEYS = dict.fromkeys((*GivenLimits.__struct_fields__, "manages", "scope"), _NULL)
 _FOR_A_PERSON = {"job": _NULL, "user": {"type": "string"}} | _ONLY_FOR_KEYS
 
 
@@ -70,6 +70,9 @@ class TokenRequestBody(GivenLimits, frozen=True, kw_only=True):
     max_gpus: Annotated[Gpus | None, doc("Set the quota of its owner. Default: leave it as it is.")] = None
     manages: Annotated[
         bool | None, doc("With the role invoke: it also opens the management paths of engines. Default: false.")
+    ] = None
+    scope: Annotated[
+        KeyScope | None, doc("With the role invoke, in place of `job`: it opens only the models that its owner serves.")
     ] = None
 
     def __post_init__(self) -> None:
@@ -133,6 +136,7 @@ def _listed(node: NodeFacade, token: Token) -> ListedToken:
         "limits": limits_json(rules.limits) if is_key else None,
         "own_services_only": rules.is_own_only if is_key else None,
         "manages": rules.manages if is_key else None,
+        "scope": rules.scope,
         "tokens_today": spent_in(spent, "day", day) if is_key else None,
         "tokens_this_month": spent_in(spent, "month", day) if is_key else None,
     }
@@ -161,6 +165,7 @@ async def tokens(request: Request) -> TokensJson:
             "limits": None,
             "own_services_only": None,
             "manages": None,
+            "scope": None,
             "tokens_today": None,
             "tokens_this_month": None,
         }
@@ -273,6 +278,8 @@ def _rules(state: ClusterState, caller: Caller, body: TokenRequestBody) -> KeyRu
     owner = body.user or caller.name
     is_admin = caller.role == "admin"
     limits = body.applied_to(Limits())
+    if body.scope and body.job:
+        raise Refused("scope: a key for one service cannot have a scope", hint="omit job or scope", field="scope")
     job = state.live_job_named(body.job or "")
     if job is not None and job.owner != owner:
         if not is_admin and (body.manages or not job.spec.shared):
@@ -285,9 +292,9 @@ def _rules(state: ClusterState, caller: Caller, body: TokenRequestBody) -> KeyRu
             problem = f"{job.name} is private, so only a key of its owner opens it"
             raise Refused(problem, hint=f"add --user {job.owner}", field="job")
     is_plain = is_admin and not body.manages and (body.user, body.lasts_seconds, limits) == (None, None, Limits())
-    if is_plain and state.feature_level < level_of("Token.rules"):
+    if is_plain and body.scope is None and state.feature_level < level_of("Token.rules"):
         return None
-    return KeyRules(owner=owner, is_own_only=not is_admin, limits=limits, manages=bool(body.manages))
+    return KeyRules(owner=owner, is_own_only=not is_admin, limits=limits, manages=bool(body.manages), scope=body.scope)
 
 
 def _check_may_hold_keys(node: NodeFacade, caller: Caller) -> None:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.cli.errors import Interrupted
-from gpulayer.cli.model_access import ModelAccess, access_to, access_without_key
+from gpulayer.cli.model_access import ModelAccess, access_to, access_to_own_models, access_without_key
 from gpulayer.cli.preflight import secret_notes
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.serving.report import print_access
@@ -17,6 +17,7 @@ from gpulayer.client.model_calls import update_for
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError
+from gpulayer.system import console
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
@@ -130,7 +131,7 @@ def follow(
     except KeyboardInterrupt:
         hint = f"repeat the command to wait again, or stop it with: gpulayer job cancel {job.name}"
         raise Interrupted(f"job {job.name} ({job.id}) keeps running", hint=hint) from None
-    access = _access(client, job, status)
+    access = _access(client, job, status, is_for_person=console.is_terminal(1) and not json)
     state = "is idle, and loads for the next request" if is_resting else "is ready"
     print_access(
         access, plan, status, f"{plan['model']} {state} at {access.base_url}, as the job {job.name}", json=json
@@ -158,17 +159,24 @@ def _after_failure(client: Client, job: Job, failure: StartFailed, change: Chang
     return f"{job.name} keeps trying until gpulayer job cancel {job.name}"
 
 
-def _access(client: Client, job: Job, status: JobStatusJson) -> ModelAccess:
-    """Create a key only if `serve` has printed none for this job. The cluster does not keep a key's secret."""
-    earlier = [
-        each["id"]
-        for each in client.tokens()
-        if (each["label"], each["job"]) == (_KEY_LABEL, job.name)
-        and each["user"] in (None, status["owner"])
-        and each["created_at_utc"] >= status["submitted_at_utc"]
-    ]
+def _access(client: Client, job: Job, status: JobStatusJson, *, is_for_person: bool) -> ModelAccess:
+    """Create a key only if `serve` has printed none for this job. The cluster does not keep a key's secret.
+
+    A person pastes each `export` line over the last, so their key opens all their models. A script may hand its key to
+    somebody else, so that opens only this service.
+    """
+    is_for_owner = is_for_person and client.whoami()["name"] == status["owner"]
+    printed = [key for key in client.tokens() if key["label"] == _KEY_LABEL and key["user"] in (None, status["owner"])]
+    for_job = [key for key in printed if key["job"] == job.name]
+    for_models = [key for key in printed if is_for_owner and key.get("scope") == "own_models"]
     gateway = status["gateway"]
-    if not earlier or (gateway and gateway["public"]):
+    # A public model needs no key, but its placeholder would replace the key of the other models.
+    if gateway and gateway["public"] and not for_models:
+        return access_to(client, job.id, label=_KEY_LABEL)
+    earlier = [key["id"] for key in for_job + for_models if key["created_at_utc"] >= status["submitted_at_utc"]]
+    if not earlier and is_for_owner:
+        return access_to_own_models(client, job.id, label=_KEY_LABEL)
+    if not earlier:
         return access_to(client, job.id, label=_KEY_LABEL)
     problem = (
         f"use the key that serve printed before ({earlier[-1]}), or one from: "

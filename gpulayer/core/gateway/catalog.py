@@ -31,6 +31,9 @@ from gpulayer.model.serving.plan_record import engine_of
 from gpulayer.model.state.cluster import ClusterState, Job, Token
 
 _NO_RULES = KeyRules()
+# A worker of an earlier release can outlive its daemon's upgrade, and ignores a key's scope. No job can have this name,
+# so the key opens nothing there.
+_NO_SERVICE = "(scoped)"
 
 
 def catalog_of(state: ClusterState) -> Catalog:
@@ -76,7 +79,7 @@ def _key(state: ClusterState, token: Token, owner_limits: UseLimits) -> GatewayK
     expires_at_utc = key_expiry(state, token)
     return GatewayKey(
         digest=token.digest,
-        service=token.job,
+        service=_NO_SERVICE if rules.scope else token.job,
         id=token.id,
         expires_at_utc=expires_at_utc,
         rules=rules,

@@ -7,6 +7,8 @@ from gpulayer.model.serving.gateway import ExposedService, GatewayKey
 
 def covers(key: GatewayKey, service: ExposedService) -> bool:
     """Return whether a key opens a service that is not public."""
+    if key.rules.scope == "own_models":
+        return bool(service.models) and key.rules.owner == service.owner != ""
     if key.service and key.service != service.name:
         return False
     return service.is_for_all_users or _opens_unshared(key, service)

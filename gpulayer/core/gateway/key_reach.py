@@ -38,7 +38,8 @@ def reach_of(state: ClusterState, service: str, rules: KeyRules) -> Reach:
     opens_service = not rules.limits.models and any(each.is_http and covers(key, each) for each in services)
     if not models and not opens_service:
         remedy = "; an owner or an admin can share a model with gpulayer job update NAME --shared"
-        notes.append("this key opens nothing yet" + (remedy if rules.is_own_only and not notes else ""))
+        sharing_helps = rules.is_own_only and rules.scope is None
+        notes.append("this key opens nothing yet" + (remedy if sharing_helps and not notes else ""))
     return Reach(models, tuple(notes))
 
 
@@ -48,6 +49,8 @@ def _names(rules: KeyRules, service: str, state: ClusterState) -> tuple[str, ...
 
 
 def _why_closed(key: GatewayKey) -> str:
+    if key.rules.scope == "own_models":
+        return f"not a model of {key.rules.owner}"
     if key.service:
         return f"not served by {key.service}"
     return "not shared" if key.rules.is_own_only else "private"

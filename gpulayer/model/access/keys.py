@@ -77,6 +77,9 @@ class Limits(Struct, frozen=True, kw_only=True):
         )
 
 
+KeyScope: TypeAlias = Literal["own_models"]
+
+
 class KeyRules(Struct, frozen=True, kw_only=True):
     """The part of a key that releases before 0.3.0 lack."""
 
@@ -86,6 +89,8 @@ class KeyRules(Struct, frozen=True, kw_only=True):
     limits: Limits = Limits()
     manages: bool = False
     """It opens the management paths of an engine, such as those that replace its weights."""
+    scope: KeyScope | None = None
+    """The only kind of service that it opens. Such a key names no service."""
 
 
 class KeyUse(Struct, frozen=True):

@@ -94,7 +94,7 @@ class GatewayKey(Struct, frozen=True, kw_only=True):
 
     digest: str
     service: str = ""
-    """The only service that it may call; empty for all."""
+    """The only service that it may call; empty for all. `rules.scope` takes its place."""
     id: str = ""
     expires_at_utc: float | None = None
     rules: KeyRules = KeyRules()

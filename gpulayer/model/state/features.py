@@ -309,6 +309,7 @@ _ROWS: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=4, name="reporting tasks to the leader", formats=("TaskStates",)),
+    Feature(level=5, name="keys for an owner's models", formats=("KeyRules.scope",)),
     # Add new features above this line.
 )
 

@@ -149,7 +149,7 @@ const keysLapse = (owner, keys) =>
 const COLUMNS = [
   ["Key", (key) => [h("b", key.label), " ", h("code.nowrap", key.id), " ", key.manages && badge("manages", "warn")]],
   ["Owner", (key) => key.user ?? NONE],
-  ["Service", (key) => key.job ?? (key.own_services_only ? "own and shared" : "all")],
+  ["Service", (key) => key.job ?? key.scope?.replace("_", " ") ?? (key.own_services_only ? "own and shared" : "all")],
   ["Limits", limitsOf],
   ["Tokens", spent],
   ["Expires", expiry],

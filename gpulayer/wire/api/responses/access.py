@@ -25,6 +25,7 @@ class ListedToken(TypedDict):
     manages: Annotated[bool | None, doc("It opens the management paths of engines.")]
     tokens_today: Annotated[Count | None, doc("The input and output of models on this UTC day.")]
     tokens_this_month: Count | None
+    scope: Annotated[str | None, doc("own_models: a key that opens only the models that its owner serves.")]
     notes: Annotated[NotRequired[list[str]], doc("After a change: what to know, such as that it opens nothing.")]
 
 
