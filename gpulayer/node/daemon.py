@@ -390,7 +390,9 @@ class Daemon:
             await self._lifecycle.stop_requested.wait()
             if not self.is_moving:
                 notifier.send("STOPPING=1")
-            specs = [] if self._config.stop_replicas else [order.spec for order in self._context.orders.values()]
+            specs = [order.spec for order in self._context.orders.values()]
+            if self._config.stop_replicas or self._lifecycle.has_left:
+                specs = []
             if mesh is not None and not self.is_moving and await host_shutdown.is_host_stopping(notifier):
                 await mesh.announce_stop()  # so that this node gets neither new replicas nor the vote
                 await host_shutdown.hand_over_vote(self._context)

@@ -45,6 +45,7 @@ def test_the_manuals_commands_leave_no_process_and_no_file(own, tmp_path):
     subprocess.run([*UNPRIVILEGED, "sh", "-ec", script], env=env, check=True, timeout=120)
     wait_for(lambda: not own.is_running and not any(map(is_alive, processes)))
     assert list(home.rglob("*gpulayer*")) == []
+    assert "replicas_left_running=0" in own.log_tail()
 
 
 def test_the_directory_of_a_stopped_daemon_is_removable_and_its_next_job_cannot_write(own):
