@@ -5,6 +5,7 @@
     run, container_run    one run: its main process, marker and exit note
     output      a run's pipes
     terminal    the terminal of an interactive run, and its client
+    streams, stream_*    the standard streams of `gpulayer run`, and their client
     pre_stop    the command between a stop request and the stop signal
     ordered_stop    the stop target `top`: a job's program first, and then its other processes
     deadline    $GPULAYER_DEADLINE and its file
@@ -18,5 +19,5 @@
     linux       constants and system calls that some Python builds lack
     tree        finding and killing process trees
 
-The daemon also imports tree, account, containers, deadline, linux, notes and the log modules.
+The daemon also imports tree, account, containers, deadline, linux, notes, stream_messages and the log modules.
 """

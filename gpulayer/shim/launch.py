@@ -1,8 +1,8 @@
 """Fork and exec a run's command in a clean process state, and explain why an exec failed.
 
 The run gets its own session and cgroup, default signal handling, an empty signal mask, /dev/null or its terminal as
-stdin, no descriptors above 2, oom_score_adj 0, nice 0, umask 022, and the daemon's original open-file limit. The child
-reports failures through a close-on-exec pipe.
+stdin, no descriptors above 2, oom_score_adj 0, nice 0, umask 022, and the daemon's original open-file limit. A job
+from `gpulayer run` has its shell's stdin, umask and limit. The child reports failures through a close-on-exec pipe.
 """
 
 from __future__ import annotations
@@ -54,10 +54,15 @@ class Command(NamedTuple):
     limits: tuple[Group, ...] = ()
     denied_devices: tuple[DeviceRange, ...] = ()
     """With any, the command runs in its cgroup or not at all."""
-    has_terminal: bool = False
-    """Whether its standard output is a terminal that is also its input."""
+    stdin_fd: int = -1
+    """-1: the parent's own."""
     work_mount: tuple[str, ...] = ()
     """The sandbox's work/, and the path at which only this command sees it too."""
+    umask: int = 0o022
+    open_files: int = 0
+    """The soft limit, if it is not the daemon's."""
+    new_directory: str = ""
+    """Created first, with the command's own rights."""
 
 
 class Launched(NamedTuple):
@@ -71,7 +76,7 @@ class Report(NamedTuple):
 
     cgroup_errno: int
     failed_step: str
-    """Empty if the command was executed, else "limits", "mount", "account", "chdir", "exec" or "prepare"."""
+    """Empty if the command was executed, else "limits", "mount", "account", "chdir", "mkdir", "exec" or "prepare"."""
     failed_errno: int
     exec_error: str
     """Why exec failed. The child finds that out, because it takes reading the job's files."""
@@ -165,6 +170,8 @@ def explain(command: Command, report: Report) -> tuple[str, str]:
     if report.failed_step == "chdir":
         who = "" if command.account is None else f" as {command.account.name}"
         return "bad_workdir", f"cannot enter the working directory {command.cwd}{who}: {why}"
+    if report.failed_step == "mkdir":
+        return "bad_workdir", f"cannot create the directory {command.new_directory}: {why}"
     if report.failed_step != "exec" or report.failed_errno in (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE):
         return "spawn_failed", f"cannot start {name!r}: {why}"
     return "bad_command", report.exec_error
@@ -264,8 +271,8 @@ def _run_child(
     try:
         os.setsid()
         # In a shim, 0 is /dev/null, and the pipes are above 2. A keeper may have a terminal there.
-        if command.has_terminal:
-            os.dup2(stdout_fd, 0)
+        if command.stdin_fd >= 0:
+            os.dup2(command.stdin_fd, 0)
         if os.isatty(0):
             fcntl.ioctl(0, _TIOCSCTTY, 0)
         os.dup2(stdout_fd, 1)
@@ -282,6 +289,8 @@ def _run_child(
         _reset_priorities()
         if nofile is not None:
             _restore_nofile(nofile)
+        if command.open_files:
+            _restore_nofile((command.open_files, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
         os.umask(0o022)
         step = "limits"
         limits.join(command.limits)
@@ -293,6 +302,10 @@ def _run_child(
             enter(command.account, command.sandbox, command.shared)
         step = "chdir"
         os.chdir(command.cwd)
+        os.umask(command.umask)
+        if command.new_directory:
+            step = "mkdir"
+            os.makedirs(command.new_directory, exist_ok=True)
         step = "exec"
         _execute(command, paths)
     except _NotExecuted as failure:

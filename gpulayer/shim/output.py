@@ -12,6 +12,7 @@ from gpulayer.shim import launch, linux, log_format
 from gpulayer.shim.launch import Command, Launched
 from gpulayer.shim.log_writer import LogWriter
 from gpulayer.shim.requests import Attempt
+from gpulayer.shim.streams import Streams, WantedStreams
 from gpulayer.shim.terminal import Terminal
 
 # One read empties a pipe. This is a quarter of pipe-max-size, so that the pipes of dozens of replicas fit in an
@@ -39,6 +40,7 @@ class Output:
         """Read end -> stream."""
         self.on_stderr: Callable[[memoryview], None] | None = None
         self.terminal: Terminal | None = None
+        self.streams: Streams | None = None
 
     def launch(self, command: Command) -> Launched:
         """Fork a command whose output goes to the run's log. Raises OSError."""
@@ -62,8 +64,17 @@ class Output:
         """Fork a command in a new terminal. Raises OSError."""
         self.terminal = Terminal(self._shared.epoll, self._shared.log, self._run, unattended_seconds_max)
         self.terminal.on_output = self.on_stderr
-        command = command._replace(env={"TERM": "xterm"} | command.env, has_terminal=True)
+        command = command._replace(env={"TERM": "xterm"} | command.env, stdin_fd=self.terminal.run_fd)
         return self._launch(command, self.terminal.run_fd, self.terminal.run_fd)
+
+    def launch_with_streams(self, command: Command, wanted: WantedStreams) -> Launched:
+        """Fork the command of an attached `gpulayer run`. Raises OSError."""
+        self.streams = Streams(wanted, self._shared.epoll, self._shared.log, self._run)
+        stdin_fd, stdout_fd, stderr_fd = self.streams.open()
+        launched = self._launch(command._replace(stdin_fd=stdin_fd), stdout_fd, stderr_fd)
+        self.streams.release_pipes()
+        self.streams.pid = launched.pid
+        return launched
 
     def _launch(self, command: Command, stdout_fd: int, stderr_fd: int) -> Launched:
         attempt = self._shared.attempt
@@ -99,6 +110,8 @@ class Output:
         """Log a process's last output. Reads at most one pipe capacity, as other processes may keep writing."""
         if self.terminal is not None:
             self.terminal.drain()
+        if self.streams is not None:
+            self.streams.drain()
         for fd in list(self.pipes):
             unread = fcntl.fcntl(fd, linux.F_GETPIPE_SZ)
             while unread > 0 and fd in self.pipes:
@@ -109,6 +122,8 @@ class Output:
         """Close all pipes. A process outside the tree may still hold one; its output is discarded."""
         if self.terminal is not None:
             self.terminal.close()
+        if self.streams is not None:
+            self.streams.close()
         for fd in list(self.pipes):
             self._close_pipe(fd)
 

@@ -15,12 +15,14 @@ from gpulayer.shim.account import parse_account
 from gpulayer.shim.containers import Container
 from gpulayer.shim.device_filter import DeviceRange
 from gpulayer.shim.limits import Group
+from gpulayer.shim.streams import WantedStreams
 
 Json: TypeAlias = dict[str, Any]
 
 NOTE_BYTES_MAX = 1024
 # The names are those of one replica's few device locks.
 NAMES_MAX = 64
+_FIELDS_OF_A_SHELL = {"umask": int, "open_files": int, "new_directory": str}
 
 
 class BadAttempt(Exception):
@@ -113,7 +115,9 @@ def command(request: Json) -> launch.Command:
         raise BadRequest(str(error)) from None
     env_file = field(request, "env_file", str) if "env_file" in request else None
     shared = tuple(map(str, field(request, "shared", list))) if "shared" in request else ()
-    return launch.Command(argv, env, cwd, env_file, account, field(request, "sandbox", str) if account else "", shared)
+    sandbox = field(request, "sandbox", str) if account else ""
+    of_shell = {key: field(request, key, kind) for key, kind in _FIELDS_OF_A_SHELL.items() if key in request}
+    return launch.Command(argv, env, cwd, env_file, account, sandbox, shared, **of_shell)
 
 
 def container(request: Json) -> Container | None:
@@ -138,6 +142,14 @@ def wanted_terminal(request: Json, attempt: Attempt) -> WantedTerminal | None:
         return None
     limit = seconds(request, "unattended_seconds_max", terminal.UNATTENDED_SECONDS_MAX)
     return WantedTerminal(None if attempt.identity["replica"] else limit)
+
+
+def wanted_streams(request: Json, sandbox: str) -> WantedStreams | None:
+    if request.get("streams") is None:
+        return None
+    streams = field(request, "streams", dict)
+    stdin, stdout, stderr = (field(streams, name, str) for name in ("stdin", "stdout", "stderr"))
+    return WantedStreams(stdin, stdout, stderr, *terminal_size(streams), sandbox)
 
 
 def terminal_size(request: Json) -> tuple[int, int]:

@@ -16,6 +16,7 @@ from gpulayer.shim.ordered_stop import OrderedStop
 from gpulayer.shim.output import Output, Shared
 from gpulayer.shim.pre_stop import PreStop
 from gpulayer.shim.requests import PreStopCommand, WantedTerminal
+from gpulayer.shim.streams import WantedStreams
 
 Json: TypeAlias = dict[str, Any]
 
@@ -57,6 +58,7 @@ class Run:
         self.is_last = False
         """Whether the daemon expects no further run."""
         self.wanted_terminal: WantedTerminal | None = None
+        self.wanted_streams: WantedStreams | None = None
         self.began_ns = results.file_clock_ns()
         self.unsynced_exit: Json | None = None
         """The note of a batch's success, which is recorded only when its results are on disk."""
@@ -73,7 +75,9 @@ class Run:
         if attempt.has_private_shm:
             shared_memory.renew()
         self._command, self._memory = command, limits.MemoryWatch.of_new_run(attempt.limits)
-        if (wanted := self.wanted_terminal) is None:
+        if self.wanted_streams is not None:
+            self.pid, self.report_fd = self.output.launch_with_streams(command, self.wanted_streams)
+        elif (wanted := self.wanted_terminal) is None:
             self.pid, self.report_fd = self.output.launch(command)
         else:
             self.pid, self.report_fd = self.output.launch_in_terminal(command, wanted.unattended_seconds_max)
@@ -214,6 +218,8 @@ class Run:
     def exited(self, status: int, alive: list[tree.ProcessStat]) -> Json:
         """Record the exit of the main process, which has left these processes, and return the exit note."""
         self.output.drain()
+        if self.output.streams is not None:
+            self.output.streams.pid = 0
         left = [stat for stat in alive if not tree.is_of_session(stat.pid)]
         return self._note_exit(os.waitstatus_to_exitcode(status), left=left, core_dumped=os.WCOREDUMP(status))
 

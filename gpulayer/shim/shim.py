@@ -33,6 +33,7 @@ from gpulayer.shim.output import PIPE_BYTES, Shared
 from gpulayer.shim.pre_stop import URGENT_REASONS, Stop
 from gpulayer.shim.requests import BadAttempt, BadRequest
 from gpulayer.shim.run import Run, signal_each
+from gpulayer.shim.streams import Streams
 from gpulayer.shim.terminal import Terminal
 
 Json: TypeAlias = dict[str, Any]
@@ -200,6 +201,8 @@ class Shim:
         if self._run is not None and _is_due(self._run.poll_at, now):
             self._run.poll()
         self._stop_if_unattended()
+        if self._streams is not None:
+            self._streams.poll()
         if not self._is_killing and _is_due(self._kill_at, now):
             self._begin_killing(now)
         elif _is_due(self._sweep_at, now):
@@ -218,6 +221,8 @@ class Shim:
             run.output.read(fd)
         elif self._terminal is not None and self._terminal.owns(fd):
             self._terminal.handle(fd, events)
+        elif self._streams is not None and self._streams.owns(fd):
+            self._streams.handle(fd)
         elif run is not None and fd == run.report_fd:
             run.read_report(self._not_executed)
         elif run is not None and fd == run.exit_fd:
@@ -265,12 +270,18 @@ class Shim:
     def _terminal(self) -> Terminal | None:
         return None if self._run is None else self._run.output.terminal
 
+    @property
+    def _streams(self) -> Streams | None:
+        return None if self._run is None else self._run.output.streams
+
     def _seconds_to_wait(self) -> float | None:
         """Return the poll timeout: None unless a start or stop is in progress, so that an idle shim never wakes."""
         poll_at = None if self._run is None else self._run.poll_at
         terminal_at = None if self._terminal is None else self._terminal.poll_at
         slow_at = None if self._sync is None else self._sync.slow_at
-        times = [at for at in (self._sweep_at, self._unkillable_at, poll_at, terminal_at, slow_at) if at is not None]
+        streams_at = None if self._streams is None else self._streams.link.poll_at
+        wanted = (self._sweep_at, self._unkillable_at, poll_at, terminal_at, slow_at, streams_at)
+        times = [at for at in wanted if at is not None]
         if self._kill_at is not None and not self._is_killing:
             times.append(self._kill_at)
         return max(min(times) - time.monotonic(), 0.0) if times else None
@@ -330,6 +341,8 @@ class Shim:
                     return self._change_timeout(request)
                 case "attach" | "terminal":
                     return self._use_terminal(connection, request)
+                case "streams":
+                    return self._attach_streams(connection)
                 case "hold":
                     return self._hold(connection, request)
                 case "held":
@@ -381,6 +394,7 @@ class Shim:
         pre_stop_command = requests.pre_stop(request)
         container = requests.container(request)
         terminal = requests.wanted_terminal(request, self._attempt)
+        streams = requests.wanted_streams(request, self._directory)
         number = requests.field(request, "run", int)
         if self._terminating or self._leaving:
             return failure("stopping", "the shim is shutting down")
@@ -414,6 +428,7 @@ class Shim:
             run = ContainerRun(self._shared, marker, note_fd, reply, container)
         run.pre_stop_command, run.is_last = pre_stop_command, request.get("is_last") is True
         run.wanted_terminal = terminal
+        run.wanted_streams = streams
         self._last_run = number
         self._last_exit = None
         self._run = run
@@ -554,6 +569,18 @@ class Shim:
         finally:
             if fd >= 0:
                 os.close(fd)
+
+    def _attach_streams(self, connection: Connection) -> Json:
+        if not connection.received_fds:
+            return failure("bad_request", "streams needs a socket")
+        fd = connection.received_fds.pop(0)
+        try:
+            if self._streams is None:
+                return failure("no_streams", "no command with a client's streams is running")
+            self._streams.link.attach(fd)
+            return {"ok": True}
+        finally:
+            os.close(fd)
 
     def _hold(self, connection: Connection, request: Json) -> Json:
         """Keep the request's descriptors, one per name, until they are released or the shim exits."""
