@@ -20,7 +20,7 @@ PARTS = {
         "integration/jobs/test_real_servers.py",
         "integration/placement/test_groups.py",
         "integration/placement/test_pool.py",
-        "manual/",
+        "journeys/",
         "monitoring/",
         "probes/",
         "real_slurm/",

@@ -18,7 +18,7 @@ PURE_FOLDERS = ("tests/house/", "tests/model/", "tests/core/", "tests/wire/", "t
 PURE_SCOPE = "pure"
 # Process tests start in this order. A folder that is not listed starts first, because its duration is unknown.
 START_ORDER = (
-    "tests/manual/",
+    "tests/journeys/",
     "tests/hosts/",
     "tests/cli/",
     "tests/integration/",

@@ -1,7 +1,7 @@
 """Rearrange the arguments before cyclopts parses them.
 
-`gpulayer --url U job list` means `gpulayer job list --url U`. After `submit`, the first argument that is not an option
-starts the job's command, whose options must not be parsed as ours.
+`gpulayer --url U job list` means `gpulayer job list --url U`. After `submit` or `run`, the first argument that is not
+an option starts the job's command, whose options must not be parsed as ours.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from gpulayer.cli.command_tree import GROUPS
 
 GLOBALS = ("--url", "--token", "--data-dir")
+TAKE_A_COMMAND = ("submit", "run")
 # Long enough to download and load a large model.
 APPLY_WAIT = "1h"
 
@@ -67,10 +68,10 @@ def with_globals_last(arguments: Sequence[str]) -> list[str]:
 
 
 def with_command_marked(arguments: Sequence[str]) -> list[str]:
-    """Insert `--` before the job's command in a submit, if it is missing, and spell out -it."""
+    """Insert `--` before the job's command in a submit or a run, if it is missing, and spell out -it."""
     if list(arguments[:1]) == ["sbatch"] and list(arguments[1:2]) not in (["--help"], ["-h"]):
         return ["sbatch", "--", *arguments[1:]]  # it parses all of its arguments
-    if not arguments or arguments[0] != "submit":
+    if not arguments or arguments[0] not in TAKE_A_COMMAND:
         return list(arguments)
     place = command_place(arguments)
     options = [each for each in arguments[:place] if each not in _TERMINAL_FLAGS]
@@ -130,7 +131,7 @@ def is_attached_batch(arguments: Sequence[str]) -> bool:
     A job file is not considered, although it may describe a service.
     """
     options = with_globals_last(arguments)
-    if not options or options[0] != "submit":
+    if not options or options[0] not in TAKE_A_COMMAND:
         return options[:2] in (["job", "exec"], ["job", "shell"], ["job", "attach"])
     own = options[1 : command_place(options)]
     return not {"--service", "--detach", "--dry-run", "--help", "-h", "--version"} & {

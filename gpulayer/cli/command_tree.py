@@ -17,6 +17,7 @@ COMMANDS = {
     "top": ("top:top", "Show nodes, GPUs, jobs and request rates, live."),
     "serve": ("serve:serve", "Serve a model from a hub or a directory."),
     "chat": ("chat:chat", "Talk to a served model."),
+    "run": ("run:run", "Run a command as your shell would, once a GPU is free."),
     "submit": ("submit:submit", "Submit a batch job, or with --service a service."),
     "sbatch": ("sbatch:sbatch", "Submit a Slurm script."),
     "apply": ("apply:apply", "Make the cluster match TOML files."),
@@ -43,7 +44,7 @@ GROUPS = {
             "explain": ("jobs:job_explain", "Explain a job's placement, node by node."),
             "exec": ("job_exec:job_exec", "Run a command in a replica."),
             "shell": ("job_exec:job_shell", "Open a shell in a replica."),
-            "attach": ("job_attach:job_attach", "Return to the terminal of an interactive job."),
+            "attach": ("job_attach:job_attach", "Return to a command from run, or to an interactive job."),
             "ssh-config": ("job_ssh:job_ssh_config", "Let ssh, rsync and VS Code reach a replica."),
             "ssh-proxy": ("job_ssh:job_ssh_proxy", "Carry one ssh connection; ssh-config uses it."),
             "cp": ("job_copy:job_cp", "Copy files from or to a replica."),
@@ -181,7 +182,7 @@ _STOPPING = (
 )
 _NOT_A_COMMAND = {
     **dict.fromkeys(_STOP_GUESSES, _STOPPING),
-    "run": "use gpulayer submit -- CMD ARG…",
+    "run": "use gpulayer run CMD ARG…",
     "ssh": "use gpulayer job shell JOB, or set up ssh itself with gpulayer job ssh-config --install",
     **dict.fromkeys(
         ("edit", "rollout", "deploy", "upgrade"),

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal, TextIO, get_args, get_origin
 
-from gpulayer.cli.argv import is_attached_batch, with_globals_last
+from gpulayer.cli.argv import TAKE_A_COMMAND, is_attached_batch, with_globals_last
 from gpulayer.cli.command_tree import command_meant, command_names, instead_of_command
 from gpulayer.model.errors import (
     GpulayerError,
@@ -182,7 +182,12 @@ def _as_invalid(error: CycloptsError, arguments: Sequence[str]) -> InvalidReques
                 from gpulayer.cli.serving.engine_options import unknown_option
 
                 return unknown_option(option, with_globals_last(arguments), known)
-            hint = _OPTIONS_ELSEWHERE.get(option, "") if name == "submit" else ""
+            if name == "run":
+                from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
+
+                if (key := option.lstrip("-").replace("-", "_")) in ONLY_FOR_SUBMIT:
+                    return only_for_submit(key)
+            hint = _OPTIONS_ELSEWHERE.get(option, "") if name in TAKE_A_COMMAND else ""
             hint = hint or (f"did you mean --{meant}?" if meant else see_help)
             return InvalidRequest(f"unknown option {option}", hint=hint, field=option.lstrip("-"))
         case cyclopts.UnusedCliTokensError(unused_tokens=list(unused)):

@@ -14,6 +14,7 @@ from msgspec import NODEFAULT, Struct
 from msgspec.structs import replace
 
 from gpulayer.cli.check_options import CHECK_FLAGS, CHECK_OPTIONS, whole_check
+from gpulayer.cli.connection import LOCAL
 from gpulayer.client.bundle_source import script_source
 from gpulayer.client.requests import JobRequest, request_of
 from gpulayer.model.errors import InvalidRequest
@@ -64,6 +65,16 @@ FLAGS: Mapping[str, Flag] = {
 }
 
 
+def declare_like(command: Callable[..., Any], work: Callable[..., Any]) -> None:
+    """Give a command the parameters and the help of the function that does its work without cyclopts."""
+    import inspect
+
+    parameters = dict(inspect.signature(work).parameters)
+    parameters["connection"] = parameters["connection"].replace(default=LOCAL)
+    command.__signature__ = inspect.Signature(list(parameters.values()))  # type: ignore[attr-defined]
+    command.__doc__ = work.__doc__
+
+
 def add_job_options(
     command: Callable[..., Any],
     *,
@@ -71,10 +82,11 @@ def add_job_options(
     only: Container[str] = FLAGS,
     unlisted: Container[str] = (),
     default_texts: Mapping[str, str] | None = None,
+    help_texts: Mapping[str, str] | None = None,
 ) -> None:
     """Replace the `**options` of a command by the job options, in the signature that cyclopts reads.
 
-    Its help omits the `unlisted` options, and has `default_texts` in place of the usual defaults.
+    Its help omits the `unlisted` options, and has `default_texts` and `help_texts` in place of the usual ones.
     """
     import inspect
 
@@ -88,7 +100,7 @@ def add_job_options(
             continue
         # An option that an update does not name keeps its value, so it has no default there.
         default = "" if is_update else (default_texts or {}).get(flag.key, flag.default_text)
-        help = flag.help + (f" Default: {default}." if default else "")
+        help = (help_texts or {}).get(flag.key, flag.help) + (f" Default: {default}." if default else "")
         described = Parameter(help=help, group=groups[flag.option.group], metavar=flag.metavar or None)
         if flag.key in unlisted:
             described = Parameter.combine(described, Parameter(show=False))

@@ -100,7 +100,15 @@ def _value(kind: Any, text: str) -> str | int | None:
 
 def syntax_of(name: str, where: str) -> Syntax | None:
     if name == "submit":
-        return _syntax_of_submit()
+        from gpulayer.cli.job_options import FLAGS
+        from gpulayer.cli.submission import submit
+
+        return _syntax_with_job_options(submit, FLAGS)
+    if name == "run":
+        from gpulayer.cli.run.command import run
+        from gpulayer.cli.run.options import JOB_FLAGS
+
+        return _syntax_with_job_options(run, JOB_FLAGS)
     command = function_at(where)
     if hasattr(command, "__signature__"):  # it has the job options, and has imported cyclopts to declare them
         return None
@@ -124,14 +132,11 @@ def syntax_of(name: str, where: str) -> Syntax | None:
     )
 
 
-def _syntax_of_submit() -> Syntax:
-    from gpulayer.cli.job_options import FLAGS
-    from gpulayer.cli.submission import submit
-
-    kinds = {key: _described(submit.__annotations__[key])[0] for key in submit.__kwdefaults__ or ()}
-    kinds |= {key: flag.type for key, flag in FLAGS.items()}
+def _syntax_with_job_options(command: Callable[..., Any], flags: Mapping[str, Any]) -> Syntax:
+    kinds = {key: _described(command.__annotations__[key])[0] for key in command.__kwdefaults__ or ()}
+    kinds |= {key: flag.type for key, flag in flags.items()}
     options = {_spelled(key): (key, kind) for key, kind in kinds.items()}
-    return Syntax(submit, options | _connection_options(), rest=str)
+    return Syntax(command, options | _connection_options(), rest=str)
 
 
 def _connection_options() -> dict[str, tuple[str, Any]]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import posixpath
+import re
 import stat
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -16,6 +17,7 @@ from itertools import islice
 from gpulayer.cli.render import note
 from gpulayer.client.bundle_source import BundleSource, script_in
 from gpulayer.client.calls import files_of
+from gpulayer.client.programs import which
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client
 from gpulayer.core.replica import command_lint
@@ -24,17 +26,23 @@ from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.scraping import metrics_path_of
-from gpulayer.model.jobs.secret import looks_secret
+from gpulayer.model.jobs.secret import looks_secret, variable_of
+from gpulayer.model.jobs.variables import is_controlled
 from gpulayer.system import console
-from gpulayer.system.host import IS_WINDOWS
+from gpulayer.system.host import IS_LINUX, IS_WINDOWS
 
 _SCRIPT_HEAD_BYTES = 4096
+_SCRIPT_BYTES_MAX = 256 * 1024
+# $NAME and ${NAME} of a shell, and os.environ["NAME"], os.environ.get("NAME") and os.getenv("NAME") of Python.
+_VARIABLE_READ = r"""(?:\$\{?|(?:environ\[|environ\.get\(|getenv\()\s*["'])(\w+)"""
+_SET_BY_NODES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PWD", "TERM")
 
 
 def warn_before_submit(request: JobRequest, client: Client) -> None:
     """Print one note for each likely mistake."""
     spec = request.spec
     notes = [str(finding) for finding in command_lint.at_submit(spec)]
+    lint_count = len(notes)
     is_here = client.is_local and spec.image is None
     if spec.workdir is None and spec.argv:
         notes += islice(_files_not_shipped(spec, files_of(request)), 1)
@@ -43,18 +51,29 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
     if is_here:
         notes += _programs_here(spec, client)
         notes += _editable_for_daemon(request, client)
+    elif spec.image is None:
+        notes += islice(_programs_of_an_environment(spec), 1)
+    if spec.kind == "batch" and spec.image is None and not spec.slurm:
+        notes += _variables_not_passed(spec, files_of(request))
+        if len(notes) > lint_count and IS_LINUX:
+            notes.append("on a host of the cluster, `gpulayer run CMD…` uses this shell's directory and variables")
     if not spec.interactive and _has_waiting_input():
         notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
-    notes += _ineffective_options(spec)
-    notes += comma_notes(spec.models, dict(spec.requirements.labels))
-    notes += _slurm_directives(spec)
+    notes += option_notes(spec)
     if IS_WINDOWS:
         notes += _habits_of_windows(spec, files_of(request))
-    notes += secret_notes(dict(spec.env))
     if suggestion := command_lint.missing_check(spec):
         notes.append(str(suggestion))
     for text in notes:
         note(f"note: {text}")
+
+
+def option_notes(spec: JobSpec) -> Iterator[str]:
+    """Yield the notes that `gpulayer run` needs too."""
+    yield from _ineffective_options(spec)
+    yield from comma_notes(spec.models, dict(spec.requirements.labels))
+    yield from _slurm_directives(spec)
+    yield from secret_notes(dict(spec.env))
 
 
 def secret_notes(env: Mapping[str, str | None]) -> Iterator[str]:
@@ -181,7 +200,7 @@ _EVERYWHERE = ("/usr/local/bin", "/usr/bin", "/bin", "/usr/sbin", "/sbin")
 
 def _programs_here(spec: JobSpec, client: Client) -> Iterator[str]:
     """Warn about programs that this shell finds and the job does not, typically in an activated environment."""
-    found = {name: _which(name, os.environ.get("PATH", "")) for name in _program_names(spec)}
+    found = {name: which(name, os.environ.get("PATH", "")) for name in _program_names(spec)}
     here = {name: path for name, path in found.items() if path and os.path.dirname(path) not in _EVERYWHERE}
     if not here:
         return
@@ -193,13 +212,40 @@ def _programs_here(spec: JobSpec, client: Client) -> Iterator[str]:
         if getattr(sys, "frozen", False):  # the single executable gives jobs its own
             here.pop("uv", None)
     for name, path in here.items():
-        there = _which(name, path_of_job) if path_of_job is not None else None
+        there = which(name, path_of_job) if path_of_job is not None else None
         instead = f"use {path}, or add --env PATH"
         if path_of_job is not None and there is None:
             yield f"{name} is {path} here, but the job uses {whose} and will not find it; {instead}"
         elif _is_of_an_environment(path) and (there is None or not _is_same(path, there)):
             other = there or "another one"
             yield f"{name} is {path} here, but the job uses {whose} and finds {other}; {instead}"
+
+
+def _programs_of_an_environment(spec: JobSpec) -> Iterator[str]:
+    """After a login, the daemon's PATH is unknown. It hardly has this shell's active environment."""
+    is_provided = spec.setup is not None or "PATH" in dict(spec.env)
+    is_active = "VIRTUAL_ENV" in os.environ or os.environ.get("CONDA_DEFAULT_ENV", "base") != "base"
+    for name in _program_names(spec) if is_active and not is_provided else ():
+        path = which(name, os.environ.get("PATH", ""))
+        if path is not None and _is_of_an_environment(path):
+            yield f"{name} is {path} here, but the job uses the node's; install its packages with --setup"
+
+
+def _variables_not_passed(spec: JobSpec, shipped: BundleSource | None) -> Iterator[str]:
+    """Name the exported variables that the command or its script reads, and that the job does not get."""
+    text = " ".join(spec.argv)
+    directory = spec.workdir or (os.curdir if shipped is None else shipped.directory)
+    path = os.path.join(directory, script_in(spec.argv) or "")
+    if os.path.isfile(path):
+        with suppress(OSError), open(path, errors="replace") as script:
+            text += "\n" + script.read(_SCRIPT_BYTES_MAX)
+    if "env" not in text and "$" not in text:  # compiling the pattern takes a millisecond
+        return
+    given = {*dict(spec.env), *map(variable_of, spec.secrets), *_SET_BY_NODES}
+    exported = {name for name in os.environ if name not in given and not is_controlled(name)}
+    if names := sorted(exported.intersection(re.findall(_VARIABLE_READ, text))):
+        option = "--secret" if looks_secret(names[0]) else "--env"
+        yield f"the job does not get this shell's {', '.join(names)}; add {option} {names[0]}"
 
 
 def _editable_for_daemon(request: JobRequest, client: Client) -> Iterator[str]:
@@ -230,15 +276,6 @@ def _path_of_daemon(client: Client) -> str | None:
         return None
     found = [variable for variable in variables if variable.startswith(b"PATH=")]
     return os.fsdecode(found[0].removeprefix(b"PATH=")) if found else None
-
-
-def _which(name: str, path: str) -> str | None:
-    # shutil.which would take 8 ms to import.
-    for directory in path.split(os.pathsep):
-        candidate = os.path.join(directory or os.curdir, name)
-        if os.path.isfile(candidate) and os.access(candidate, os.X_OK):
-            return os.path.abspath(candidate)
-    return None
 
 
 def _is_same(one: str, other: str) -> bool:

@@ -152,7 +152,7 @@ def submit_request(
     warn_before_submit(request, client)
     if dry_run:
         _check_bundle(request)
-        return _print_dry_run(client.dry_run(request), json=json)
+        return print_dry_run(client.dry_run(request), json=json)
     response = _submitted(client, request, begin)
     job = Job(client, response["id"], response["name"])
     if request.spec.interactive and not detach:
@@ -162,7 +162,7 @@ def submit_request(
     if follow_start is not None and not detach:
         follow_start(client, job)
         return 0
-    code = _detach(job, response, json=json) if detach else _follow(job, request, wait_seconds, json=json)
+    code = print_detached(response, json=json) if detach else _follow(job, request, wait_seconds, json=json)
     if request.spec.interactive:
         note(f"note: attach within 15m of its start, or it is stopped: gpulayer job attach {job.name}")
     if request.spec.is_exposed and begin is None:
@@ -223,7 +223,7 @@ def _submit_locally(
             note("note: a local run has no gateway, so the service is neither exposed nor autoscaled")
         request = replace(request, spec=_without_gateway(request.spec))
     if request.spec.reuse is not None:
-        note("note: --reuse has no effect, because a local run deletes its sandbox; --workdir keeps files")
+        note("note: --reuse has no effect, because each local run has a new sandbox; --workdir shares files")
     for name in ("node", "on_nodes", "exclude_node", "singleton"):
         if (option := OPTIONS[name]).value_in(request.spec):
             note(f"note: --{option.cli} has no effect, because a local run uses this machine")
@@ -231,7 +231,7 @@ def _submit_locally(
     if dry_run:
         _check_bundle(request)
         with local_client(connection, needs_engine=request.spec.image is not None) as client:
-            return _print_dry_run(client.dry_run(request), json=json)
+            return print_dry_run(client.dry_run(request), json=json)
     return run_locally(connection, request, wait_seconds, json=json, follow_start=follow_start)
 
 
@@ -252,7 +252,7 @@ def _submitted(client: Client, request: JobRequest, begin: "datetime | None") ->
         ) from None
 
 
-def _detach(job: Job, response: "SubmittedJson", *, json: bool) -> int:
+def print_detached(response: "SubmittedJson", *, json: bool) -> int:
     if json:
         print_json(response)
     else:
@@ -321,7 +321,7 @@ def _check_bundle(request: JobRequest) -> None:
     note(f"bundle: {counted(files, 'file')}, {format_bytes(size)}, not uploaded{largest}")
 
 
-def _print_dry_run(found: "DryRunJson", *, json: bool) -> int:
+def print_dry_run(found: "DryRunJson", *, json: bool) -> int:
     """Print a dry run. Returns 0 if the job fits, and otherwise 1, without an error message."""
     if json:
         print_json(found)

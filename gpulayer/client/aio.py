@@ -45,7 +45,8 @@ from gpulayer.client.model_calls import ModelRequest
 from gpulayer.client.session import Session
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
-from gpulayer.model.errors import Unreachable, WaitTimeout
+from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
+from gpulayer.model.jobs.origin import NEEDS_ORIGIN
 from gpulayer.model.jobs.session import Collected, Copied
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
-    from gpulayer.wire.api.responses.job_actions import CancelledJson, SubmittedJson
+    from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
     from gpulayer.wire.api.responses.specification import Specification
 
 __all__ = ["Client", "Job", "connect"]
@@ -250,6 +251,18 @@ class Client:
                 pause_seconds = retries.pause_after(error)
             await anyio.sleep(pause_seconds)
 
+    async def run(self, request: JobRequest, *, begin: datetime | str | None = None) -> Job:
+        """Queue a batch job with this process's directory, variables and account, as `gpulayer run --detach` does.
+
+        It gets the `gpus` that the request names, and its `checkpoint` stays in place. Raises Refused if no node sees
+        the directory, or if the job would run under another account.
+        """
+        from gpulayer.client.origin import run_here
+
+        response = await anyio.to_thread.run_sync(run_here, self._transport.blocking(), request, begin, self.on_upload)
+        calls.warn_if_blocked(response)
+        return Job(self, response["id"], response["name"])
+
     async def spec_of(self, request: JobRequest, *, upload: bool = True) -> Specification:
         """Return a job's `spec` for `apply`, with the digests of its local files. `upload` also stores them."""
         from gpulayer.client.stored_spec import stored_spec
@@ -366,7 +379,6 @@ class Job:
     watch_endpoints = _stream(job_calls.watch_endpoints)
     events = _stream(job_calls.events)
     logs = _stream(job_calls.logs)
-    rerun_document = _method(job_calls.rerun_document)
     restart = _method(job_calls.restart)
     hold = _method(job_calls.hold)
     release = _method(job_calls.release)
@@ -420,10 +432,32 @@ class Job:
         With `failed`, an array runs only the tasks that did not succeed. `bundle` is a directory with new code.
         With `resume`, those tasks, or the job's replicas, start with their checkpoints. Raises Refused if one is gone.
         `resources` replace `gpus`, `gpu_model`, `gpu_memory`, `memory`, `memory_limit` or `timeout_seconds`.
+        A job from `run` gets this process's variables.
         """
         response = await self.rerun_document(failed, bundle=bundle, resume=resume, **resources)
         calls.warn_if_blocked(response)
         return Job(self._client, response["id"], response["name"])
+
+    async def rerun_document(
+        self,
+        /,
+        failed: bool = False,
+        *,
+        bundle: str | os.PathLike[str] | None = None,
+        resume: bool = False,
+        **resources: Any,
+    ) -> RerunJobJson:
+        """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
+        call = job_calls.rerun_document(self, failed, bundle=bundle, resume=resume, **resources)
+        try:
+            return await self._call(call)
+        except Refused as error:
+            if error.code != NEEDS_ORIGIN:
+                raise
+        from gpulayer.client.origin import earlier_run, rerun
+
+        transport = self._client._transport.blocking()
+        return await anyio.to_thread.run_sync(lambda: rerun(transport, call, earlier_run(transport, self.id)))
 
     async def exec(
         self,

@@ -109,7 +109,7 @@ def find_job(name: str, task: int | None = None) -> Call[JobStatusJson]:
 
 
 def submit(
-    request: JobRequest, idempotency_key: str | None, begin: datetime | str | None = None
+    request: JobRequest, idempotency_key: str | None, begin: datetime | str | None = None, *, path: str = "/v1/jobs"
 ) -> Call[SubmittedJson]:
     begin_utc = None
     if begin is not None:
@@ -119,7 +119,7 @@ def submit(
     headers = {"Idempotency-Key": _key(idempotency_key)}
     return Call(
         method="POST",
-        path=path_of("/v1/jobs", begin_utc=begin_utc),
+        path=path_of(path, begin_utc=begin_utc),
         body=body_of(request),
         headers=headers,
         read=_job_document,

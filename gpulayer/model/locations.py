@@ -11,10 +11,13 @@ SYSTEM_SOCKET = f"{SYSTEM_DATA_DIR}/{SOCKET_NAME}"
 USER_SOCKET = f"/run/{SOCKET_NAME}"
 # Exists from the moment a node has left its cluster until its cluster data has been removed.
 LEFT_NAME = "cluster-left.json"
+# In the data directory: the log of a daemon that `gpulayer run` has started.
+OWN_LOG_NAME = "daemon.log"
 API_PORT = 7450
 PEER_PORT = 7451
 GATEWAY_PORT = 7452
 PAGE_PORT = 7453
+UNIT_PATH = "/etc/systemd/system/gpulayer.service"
 CONFIG_PATH = "/etc/gpulayer/gpulayer.toml"
 
 

@@ -132,6 +132,8 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     log_max_bytes: int = 10 * 2**20
     log_keep: int = 3
     cgroups: Literal["auto", "off"] = "auto"
+    has_flags: bool = False
+    """Whether a flag of `gpulayer up` has set any of this."""
     service_ports: tuple[int, int] = SERVICE_PORTS
     accounts: AccountSettings = AccountSettings()
     containers: EngineSettings = EngineSettings()

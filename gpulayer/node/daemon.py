@@ -64,6 +64,7 @@ from gpulayer.node.membership.certificates import Certificates
 from gpulayer.node.membership.membership_file import MembershipFile
 from gpulayer.node.membership.mesh import Mesh
 from gpulayer.node.node_context import NodeContext
+from gpulayer.node.origin_upkeep import remove_needless_origins
 from gpulayer.node.raft.peers import RaftPeers, cluster_lives
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
@@ -421,6 +422,7 @@ class Daemon:
         nursery.start_soon(self._gateway.run)
         nursery.start_soon(self._use.run)
         nursery.start_soon(restore_copies, self.facade)
+        nursery.start_soon(remove_needless_origins, self.facade)
         nursery.start_soon(self._disk.run)
         nursery.start_soon(keep_filling_gaps, self.facade)
         if self._config.backup is not None:

@@ -29,6 +29,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.nodes.node import Capabilities
+from gpulayer.node import last_start
 from gpulayer.node.config import Config, UpOptions
 from gpulayer.node.config_loader import load_config
 from gpulayer.node.daemon import SHUTDOWN_SECONDS, Daemon
@@ -87,6 +88,7 @@ def run(options: UpOptions) -> int:
     environment = dict(os.environ)
     open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     config = load_config(options, os.environ, uid=os.getuid())
+    config = replace(config, has_flags=last_start.has_options(options))
     try:
         code = _run(config)
     except GpulayerError as error:
@@ -160,6 +162,7 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
         if config.abandon_state:
             await trio.to_thread.run_sync(_end_what_was_abandoned, data.path)
         forget_cluster_if_left(data.path)
+        last_start.note_start(data.path, has_options=config.has_flags)
         config = replace(config, follows_address=not config.advertise and not config.stop_replicas)
         if peers is not None and way_in(config, data) == "join":
             notifier.send("STATUS=joining the cluster")

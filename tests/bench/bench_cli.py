@@ -2,7 +2,7 @@
 
 Limits: `gpulayer --help` takes at most 150 ms more than `python -c pass`; `gpulayer submit --detach` at most 200 ms in
 total; `gpulayer submit --target local` at most 1 s until its command starts; a typed `submit --detach` at most 10
-times `python -c pass` until its command starts.
+times `python -c pass` until its command starts; `run true` at most 1.1 times `submit true`.
 
 The baseline is interleaved with the other measurements, because load on the machine affects all of them.
 """
@@ -26,6 +26,7 @@ HELP_MILLISECONDS_MAX = 150.0
 SUBMIT_MILLISECONDS_MAX = 200.0
 LOCAL_MILLISECONDS_MAX = 1000.0
 TYPED_RATIO_MAX = 10.0
+RUN_RATIO_MAX = 1.1
 RUNS = 20
 TYPED = "submit --detach, to start"
 LOCAL = "submit --target local --"
@@ -90,6 +91,8 @@ def main(runs: int) -> int:
                     "gpulayer submit --help": [*gpulayer, "submit", "--help"],
                     "gpulayer job list": [*gpulayer, "job", "list"],
                     "gpulayer submit --detach": [*gpulayer, "submit", "--detach", "--", "true"],
+                    "gpulayer submit true": [*gpulayer, "submit", "true"],
+                    "gpulayer run true": [*gpulayer, "run", "true"],
                     TYPED: [*gpulayer, "submit", "--detach", "--"],
                     LOCAL: [*gpulayer, "submit", "--target", "local", "--", sys.executable, "-I", "-S", "-c", CLOCK],
                     f"{LOCAL} true": [*gpulayer, "submit", "--target", "local", "--", "true"],
@@ -109,8 +112,10 @@ def main(runs: int) -> int:
     print(f"submit --target local: {local:.1f} ms until its command runs (limit {LOCAL_MILLISECONDS_MAX:g})")
     typed = statistics.median(taken[TYPED]) / yardstick
     print(f"submit --detach: {typed:.1f} times the baseline until its command runs (limit {TYPED_RATIO_MAX:g})")
+    run = statistics.median(taken["gpulayer run true"]) / statistics.median(taken["gpulayer submit true"])
+    print(f"run true: {run:.2f} times submit true (limit {RUN_RATIO_MAX:g})")
     is_good = more <= HELP_MILLISECONDS_MAX and submit <= SUBMIT_MILLISECONDS_MAX and local <= LOCAL_MILLISECONDS_MAX
-    return 0 if is_good and typed <= TYPED_RATIO_MAX else 1
+    return 0 if is_good and typed <= TYPED_RATIO_MAX and run <= RUN_RATIO_MAX else 1
 
 
 if __name__ == "__main__":

@@ -22,12 +22,14 @@ from gpulayer.core.consensus.rollback_guard import Mark
 from gpulayer.core.orders.messages import LeaderToNode
 from gpulayer.core.placement import refusal
 from gpulayer.model.errors import GpulayerError
+from gpulayer.model.jobs.origin import StandardStreams
 from gpulayer.model.jobs.replica import REASON_CODES
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import FEATURES
 from gpulayer.model.wire_names import WireField, wire_fields, wire_name
 from gpulayer.node.worker.host_audit import Difference
 from gpulayer.runtime.storage.data_dir import Membership
+from gpulayer.runtime.storage.origin_store import ShellState
 from gpulayer.runtime.storage.raft_db import LogStats
 from gpulayer.wire import codec
 from gpulayer.wire.peer import gossip
@@ -40,6 +42,8 @@ ASDICT_FORMATS: dict[str, tuple[str, type[Struct], bool]] = {
     "member": ("cluster-file", Membership, True),
     "mark": ("voters-file", Mark, True),
     "difference": ("audit-difference", Difference, False),
+    "state": ("origin-file", ShellState, True),
+    "origin.streams": ("shim-streams", StandardStreams, True),
     "line": ("log-line", LogLine, False),
 }
 # An old node that ignored a new field of these would diverge, or run a replica differently.

@@ -213,7 +213,8 @@ async def _forward_with_retries(node: NodeFacade, head: RequestHead, send: Send,
 def _may_be_repeated(head: RequestHead) -> bool:
     """Return whether the request is idempotent: a read, or a submit with an idempotency key."""
     has_key = any(name == "idempotency-key" for name, _ in head.headers)
-    return head.method in ("GET", "HEAD") or head.path == "/v1/cluster/backup" or (has_key and head.path == "/v1/jobs")
+    is_submit = head.path in ("/v1/jobs", "/v1/runs")
+    return head.method in ("GET", "HEAD") or head.path == "/v1/cluster/backup" or (has_key and is_submit)
 
 
 async def _relay(node: NodeFacade, leader: NodeId, head: RequestHead, send: Send, nursery: trio.Nursery) -> bool:

@@ -15,6 +15,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.routes.explain import resolved
 from gpulayer.api.routes.jobs import GIT_HEADERS, commit_job, new_job_id, with_git
+from gpulayer.api.routes.origins import with_callers_origin
 from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle
 from gpulayer.core.cluster import resumption
@@ -35,6 +36,7 @@ from gpulayer.model.trees.bundle import Digest
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.fields import Fields, merged
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
+from gpulayer.wire.api.origins import OriginBody
 from gpulayer.wire.api.responses.job_actions import PrunedJson, RerunJobJson
 from gpulayer.wire.api.schema import doc
 
@@ -46,6 +48,7 @@ class RerunBody(Struct, frozen=True):
     bundle: Annotated[Digest | None, doc("The digest of an uploaded bundle that replaces the job's.")] = None
     resume: Annotated[bool, doc("Start with the ended job's checkpoints. Implies `failed`.")] = False
     resources: Annotated[dict[str, Any] | None, doc(f"New values for any of {', '.join(_RESOURCE_KEYS)}.")] = None
+    origin: Annotated[OriginBody | None, doc("Required for a job from `gpulayer run`: see POST /v1/origins.")] = None
 
 
 class PruneBody(Struct, frozen=True):
@@ -83,7 +86,9 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     if job.outcome is None:
         hint = f"wait for it with gpulayer job wait {job.name}, or cancel it first"
         raise Refused(f"job {job.name} has not ended", hint=hint)
-    if body.resume and (obstacle := resumption.obstacle(job)) is not None:
+    # A job from `run` finds its saves in its own directory.
+    copies_checkpoint = body.resume and job.spec.origin is None
+    if copies_checkpoint and (obstacle := resumption.obstacle(job)) is not None:
         raise Refused(obstacle.message, hint=obstacle.hint)
     only_failed = body.failed or body.resume
     if body.failed and job.outcome.result == "succeeded":
@@ -101,15 +106,18 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
             raise Refused(f"job {job.name} runs in a --workdir, so it cannot have a bundle", hint="omit --bundle")
         spec = with_git(request, replace(spec, bundle=body.bundle))
         await check_bundle(request, spec)
+    spec = with_callers_origin(spec, body.origin, caller_of_request(request))
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
     if body.resume:
         # The name stays, so that one job at a time resumes a checkpoint, and finds it at the same path.
-        command = replace(command, resumes=job.id, name_is_derived=False)
+        command = replace(command, name_is_derived=False)
+    if copies_checkpoint:
+        command = replace(command, resumes=job.id)
         # Below that level, nodes may not know the request, and the proposal fails with the cause.
         if state.feature_level >= level_of("SubmitJob.resumes"):
             command = replace(command, without_copies=await retain_checkpoints(node, job))
     document = await commit_job(node, command)
-    if body.resume:
+    if copies_checkpoint:
         # A node that has asked the leader just before the commit has released its checkpoint again.
         with suppress(Refused):  # the new job reports that itself
             await retain_checkpoints(node, job)

@@ -60,7 +60,13 @@ from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
 from gpulayer.wire.api.description import Utc
 from gpulayer.wire.api.fields import shown
-from gpulayer.wire.api.job_spec import IDEMPOTENCY_KEY, checked_idempotency_key, parse_submit, spec_to_json
+from gpulayer.wire.api.job_spec import (
+    IDEMPOTENCY_KEY,
+    SubmitRequest,
+    checked_idempotency_key,
+    parse_submit,
+    spec_to_json,
+)
 from gpulayer.wire.api.jobs import (
     JobStatusJson,
     ReasonJson,
@@ -98,7 +104,7 @@ TASKS_WITH_LINES_MAX = 3
 _Index: TypeAlias = Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX - 1)]
 
 
-class _SubmitQuery(Struct, frozen=True):
+class SubmitQuery(Struct, frozen=True):
     dry_run: Annotated[bool, doc("Report the placement without submitting.")] = False
     begin_utc: Annotated[Utc, doc("Keep the job out of the queue until this time.")] = 0.0
 
@@ -108,13 +114,14 @@ _KEY = {
     "pattern": f"^{IDEMPOTENCY_KEY.pattern}$",
     "description": "Repeating a request with the same key within 24 hours creates no second job.",
 }
+KEY_HEADER = {"Idempotency-Key": _KEY}
 GIT_HEADERS = {
     GIT_HEADER: {
         "type": "string",
         "description": "The commit of the bundle's directory, with -dirty if its files differ. Ignored if malformed.",
     }
 }
-_SUBMIT_RESPONSES = {
+SUBMIT_RESPONSES = {
     200: Content(json=(DryRunJson, SubmittedJson), description="A dry run, or a replayed result."),
     201: Content(json=SubmittedJson, headers=("Location",), description="The job is committed."),
 }
@@ -165,16 +172,19 @@ class StopBody(Struct, frozen=True):
     users="all",
     jobs="siblings",
     raw_body="Specification",
-    headers={"Idempotency-Key": _KEY, **GIT_HEADERS},
-    responses=_SUBMIT_RESPONSES,
+    headers=KEY_HEADER | GIT_HEADERS,
+    responses=SUBMIT_RESPONSES,
     errors=(404, 409, 507),
 )
-async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response:
+async def submit(request: Request, query: SubmitQuery) -> DryRunJson | Response:
     """Submit a job, or ask where it would be placed now."""
+    return await submit_job(request, query, parse_submit(body_of(request)))
+
+
+async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest) -> DryRunJson | Response:
     node = node_of(request)
     caller = caller_of_request(request)
     key = _idempotency_key(request)
-    asked = parse_submit(body_of(request))
     check_options(request, asked.spec)
     # A replay must not depend on nodes and jobs that may be gone by now.
     spec = for_user(asked.spec, caller.user)

@@ -28,6 +28,7 @@ from gpulayer.api.routes.logs import ATTEMPTS_KEPT
 from gpulayer.api.sessions import work
 from gpulayer.api.sessions.attach import attach
 from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
+from gpulayer.api.sessions.streams import relay_streams
 from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, program_name
@@ -82,6 +83,10 @@ class AttachBody(Struct, frozen=True):
     offset: Annotated[
         Annotated[int, Meta(ge=0, le=2**53)], doc("How many bytes of the terminal's output the client already has.")
     ] = 0
+
+
+class AttemptBody(Struct, frozen=True):
+    attempt: Annotated[int, Meta(ge=1, le=10**9 - 1)] = 1
 
 
 class CopyBody(Struct, frozen=True):
@@ -163,6 +168,19 @@ async def attach_to_terminal(request: Request, body: AttachBody) -> Response:
         return partial(attach, terminal, body.offset, (body.rows, body.columns))
 
     return await _on_its_node(request, body.replica, begin)
+
+
+@_session("/v1/jobs/{job}/streams")
+async def attach_to_streams(request: Request, body: AttemptBody) -> Response:
+    """Attach to the standard streams of a job from `gpulayer run`, in place of any other client."""
+
+    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+        supervisor = node_of(request).replicas.supervisor
+        _announce(request, place, "replica.exec", "attached to the command", is_frequent=True)
+        return partial(relay_streams, supervisor.streams_of(place.attempt), supervisor.sandbox_path(place.attempt))
+
+    # Like a download, it also reads from an attempt that has ended.
+    return await _on_its_node(request, 0, begin, attempt=body.attempt, source="")
 
 
 @_session("/v1/jobs/{job}/download")

@@ -11,7 +11,9 @@ from gpulayer.cli.job_options import add_job_options, given_keys, python_argumen
 from gpulayer.cli.options import JobName, Json, whole_job
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_sentence
+from gpulayer.cli.run.rerun import rerun_from_here
 from gpulayer.cli.upload_progress import UploadPrinter
+from gpulayer.client import job_calls
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
@@ -41,6 +43,8 @@ def job_rerun(
 ) -> int:
     """Submit an ended job again, as a new job with the same name and options, and follow it as submit does.
 
+    A job from gpulayer run stays in its directory, and gets the variables of this shell.
+
     Parameters
     ----------
     failed
@@ -61,7 +65,9 @@ def job_rerun(
     client = connection.client()
     client.on_upload = UploadPrinter()
     resources = python_arguments(given_keys(options))
-    response = job_handle(client, job).rerun_document(failed, bundle=bundle, resume=resume, **resources)
+    earlier = job_handle(client, job)
+    call = job_calls.rerun_document(earlier, failed, bundle=bundle, resume=resume, **resources)
+    response, run = rerun_from_here(client, earlier, call, is_attached=not (detach or json))
     what = (
         response["name"] if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of {response['name']}"
     )
@@ -76,6 +82,10 @@ def job_rerun(
     from gpulayer.cli.follow import until_ended, until_ready
 
     again = Job(client, response["id"], response["name"])
+    if run is not None:
+        from gpulayer.cli.run.follow import follow
+
+        return follow(client, again, run, wait_seconds, tasks=response["tasks"])
     spec = again.spec()
     if spec.get("checkpoint") and not resume:
         note("note: it starts without a checkpoint; --resume continues from that of the earlier job")

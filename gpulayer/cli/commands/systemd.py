@@ -17,13 +17,12 @@ from gpulayer.cli.render import note, print_line
 from gpulayer.cli.systemd_unit import option_in, own_command, unit_text
 from gpulayer.files.atomic import NewFile
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
-from gpulayer.model.locations import CONFIG_PATH, config_home, user_config_path
+from gpulayer.model.locations import CONFIG_PATH, UNIT_PATH, config_home, default_data_dir, user_config_path
 from gpulayer.system.host import needs_linux
 
 if TYPE_CHECKING:
     from gpulayer.node.config import Config
 
-UNIT_PATH = "/etc/systemd/system/gpulayer.service"
 # Longer than the unit's TimeoutStopSec and TimeoutStartSec together.
 SYSTEMCTL_SECONDS_MAX = 180
 JOURNAL_LINES = 6
@@ -241,6 +240,9 @@ def _install(setup: _Setup, *, starts_now: bool) -> None:
         print_line(" ".join(["systemctl", *scope, "enable", "--now", "gpulayer"]))
         return
     note(f"wrote {unit_path}; starting the daemon")
+    from gpulayer.cli.run.own_daemon import stop_own_daemon
+
+    stop_own_daemon(str(_absolute(setup.data_dir or default_data_dir(os.environ, os.geteuid()))))
     _start(scope, previous)
     if setup.token_file:
         setup.token_copy.unlink(missing_ok=True)  # a daemon that is ready has joined

@@ -12,7 +12,7 @@ from gpulayer.cli.help.layout import columns, page, paragraphs
 
 SUMMARY = "Run models, services and batch jobs on a cluster of GPU hosts."
 
-COMMON = ("up", "serve", "chat", "submit", "status", "job", "ui")
+COMMON = ("run", "serve", "chat", "submit", "up", "status", "job", "ui")
 # The other commands get no summary, so that the page fits on 24 lines.
 MORE = {
     "Run work": ("sbatch", "schedule", "secret", "model", "route"),

@@ -92,4 +92,4 @@ def _may_run_again(job: Job, replica: Replica, instance: Assignment, *, has_move
 
 
 def _expects_interruptions(job: Job) -> bool:
-    return job.spec.kind == "service" or job.spec.preemptible or job.spec.checkpoint is not None
+    return job.spec.kind == "service" or job.spec.preemptible or job.spec.can_resume

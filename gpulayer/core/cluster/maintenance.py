@@ -53,7 +53,7 @@ def drain(state: ClusterState, command: DrainNode) -> Applied:
     if command.by_utc is not None:
         until = f"; remaining replicas are stopped in {format_duration(max(0.0, command.by_utc - state.time_utc))}"
     saving = [
-        instance for instance in _live_instances(state, (node.id,)) if state.jobs[instance.replica.job].spec.checkpoint
+        instance for instance in _live_instances(state, (node.id,)) if state.jobs[instance.replica.job].spec.can_resume
     ]
     why = Reason(code="node_drained", text=f"node {node.name} is draining")
     state = with_instances_on(
@@ -109,7 +109,7 @@ def _live_instances(state: ClusterState, nodes: Collection[NodeId]) -> list[Assi
 def _drained_event(state: ClusterState, instance: Assignment, node: Node) -> Event:
     job = state.jobs[instance.replica.job]
     index = instance.replica.index
-    then = "starts over" if job.spec.checkpoint is None else "gets its checkpoint"
+    then = "gets its checkpoint" if job.spec.can_resume else "starts over"
     return event_of(
         state,
         "replica.drained",

@@ -23,6 +23,8 @@ from gpulayer.model.units import MILLI
 def refusal_of(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> Refusal | None:
     if spec.node is not None and spec.node != node.name:
         return PinnedElsewhere(node=node.name, pinned=spec.node)
+    if spec.is_cut_off_from(node.name):
+        return NotChosen(node=node.name, is_excluded=False, lacks_origin=True)
     if not spec.may_run_on(node.name):
         return NotChosen(node=node.name, is_excluded=not spec.on_nodes or node.name in spec.on_nodes)
     if _has_fixed_size(state, spec, owner) and len(gpus_of(node)) * MILLI > spec.requirements.gpus_milli:
@@ -36,7 +38,7 @@ def is_allowed(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> bo
 
 def restriction_of(state: ClusterState, spec: JobSpec, owner: str) -> Hashable:
     """Return None if every node is allowed. Otherwise it is equal for equal requirements with the same nodes."""
-    parts = spec.node, spec.on_nodes, spec.exclude_node, _has_fixed_size(state, spec, owner)
+    parts = *spec.node_names, _has_fixed_size(state, spec, owner)
     return parts if any(parts) else None
 
 

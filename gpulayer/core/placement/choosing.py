@@ -156,8 +156,8 @@ class NodeChoice:
         state = self._index.state
         if restriction_of(state, spec, job.owner) is None:
             return index.best(spec.requirements, 1 + NEXT_BEST)
-        if spec.on_nodes:
-            named = (index.by_name[name] for name in spec.on_nodes if name in index.by_name)
+        if names := spec.on_nodes if spec.origin is None else spec.origin.nodes:
+            named = (index.by_name[name] for name in names if name in index.by_name)
             unreserved = (node for node in named if node not in own and node not in self._reservations.by_node)
             return self.ranked(job, own, unreserved)[: 1 + NEXT_BEST]
         most = len(state.nodes) if spec.requirements.exclusive else 1 + NEXT_BEST + len(spec.exclude_node)

@@ -49,7 +49,7 @@ def family_of(job: Job) -> Hashable:
         return job.id  # its own replicas exclude nodes or restart its wait, or traffic decides what it may do
     shape = _other_requirements(needs), tuple(needs.limits), needs.image is None
     together = spec.nodes, spec.same, job.starts_together and job.size
-    names = spec.node, spec.on_nodes, spec.exclude_node
+    names = spec.node_names
     return spec.priority, job.owner, shape, names, together, spec.kind, spec.preemptible, leaves_room_for_models(job)
 
 

@@ -102,6 +102,8 @@ class NotChosen(Struct, frozen=True, kw_only=True):
 
     node: str
     is_excluded: bool
+    lacks_origin: bool = False
+    """Instead, it is not among the nodes of the job's origin."""
 
 
 class TooManyGpus(Struct, frozen=True, kw_only=True):

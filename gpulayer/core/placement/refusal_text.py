@@ -108,6 +108,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             )
         case PinnedElsewhere(pinned=pinned):
             return f"{where} skipped: the job is pinned to {pinned}"
+        case NotChosen(lacks_origin=True):
+            return f"{where} skipped: the job's directory, program or account was not found there"
         case NotChosen(is_excluded=is_excluded):
             return f"{where} skipped: {'named by --exclude-node' if is_excluded else 'not named by --on-nodes'}"
         case TooManyGpus(all=all_gpus, requested_milli=milli):

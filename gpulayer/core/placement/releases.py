@@ -280,7 +280,7 @@ class Releases:
             waiting_seconds = max(pool.start_seconds(other), self._view.offer(other, instances[0]).loss_seconds)
             return waiting_seconds * GPU_SECONDS_PER_WAIT + RESTART_SECONDS * _gpus(instances)
         seconds = age_seconds(other, instance, self._now_utc)
-        if other.spec.checkpoint is not None:
+        if other.spec.can_resume:
             copied_at_utc = max((each.at_utc for each in replica.checkpoints), default=0.0)
             seconds = min(seconds, SAVE_SECONDS, max(0.0, self._now_utc - copied_at_utc))
         return (seconds + RESTART_SECONDS) * _gpus(instances)
@@ -336,7 +336,7 @@ class Releases:
         """Return whether the need has lost work before, and the model's next session would probably destroy more."""
         job = self._need.job
         may_be_preempted = is_preemptible_batch(job) and job.spec.priority <= model.spec.priority
-        if not may_be_preempted or job.spec.checkpoint is not None or model.autoscaling is None:
+        if not may_be_preempted or job.spec.can_resume or model.autoscaling is None:
             return False
         sessions_per_second = pool.sessions_at(model.autoscaling.use, self._now_utc) / pool.SESSIONS_SECONDS
         seconds = task_seconds(job) or job.spec.timeout_seconds or GUESSED_SECONDS_MIN

@@ -166,6 +166,8 @@ def _never_fits_hint(refusals: Sequence[Refusal]) -> str:
         if _all_are(PinnedElsewhere, refusals):
             return f"join a node named {pinned}, or change --node"
         return f"change --node or the job's requirements; see `gpulayer node status {pinned}`"
+    if any(refusal.lacks_origin for refusal in _of_kind(NotChosen, refusals)):
+        return "request less, or use any node with `gpulayer submit --bundle .`; see `gpulayer resources list`"
     # The other hints concern only the nodes that the job may use.
     refusals = [refusal for refusal in refusals if not isinstance(refusal, NotChosen)]
     if not refusals:

@@ -48,6 +48,9 @@ def gpu_names(
     obstacle = next((each for each in found if isinstance(each, str)), "") or _other_order(spec)
     indices = () if obstacle else tuple(each for each in found if isinstance(each, int))
     wanted_by = _indices_wanted_by(spec, default) if found else ""
+    # A script that works in a shell may read the variable as numbers, as one that imports vLLM does.
+    if indices and spec.origin is not None and (spec.gpu_ids or default) == "auto":
+        return GpuNames(indices=indices, uses_indices=True)
     if not wanted_by or not obstacle:
         return GpuNames(indices=indices, uses_indices=bool(wanted_by))
     problem = f"no reliable GPU index on {node_name}: {obstacle}"

@@ -29,7 +29,7 @@ def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | 
     match exit.ended_by:
         case "timeout":
             limit = format_duration(spec.timeout_seconds) if spec.timeout_seconds is not None else "its limit"
-            resume = ", or continue with `gpulayer job rerun JOB --resume`" if spec.checkpoint else ""
+            resume = ", or continue with `gpulayer job rerun JOB --resume`" if spec.can_resume else ""
             return Reason(code="timeout", text=f"timed out after {limit}", hint=f"raise --timeout{resume}; {see_log}")
         case "supervisor_killed":
             return _unknown(after)

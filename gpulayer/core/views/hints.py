@@ -164,7 +164,7 @@ def with_job_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:
     elif reason.code in ("not_listening", "listens_elsewhere") and _may_have_no_port(job.spec):
         hint = f"{reason.hint or hint_for(reason.code)}; if it needs no port, submit it with --no-port"
         reason = replace(reason, hint=hint)
-    elif reason.code in _RESUMABLE and job.outcome is not None and job.spec.checkpoint is not None:
+    elif reason.code in _RESUMABLE and job.outcome is not None and job.spec.can_resume:
         resume = "`gpulayer job rerun JOB --resume` continues from its checkpoint"
         hint = resume if reason.code == "cancelled" else f"{reason.hint or hint_for(reason.code)}; {resume}"
         reason = replace(reason, hint=hint)

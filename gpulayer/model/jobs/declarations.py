@@ -17,6 +17,7 @@ from gpulayer.model.jobs.image import ImagePin, Pull
 from gpulayer.model.jobs.inputs import Input
 from gpulayer.model.jobs.limits import PORTS_MAX, REPLICAS_MAX, TOGETHER_MAX
 from gpulayer.model.jobs.options import Option, Since, option, options_of
+from gpulayer.model.jobs.origin import Origin
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.serving.gateway import HOLD_SECONDS, Policy
 
@@ -889,6 +890,8 @@ class JobFields(Struct, frozen=True, kw_only=True):
             since=Since(4, "movable services"),
         ),
     ] = False
+    origin: Origin | None = None
+    """Not an option: the shell from which `gpulayer run` has submitted it."""
 
 
 OPTIONS: Mapping[str, Option] = {each.attribute: each for each in options_of(JobFields)}

@@ -52,12 +52,28 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
 
     def may_run_on(self, name: str) -> bool:
         """Return whether its lists of names allow a node."""
+        if self.is_cut_off_from(name):
+            return False
         is_named = self.node in (None, name) and (not self.on_nodes or _is_among(name, self.on_nodes))
         return is_named and not (self.exclude_node and _is_among(name, self.exclude_node))
 
+    def is_cut_off_from(self, name: str) -> bool:
+        """Return whether it runs in the directory of a shell, and a node cannot provide that."""
+        return self.origin is not None and not _is_among(name, self.origin.nodes)
+
+    @property
+    def node_names(self) -> tuple[object, ...]:
+        """All that `may_run_on` depends on. If every node is allowed, no element is true."""
+        return self.node, self.on_nodes, self.exclude_node, self.origin and self.origin.nodes
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether it has a checkpoint, in its sandbox or in place."""
+        return self.checkpoint is not None or (self.origin is not None and self.origin.checkpoint is not None)
+
     @property
     def stops_top_first(self) -> bool:
-        return self.stop_target == "top" or (self.stop_target is None and self.checkpoint is not None)
+        return self.stop_target == "top" or (self.stop_target is None and self.can_resume)
 
     @property
     def has_groups(self) -> bool:

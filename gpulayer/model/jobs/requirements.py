@@ -265,6 +265,11 @@ class Requirements(Struct, frozen=True, kw_only=True):
         return self.gpus_milli > 0 or (self.exclusive and self.accelerator != "cpu")
 
     @property
+    def selects_gpus(self) -> bool:
+        """Whether it names a kind of GPU, and is therefore invalid without one."""
+        return self.accelerator not in (None, "cpu") or any(getattr(self, name) for name in _WHICH_GPUS)
+
+    @property
     def limits(self) -> list[str]:
         """The cgroup controllers that its limits need."""
         given = {"memory": self.memory_limit_mib, "cpu": self.cpu_limit_milli, "pids": self.pids_limit}

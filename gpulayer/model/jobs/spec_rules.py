@@ -41,6 +41,7 @@ def validate_spec(spec: JobFields) -> None:
     validate_declared(spec, _BOUNDED)
     _validate_shell_lines(spec)
     _validate_working_directory(spec)
+    _validate_origin(spec)
     _validate_replicas_that_start_together(spec)
     if spec.kind == "batch":
         _validate_batch(spec)
@@ -94,6 +95,20 @@ def _validate_working_directory(spec: JobFields) -> None:
             problem = " cannot be combined with {other}"
             hint = "remove one of them; in an update, unset it"
             raise InvalidOption(OPTIONS["bundle"], problem, hint=hint, other=OPTIONS["workdir"])
+
+
+def _validate_origin(spec: JobFields) -> None:
+    if spec.origin is None:
+        return
+    if spec.kind != "batch" or spec.workdir is None or spec.requirements.image is not None:
+        raise InvalidRequest("run takes only a batch job with a workdir and without an image", hint="use submit")
+    if spec.origin.streams is not None and not has_one_command(spec):
+        raise InvalidRequest("only a job of one replica without -it has a client's streams", hint="omit streams")
+
+
+def has_one_command(spec: JobFields) -> bool:
+    """Return whether a batch job is one command, which can have the standard streams of a client."""
+    return spec.replicas == 1 and spec.completions is None and not spec.interactive
 
 
 def _validate_replicas_that_start_together(spec: JobFields) -> None:

@@ -310,6 +310,7 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=4, name="reporting tasks to the leader", formats=("TaskStates",)),
     Feature(level=5, name="keys for an owner's models", formats=("KeyRules.scope",)),
+    Feature(level=5, name="jobs from gpulayer run", formats=("JobSpec.origin",)),
     # Add new features above this line.
 )
 

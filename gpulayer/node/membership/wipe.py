@@ -16,6 +16,7 @@ from gpulayer.node.gateway.worker_process import DIRECTORY_NAME as GATEWAY_NAME
 from gpulayer.node.raft.log_files import unlink_log
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS_NAME
+from gpulayer.runtime.storage.origin_store import DIRECTORY_NAME as ORIGINS_NAME
 from gpulayer.runtime.storage.usage_db import FILE_NAME as USAGE_NAME
 from gpulayer.runtime.storage.usage_ledger import DAMAGED_NAME, REWOUND_PATTERN
 
@@ -38,6 +39,7 @@ def forget_cluster_if_left(data_dir: Path) -> None:
         return
     try:
         shutil.rmtree(data_dir / GATEWAY_NAME, ignore_errors=True)  # this retires the gateway's workers
+        shutil.rmtree(data_dir / ORIGINS_NAME, ignore_errors=True)
         TrustFiles(data_dir).remove()
         unlink_log(data_dir / "log.db")
         for name in ("peers.json", "voters.json", ORDERS_NAME, CATALOG_NAME, USAGE_NAME, DAMAGED_NAME):

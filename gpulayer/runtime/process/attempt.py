@@ -61,7 +61,7 @@ class AttemptShell:
         self._checker: Checker | None = None
         self._accepts_sessions = True
         self._sessions_end = trio.Event()
-        self._terminal = RunTerminal(lambda: self._connection.link)
+        self.terminal = RunTerminal(lambda: self._connection.link)
         self._sessions = Watch(0)
 
     def enqueue(self, effect: ReplicaEffect, order: Order | None) -> None:
@@ -212,7 +212,7 @@ class AttemptShell:
             sessions=self._sessions,
             switch=self._switch(),
             in_container=None if container is None else partial(container.session_request, was_alive),
-            terminal=self._terminal if order.spec.interactive else None,
+            terminal=self.terminal if order.spec.interactive else None,
         )
 
     def _switch(self) -> dict[str, object]:

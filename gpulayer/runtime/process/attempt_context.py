@@ -32,6 +32,7 @@ from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.run_account import RunAccount
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import Json, Spawner
+from gpulayer.runtime.storage.origin_store import OriginStore
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 
 STOP_POLL_SECONDS = 0.1
@@ -94,6 +95,7 @@ class Services:
     provide_bundle: ProvideBundle
     images: Images
     accounts: NodeAccounts
+    origins: OriginStore
     order: Callable[[AttemptId], Order | None]  # the latest one
     report: Callable[[LogReport], None]
     count_check: Callable[[AttemptId, CheckOutcome], None]

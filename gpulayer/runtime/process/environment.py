@@ -62,6 +62,7 @@ def run_environment(
     run_id: str,
     sandbox: str,
     node_env: Mapping[str, str] = MappingProxyType({}),
+    of_shell: Mapping[str, str] = MappingProxyType({}),
     secrets: Mapping[str, str] = MappingProxyType({}),
     volumes: Mapping[str, str] = MappingProxyType({}),
     weights: Sequence[str] = (),
@@ -75,6 +76,7 @@ def run_environment(
     identity.
 
     `node_env` is the configuration's [env] table, which ranks just below the job's variables.
+    `of_shell` has the variables of the shell that has called `gpulayer run`. They take the place of the daemon's.
     `volumes` maps the node's volume names to directories; only the requested volumes are exported.
     `interface` is the network interface that has the address `host`. Only a gang needs it.
     `has_own_user` means that a container runs as an account that its image knows.
@@ -83,7 +85,7 @@ def run_environment(
     """
     spec = order.spec
     work = work_path or f"{sandbox}/work"
-    inherited = _inherited_variables(base, work, account)
+    inherited = _inherited_variables(base if spec.origin is None else {}, work, account)
     selecting_gpus, naming_gpus = _gpu_variables(order, gpus)
 
     # The node and the job may override these.
@@ -111,7 +113,7 @@ def run_environment(
         is_user_of_image = has_own_user and account is None
         defaults = {} if is_user_of_image else _container_defaults(inherited, work)
         of_node = {name: value for name, value in of_node.items() if name not in _OF_THE_IMAGE}
-    return {**defaults, **convenient, **of_node, **dict(spec.env), **secrets, **fixed}
+    return {**defaults, **convenient, **of_node, **of_shell, **dict(spec.env), **secrets, **fixed}
 
 
 def _inherited_variables(base: Mapping[str, str], work: str, account: Account | None) -> dict[str, str]:

@@ -63,6 +63,12 @@ class NodeAccounts:
             await trio.sleep(0 if user is None else pause)
             raise
 
+    async def find(self, user: str | None) -> Account | None:
+        """Like `resolve`, but without the pause that a refused replica needs."""
+        if not self.applies_to(user):
+            return None
+        return self._found[user] if user in self._found else await self._look_up(user)
+
     async def run(self) -> None:
         """Notice new and changed accounts, until cancelled."""
         while True:

@@ -41,6 +41,7 @@ from gpulayer.runtime.process.run_gate import pass_gate
 from gpulayer.runtime.process.run_image import RunImage
 from gpulayer.runtime.process.run_inputs import place_inputs
 from gpulayer.runtime.process.run_notes import RunNotes
+from gpulayer.runtime.process.run_origin import RunOrigin
 from gpulayer.runtime.process.run_requeue import earlier_files, place_requeued_files
 from gpulayer.runtime.process.run_setup import prepare_setup, setup_directories, setup_line, with_setup
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
@@ -66,6 +67,7 @@ class RunStarter:
         self.bundle = RunBundle(context)
         self.image = RunImage(context, notes)
         self.job_socket = JobSocket(context)
+        self._origin = RunOrigin(context)
         self._verified: tuple[int, int] | None = None  # inode and mtime of shim.json when it last named this shim
         self._first_start_at: float | None = None
         self._volume_problems: dict[str, str] = {}
@@ -136,6 +138,8 @@ class RunStarter:
         if failure := await self._check_weights(order):
             return StartRefused(run=run, reason=failure)
         if failure := self._services.secret_keys.open(order.spec.secrets, order.secrets).failure:
+            return failure
+        if failure := self._origin.obstacle(order):
             return failure
         if failure := await self.bundle.fetch(order.spec.bundle, run):
             return failure
@@ -251,7 +255,8 @@ class RunStarter:
         if (container := self.container(run, order, shim_pid)) is not None:
             assert self.image.local is not None
             return container.start_request(argv, self.image.local)
-        return {"argv": argv, "env": self.environment(run, order), "cwd": self.workdir(order), **self.switch()}
+        command = {"argv": argv, "env": self.environment(run, order), "cwd": self.workdir(order)}
+        return command | self.switch() | self._origin.start_fields(order, is_setup=is_setup)
 
     def switch(self) -> Json:
         """Return the fields that make the shim or a keeper switch to the attempt's account."""
@@ -482,6 +487,7 @@ class RunStarter:
             run_id=run.run_id,
             sandbox=str(self._context.directory),
             work_path=self._context.content.get("work_path"),
+            of_shell=self._origin.variables(order),
             secrets=self.secrets(order),
             volumes=self._services.volumes,
             weights=self._context.weight_directories(order),

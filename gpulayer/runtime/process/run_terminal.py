@@ -1,17 +1,22 @@
-"""Connect to the terminal of an interactive run, which its shim owns (shim/terminal.py)."""
+"""Connect to the terminal of an interactive run, or to the streams of `gpulayer run`. The shim owns both."""
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import trio
 
 from gpulayer.model.errors import Refused, Unreachable
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimLink, ShimSilent
+from gpulayer.shim.stream_messages import REST_NAME, WINDOW_BYTES, split_rest
 
+# The window, and what the shim drains from three streams at the end.
+REST_BYTES_MAX = 16 * WINDOW_BYTES
 VISIT_SECONDS = 10.0
 _AFTER_ALL_OUTPUT = 2**53
 
@@ -60,6 +65,14 @@ class RunTerminal:
                 raise Refused(text, hint="see gpulayer job status", code="replica_ended")
             return trio.SocketStream(trio.socket.from_stdlib_socket(ours.dup())), int(reply["offset"])
 
+    async def connect_streams(self) -> trio.socket.SocketType:
+        """Return a socket for the messages of shim/streams.py. Raises Refused and OSError."""
+        ours, its = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with ours, its:
+            if (await self._request("streams", fds=[its.fileno()])).get("ok") is not True:
+                raise Refused("the command is not running", hint="see gpulayer job status", code="replica_ended")
+            return trio.socket.from_stdlib_socket(ours.dup())
+
     async def resize(self, rows: int, columns: int) -> None:
         await self._request("terminal", rows=rows, columns=columns)
 
@@ -73,3 +86,12 @@ class RunTerminal:
             return await link.request(op, timeout_seconds=REPLY_SECONDS_MAX, **fields)
         except (ShimGone, ShimSilent) as error:
             raise Unreachable(f"cannot reach the terminal: {error}", hint="see gpulayer job status") from error
+
+
+def read_rest(sandbox: Path) -> list[bytes]:
+    """Return the messages that were unconfirmed when the command of `gpulayer run` ended. Blocks."""
+    try:
+        with open(os.open(sandbox / REST_NAME, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as file:
+            return list(split_rest(file.read(REST_BYTES_MAX)))
+    except OSError:
+        return []

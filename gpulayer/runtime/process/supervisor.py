@@ -65,6 +65,7 @@ from gpulayer.runtime.process.attempt_context import (
 from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.ports import Ports
+from gpulayer.runtime.process.run_terminal import RunTerminal
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.runtime.process.shim_link import (
@@ -76,6 +77,7 @@ from gpulayer.runtime.process.shim_link import (
     living_shim,
     lock_holders,
 )
+from gpulayer.runtime.storage.origin_store import OriginStore
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 from gpulayer.shim import linux, notes, tree
 
@@ -164,6 +166,7 @@ class Supervisor:
         )
         image_error = "" if self.images.engine is None else self.images.engine.confinement_error
         self.accounts = NodeAccounts(accounts, accounts_changed, image_error=image_error)
+        self.origins = OriginStore(data_dir)
         self.limit_groups = limit_groups.detect(f"gpulayer-{self._place}-limited", mode=cgroups)
         checks = ListenerChecks(advertise=advertise, emit=self._publish)
         self.ports = Ports(address=advertise, rng=rng or Random(), ports=range(ports[0], ports[1] + 1))
@@ -198,6 +201,7 @@ class Supervisor:
             checkpoints=checkpoints,
             images=self.images,
             accounts=self.accounts,
+            origins=self.origins,
             limit_groups=self.limit_groups,
             order=lambda attempt: wanted().get(attempt),
             report=report,
@@ -281,6 +285,10 @@ class Supervisor:
         order = self._wanted().get(attempt)
         shell = self._attempts.get(attempt)
         return None if order is None or shell is None else shell.surroundings(order)
+
+    def streams_of(self, attempt: AttemptId) -> RunTerminal | None:
+        """Return the way to an attempt's standard streams; None if it has been released."""
+        return self._attempts[attempt].terminal if attempt in self._attempts else None
 
     def start_events(self) -> None:
         """Emit the events held back since `find_attempts`, and stop holding events back."""

@@ -278,6 +278,13 @@ class JobGateway(TypedDict):
     drain_timeout_seconds: float
 
 
+class JobOrigin(TypedDict):
+    directory: str
+    nodes: Annotated[list[str], doc("The nodes that have seen the directory. The job runs on no other.")]
+    checkpoint: str | None
+    streams: Annotated[dict[str, str] | None, doc("The kinds of stdin, stdout and stderr. null for a detached job.")]
+
+
 class JobGit(TypedDict):
     commit: str
     dirty: Annotated[bool, doc("Whether the bundle's directory had changed or untracked files.")]
@@ -312,6 +319,7 @@ class JobStatusJson(JobFields):
     command: Annotated[list[str], doc("Empty for a user who does not own the job, like all of its output.")]
     image: Annotated[JobImage | None, doc("null for a job that runs without a container.")]
     git: Annotated[JobGit | None, doc("null unless the bundle came from a Git tree.")]
+    origin: Annotated[JobOrigin | None, doc("null unless the job is from `gpulayer run`, and the caller may enter it.")]
     on_replica_end: Literal["stop", "keep"]
     rollout: Annotated[RolloutSettings | None, doc("Set while an update is in progress.")]
     rolled_back: Annotated[RolledBack | None, doc("The failed revision, after an automatic rollback.")]
@@ -515,6 +523,7 @@ def full_status(
         "command": list(spec.argv),
         "image": None if spec.image is None else {"reference": spec.image, "digest": image_digest(spec)},
         "git": None if spec.git is None else {"commit": spec.git.removesuffix(DIRTY), "dirty": DIRTY in spec.git},
+        "origin": _origin_to_json(spec),
         "on_replica_end": spec.on_replica_end,
         "rollout": None
         if rollout is None
@@ -552,7 +561,13 @@ def with_check_output(status: JobStatusJson) -> JobStatusJson:
 
 def without_private(status: JobStatusJson) -> JobStatusJson:
     """Remove the command and everything that the job has written."""
-    return {**status, "command": [], "git": None, "replicas": [_without_output(each) for each in status["replicas"]]}
+    return {
+        **status,
+        "command": [],
+        "git": None,
+        "origin": None,
+        "replicas": [_without_output(each) for each in status["replicas"]],
+    }
 
 
 def _without_output(replica: ReplicaJson) -> ReplicaJson:
@@ -560,6 +575,17 @@ def _without_output(replica: ReplicaJson) -> ReplicaJson:
     if check is not None and check["last"] is not None:
         check = {**check, "last": {**check["last"], "output": ""}}
     return {**replica, "check": check, "sandbox": None, "last_lines": []}
+
+
+def _origin_to_json(spec: JobSpec) -> JobOrigin | None:
+    if (origin := spec.origin) is None:
+        return None
+    own = origin.streams
+    streams: dict[str, str] | None = None
+    if own is not None:
+        streams = {"stdin": own.stdin, "stdout": own.stdout, "stderr": own.stderr}
+    directory = spec.workdir or ""
+    return {"directory": directory, "nodes": list(origin.nodes), "checkpoint": origin.checkpoint, "streams": streams}
 
 
 def image_digest(spec: JobSpec) -> str | None:

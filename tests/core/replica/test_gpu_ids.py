@@ -10,6 +10,7 @@ from gpulayer.core.agent.gpu_health import DevicesRead, Inventory
 from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names
 from gpulayer.model.jobs.declarations import GpuIds
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.origin import Origin
 from gpulayer.model.nodes.inventory import DeviceProcess, DeviceReading, Reading
 from gpulayer.model.nodes.node import Accelerator
 from gpulayer.model.units import Instant
@@ -109,3 +110,17 @@ def test_only_a_job_that_asks_for_indices_itself_fails_without_them() -> None:
 
 def test_a_job_without_nvidia_gpus_gets_no_warning() -> None:
     assert names("", "vllm", gpu_ids="index") == names("rocm", "vllm") == GpuNames()
+
+
+@pytest.mark.parametrize(
+    ("held", "more", "uses_indices"),
+    [
+        ("GPU-1", {}, True),
+        ("GPU-1", {"gpu_ids": "uuid"}, False),
+        ("GPU-1", {"default": "uuid"}, False),
+        ("cuda", {}, False),
+    ],
+)
+def test_a_job_from_a_shell_gets_provable_indices_and_never_a_warning(held, more, uses_indices):
+    found = names(held, "python", workdir="/", origin=Origin(id="a", nodes=("n1",)), **more)
+    assert (found.uses_indices, found.warning) == (uses_indices, None)

@@ -9,7 +9,7 @@ from tests.house.sources import ROOT
 from tests.integration.daemon import GPULAYER, is_alive, wait_for
 from tests.integration.programs import serve
 from tests.integration.unprivileged import UNPRIVILEGED
-from tests.manual.walk import blocks_of
+from tests.journeys.walk import blocks_of
 
 CANNOT_WRITE = 'cd "$GPULAYER_WEIGHTS" && cat part/a && ! touch new && ! rm -f part/a'
 

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from tests.integration.daemon import Daemon, refuses, wait_for
-from tests.manual.needs import download_model
+from tests.journeys.needs import download_model
 from tests.own_ports import free_port
 
 pytestmark = pytest.mark.full

@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from tests.integration.daemon import Daemon
-from tests.manual.needs import download_model
-from tests.manual.walk import DOCS, ROOT, Walk, blocks_of, environment_of, script_of
+from tests.journeys.needs import download_model
+from tests.journeys.walk import DOCS, ROOT, Walk, blocks_of, environment_of, script_of
 
 pytestmark = pytest.mark.full
 

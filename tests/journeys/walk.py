@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from gpulayer.cli.connection import Connection
 from tests.configs import clean_environment
 from tests.integration.daemon import describe, end_process, wait_for
 
@@ -19,6 +20,7 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 # Installing an engine takes most of this.
 SECONDS_MAX = 580
+FREE_PORTS = {"GPULAYER_API_PORT": "0", "GPULAYER_PEER_PORT": "0", "GPULAYER_GATEWAY_PORT": "0"}
 MARK = "=== block "
 # Lines that depend on the machine's speed, on when a connection breaks, or on whether there are GPUs.
 MAY_BE_ABSENT = re.compile(
@@ -85,6 +87,16 @@ def is_shown_truly(shown, printed):
     return shown in printed
 
 
+def end_own_daemon(daemon):
+    """Kill the daemon that `gpulayer run` has started in this data directory, and its gateway."""
+    connection = Connection(data_dir=str(daemon.data_dir))
+    if (pid := connection.starting_daemon()) is not None:
+        end_process(pid)
+        wait_for(lambda: connection.starting_daemon() is None)
+    for pid in daemon.gateway_workers():
+        end_process(pid)
+
+
 class Walk:
     """The shells of one reader, and their output. Leaving the block ends them and all that `daemons` have started."""
 
@@ -99,6 +111,7 @@ class Walk:
             with suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGKILL)
         for daemon in self._daemons:
+            end_own_daemon(daemon)
             for pid in daemon.all_on_host():
                 end_process(pid)
             wait_for(lambda each=daemon: not each.all_on_host(), what=lambda each=daemon: describe(each.all_on_host()))

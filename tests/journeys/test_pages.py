@@ -10,17 +10,17 @@ from gpulayer.cli.argv import with_command_marked, with_wait_limit
 from tests.hosts import network
 from tests.integration.conftest import TWO_GPUS
 from tests.integration.daemon import Daemon
-from tests.manual.needs import download_model
-from tests.manual.walk import DOCS, Walk, blocks_of, environment_of, script_of
+from tests.journeys.needs import download_model
+from tests.journeys.walk import DOCS, FREE_PORTS, Walk, blocks_of, environment_of, script_of
 from tests.own_ports import free_port
 
 PAGES = [*sorted(DOCS.glob("start/*.md")), *sorted(DOCS.glob("guides/*.md"))]
-FREE_PORTS = {"GPULAYER_API_PORT": "0", "GPULAYER_PEER_PORT": "0", "GPULAYER_GATEWAY_PORT": "0"}
 
 
 def test_the_start_on_one_host_can_be_followed(tmp_path):
     daemon, blocks = Daemon(tmp_path), blocks_of(DOCS / "start/one-host.md")
     with Walk(tmp_path, daemon) as walk:
+        daemon.place(walk.home / ".local/state/gpulayer")
         walk.run(script_of(blocks), environment_of(daemon, walk.home) | FREE_PORTS)
         walk.check(blocks)
         daemon.wait_nothing_left()

@@ -12,7 +12,7 @@ import pytest
 
 from tests.hosts import network
 from tests.integration.daemon import GPULAYER, Daemon, wait_for
-from tests.manual.walk import DOCS, SECONDS_MAX, blocks_of, environment_of
+from tests.journeys.walk import DOCS, SECONDS_MAX, blocks_of, environment_of
 from tests.serving.models import llama_server
 
 GUIDE = DOCS / "guides/team.md"

@@ -1,0 +1,49 @@
+"""Carry the messages between the client of `gpulayer run` and its command (shim/stream_messages.py)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from gpulayer.api.sessions.duplex import Duplex
+from gpulayer.model.errors import Refused, Unreachable
+from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind
+from gpulayer.runtime.process.run_terminal import RunTerminal, read_rest
+from gpulayer.wire.api.fields import Json
+
+
+async def relay_streams(shim: RunTerminal | None, sandbox: Path, duplex: Duplex) -> Json:
+    """Relay while the command runs, and then send what it has left. The client notices if the end is missing."""
+    connection = None
+    if shim is not None:
+        with suppress(Refused, Unreachable, OSError):  # the run has ended, or its shim is not connected yet
+            connection = await shim.connect_streams()
+    if connection is not None:
+        with connection:
+            await _relay(connection, duplex)
+    rest = await trio.to_thread.run_sync(read_rest, sandbox, abandon_on_cancel=True)
+    if frames := [Frame(Kind.DATA, message) for message in rest]:
+        await duplex.send(*frames)
+    return {}
+
+
+async def _relay(connection: trio.socket.SocketType, duplex: Duplex) -> None:
+    async def pass_input() -> None:
+        while (frame := await duplex.receive()).kind != Kind.EOF:
+            with suppress(OSError):
+                await connection.send(frame.payload)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pass_input)
+        while message := await _receive(connection):
+            await duplex.send(Frame(Kind.DATA, message))
+        nursery.cancel_scope.cancel()
+
+
+async def _receive(connection: trio.socket.SocketType) -> bytes:
+    # If the shim has closed with unread input, the kernel reports that once, before the shim's last messages.
+    with suppress(ConnectionResetError):
+        return await connection.recv(PAYLOAD_BYTES_MAX)
+    return await connection.recv(PAYLOAD_BYTES_MAX)

@@ -1,0 +1,43 @@
+"""gpulayer run, as cyclopts sees it. cli/run/command.py has its options and does the work."""
+
+from typing import Any
+
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.job_options import add_job_options, declare_like
+from gpulayer.cli.run import command as run_command
+from gpulayer.cli.run.options import JOB_FLAGS
+from gpulayer.model.jobs.options import GROUP_TITLES
+
+
+@Help(
+    examples={
+        "Train on a free GPU.": "gpulayer run python train.py",
+        "Queue it, and return.": "gpulayer run --detach python train.py --lr 0.01",
+        "Run it 20 times, each with its own $GPULAYER_INDEX.": "gpulayer run --completions 20 python train.py",
+    },
+    arguments="CMD ARG…",
+    common_options="--gpus --detach --name --completions --after --timeout --checkpoint",
+    sections={
+        "Follow the job": "--detach --wait --dry-run --json",
+        GROUP_TITLES["job"]: "--file",
+        GROUP_TITLES["queue"]: "--begin --timezone",
+    },
+)
+def run(*command: str, connection: Connection = LOCAL, **options: Any) -> int:
+    return run_command.run(*command, connection=connection, **options)
+
+
+declare_like(run, run_command.run)
+add_job_options(
+    run,
+    only=JOB_FLAGS,
+    default_texts={"gpus": "1 if there is any", "workdir": "the current one", "retry_max_attempts": "0"},
+    help_texts={
+        "gpus": "GPUs, such as 2, 0 or 0.5.",
+        "workdir": "Working directory.",
+        "timeout": "Stop it after this long.",
+        "after": "Start when this batch job has succeeded.",
+        "checkpoint": "Where it saves. It then restarts after a reboot.",
+    },
+)

@@ -1,0 +1,183 @@
+"""Build a job for this shell's directory and variables, submit it, and follow it. Does not import cyclopts."""
+
+# No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
+import os
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from gpulayer.cli.connection import Connection
+from gpulayer.cli.errors import Interrupted
+from gpulayer.cli.job_options import given_keys, request_from_keys
+from gpulayer.cli.preflight import option_notes
+from gpulayer.cli.render import note, note_hint
+from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes
+from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
+from gpulayer.cli.submission import print_detached, print_dry_run, wait_seconds_of
+from gpulayer.cli.upload_progress import UploadPrinter
+from gpulayer.client import origin
+from gpulayer.client.origin import Run
+from gpulayer.client.programs import NOT_EXECUTABLE, NOT_FOUND
+from gpulayer.client.sync import Client, Job, transport_of
+from gpulayer.model.errors import GpulayerError, InvalidRequest, Unreachable
+from gpulayer.model.jobs.spec_rules import has_one_command
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from gpulayer.wire.api.origins import SurveyedNode
+
+# As in a shell.
+_EXIT_CODES = {NOT_EXECUTABLE: 126, NOT_FOUND: 127}
+
+
+def run(
+    *command: str,
+    begin: str | None = None,
+    timezone: str | None = None,
+    file: str | None = None,
+    wait: str | None = None,
+    detach: bool = False,
+    dry_run: bool = False,
+    json: bool = False,
+    connection: Connection,
+    **options: Any,
+) -> int:
+    """Run a command as your shell would, once a GPU is free.
+
+    It has your directory, variables, input and output, and its exit code is the command's; 125 means that gpulayer has
+    failed. Ctrl-C sends it SIGINT, and cancels a sweep or a job that is still queued. A closed terminal leaves it
+    running. It uses another node only if that node sees this directory. Without a daemon, one is started.
+
+    Parameters
+    ----------
+    command
+        The program and its arguments. The options of run end at its first word.
+    begin
+        Queue the job at this time, such as 22:00, 2027-03-01T06:00 or +2h. Implies --detach.
+    timezone
+        The time zone of --begin, such as Europe/Berlin. Default: this machine's.
+    file
+        Read the job from a TOML file, whose keys are the option names and `command`. Options given here override it.
+    wait
+        Wait up to this long, such as 5m, for the job to end. On a timeout, exit with 124 and leave it running.
+    detach
+        Queue the job, print its id and return.
+    dry_run
+        Show where the job would be placed and why other nodes refuse it, without submitting.
+    json
+        Print JSON, with --detach or --dry-run.
+    """
+    typed = given_keys({**options, "command": command, "begin": begin, "timezone": timezone})
+    keys = typed
+    if file is not None:
+        from gpulayer.cli.job_file import with_file
+
+        keys = with_file(file, typed, takes_times=True)
+    _check(keys)
+    wait_seconds = wait_seconds_of(wait, detach=detach or "begin" in keys)
+    is_attached = not (detach or dry_run or "begin" in keys)
+    if is_attached and json:
+        raise InvalidRequest("--json cannot be used with the command's own output", hint="add --detach")
+    try:
+        return _run(keys, connection, wait_seconds, is_attached=is_attached, dry_run=dry_run, json=json)
+    except GpulayerError as error:
+        if error.code in _EXIT_CODES:
+            note(f"gpulayer: {error.message}")
+            note_hint(error.hint)
+            return _EXIT_CODES[error.code]
+        advise(error, typed | given_keys({"file": file, "detach": detach}), has_gpus_key="gpus" in keys)
+        raise
+
+
+def _check(keys: Mapping[str, Any]) -> None:
+    for key in sorted(keys.keys() & ONLY_FOR_SUBMIT):  # from a job file
+        if keys[key]:
+            raise only_for_submit(key)
+    if not "".join(keys.get("command", ())[:1]):
+        raise InvalidRequest("no command was given", hint="name one, as in: gpulayer run python train.py")
+    if "timezone" in keys and "begin" not in keys:
+        raise InvalidRequest("timezone has no effect by itself", hint="add --begin", field="timezone")
+    variable, equals, _ = keys["command"][0].partition("=")
+    if equals and variable.isidentifier():
+        hint = f"put it first, as in: {variable}=… gpulayer run python train.py"
+        raise InvalidRequest(f"the command starts with the variable {variable}", hint=hint)
+
+
+def _run(
+    keys: Mapping[str, Any],
+    connection: Connection,
+    wait_seconds: float | None,
+    *,
+    is_attached: bool,
+    dry_run: bool,
+    json: bool,
+) -> int:
+    origin.require_linux()
+    from gpulayer.cli.run.follow import follow
+    from gpulayer.cli.run.streams import own_streams
+
+    # 1. Validate everything before a daemon is started.
+    begin = _begin_of(keys)
+    wants_any_gpu = "gpus" not in keys and keys.get("accelerator") != "cpu"
+    wanted = _run_from({**keys, "gpus": "1"} if wants_any_gpu else keys)
+
+    # 2. Find the nodes, which decide whether there is a GPU.
+    client = connection.client()
+    nodes = _find_nodes(client, connection, wanted, may_start_daemon=not dry_run)
+    has_gpus = any(node["has_gpus"] for node in nodes if node["lacks"] is None)
+    if wants_any_gpu and not has_gpus and not wanted.request.spec.requirements.selects_gpus:
+        wanted = _run_from(keys)
+    spec = wanted.request.spec
+    for text in (*gpu_notes(spec, nodes, wants_any_gpu=wants_any_gpu), *option_notes(spec)):
+        note(f"note: {text}")
+    if dry_run:
+        return print_dry_run(origin.dry_run(transport_of(client), wanted, nodes), json=json)
+
+    # 3. Submit, and follow.
+    if is_attached and has_one_command(spec):
+        wanted = wanted._replace(streams=own_streams())
+    others = OtherNodes(client, wanted.request, nodes)
+    others.report_free_gpus()
+    try:
+        response = origin.submit(transport_of(client), wanted, nodes, begin, UploadPrinter())
+    except KeyboardInterrupt:
+        message = f"interrupted before the daemon confirmed the job {spec.name}"
+        raise Interrupted(message, hint="it may have been submitted; see gpulayer job list") from None
+    job = Job(client, response["id"], response["name"])
+    if is_attached:
+        return follow(client, job, wanted, wait_seconds, while_queued=others.report_free_gpus)
+    print_detached(response, json=json)
+    if not json:
+        note(f"queued as {job.name}; see its output with: gpulayer job logs -f {job.name}")
+    return 0
+
+
+def _run_from(keys: Mapping[str, Any]) -> Run:
+    # `--env NAME` takes a value of the shell, which must not be stored with the job either.
+    forced = [text for text in keys.get("env", ()) if text in os.environ]
+    stored = [text for text in keys.get("env", ()) if text not in forced]
+    request = request_from_keys({"workdir": os.getcwd(), **keys, "env": stored, "checkpoint": None})
+    return Run(request, keys.get("checkpoint"), forced_variables=forced)
+
+
+def _begin_of(keys: Mapping[str, Any]) -> "datetime | None":
+    if "begin" not in keys:
+        return None
+    from datetime import UTC, datetime
+
+    from gpulayer.client.times import utc_of
+
+    return datetime.fromtimestamp(utc_of(keys["begin"], keys.get("timezone")), UTC)
+
+
+def _find_nodes(client: Client, connection: Connection, wanted: Run, *, may_start_daemon: bool) -> "list[SurveyedNode]":
+    transport = transport_of(client)
+    try:
+        return origin.find_nodes(transport, wanted.request.spec)
+    except Unreachable as error:
+        if not may_start_daemon:
+            raise
+        from gpulayer.cli.run.own_daemon import start_own_daemon
+
+        start_own_daemon(client, connection, error)
+    return origin.find_nodes(transport, wanted.request.spec)

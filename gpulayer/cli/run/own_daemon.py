@@ -1,0 +1,198 @@
+"""Start the user's own daemon on loopback, if nothing suggests that another one is meant."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from gpulayer.cli.connection import Connection
+from gpulayer.cli.render import note
+from gpulayer.cli.run.advice import account_setup
+from gpulayer.client.address import UnixSocket, is_loopback
+from gpulayer.client.sync import Client, transport_of
+from gpulayer.client.system_daemon import no_access
+from gpulayer.files.environments import is_environment
+from gpulayer.model.errors import GpulayerError, Unreachable
+from gpulayer.model.locations import (
+    API_PORT,
+    GATEWAY_PORT,
+    OWN_LOG_NAME,
+    PEER_PORT,
+    UNIT_PATH,
+    USER_SOCKET,
+    config_home,
+)
+from gpulayer.node.config import Config, UpOptions
+from gpulayer.node.config_loader import load_config
+from gpulayer.node.last_start import needs_its_options
+from gpulayer.runtime.process.child_env import without_users_modules
+
+# A host with many GPUs takes a while to list them.
+START_SECONDS_MAX = 90.0
+POLL_SECONDS = 0.03
+# At a start, a longer log begins again.
+LOG_BYTES_MAX = 10 * 2**20
+_LINES_SHOWN = 3
+# What a daemon needs to find its settings, the hub and the package index. It gets no token of this shell.
+_KEPT = frozenset(
+    (
+        *("HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "PYTHONPATH", "PATH", "LD_LIBRARY_PATH"),
+        *("XDG_CONFIG_HOME", "XDG_STATE_HOME", "XDG_CACHE_HOME", "XDG_DATA_HOME", "XDG_RUNTIME_DIR", "DOCKER_HOST"),
+        *("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "HF_HOME", "HF_ENDPOINT"),
+        *("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "all_proxy", "no_proxy"),
+        *("UV_DEFAULT_INDEX", "UV_INDEX", "UV_INDEX_URL", "UV_EXTRA_INDEX_URL", "UV_FIND_LINKS", "UV_NATIVE_TLS"),
+        *("UV_PYTHON_INSTALL_MIRROR", "UV_TORCH_BACKEND"),
+    )
+)
+_KEPT_PREFIXES = ("LC_", "GPULAYER_", "HF_HUB_", "PIP_")
+_NOT_KEPT = ("GPULAYER_TOKEN", "HF_HUB_OFFLINE")
+
+
+def start_own_daemon(client: Client, connection: Connection, absence: Unreachable) -> None:
+    """Return once the client's daemon responds. Raises `absence`, with a fitting hint, if none may be started."""
+    address = transport_of(client).address
+    has_url = connection.url or (os.environ.get("GPULAYER_URL") and not connection.data_dir)
+    is_inside_job = "GPULAYER_JOB_ID" in os.environ
+    if not isinstance(address, UnixSocket) or address.path == USER_SOCKET or has_url or is_inside_job:
+        raise absence
+    if no_access(address.path) is not None:
+        absence.hint = account_setup()
+        raise absence
+    data_dir = Path(address.path).parent
+    if connection.starting_daemon() is not None:
+        _wait_until_ready(client, connection, None, data_dir)
+        return
+    environment = daemon_environment(os.environ)
+    config = load_config(UpOptions(data_dir=connection.data_dir), environment, uid=os.getuid())
+    if hint := _other_way_to_start(config, data_dir):
+        absence.hint = hint
+        raise absence
+    try:
+        data_dir.mkdir(0o700, parents=True, exist_ok=True)
+        with _open_log(data_dir) as turn:
+            fcntl.flock(turn, fcntl.LOCK_EX)  # its holder waits for at most START_SECONDS_MAX
+            process = None if connection.starting_daemon() else _spawn(data_dir, environment | _free_ports(config))
+            _wait_until_ready(client, connection, process, data_dir)
+    except OSError as error:
+        hint = "set GPULAYER_DATA_DIR to a directory on a local disk that you can write to"
+        raise GpulayerError(f"cannot start a daemon in {data_dir}: {error.strerror}", hint=hint) from None
+    if process is not None:
+        unit = "gpulayer systemd --user --now" if os.geteuid() else "gpulayer systemd --now"
+        note(f"gpulayer: started your own daemon on loopback; its log is {data_dir / OWN_LOG_NAME}")
+        note(f"gpulayer: `kill {process.pid}` stops it, and `{unit}` keeps it across reboots")
+
+
+def stop_own_daemon(data_dir: str) -> None:
+    """Make way for a unit, if the directory's daemon is one that `run` has started. Its jobs keep running."""
+    connection = Connection(data_dir=data_dir)
+    pid = connection.starting_daemon()
+    with suppress(OSError):
+        if pid is None or not os.path.samefile(f"/proc/{pid}/fd/2", os.path.join(data_dir, OWN_LOG_NAME)):
+            return
+        os.kill(pid, signal.SIGTERM)
+        note(f"stopping the daemon that gpulayer run has started (pid {pid}); its jobs keep running")
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while connection.starting_daemon() == pid and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+
+
+def _other_way_to_start(config: Config, data_dir: Path) -> str:
+    """Return how to start the daemon that this host is set up for, or an empty string if there is none."""
+    if os.path.lexists(f"{config_home(os.environ)}/systemd/user/gpulayer.service"):
+        return "start its unit: systemctl --user start gpulayer"
+    if os.path.lexists(UNIT_PATH):
+        return "start its unit: sudo systemctl start gpulayer"
+    if config.data_dir.resolve() != data_dir.resolve():
+        return f"the configuration has another data directory; add --data-dir {config.data_dir}"
+    if config.seeds or not is_loopback(config.bind):
+        return "this host is configured for a cluster; start its daemon with gpulayer up"
+    if needs_its_options(data_dir):
+        return "start it as before: gpulayer up, with the same options"
+    return ""
+
+
+def daemon_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Leave out the active environment and the choice of GPUs, because the daemon serves every later project too."""
+    kept = {name: value for name, value in environ.items() if name in _KEPT or name.startswith(_KEPT_PREFIXES)}
+    for name in _NOT_KEPT:
+        kept.pop(name, None)
+    for name in ("PATH", "LD_LIBRARY_PATH", "SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
+        entries = [entry for entry in kept.pop(name, "").split(os.pathsep) if _is_of_the_host(entry)]
+        if entries:
+            kept[name] = os.pathsep.join(entries)
+    if kept.get("GPULAYER_CONFIG"):
+        kept["GPULAYER_CONFIG"] = os.path.abspath(os.path.expanduser(kept["GPULAYER_CONFIG"]))
+    return without_users_modules(kept)
+
+
+def _is_of_the_host(path: str) -> bool:
+    return os.path.isabs(path) and not any(is_environment(str(parent)) for parent in Path(path).parents)
+
+
+def _free_ports(config: Config) -> dict[str, str]:
+    """Move off the default ports that are taken, as by a colleague's own daemon. The locks on the GPUs are shared."""
+    ports = {
+        "GPULAYER_API_PORT": (config.api_port, API_PORT),
+        "GPULAYER_PEER_PORT": (config.peer_port, PEER_PORT),
+        "GPULAYER_GATEWAY_PORT": (config.gateway.port, GATEWAY_PORT),
+    }
+    # The gateway's worker outlives its daemon, so its own port says nothing.
+    if config.api_port != API_PORT or (_is_free(API_PORT) and _is_free(PEER_PORT)):
+        return {}
+    return {name: "0" for name, (port, default) in ports.items() if port == default}
+
+
+def _is_free(port: int) -> bool:
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    return True
+
+
+def _open_log(data_dir: Path) -> BinaryIO:
+    return open(os.open(data_dir / OWN_LOG_NAME, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "ab")
+
+
+def _spawn(data_dir: Path, environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    program = [os.path.abspath(sys.argv[0])] if getattr(sys, "frozen", False) else [sys.executable, "-m", "gpulayer"]
+    with _open_log(data_dir) as log:  # opened again, so that the daemon does not inherit the lock
+        if log.tell() > LOG_BYTES_MAX:
+            log.truncate(0)
+        return subprocess.Popen(
+            [*program, "up", "--data-dir", str(data_dir)],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            cwd="/",
+            env=environment,
+            start_new_session=True,
+        )
+
+
+def _wait_until_ready(
+    client: Client, connection: Connection, process: subprocess.Popen[bytes] | None, data_dir: Path
+) -> None:
+    """`process` is None if somebody else has started the daemon."""
+    log = data_dir / OWN_LOG_NAME
+    deadline = time.monotonic() + START_SECONDS_MAX
+    while not client.ready():
+        is_starting = (process is not None and process.poll() is None) or connection.starting_daemon() is not None
+        if is_starting and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+            continue
+        if process is None:
+            raise Unreachable(f"the daemon of {data_dir} has not become ready", hint="see gpulayer doctor")
+        with suppress(OSError):
+            for line in log.read_text(errors="replace").splitlines()[-_LINES_SHOWN:]:
+                note(f"  {line}")
+        raise Unreachable("your own daemon did not start", hint=f"see {log}, or gpulayer doctor")

@@ -1,0 +1,241 @@
+"""Submit a job that runs in this process's directory, with its variables and under its account. Blocks.
+
+find_nodes   which nodes see the directory, and have the program and the account
+store_shell  the variables go to those nodes, and to no other
+submit       the job names only their id
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from binascii import b2a_base64
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from msgspec.structs import replace
+
+from gpulayer.client import calls
+from gpulayer.client.calls import Call
+from gpulayer.client.programs import files_to_execute
+from gpulayer.client.requests import JobRequest
+from gpulayer.client.transport import Transport
+from gpulayer.model.errors import InvalidRequest, Refused, Unreachable
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.origin import MARKER_PREFIX, VARIABLES_BYTES_MAX
+from gpulayer.model.jobs.shell_variables import passed_on
+from gpulayer.system.host import NAME
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from gpulayer.client.bundle_source import UploadProgress
+    from gpulayer.wire.api.origins import SurveyedJson, SurveyedNode
+    from gpulayer.wire.api.responses.explain import DryRunJson
+    from gpulayer.wire.api.responses.job_actions import RerunJobJson, SubmittedJson
+
+# The codes of the two refusals.
+OTHER_ACCOUNT = "other_account"
+NOT_SHARED = "directory_not_shared"
+_SHIP_IT = "submit the job with a bundle instead"
+_OPEN_FILES_MAX = 2**31 - 1
+
+
+class Run(NamedTuple):
+    request: JobRequest
+    """It has a workdir, and no checkpoint."""
+    checkpoint: str | None
+    streams: Mapping[str, object] | None = None
+    forced_variables: Sequence[str] = ()
+    """Passed on even if they describe this host."""
+
+
+def run_of(request: JobRequest) -> Run:
+    """Move a request to the current directory, unless it has a workdir. Raises InvalidRequest."""
+    calls.body_of(request)  # rejects anything else
+    spec = request.spec
+    needs_sandbox = spec.bundle or spec.image or spec.reuse or spec.checkpoint_every_seconds
+    if spec.kind != "batch" or needs_sandbox:
+        message = "run takes a batch job without bundle, image, reuse and checkpoint_every_seconds"
+        raise InvalidRequest(message, hint="use submit for this job")
+    require_linux()
+    in_place = replace(spec, workdir=spec.workdir or os.getcwd(), checkpoint=None)
+    return Run(replace(request, spec=in_place, bundle=None), spec.checkpoint)
+
+
+def require_linux() -> None:
+    if sys.platform != "linux":
+        raise _not_linux()
+
+
+def _not_linux() -> Refused:
+    message = f"run uses this machine's directory and programs, and no node can use those of {NAME}"
+    return Refused(message, hint=_SHIP_IT, code=NOT_SHARED)
+
+
+def programs_of(spec: JobSpec) -> list[str]:
+    """Return the files that a node needs for the command. Raises InvalidRequest if the job cannot start."""
+    directory = spec.workdir or ""
+    if not os.path.isdir(directory):
+        raise InvalidRequest(f"{directory} is not a directory on this machine", hint="check the path", field="workdir")
+    try:
+        return files_to_execute(spec.argv[0], directory, dict(spec.env).get("PATH", os.environ.get("PATH", os.defpath)))
+    except InvalidRequest:
+        if spec.setup is None and not spec.dependencies:
+            raise
+        return []  # an earlier step may build it
+
+
+def find_nodes(transport: Transport, spec: JobSpec) -> list[SurveyedNode]:
+    """Return every node's verdict. Raises Refused unless at least one can run the job."""
+    if sys.platform != "linux":
+        raise _not_linux()
+    assert spec.workdir is not None
+    programs = programs_of(spec)
+    directory = os.stat(spec.workdir)
+    body = {
+        "directory": spec.workdir,
+        "programs": programs,
+        "machine": os.uname().machine,
+        "inode": f"{directory.st_dev}:{directory.st_ino}",
+        **_identity(),
+    }
+    survey: SurveyedJson = transport.call(calls.post("/v1/origins/survey", body))
+    if not survey["is_complete"]:
+        survey = _survey_with_marker(transport, spec.workdir, body)
+    chosen = [node for node in survey["nodes"] if spec.may_run_on(node["node"])]
+    if not chosen:
+        raise Refused("no node has a name that the job allows", hint="see gpulayer node list")
+    if len(usable_names(chosen)) < (spec.nodes or 1) and any(node["lacks"] for node in chosen):
+        raise _refusal(spec.workdir, chosen)
+    return chosen
+
+
+def usable_names(nodes: Iterable[SurveyedNode]) -> list[str]:
+    return [node["node"] for node in nodes if node["lacks"] is None]
+
+
+def _survey_with_marker(transport: Transport, directory: str, body: Mapping[str, object]) -> SurveyedJson:
+    """Another host may have another directory at the same path. Only a new file tells the two apart."""
+    marker = os.urandom(16).hex()
+    path = os.path.join(directory, f"{MARKER_PREFIX}{marker}")
+    try:
+        with suppress(OSError):  # in a read-only directory, the job stays on this host
+            os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        return transport.call(calls.post("/v1/origins/survey", {**body, "marker": marker}))
+    finally:
+        with suppress(OSError):
+            os.unlink(path)
+
+
+def _refusal(directory: str, nodes: Sequence[SurveyedNode]) -> Refused:
+    lacking = [node for node in nodes if node["lacks"]]
+    # This host's own reason is the one that the user can act on.
+    first = max(lacking, key=lambda node: node["is_same_host"])
+    why = f"{first['node']} {first['reason']}"
+    if first["is_same_host"] and first["lacks"] == "account":
+        return Refused(why, hint="connect with the role user under your own name", code=OTHER_ACCOUNT)
+    how_many = "no node" if len(lacking) == len(nodes) else "too few nodes"
+    return Refused(f"{how_many} can run the job as you in {directory}: {why}", hint=_SHIP_IT, code=NOT_SHARED)
+
+
+def store_shell(transport: Transport, run: Run, nodes: Iterable[SurveyedNode]) -> dict[str, Any]:
+    """Give this process's variables to the usable nodes, and return the `origin` of a submit or a rerun."""
+    if sys.platform != "linux":
+        raise _not_linux()
+    import resource
+
+    variables = passed_on(os.environ, os.uname().nodename)
+    variables |= {name: os.environ[name] for name in run.forced_variables}
+    variables["PWD"] = _shown_directory(run.request.spec.workdir or "")
+    content = os.fsencode("\0".join(f"{name}={value}" for name, value in variables.items()))
+    if len(content) > VARIABLES_BYTES_MAX:
+        largest = max(variables, key=lambda name: len(variables[name]))
+        message = f"the variables have {len(content) // 1024} KiB, and the limit is {VARIABLES_BYTES_MAX // 1024} KiB"
+        raise InvalidRequest(message, hint=f"unset the largest, {largest:.80}")
+    body = {
+        "nodes": usable_names(nodes),
+        "variables": b2a_base64(content, newline=False).decode(),
+        "umask": _umask(),
+        "open_files": min(resource.getrlimit(resource.RLIMIT_NOFILE)[0], _OPEN_FILES_MAX),
+        **_identity(),
+    }
+    stored: dict[str, Any] = transport.call(calls.post("/v1/origins", body))
+    return {"id": stored["id"], "nodes": stored["nodes"], "streams": run.streams}
+
+
+def submit(
+    transport: Transport,
+    run: Run,
+    nodes: Iterable[SurveyedNode],
+    begin: datetime | str | None,
+    on_upload: Callable[[UploadProgress], None] | None,
+) -> SubmittedJson:
+    call = calls.submit(run.request, None, begin, path="/v1/runs")
+    if call.local_weights:  # first, because the nodes keep variables without a job only briefly
+        from gpulayer.client.weight_upload import with_weights
+
+        call = with_weights(call, transport, on_upload)
+    body = {"spec": call.body, "origin": store_shell(transport, run, nodes), "checkpoint": run.checkpoint}
+    retries = calls.SubmitRetries()
+    while True:
+        try:
+            return transport.call(replace(call, body=body))
+        except Unreachable as error:
+            pause_seconds = retries.pause_after(error)
+        time.sleep(pause_seconds)
+
+
+def dry_run(transport: Transport, run: Run, nodes: Iterable[SurveyedNode]) -> DryRunJson:
+    origin = {"id": "0" * 32, "nodes": usable_names(nodes)}
+    body = {"spec": run.request.body(), "origin": origin, "checkpoint": run.checkpoint}
+    return transport.call(calls.post("/v1/runs?dry_run=1", body))
+
+
+def run_here(
+    transport: Transport,
+    request: JobRequest,
+    begin: datetime | str | None,
+    on_upload: Callable[[UploadProgress], None] | None,
+) -> SubmittedJson:
+    """Take all three steps."""
+    run = run_of(request)
+    return submit(transport, run, find_nodes(transport, run.request.spec), begin, on_upload)
+
+
+def earlier_run(transport: Transport, job: str) -> Run:
+    """Describe an ended job for its rerun. The cluster itself keeps the place of its checkpoint."""
+    from gpulayer.wire.api.job_spec import SPEC_KEYS, spec_from_json
+
+    document: dict[str, Any] = transport.call(calls.get(f"{calls.job_path(job)}/spec"))
+    spec = spec_from_json({key: value for key, value in document.items() if key in SPEC_KEYS})
+    return Run(JobRequest(spec=spec, is_named=True), None)
+
+
+def rerun(transport: Transport, call: Call[RerunJobJson], run: Run) -> RerunJobJson:
+    """Repeat a rerun that was refused for want of an origin, with this process's variables."""
+    origin = store_shell(transport, run, find_nodes(transport, run.request.spec))
+    return transport.call(replace(call, body={**cast(dict[str, Any], call.body), "origin": origin}))
+
+
+def _identity() -> dict[str, object]:
+    if sys.platform != "linux":
+        raise _not_linux()
+    with open("/proc/sys/kernel/random/boot_id") as file:
+        return {"uid": os.geteuid(), "boot_id": file.read().strip()}
+
+
+def _umask() -> int:
+    """Read it without setting it, which would affect other threads."""
+    with open("/proc/self/status", "rb") as status:
+        return next((int(line.split()[1], 8) for line in status if line.startswith(b"Umask:")), 0o022)
+
+
+def _shown_directory(directory: str) -> str:
+    """Return the value of $PWD, which keeps the links that the user has followed."""
+    with suppress(OSError, KeyError):
+        if os.path.samefile(os.environ["PWD"], directory):
+            return os.environ["PWD"]
+    return directory
