@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import signal
 import sys
 import threading
@@ -15,7 +16,7 @@ from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
 from gpulayer.cli.render import exit_text, note, print_json, print_line, reason_code, reason_sentence
 from gpulayer.client.logs import LogLine
-from gpulayer.client.sync import Client, Job
+from gpulayer.client.sync import Client, Job, new_files
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
 from gpulayer.model.errors import GpulayerError, JobEnded, Unreachable, WaitTimeout
 from gpulayer.model.units import format_duration
@@ -288,7 +289,12 @@ def until_ended(
             if status["state"] in ENDED_STATES:
                 progress.end()
                 output.finish()
-                output.close(message_follows=status["state"] != "succeeded")
+                has_succeeded = status["state"] == "succeeded"
+                # A local run reports its files itself.
+                names = new_files(job) if has_succeeded and not in_foreground else []
+                output.close(message_follows=bool(names) or not has_succeeded)
+                if names:
+                    note(f"gpulayer: {_how_to_copy(job, names, is_one_process=replicas == 1 and tasks is None)}")
                 return exit_code_of(job, status)
     except WaitTimeout:
         is_waiting = status is not None and status["state"] == "waiting"
@@ -309,6 +315,17 @@ def until_ended(
         output.close(message_follows=status is None or status["state"] != "succeeded")
         progress.end()
     raise AssertionError("a watch ends with an ended state")
+
+
+def _how_to_copy(job: Job, names: list[str], *, is_one_process: bool) -> str:
+    """Return the line for a job's new files. `names` are those of its first replica or task; others may differ."""
+    if not is_one_process:
+        arguments = [f"{job.name}.*:.", f"{job.name}-files"]
+    elif len(names) == 1:
+        arguments = [f"{job.name}:{names[0]}", "."]
+    else:
+        arguments = [f"{job.name}:.", f"{job.name}-files"]
+    return f"the job has left files ({', '.join(names)}); copy them with: gpulayer job cp {shlex.join(arguments)}"
 
 
 def exit_code_of(job: Job, status: JobStatusJson) -> int:

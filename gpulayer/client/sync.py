@@ -550,6 +550,14 @@ def open_session(client: Client, job: str, kind: str, body: Mapping[str, object]
     return Session(client._transport, f"{job_path(job)}/{kind}", body)
 
 
+def new_files(job: Job) -> list[str]:
+    """Name some of what a succeeded job has written in its sandbox, or nothing if that is not known."""
+    try:
+        return job._call(Call(path=f"{job_path(job.id)}/new-files", read=lambda response: list(response["names"])))
+    except GpulayerError:  # an earlier release lacks the operation
+        return []
+
+
 def fetched_fraction(job: Job) -> float | None:
     """Return how far the furthest download of a job's weights has come, or None if that is not known."""
     try:

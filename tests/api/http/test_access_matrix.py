@@ -69,6 +69,7 @@ EXPECTED = {
     "logs": Row((*OWNERS, "read")),
     "spec": Row(OWNERS),
     "history": Row(OWNERS),
+    "new_files": Row(OWNERS),
     "cancel": change(OWNERS, 202),
     "cancel_jobs": Row(SUBMITTERS, 202, {"owner": "without-jobs"}),
     "scale": change(OWNERS, 202, {"replicas": 3}),
