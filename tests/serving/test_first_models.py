@@ -6,9 +6,10 @@ from contextlib import closing
 
 import pytest
 
+from tests.compat.release import extract, upgrade
 from tests.fakes.hub import FakeHub, gguf
 from tests.gateway.harness import request
-from tests.integration.daemon import Daemon, wait_for
+from tests.integration.daemon import GPULAYER, Daemon, wait_for
 from tests.integration.terminals import Screen
 from tests.integration.traffic import gateway_port
 from tests.serving.serve_command import chatty_engine
@@ -154,3 +155,19 @@ def test_serve_takes_a_gpus_short_name_and_can_be_repeated(node):
     for more in ((), (), ("--shared",)):
         node.cli_json(*serve(node, "short", "--gpu-model", "A100", *more))
     assert node.replica("short")["attempt"] == 1
+
+
+@pytest.mark.full
+def test_an_earlier_release_gives_a_key_for_one_model_which_stays_so(make_daemon):
+    release = extract("0.5.0")
+    node = release.start(make_daemon(config=GPU))
+    node.cli_json(*serve(node, "first"))
+    node.command = list(GPULAYER)
+    narrow = key_in(on_terminal(node, *serve(node, "second"), lines=40))
+    done = node.cli("submit", "--", "touch", "model")
+    assert (done.returncode, done.stderr) == (0, "")
+    upgrade(node).cli_json(*serve(node, "first"))
+    assert node.job("first")["revision"] == 1
+    wide = key_in(on_terminal(node, *serve(node, "third"), lines=40))
+    wait_for(lambda: status_with(node, wide, "first") == 200)
+    assert [status_with(node, narrow, name) for name in ("first", "second")] == [403, 200]
