@@ -372,7 +372,7 @@ JOBS = (
     ),
     Mutant(
         name="gpu-type-matches-a-prefix",
-        file="cli/sbatch/values.py",
+        file="model/jobs/gpu_names.py",
         old='for end in ("", f"{_BOUNDARY}*")]',
         new='for end in ("", "*")]',
         test="cli/sbatch/test_translation.py::test_a_gpu_type_matches_whole_names",
@@ -735,8 +735,8 @@ SERVICES = (
     Mutant(
         name="every-new-key-manages",
         file="api/routes/tokens.py",
-        old="manages=bool(body.manages))",
-        new="manages=True)",
+        old="manages=bool(body.manages),",
+        new="manages=True,",
         test="serving/test_management_paths.py::test_only_a_key_that_was_created_to_manage_opens_a_management_path",
         fails_at="== (403, 403)",
     ),
