@@ -6,7 +6,7 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from gpulayer.client.calls import Call, Feed, array, body_of, document, event_feed, get, path_of, post, segment
 from gpulayer.client.inference_calls import names_of
@@ -14,7 +14,7 @@ from gpulayer.model.jobs.secret import checked_secret_name, checked_value
 
 if TYPE_CHECKING:
     from gpulayer.client.requests import JobRequest
-    from gpulayer.wire.api.jobs import JobJson, Named
+    from gpulayer.wire.api.jobs import JobJson
     from gpulayer.wire.api.node_types import NodeJson, NodeStatusJson, ResourcesJson
     from gpulayer.wire.api.overview import Overview, OverviewJson
     from gpulayer.wire.api.responses.access import (
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.diagnosis import AuditJson, ConnectivityJson
     from gpulayer.wire.api.responses.endpoints import TargetGroup
     from gpulayer.wire.api.responses.explain import DryRunJson, FitsJson
-    from gpulayer.wire.api.responses.job_actions import CancelledJobsJson, JobsJson
+    from gpulayer.wire.api.responses.job_actions import CancelledJobsJson, JobsJson, PrunedJobJson
     from gpulayer.wire.api.responses.usage import NodeSeriesJson, UsageJson
     from gpulayer.wire.backup import BackupJson
     from gpulayer.wire.backup_archive import BackupPiece
@@ -103,18 +103,33 @@ def prune(
     older_than: float = 0.0,
     owner: str | None = None,
     dry_run: bool = False,
-) -> Call[list[Named]]:
-    """Remove ended jobs (default: all), and return the `id` and `name` of each.
+    free: bool = False,
+) -> Call[list[PrunedJobJson]]:
+    """Remove ended jobs (default: all), and return the `id`, `name`, `owner` and `files` of each.
 
     Their logs and files can no longer be requested. `state`, `owner` and `older_than`, in seconds since a job ended,
     narrow the selection. Raises Refused if a named job is live.
+
+    `free` also deletes their files, and those of jobs that were pruned earlier. It takes only your own jobs, unless you
+    give ids or an `owner`, and none whose files another job needs.
     """
     from gpulayer.wire.options.arguments import job_names
 
     names = None if jobs is None else list(job_names("jobs", jobs))
     body: dict[str, object] = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
     body |= {} if owner is None else {"owner": owner}
-    return Call(method="POST", path="/v1/prune", body=body, read=lambda response: array(response["jobs"]))
+    body |= {"free": True} if free else {}
+    return Call(method="POST", path="/v1/prune", body=body, read=_pruned_jobs)
+
+
+def _pruned_jobs(response: Any) -> list[PrunedJobJson]:
+    if "details" in response:
+        return array(response["details"])
+    # A leader before release 0.6.0 reports no more than this.
+    return [
+        {"id": job["id"], "name": job["name"], "owner": None, "files": [], "unanswered": []}
+        for job in array(response["jobs"])
+    ]
 
 
 def status(self: object) -> Call[StatusJson]:

@@ -211,6 +211,7 @@ HISTORY = """
 0.6.0 POST /v1/jobs/*/streams attempt
 0.6.0 POST /v1/origins boot_id nodes open_files uid umask variables
 0.6.0 POST /v1/origins/survey boot_id directory inode machine marker programs uid
+0.6.0 POST /v1/prune free
 0.6.0 POST /v1/runs ?begin_utc ?dry_run checkpoint origin origin.id origin.nodes origin.streams origin.streams.columns
 0.6.0 POST /v1/runs origin.streams.rows origin.streams.stderr origin.streams.stderr=pipe origin.streams.stderr=stdout
 0.6.0 POST /v1/runs origin.streams.stderr=terminal origin.streams.stdin origin.streams.stdin=none

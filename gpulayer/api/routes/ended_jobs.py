@@ -1,6 +1,6 @@
 """Run an ended job again, and remove ended jobs."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, Literal
 
@@ -13,6 +13,7 @@ from gpulayer.api.http.access import not_own
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
+from gpulayer.api.remote.pruned_files import prune_files, pruned_earlier
 from gpulayer.api.routes.explain import resolved
 from gpulayer.api.routes.jobs import GIT_HEADERS, commit_job, new_job_id, with_git
 from gpulayer.api.routes.origins import with_callers_origin
@@ -20,6 +21,7 @@ from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle
 from gpulayer.core.cluster import resumption
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
+from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on, needed_files
 from gpulayer.core.leader.forgetting import FORGET_BATCH
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import spec_of_rerun
@@ -27,19 +29,21 @@ from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.errors import Refused
-from gpulayer.model.ids import NAME_PATTERN
+from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import level_of
 from gpulayer.model.trees.bundle import Digest
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.fields import Fields, merged
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
 from gpulayer.wire.api.origins import OriginBody
-from gpulayer.wire.api.responses.job_actions import PrunedJson, RerunJobJson
+from gpulayer.wire.api.responses.job_actions import PrunedFilesJson, PrunedJobJson, PrunedJson, RerunJobJson
 from gpulayer.wire.api.schema import doc
 
+# A response may have 10,000 jobs, and each names these nodes.
+UNANSWERED_MAX = 10
 _RESOURCE_KEYS = tuple(each.json for each in RERUN_OPTIONS)
 
 
@@ -73,6 +77,13 @@ class PruneBody(Struct, frozen=True):
         Annotated[str, Meta(pattern=f"^{OWNER_PATTERN.pattern}$")] | None, doc("Only the jobs of this owner.")
     ] = None
     dry_run: Annotated[bool, doc("List the jobs without removing them.")] = False
+    free: Annotated[
+        bool,
+        doc(
+            "Also delete their files, and those of jobs that were pruned earlier. This takes only the caller's jobs, "
+            "unless `owner` or an id names others, and none whose files another job needs."
+        ),
+    ] = False
 
 
 @operation(
@@ -139,26 +150,102 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     A user removes only their own. Kept jobs stay.
     """
     node = node_of(request)
-    caller = caller_of_request(request)
+    earlier = await pruned_earlier(node) if body.free else []
     state = node.cluster.state
     until_utc = node.cluster.time_utc() - body.older_than_seconds
-    ended = [job for job in state.jobs.values() if not job.is_live and caller.may_enter(job)]
+    candidates = _candidates(state, caller_of_request(request), body, earlier)
+    chosen = _removable(state, body, [job for job in candidates if _passes_filters(job, body, until_utc)])
+
+    if body.dry_run:
+        query = FilesQuery(tuple(chosen), "measure")
+    else:
+        await _forget(node, [job for job in chosen if job.id in state.jobs])
+        # A job may have been kept, or become needed, during the commit.
+        committed = node.cluster.state
+        needed = needed_files(committed, chosen) if body.free else {}
+        chosen = [job for job in chosen if job.id not in committed.jobs and job.id not in needed]
+        query = FilesQuery(tuple(chosen), "delete" if body.free else "remember")
+    details = _details(state, chosen, await prune_files(node, query))
+    return {"jobs": [{"id": job.id, "name": job.name} for job in chosen], "details": details}
+
+
+def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: Sequence[EndedJob]) -> list[EndedJob]:
+    """Return the jobs that the caller means and may remove, before the filters."""
+    listed = [job for job in state.jobs.values() if not job.is_live and caller.may_enter(job)]
+    listed.sort(key=lambda job: job.submitted_at_index)
+    ended = [job for job in earlier if caller.user in (None, job.user)]
+    ended += map(ended_job, listed)
+    wanted = set[str]()
     if body.jobs is not None:
         wanted = _ids_and_names(state, caller, body.jobs, ended)
         ended = _named_jobs(state, wanted, ended, owner=body.owner or caller.name)
-    ended.sort(key=lambda job: job.submitted_at_index)
-    chosen = [job for job in ended if _passes_filters(job, body, until_utc)]
-    kept = [job for job in chosen if job.is_kept]
-    if kept and body.jobs is not None:
-        hint = f"release it first: gpulayer job keep {kept[0].id} --release"
-        raise Refused(f"the results of {kept[0].name} are kept", hint=hint)
-    chosen = [job for job in chosen if not job.is_kept]
-    if not body.dry_run:
-        await _forget(node, chosen)
-    return {"jobs": [{"id": job.id, "name": job.name} for job in chosen]}
+    if not body.free or body.owner is not None:
+        return ended
+
+    # A deletion cannot be undone, so a name or a number that happens to be a colleague's is not enough.
+    given = set(body.jobs or ())
+    meant = [job for job in ended if job.id in given or (caller.name and job.owner == caller.name)]
+    unmatched = wanted - {key for job in meant for key in (job.id, job.name)}
+    for job in ended:
+        if job.id in unmatched or job.name in unmatched:
+            hint = f"to delete its files, add --owner {job.owner}" if job.owner else f"name it by its id, {job.id}"
+            raise Refused(f"job {job.name} belongs to {job.owner or 'nobody'}", hint=hint)
+    return meant
 
 
-def _ids_and_names(state: ClusterState, caller: Caller, given: Sequence[str], ended: Sequence[Job]) -> set[str]:
+def _removable(state: ClusterState, body: PruneBody, jobs: Sequence[EndedJob]) -> list[EndedJob]:
+    """Leave out the jobs that must stay. Raises Refused if the request names one."""
+    needed = needed_files(state, jobs) if body.free else {}
+    removable = []
+    for job in jobs:
+        if job.id in state.jobs and state.jobs[job.id].is_kept:
+            hint = f"release it first: gpulayer job keep {job.id} --release"
+            refusal = Refused(f"the results of {job.name} are kept", hint=hint)
+        elif job.id in needed:
+            hint = f"wait until {needed[job.id]} has ended, and prune it first, without --free"
+            refusal = Refused(f"job {needed[job.id]} needs the files of {job.name}", hint=hint)
+        else:
+            removable.append(job)
+            continue
+        if body.jobs is not None:
+            raise refusal
+    return removable
+
+
+def _details(
+    state: ClusterState, jobs: Sequence[EndedJob], answers: Mapping[NodeId, list[JobFiles]]
+) -> list[PrunedJobJson]:
+    """Describe where the jobs' files are. `state` is from before their removal."""
+    files: dict[JobId, list[PrunedFilesJson]] = {job.id: [] for job in jobs}
+    nodes = sorted(state.nodes.values(), key=lambda node: node.name)
+    for node in nodes:
+        for found in answers.get(node.id, ()):
+            files[found.job].append(
+                {
+                    "node": node.name,
+                    "directory": found.directory,
+                    "bytes": found.left_bytes,
+                    "freed_bytes": found.freed_bytes,
+                }
+            )
+    silent = [node for node in nodes if node.id not in answers]
+    details: list[PrunedJobJson] = []
+    for job in jobs:
+        listed = state.jobs.get(job.id)
+        unanswered = [node.name for node in silent if listed is None or may_have_run_on(listed, node.id)]
+        details.append(
+            {
+                "id": job.id,
+                "name": job.name,
+                "owner": job.owner or None,
+                "files": files[job.id],
+                "unanswered": unanswered[:UNANSWERED_MAX],
+            }
+        )
+    return details
+
+
+def _ids_and_names(state: ClusterState, caller: Caller, given: Sequence[str], ended: Sequence[EndedJob]) -> set[str]:
     """Return `given`, plus the id for each text that is no id or name in `ended`.
 
     Raises an error if such a text means no job, a live one, or one that the caller may not remove.
@@ -175,7 +262,7 @@ def _ids_and_names(state: ClusterState, caller: Caller, given: Sequence[str], en
     return wanted
 
 
-def _named_jobs(state: ClusterState, wanted: set[str], ended: Sequence[Job], *, owner: str) -> list[Job]:
+def _named_jobs(state: ClusterState, wanted: set[str], ended: Sequence[EndedJob], *, owner: str) -> list[EndedJob]:
     """Select jobs by id or name. A name that `owner` uses, even for a live job, selects only that owner's jobs."""
     own_names = {job.name for job in state.jobs.values() if owner and job.owner == owner}
     named = []
@@ -186,17 +273,17 @@ def _named_jobs(state: ClusterState, wanted: set[str], ended: Sequence[Job], *, 
     return named
 
 
-def _passes_filters(job: Job, body: PruneBody, until_utc: float) -> bool:
-    if job.outcome is None or body.state not in (None, job.outcome.result):
+def _passes_filters(job: EndedJob, body: PruneBody, until_utc: float) -> bool:
+    if body.state not in (None, job.result):
         return False
     if body.owner not in (None, job.owner):
         return False
     if not body.older_than_seconds:
         return True
-    return (job.ended_at_utc or 0.0) <= until_utc
+    return job.ended_at_utc <= until_utc
 
 
-async def _forget(node: NodeFacade, jobs: Sequence[Job]) -> None:
+async def _forget(node: NodeFacade, jobs: Sequence[EndedJob]) -> None:
     for start in range(0, len(jobs), FORGET_BATCH):
         ids = tuple(job.id for job in jobs[start : start + FORGET_BATCH])
         try:

@@ -10,8 +10,10 @@ from starlette.responses import Response
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, node_of
+from gpulayer.api.remote import pruned_files
 from gpulayer.api.remote.retention import KEEP_PATH, PATH, KeepQuery, Query, answer, obstacles_to_keep
 from gpulayer.core.cluster.commands import KeepResults
+from gpulayer.core.disk.pruning import FilesQuery
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.wire.api.jobs import results_to_json
@@ -53,6 +55,18 @@ async def peer_obstacle_to_keep(request: Request) -> Response:
     """Say by how much a job's results on this node would exceed their owner's limit."""
     query = _decoded(request, KeepQuery)
     return _encoded(await node_of(request).disk.obstacle_to_keep(query.job, query.standing))
+
+
+@operation("GET", pruned_files.JOBS_PATH, role="peer", served_by="any_node")
+async def peer_pruned_jobs(request: Request) -> Response:
+    """List the pruned jobs that still have files on this node."""
+    return _encoded(await node_of(request).disk.pruned_jobs())
+
+
+@operation("POST", pruned_files.FILES_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_prune_files(request: Request) -> Response:
+    """Measure or delete the files of pruned jobs on this node."""
+    return _encoded(await node_of(request).disk.prune_files(_decoded(request, FilesQuery)))
 
 
 def _decoded(request: Request, kind: type[T]) -> T:

@@ -1,7 +1,8 @@
 """gpulayer job rerun and prune."""
 
 # No `from __future__ import annotations`: add_job_options needs the evaluated signature.
-from typing import Annotated, Any, Literal
+from collections import Counter
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.commands.jobs import job_handle
@@ -17,7 +18,10 @@ from gpulayer.client import job_calls
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
-from gpulayer.model.units import counted, parse_duration
+from gpulayer.model.units import counted, format_bytes, parse_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.job_actions import PrunedJobJson
 
 
 @Help(
@@ -106,7 +110,7 @@ add_job_options(job_rerun, is_update=True, only={each.cli.replace("-", "_") for 
     examples={
         "List the jobs that would be removed.": "gpulayer job prune --dry-run",
         "Remove those that ended over a week ago.": "gpulayer job prune --older-than 7d",
-        "Remove those that failed.": "gpulayer job prune --state failed",
+        "Remove your failed jobs, and delete their files.": "gpulayer job prune --state failed --free",
     },
     arguments="[JOB…]",
 )
@@ -115,13 +119,15 @@ def job_prune(
     state: Literal["succeeded", "failed", "cancelled", "lost"] | None = None,
     older_than: str | None = None,
     owner: str | None = None,
+    free: bool = False,
     dry_run: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
-) -> None:
+) -> int:
     """Remove ended jobs from the cluster, and print their ids and names. Live and kept jobs are never removed.
 
-    The logs and files of a removed job can no longer be requested, so copy its results first.
+    The logs and files of a removed job can no longer be requested, so copy its results first. Without --free, they
+    stay on the disk until a week after the job's end.
 
     Parameters
     ----------
@@ -133,6 +139,9 @@ def job_prune(
         Only the jobs that ended at least this long ago, such as 2d.
     owner
         Only the jobs of this owner.
+    free
+        Also delete their files, and those of jobs that were pruned earlier. Takes only your own jobs, unless you give
+        ids or --owner. A --workdir and files that a live job needs stay.
     dry_run
         List the jobs without removing them.
     """
@@ -140,10 +149,52 @@ def job_prune(
         if not whole_job(name, "prune"):
             raise InvalidRequest("a job name is empty", hint="give its name or id; see gpulayer job list --all")
     seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")
-    removed = connection.client().prune(job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run)
+    removed = connection.client().prune(
+        job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run, free=free
+    )
     if json:
         print_json(removed)
+    else:
+        for each in removed:
+            print_line(f"{each['id']} {each['name']}")
+        note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}{_owners_of(removed)}")
+        _note_files(removed, free=free, dry_run=dry_run)
+    if free and not dry_run and any(map(_may_have_files, removed)):
+        return 1
+    return 0
+
+
+def _may_have_files(job: "PrunedJobJson") -> bool:
+    return bool(job["unanswered"]) or any(files["bytes"] for files in job["files"])
+
+
+def _owners_of(jobs: "list[PrunedJobJson]") -> str:
+    counts = Counter(job["owner"] for job in jobs if job["owner"])
+    if not counts:
+        return ""
+    return ": " + ", ".join(f"{count} of {owner}" for owner, count in counts.most_common())
+
+
+def _note_files(jobs: "list[PrunedJobJson]", *, free: bool, dry_run: bool) -> None:
+    left = Counter[str]()
+    freed = Counter[str]()
+    for job in jobs:
+        for files in job["files"]:
+            place = f"{files['directory']} on {files['node']}"
+            left[place] += files["bytes"]
+            freed[place] += files["freed_bytes"]
+    for place in sorted(left):
+        if freed[place]:
+            note(f"freed {format_bytes(freed[place])} in {place}")
+        if free and dry_run:
+            note(f"would free {format_bytes(left[place])} in {place}")
+        elif left[place]:
+            note(f"their files still take {format_bytes(left[place])} in {place}")
+    if silent := sorted({node for job in jobs for node in job["unanswered"]}):
+        note(f"no answer from {', '.join(silent)} (down, busy or an older release); files may stay there for a week")
+    if not left.total() or dry_run:
         return
-    for each in removed:
-        print_line(f"{each['id']} {each['name']}")
-    note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}")
+    if free:
+        note_hint("they are in use, or the daemon may not delete them; repeat the command later")
+    else:
+        note_hint("repeat the command with --free to delete your own now; add --owner NAME for somebody else's")

@@ -22,12 +22,13 @@ from gpulayer.core.disk import budget
 from gpulayer.core.disk.budget import Shortage, Victim
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.levels import Space
+from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
 from gpulayer.core.disk.report import Report, report_of
 from gpulayer.core.disk.results import EndedSandbox, Standing, Standings, over_limit, too_many
 from gpulayer.core.disk.schedule import Schedule
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.jobs.retention import REMOVALS_MAX
-from gpulayer.node.disk import records
+from gpulayer.node.disk import pruned_jobs, records
 from gpulayer.node.disk.stores import FileSystem, Stores
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.runtime.drive import now
@@ -43,6 +44,8 @@ FAST_POLL_SECONDS = 0.2
 CHOICES_MAX = 3
 # Results go for this much of a transfer at once, and for the rest as it arrives. The transfer may be cancelled.
 AHEAD_BYTES = 4 * 2**30
+# A job that has just ended holds its sandboxes until the next sweep of checkpoints.
+RELEASE_SECONDS_MAX = 5.0
 
 
 class _Survey(NamedTuple):
@@ -202,6 +205,27 @@ class DiskKeeper:
         found = await self._in_thread(over_limit, ended, Standings({**known.jobs, job: standing}), disk_bytes)
         self.survey_soon()
         return found.get(job, "")
+
+    async def pruned_jobs(self) -> list[EndedJob]:
+        return await self._in_thread(pruned_jobs.read, self._stores.sandboxes)
+
+    async def prune_files(self, query: FilesQuery) -> list[JobFiles]:
+        stores = self._stores
+        live = self._node().replicas.supervisor.live
+        if query.action != "measure":
+            await self._in_thread(pruned_jobs.add, stores.sandboxes, query.jobs)
+        attempts = await self._in_thread(stores.sandboxes.attempts_of, {job.id for job in query.jobs})
+        if not attempts:
+            return []
+        if query.action != "delete":
+            return await self._in_thread(stores.measure_sandboxes, attempts)
+        with trio.move_on_after(RELEASE_SECONDS_MAX):
+            while await self._in_thread(stores.is_any_in_use, attempts, live):  # noqa: ASYNC110
+                await trio.sleep(FAST_POLL_SECONDS)
+        async with self._lock:
+            log.info("disk.pruning", sandboxes=len(attempts))
+            self.survey_soon()
+            return await self._in_thread(stores.delete_sandboxes, attempts, live)
 
     # --- the steps --------------------------------------------------------------------------------------------------
 

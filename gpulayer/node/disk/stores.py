@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,9 +13,10 @@ from typing import NamedTuple
 
 from gpulayer.core.disk.budget import Victim
 from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.pruning import JobFiles
 from gpulayer.core.disk.results import EndedSandbox, Growth, Standings, result_of
 from gpulayer.core.weights.eviction import Needed
-from gpulayer.model.ids import AttemptId
+from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.locations import LOCAL_RESULTS_NAME
 from gpulayer.model.units import Instant
 from gpulayer.runtime.checkpoints.store import CheckpointStore
@@ -181,3 +183,32 @@ class Stores:
                     self.chunks.remove(item)
         if has_removed_sandbox:
             self._usage.remove_unowned()
+
+    # --- for `job prune` --------------------------------------------------------------------------------------------
+
+    def is_any_in_use(self, attempts: Iterable[AttemptId], live: Container[AttemptId]) -> bool:
+        return any(attempt in live or attempt in self._checkpoints for attempt in attempts)
+
+    def measure_sandboxes(self, attempts: Sequence[AttemptId]) -> list[JobFiles]:
+        sizes = self._bytes_by_job(attempts)
+        return self._job_files(before=sizes, after=sizes)
+
+    def delete_sandboxes(self, attempts: Sequence[AttemptId], live: Container[AttemptId]) -> list[JobFiles]:
+        """Delete those that are neither in use nor being copied."""
+        before = self._bytes_by_job(attempts)
+        for attempt in attempts:
+            if not self.is_any_in_use([attempt], live):
+                self._usage.remove(attempt, keeps_logs=False)
+        self._usage.remove_unowned()
+        return self._job_files(before, after=self._bytes_by_job(self.sandboxes.attempts_of(before)))
+
+    def _bytes_by_job(self, attempts: Iterable[AttemptId]) -> Counter[JobId]:
+        sizes = Counter[JobId]()
+        for attempt in attempts:
+            sizes[attempt.replica.job] += self._usage.size_of(attempt).bytes
+        return sizes
+
+    def _job_files(self, before: Counter[JobId], after: Counter[JobId]) -> list[JobFiles]:
+        directory = str(self.sandboxes.root)
+        freed = before - after
+        return [JobFiles(job=job, directory=directory, left_bytes=after[job], freed_bytes=freed[job]) for job in before]

@@ -57,8 +57,22 @@ class RerunJobJson(SubmittedJson):
     tasks: Annotated[Count | None, doc("The number of tasks; null unless the job is an array.")]
 
 
+class PrunedFilesJson(TypedDict):
+    node: str
+    directory: Annotated[str, doc("It has the job's sandboxes, whose names begin with the job's id.")]
+    bytes: Annotated[Count, doc("What is still there.")]
+    freed_bytes: Count
+
+
+class PrunedJobJson(Named):
+    owner: str | None
+    files: list[PrunedFilesJson]
+    unanswered: Annotated[list[str], doc("Up to 10 nodes that may have files of the job, and have not answered.")]
+
+
 class PrunedJson(TypedDict):
     jobs: list[Named]
+    details: Annotated[list[PrunedJobJson], doc("The same jobs, with their owners and files.")]
 
 
 class HeldJson(Named):
