@@ -136,7 +136,7 @@ def _job_document(current: ClusterView, job: Job) -> OverviewJobJson:
     view = current.view(job, suggest_explain=False)
     names = sorted({replica.node for replica in view.replicas if replica.node})
     return {
-        **job_summary(view, job.spec),
+        **job_summary(view, job.spec, shows_command=True),
         "gateway": gateway_to_json(job.spec),
         "node_names": names,
         "fingerprint": _fingerprint(view),

@@ -29,7 +29,8 @@ async function open(method, path, { body, headers, signal, keepalive }) {
     signal,
     keepalive,
     cache: "no-store",
-    body: body && JSON.stringify(body),
+    // A session needs the end of the line.
+    body: body && `${JSON.stringify(body)}\n`,
     headers: {
       ...(token && { Authorization: `Bearer ${token}` }),
       ...(body && { "Content-Type": "application/json" }),
@@ -68,6 +69,57 @@ export async function stream(path, body, signal, receive) {
     await readLines(await open("POST", path, { body, signal }), () => {}, receive);
   } catch (error) {
     throw error instanceof Error ? asApiError(error) : error;
+  }
+}
+
+export const FRAME = { data: 0, entry: 3, end: 6 };
+const FRAME_HEADER_BYTES = 5;
+
+/** Pass the DATA and ENTRY frames of a session without input to `receive`. Return its result, or throw an ApiError. */
+export async function readSession(path, body, signal, receive) {
+  const stop = new AbortController();
+  let timer;
+  // The node sends a heartbeat every few seconds.
+  const expectData = () => {
+    clearTimeout(timer);
+    timer = setTimeout(() => stop.abort(new DOMException("", "TimeoutError")), RESPONSE_SECONDS_MAX * 1000);
+  };
+  const parse = (payload) => JSON.parse(new TextDecoder().decode(payload));
+  try {
+    expectData();
+    const response = await open("POST", path, { body, signal: AbortSignal.any([signal, stop.signal]) });
+    for await (const [kind, payload] of readFrames(response, expectData)) {
+      if (kind === FRAME.data) await receive(kind, payload);
+      if (kind === FRAME.entry) await receive(kind, parse(payload));
+      if (kind !== FRAME.end) continue;
+      const result = parse(payload);
+      if (result.error) throw new ApiError(result.status, result.error);
+      return result;
+    }
+    throw new ApiError(0, { message: "the transfer was interrupted", hint: "try again" });
+  } catch (error) {
+    throw asApiError(error);
+  } finally {
+    clearTimeout(timer);
+    stop.abort();
+  }
+}
+
+async function* readFrames(response, onData) {
+  const reader = response.body.getReader();
+  let pending = new Uint8Array();
+  for (let part; !(part = await reader.read()).done;) {
+    onData();
+    const joined = new Uint8Array(pending.length + part.value.length);
+    joined.set(pending);
+    joined.set(part.value, pending.length);
+    pending = joined;
+    while (pending.length >= FRAME_HEADER_BYTES) {
+      const end = FRAME_HEADER_BYTES + new DataView(pending.buffer, pending.byteOffset).getUint32(1);
+      if (pending.length < end) break;
+      yield [pending[0], pending.subarray(FRAME_HEADER_BYTES, end)];
+      pending = pending.subarray(end);
+    }
   }
 }
 

@@ -24,6 +24,12 @@ export function size(mib) {
   return mib >= 1024 ? `${number(mib / 1024)} GiB` : `${Math.round(mib)} MiB`;
 }
 
+export function fileSize(bytes) {
+  if (bytes < 1024) return `${bytes} B`;
+  if (bytes < 2 ** 20) return `${number(bytes / 1024)} KiB`;
+  return bytes < 2 ** 30 ? `${number(bytes / 2 ** 20)} MiB` : size(bytes / 2 ** 20);
+}
+
 export function latency(seconds) {
   if (seconds == null) return NONE;
   return seconds < 1 ? `${number(seconds * 1000)} ms` : `${number(seconds)} s`;
@@ -34,6 +40,13 @@ export function duration(seconds) {
   if (seconds < 60) return `${whole(1)}s`;
   if (seconds < 3600) return `${whole(60)}m`;
   return seconds < 86400 ? `${whole(3600)}h ${whole(60) % 60}m` : `${whole(86400)}d ${whole(3600) % 24}h`;
+}
+
+/** Like `duration`, but precise enough to compare two runs. */
+export function exactDuration(seconds) {
+  if (seconds < 10) return `${number(Math.max(0, seconds))}s`;
+  if (seconds < 60 || seconds >= 3600) return duration(seconds);
+  return `${duration(seconds)} ${duration(seconds % 60)}`;
 }
 
 const CLOCK = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });

@@ -77,7 +77,10 @@ export function table(columns, rows, { key, empty = "None.", paging } = {}) {
   if (!rows.length) return h("p.empty", empty);
   const shown = paging ? rows.slice(0, paging.limit) : rows;
   const cells = (row) =>
-    columns.map(([heading, cell, style]) => h("td", { class: style, "data-label": heading }, cell(row)));
+    columns.map(([heading, cell, style]) => {
+      const content = cell(row);
+      return h("td", { class: style, "data-label": heading, "data-none": content === NONE }, content);
+    });
   const head = h(
     "tr",
     columns.map(([heading, , style]) =>

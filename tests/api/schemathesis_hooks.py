@@ -51,7 +51,9 @@ def before_call(context: schemathesis.HookContext, case: schemathesis.Case, kwar
     _name_replicas_that_are_there(case)
     if case.operation.label == "POST /v1/jobs" and isinstance(case.body, dict):
         _make_harmless(case.body)
-    if case.path.endswith(("/exec", "/forward", "/download", "/upload", "/collect")) and isinstance(case.body, dict):
+    if case.path.endswith(("/exec", "/forward", "/download", "/files", "/upload", "/collect")) and isinstance(
+        case.body, dict
+    ):
         _make_session_harmless(case.body)
     if (
         case.path.startswith("/v1/notifications/")

@@ -41,6 +41,11 @@ VIEWS = {
     "revisions": "/jobs/llama-70b/revisions",
     "array": "/jobs/sweep",
     "failed": "/jobs/evaluate",
+    "ended": "/jobs?state=ended",
+    "finished": "/jobs/train",
+    "finished-array": "/jobs/grid",
+    "in-place": "/jobs/in-place",
+    "files": "/jobs/train/files?path=out",
     "nodes": "/nodes",
     "node": "/nodes/n1",
     "cluster": "/cluster",
@@ -74,6 +79,10 @@ LOADS = {"llama-70b": (72, 0.92), "finetune": (94, 0.7), "sweep": (55, 0.3), "no
 TRAINING = 'i=0; while :; do i=$((i+1)); echo "step $i: loss $((9000 / (i + 9)))e-3, 4120 tokens/s"; sleep 0.5; done'
 
 
+RESULTS = """mkdir -p out/saves; seq -f 'epoch %g: loss 0.31' 30 | tee out/metrics.csv; ln -s /data data
+head -c 5000000 /dev/zero | tee model.pt > out/a-rather-long-name-for-epoch=29-step=120000-val_loss=0.31.ckpt"""
+
+
 def submit_examples(hosts: Hosts) -> str:
     """Submit the jobs, and return a URL for requests."""
     first = hosts[1]
@@ -89,6 +98,9 @@ def submit_examples(hosts: Hosts) -> str:
     task = "sleep $((1 + GPULAYER_INDEX % 3)); [ $GPULAYER_INDEX != 17 ]"
     first.batch(sh(task), name="sweep", gpus=1, completions=600, parallelism=3)
     first.wait_ended(first.batch(sh("echo 'FileNotFoundError: checkpoint-9000' >&2; exit 1"), name="evaluate"))
+    first.wait_ended(first.batch(sh(RESULTS), name="train", gpus=1))
+    first.wait_ended(first.batch(sh(RESULTS), name="grid", completions=3))
+    first.wait_ended(first.batch(["ls"], name="in-place", workdir=str(first.home)))
     first.batch(sh(TRAINING), name="pretrain", gpus=8, priority=40)
     submit_models(first)
     return first.call("GET", f"/v1/jobs/{llm}/url")["url"]

@@ -232,6 +232,8 @@ def test_use_requests_idle_gpus_and_faults_are_shown(page, tmp_path):
         expect(page.get_by_role("region", name="Problems")).to_contain_text("holds 1 GPU that has been idle")
         page.locator("a.gpu").filter(has_text="busy").click()
         expect(page.locator("figure").filter(has_text="GPU use").locator(".legend")).to_have_text("mean 83%")
+        titles = ["Requests per second", "Latency", "Replicas", "GPU use", "GPU memory"]
+        expect(page.locator("figure h3")).to_have_text(titles)
         expect(page.locator("figure").filter(has_text="Latency").locator("path").first).to_have_attribute(
             "d", re.compile("^M")
         )

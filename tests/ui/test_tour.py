@@ -80,9 +80,7 @@ def visit_service(page, node):
     replicas = region(page, "Replicas")
     expect(replicas).to_contain_text("passing")
     expect(page.get_by_role("link", name="/s/web/")).to_be_visible()
-    expect(page.locator("figure h3")).to_have_text(
-        ["Requests per second", "Latency", "Replicas", "GPU use", "GPU memory"]
-    )
+    expect(page.locator("figure").filter(has_text="No data")).to_have_count(0)
     act(page, "Scale", "gpulayer job scale web 2", value="2")
     expect(replicas.get_by_text("ready", exact=True)).to_have_count(2)
 

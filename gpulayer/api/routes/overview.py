@@ -12,10 +12,10 @@ from starlette.responses import Response
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.ndjson import Follow, Item, Stream
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import ViewFactory, views_of
+from gpulayer.api.http.request_context import ViewFactory, caller_of_request, views_of
 from gpulayer.api.http.to_leader import NoLeader
 from gpulayer.api.overview_builder import OverviewBuilder
-from gpulayer.wire.api.overview import OverviewJson, changes
+from gpulayer.wire.api.overview import OverviewJson, changes, for_user
 
 # A document is sent at least this often, so that a reader notices a silent node. It also carries the GPUs' use.
 HEARTBEAT_SECONDS = 2.0
@@ -37,7 +37,7 @@ class _SharedOverview:
         self._lock = trio.Lock()
         self._latest: OverviewJson | None = None
         self._previous: OverviewJson | None = None
-        self._last_change: Item | None = None
+        self._last_change: tuple[OverviewJson, Item] | None = None
         self._version = -1
         self._pause_until = self._expires_at = 0.0
 
@@ -65,15 +65,21 @@ class _SharedOverview:
                 await trio.sleep_until(pause_until)
                 await node.changes.wait(version)
 
-    def encoded(self, sent: OverviewJson | None, latest: OverviewJson) -> Item:
+    def encoded(self, sent: OverviewJson | None, latest: OverviewJson, user: str | None) -> Item:
         """Encode what a reader lacks. A reader that fell behind gets one document, however much it missed."""
         if sent is None:
-            return Item.of(latest)
+            return _encode(latest, user)
         if sent is not self._previous or latest is not self._latest:
-            return Item.of(changes(sent, latest))
+            return _encode(changes(sent, latest), user)
         if self._last_change is None:
-            self._last_change = Item.of(changes(sent, latest))
-        return self._last_change
+            change = changes(sent, latest)
+            self._last_change = change, Item.of(change)
+        change, shared = self._last_change
+        return shared if user is None else _encode(change, user)
+
+
+def _encode(document: OverviewJson, user: str | None) -> Item:
+    return Item.of(document if user is None else for_user(document, user))
 
 
 _shared: WeakKeyDictionary[NodeFacade, _SharedOverview] = WeakKeyDictionary()
@@ -93,17 +99,17 @@ async def overview(request: Request, query: _Query) -> Response:
 
     Without a leader, the node reports what it knows. A stream is cut when the reader should reconnect to a new leader.
     """
-    return Stream(request, _documents(views_of(request), follow=query.follow))
+    return Stream(request, _documents(views_of(request), caller_of_request(request).user, follow=query.follow))
 
 
-async def _documents(views: ViewFactory, *, follow: bool) -> AsyncIterator[Sequence[Item]]:
+async def _documents(views: ViewFactory, user: str | None, *, follow: bool) -> AsyncIterator[Sequence[Item]]:
     node = views.node
     sent = None
     shared = _shared.get(node) or _shared.setdefault(node, _SharedOverview())
     while True:
         latest = await shared.latest(views, may_lag=follow)
         if latest is not sent:
-            yield [shared.encoded(sent, latest)]
+            yield [shared.encoded(sent, latest, user)]
         if not follow:
             return
         sent = latest

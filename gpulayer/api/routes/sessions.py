@@ -195,6 +195,21 @@ async def download_files(request: Request, body: DownloadBody) -> Response:
     return await _on_its_node(request, body.replica, begin, needs_workdir=True, attempt=body.attempt, source=body.path)
 
 
+@_session("/v1/jobs/{job}/files")
+async def list_files(request: Request, body: CopyBody) -> Response:
+    """List one directory of a replica, also after it has ended."""
+
+    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+        send_entries = await _prepare_copy(request, place, body.path, (), only_lists=True)
+
+        async def run(duplex: Duplex) -> Json:
+            return {**await send_entries(duplex), "node": node_of(request).node_name}
+
+        return run
+
+    return await _on_its_node(request, body.replica, begin, needs_workdir=True, source=body.path)
+
+
 @_session("/v1/jobs/{job}/upload")
 async def upload_files(request: Request, body: CopyBody) -> Response:
     """Copy a file or directory to a replica."""
@@ -393,9 +408,9 @@ async def _surroundings(request: Request, place: _Place, code: str | None = None
 
 
 async def _prepare_copy(
-    request: Request, place: _Place, path: str, exclude: tuple[str, ...] | None
+    request: Request, place: _Place, path: str, exclude: tuple[str, ...] | None, *, only_lists: bool = False
 ) -> Callable[[Duplex], Awaitable[Json]]:
-    """Return a download, or with `exclude` None an upload. Without a sandbox, the job's account is unknown."""
+    """Return a download or listing, or with `exclude` None an upload. Without a sandbox, the account is unknown."""
     node = node_of(request)
     where = node.replicas.supervisor.surroundings(place.attempt)
     sandbox = node.replicas.supervisor.sandbox_path(place.attempt)
@@ -410,8 +425,10 @@ async def _prepare_copy(
         hint = "it has not started, its files were removed (see gpulayer job status), or --reuse has passed them on"
         raise NotFound(f"the directory of {place.name} does not exist on {node.node_name}", hint=hint)
     if account is not None:
-        return partial(_copy, partial(work.copy_as, str(sandbox), exclude, root, path), kept)
+        return partial(_copy, partial(work.copy_as, str(sandbox), exclude, root, path, only_lists=only_lists), kept)
     copy = work.upload if exclude is None else partial(work.download, exclude)
+    if only_lists:
+        copy = work.list_files
     alias = await trio.to_thread.run_sync(alias_of, sandbox, abandon_on_cancel=True)
     return partial(_copy, partial(copy, root, path, alias), kept)
 

@@ -1,4 +1,4 @@
-"""The process that reads or writes the files of one `job cp` as the job's account.
+"""The process that lists files, or reads or writes those of one `job cp`, as the job's account.
 
 The first argument is the request in JSON. Standard input and output carry the session's frames, and the last frame of
 the output is END, with the result or an error. A thread of the daemon would not do: a job's symlink to /proc/self would
@@ -14,6 +14,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from gpulayer.api.sessions.listing import list_directory
 from gpulayer.files.tree_copy import Alias, TreeReceiver, frames_of, inside, name_of
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind, malformed
@@ -26,7 +27,12 @@ def main(request: dict[str, Any]) -> None:
         alias = alias_of(Path(request["sandbox"]))
         _become(request)
         path = inside(request["root"], request["path"], alias)
-        result = _receive(path, request) if request["exclude"] is None else _send(path, alias, request)
+        if request.get("only_lists"):
+            result = _list(alias, request)
+        elif request["exclude"] is None:
+            result = _receive(path, request)
+        else:
+            result = _send(path, alias, request)
     except GpulayerError as error:
         result = {"error": {"kind": error.default_code, "code": error.code, "text": error.message, "hint": error.hint}}
     sys.stdout.buffer.write(Frame.of(Kind.END, result).encoded())
@@ -39,6 +45,13 @@ def _become(request: dict[str, Any]) -> None:
     except (OSError, ValueError) as error:
         text = f"cannot switch to the replica's account: {error}"
         raise Refused(text, hint="run gpulayer doctor on the replica's node") from error
+
+
+def _list(alias: Alias | None, request: dict[str, Any]) -> dict[str, Any]:
+    listing = list_directory(request["root"], request["path"], alias)
+    for frame in listing.frames:
+        sys.stdout.buffer.write(frame.encoded())
+    return {"complete": listing.is_complete}
 
 
 def _send(source: str, alias: Alias | None, request: dict[str, Any]) -> dict[str, Any]:

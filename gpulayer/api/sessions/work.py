@@ -14,6 +14,7 @@ import trio
 from trio.abc import ReceiveStream, SendStream
 
 from gpulayer.api.sessions.duplex import Duplex
+from gpulayer.api.sessions.listing import list_directory
 from gpulayer.files.tree_copy import Alias, TreeReceiver, frames_of, inside, name_of
 from gpulayer.model.errors import BY_CODE, Refused, Unreachable
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind
@@ -96,6 +97,12 @@ async def download(exclude: Sequence[str], root: str, path: str, alias: Alias | 
     return {}
 
 
+async def list_files(root: str, path: str, alias: Alias | None, duplex: Duplex) -> Json:
+    listing = await trio.to_thread.run_sync(list_directory, root, path, alias, limiter=_threads, abandon_on_cancel=True)
+    await duplex.send(*listing.frames)
+    return {"complete": listing.is_complete}
+
+
 async def upload(root: str, path: str, alias: Alias | None, duplex: Duplex) -> Json:
     destination = await trio.to_thread.run_sync(inside, root, path, alias, limiter=_threads)
     create = partial(
@@ -111,9 +118,11 @@ async def upload(root: str, path: str, alias: Alias | None, duplex: Duplex) -> J
     return dict(receiver.result)
 
 
-async def copy_as(sandbox: str, exclude: Sequence[str] | None, root: str, path: str, duplex: Duplex) -> Json:
-    """Download, or with `exclude` None upload, in a process of the job's account (account_copy.py)."""
-    request = {"sandbox": sandbox, "root": root, "path": path, "exclude": exclude}
+async def copy_as(
+    sandbox: str, exclude: Sequence[str] | None, root: str, path: str, duplex: Duplex, *, only_lists: bool
+) -> Json:
+    """Download or list, or with `exclude` None upload, in a process of the job's account (account_copy.py)."""
+    request = {"sandbox": sandbox, "root": root, "path": path, "exclude": exclude, "only_lists": only_lists}
     needed = ("LD_LIBRARY_PATH", "PYTHONPATH", "PYTHONHOME", "LANG", "LC_ALL", "LC_CTYPE")
     try:
         process = await trio.lowlevel.open_process(

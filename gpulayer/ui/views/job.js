@@ -7,6 +7,7 @@ import { hasNoLeader, live } from "../live.js";
 import { pageUrl } from "../router.js";
 import { errorBox, jobBadge, muted, reason, tabs } from "../widgets.js";
 import { eventsTab } from "./job_events.js";
+import { filesTab } from "./job_files.js";
 import { logsTab } from "./job_logs.js";
 import { placementTab } from "./job_placement.js";
 import { revisionsTab } from "./job_revisions.js";
@@ -17,6 +18,7 @@ const POLL_SECONDS = 5;
 const TABS = new Map([
   ["", ["Summary", summaryTab]],
   ["logs", ["Logs", logsTab]],
+  ["files", ["Files", filesTab]],
   ["events", ["Events", eventsTab]],
   ["placement", ["Placement", placementTab]],
   ["revisions", ["Revisions", revisionsTab]],
@@ -69,6 +71,7 @@ function keeping(job) {
 
 function actionsOf(job) {
   if (job.ended_at_utc !== null) {
+    if (job.origin) return []; // a rerun takes the variables of its caller's shell
     if (job.state === "succeeded") return [rerun(job)];
     const hasCheckpoint = job.replicas.some((replica) => replica.checkpoint);
     return [hasCheckpoint && resume(job), rerun(job), job.tasks && rerun(job, true)].filter(Boolean);

@@ -7,7 +7,8 @@ import { NONE, commandLine, duration, latency, number, percent, size, visibleTex
 import { gpusOf, idleSecondsOf, live, useOf } from "../live.js";
 import { firstIndex, plot } from "../plot.js";
 import { pageUrl } from "../router.js";
-import { ago, badge, card, facts, hint, loaded, meter, muted, nodeLink, pager, reason, table } from "../widgets.js";
+import { ago, badge, card, errorBox, facts, hint, meter, muted, nodeLink, pager, reason, table } from "../widgets.js";
+import { durationOf, hasStarted, outcomeCards } from "./job_outcome.js";
 import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
 import { routesCard } from "./routes.js";
@@ -15,11 +16,13 @@ import { taskGrid } from "./task_grid.js";
 
 const SERIES_SECONDS = 10;
 const URL_SECONDS = 30;
+const NODES_MAX = 8;
 const ROLLOUT_REPLICAS_MAX = 200;
 
 export function summaryTab({ id }, signal) {
   const series = poll(signal, jobPath(id, "/series"), SERIES_SECONDS);
   const paging = pager(50);
+  const outcome = outcomeCards(signal);
   let address = null;
   let routes = null;
   return (job) => {
@@ -38,11 +41,10 @@ export function summaryTab({ id }, signal) {
       h("section.card", summary(job, isExposed ? address.data : null)),
       isExposed && routesCard(routes?.data),
       job.tasks && card("Tasks", taskGrid(job)),
-      card(job.tasks ? "Tasks in progress, and the latest failures" : "Replicas", replicas(job, paging)),
-      card(
-        "History",
-        loaded(series, (data) => plots(job, data)),
-      ),
+      job.ended_at_utc !== null && hasStarted(job) && outcome(job),
+      job.replicas.length > 0 &&
+        card(job.tasks ? "Tasks in progress, and the latest failures" : "Replicas", replicas(job, paging)),
+      historyCard(job, series),
     ];
   };
 }
@@ -74,7 +76,10 @@ function summary(job, address) {
       Owner: job.owner,
       Submitted: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
-      Results: job.results?.kept ? "kept until released" : job.ended_at_utc && "stay while the disk has room",
+      Duration: durationOf(job),
+      Results: job.results?.kept
+        ? "kept until released"
+        : job.ended_at_utc && !job.workdir && "stay while the disk has room",
       "Mean GPU use": job.use?.gpu_percent != null && `${job.use.gpu_percent}%`,
       "Peak GPU memory": job.use?.gpu_memory_peak_mib && size(job.use.gpu_memory_peak_mib),
       "Peak memory of a process": job.use?.memory_peak_mib && size(job.use.memory_peak_mib),
@@ -118,9 +123,17 @@ function summary(job, address) {
         Models: address?.base_url && [address.models.join(", "), " ", muted(`at ${address.base_url}`)],
         Image: job.image && h("code", job.image.reference),
         Command: job.command.length > 0 && h("code.command", commandLine(job.command)),
+        Directory: job.workdir && directory(job),
+        "Rerun from your shell": job.origin && job.ended_at_utc && h("code", `gpulayer job rerun ${job.id}`),
       }),
     ),
   ];
+}
+
+function directory(job) {
+  const nodes = [...new Set(job.replicas.map((replica) => replica.node).filter(Boolean))];
+  const links = nodes.slice(0, NODES_MAX).map((node, at) => [at ? ", " : " on ", nodeLink(node)]);
+  return [h("code", job.workdir), job.image && " in its container", links, nodes.length > NODES_MAX && ", …"];
 }
 
 function rollout(job) {
@@ -158,7 +171,7 @@ function replicas(job, paging) {
       ? ["Attempt", (replica) => replica.attempt || NONE, "number"]
       : ["Restarts", (replica) => replica.restarts, "number"],
     ["Started", (replica) => ago(replica.started_at_utc), "number"],
-    ["Details", details, "wide"],
+    ["Details", (replica) => details(replica, job), "wide"],
     [
       "",
       (replica) =>
@@ -201,7 +214,7 @@ function checkpoint({ node, copy_node: copyNode, copied_at_utc: copiedAtUtc }) {
   return h("div.hint", `checkpoint on ${node}, `, copyNode ? [`copied to ${copyNode} `, ago(copiedAtUtc)] : "no copy");
 }
 
-function details(replica) {
+function details(replica, job) {
   const { successor, last_exit: exit, check: status } = replica;
   const failure = status?.last && !status.last.passed && status.last;
   const output = replica.last_lines.map(visibleText).join("\n");
@@ -214,13 +227,37 @@ function details(replica) {
     replica.checkpoint && replica.state !== "ended" && checkpoint(replica.checkpoint),
     exit && replica.state === "ready" && h("div.hint", `last exit: ${exit.text}`),
     failure && h("div.hint", `check: ${failure.summary} ${failure.output}`),
-    output && h("pre", output),
+    // An ended job has a card with the output of one replica.
+    output && (job.ended_at_utc === null || job.replicas.length > 1) && h("pre", output),
   ].filter((part) => part && part.length !== 0);
 }
+
+function historyCard(job, { data, error }) {
+  const figures = data ? plots(job, untilEnd(job, data)).filter(Boolean) : [];
+  const lacksData = data?.missing.length > 0;
+  if (!figures.length && !lacksData && !error) return null;
+  return card(
+    "History",
+    errorBox(error),
+    lacksData && h("div.notice.warn", `The plots lack the data of ${data.missing.join(", ")}.`),
+    h("div.plots", figures),
+  );
+}
+
+/** Cut off the time since the job's end, which would otherwise fill most of each plot. */
+function untilEnd(job, series) {
+  if (job.ended_at_utc === null) return series;
+  const count = Math.max(0, Math.ceil((job.ended_at_utc - series.start_utc) / series.step_seconds));
+  const cut = ([name, value]) => [name, Array.isArray(value) ? value.slice(0, count) : value];
+  return Object.fromEntries(Object.entries(series).map(cut));
+}
+
+const hasData = (values) => values.some((value) => value !== null);
 
 function plots(job, series) {
   const from = firstIndex(series, [series.replicas, series.requests_per_second, series.gpu_percent]);
   const of = (title, format, lines, more) =>
+    Object.values(lines).some(hasData) &&
     plot({
       title,
       series,
@@ -230,29 +267,27 @@ function plots(job, series) {
       ...more,
     });
   const isService = job.kind === "service";
+  const hasCount = (isService || job.tasks || job.replicas.length > 1) && series.replicas.some(Boolean);
   return [
-    series.missing.length > 0 && h("div.notice.warn", `The plots lack the data of ${series.missing.join(", ")}.`),
-    h(
-      "div.plots",
-      job.gateway &&
-        of("Requests per second", number, { all: series.requests_per_second, errors: series.errors_per_second }),
-      job.gateway &&
-        of("Latency", latency, {
-          median: series.latency_p50_seconds,
-          "95th percentile": series.latency_p95_seconds,
-          "first byte": series.first_byte_p50_seconds,
-        }),
+    job.gateway &&
+      of("Requests per second", number, { all: series.requests_per_second, errors: series.errors_per_second }),
+    job.gateway &&
+      of("Latency", latency, {
+        median: series.latency_p50_seconds,
+        "95th percentile": series.latency_p95_seconds,
+        "first byte": series.first_byte_p50_seconds,
+      }),
+    hasCount &&
       of(
         job.tasks ? "Tasks" : "Replicas",
         number,
         { placed: series.replicas, ...(isService && { ready: series.ready_replicas }) },
         { isStepped: true },
       ),
-      job.gpus > 0 && of("GPU use", percent, { mean: series.gpu_percent }, { top: 100 }),
-      job.gpus > 0 &&
-        of("GPU memory", (gib) => (gib == null ? NONE : `${number(gib)} GiB`), {
-          used: series.gpu_memory_mib.map((mib) => mib && mib / 1024),
-        }),
-    ),
+    job.gpus > 0 && of("GPU use", percent, { mean: series.gpu_percent }, { top: 100 }),
+    job.gpus > 0 &&
+      of("GPU memory", (gib) => (gib == null ? NONE : `${number(gib)} GiB`), {
+        used: series.gpu_memory_mib.map((mib) => mib && mib / 1024),
+      }),
   ];
 }

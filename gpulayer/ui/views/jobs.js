@@ -24,6 +24,11 @@ function gpusText({ gpus, replicas, nodes, tasks }) {
   return !gpus ? NONE : count > 1 ? `${count} × ${gpus}` : gpus;
 }
 
+/** Jobs often share a name, and their commands tell them apart. */
+export function jobWithCommand({ id, name, command_line: line }) {
+  return [jobLink(id, name), line && h("div.command-line", { title: line }, line)];
+}
+
 export const gpusColumn = ["GPUs", gpusText, "number"];
 export const rateOf = (job) => number(live.overview.requests.get(job.id)?.requests_per_second);
 
@@ -33,13 +38,13 @@ export function progressOf(job) {
 }
 
 const COLUMNS = [
-  ["Job", (job) => jobLink(job.id, job.name)],
+  ["Job", jobWithCommand, "job"],
   ["Owner", (job) => job.owner ?? NONE],
   ["Kind", (job) => (job.tasks ? "array" : job.kind)],
   ["State", jobBadge],
   ["Ready", progressOf, "number"],
   gpusColumn,
-  ["Node", (job) => [nodeLink(job.node), job.nodes > 1 && muted(` +${job.nodes - 1}`)]],
+  ["Node", (job) => (job.nodes > 1 ? [nodeLink(job.node), muted(` +${job.nodes - 1}`)] : nodeLink(job.node)), "nowrap"],
   ["Restarts", (job) => job.restarts, "number"],
   ["Submitted", (job) => ago(job.submitted_at_utc), "number"],
   ["Reason", (job) => (job.warning ?? job.reason)?.text, "wide"],
@@ -54,7 +59,16 @@ export function jobsView(signal) {
     const chosen = Object.hasOwn(FILTERS, param("state")) ? param("state") : "";
     const matches = searchMatcher();
     const found = live.jobs.filter((job) =>
-      matches(job.name, job.id, String(job.number ?? ""), job.state, job.kind, job.owner ?? "", ...job.node_names),
+      matches(
+        job.name,
+        job.id,
+        String(job.number ?? ""),
+        job.state,
+        job.kind,
+        job.owner ?? "",
+        job.command_line,
+        ...job.node_names,
+      ),
     );
     const tab = ([state, [label, isListed]]) => {
       const query = new URLSearchParams(Object.entries({ state, q: param("q") }).filter(([, value]) => value));
@@ -66,7 +80,7 @@ export function jobsView(signal) {
         ? "Only the jobs that ended last are listed."
         : omitted > 0 && `The last ${number(omitted)} jobs of the queue are not listed.`;
     return [
-      h("div.heading", h("h1", "Jobs"), searchField("Filter by name, owner, state or node")),
+      h("div.heading", h("h1", "Jobs"), searchField("Filter by name, command or owner")),
       tabs("States", Object.entries(FILTERS).map(tab)),
       h(
         "section.card",

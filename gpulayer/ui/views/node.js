@@ -174,14 +174,17 @@ function plots(node, series) {
     }));
   const memory = (gpu) =>
     gpu.gpu_memory_mib.map((mib) => mib && (100 * mib) / (gpuOf(gpu.uuid)?.memory_mib || Infinity));
-  const of = (title, lines) => lines.length > 0 && plot({ title, series, from, lines, format: percent, top: 100 });
+  const hasData = (line) => line.values.some((value) => value !== null);
+  const of = (title, lines) => plot({ title, series, from, lines, format: percent, top: 100 });
+  // Declared GPUs report nothing.
+  const ofGpus = (title, lines) => lines.some(hasData) && of(title, lines);
   return h(
     "div.plots",
-    of(
+    ofGpus(
       "GPU use",
       lines((gpu) => gpu.gpu_percent),
     ),
-    of("GPU memory", lines(memory)),
+    ofGpus("GPU memory", lines(memory)),
     of("Host", [
       { label: "CPU", values: series.cpu_percent },
       { label: "memory", values: series.memory_percent },

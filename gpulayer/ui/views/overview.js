@@ -6,7 +6,7 @@ import { gpusOf, idleSecondsOf, isUp, knowsJobs, live, nowUtc, queue, useOf } fr
 import { card, jobBadge, jobLink, pager, reason, searchField, table } from "../widgets.js";
 import { gpuMap } from "./gpu_map.js";
 import { within } from "./job_outlook.js";
-import { gpusColumn, progressOf, rateOf } from "./jobs.js";
+import { gpusColumn, jobWithCommand, progressOf, rateOf } from "./jobs.js";
 import { problems } from "./problems.js";
 
 export function overviewView() {
@@ -79,7 +79,7 @@ function totals(queued) {
 
 function queueTable(jobs, paging) {
   const columns = [
-    ["Job", (job) => jobLink(job.id, job.name)],
+    ["Job", jobWithCommand, "job"],
     gpusColumn,
     ["Priority", (job) => job.priority, "number"],
     ["Age", (job) => duration(nowUtc() - job.submitted_at_utc), "number"],

@@ -200,7 +200,7 @@ class JobFields(Named):
 
 
 class JobJson(JobFields):
-    command_line: Annotated[str | None, doc("The start of its command. Only in the list of jobs, and not for others.")]
+    command_line: Annotated[str | None, doc("The start of its command. Only in lists of jobs, and not for others.")]
     replicas: Count
     node: Annotated[str | None, doc("The node of its first placed replica.")]
     nodes: Annotated[Count, doc("The number of nodes that its replicas are or were placed on.")]
@@ -317,6 +317,7 @@ class JobStatusJson(JobFields):
     ]
     reserved_for: Annotated[list[OtherJob], doc("The waiting jobs that have reserved GPUs which this job holds.")]
     command: Annotated[list[str], doc("Empty for a user who does not own the job, like all of its output.")]
+    workdir: Annotated[str | None, doc("Its --workdir. null in a sandbox, and for a user who does not own the job.")]
     image: Annotated[JobImage | None, doc("null for a job that runs without a container.")]
     git: Annotated[JobGit | None, doc("null unless the bundle came from a Git tree.")]
     origin: Annotated[JobOrigin | None, doc("null unless the job is from `gpulayer run`, and the caller may enter it.")]
@@ -521,6 +522,7 @@ def full_status(
         "reserved_for": list(reserved_for),
         "gateway": gateway_to_json(spec),
         "command": list(spec.argv),
+        "workdir": spec.workdir,
         "image": None if spec.image is None else {"reference": spec.image, "digest": image_digest(spec)},
         "git": None if spec.git is None else {"commit": spec.git.removesuffix(DIRTY), "dirty": DIRTY in spec.git},
         "origin": _origin_to_json(spec),
@@ -564,6 +566,7 @@ def without_private(status: JobStatusJson) -> JobStatusJson:
     return {
         **status,
         "command": [],
+        "workdir": None,
         "git": None,
         "origin": None,
         "replicas": [_without_output(each) for each in status["replicas"]],

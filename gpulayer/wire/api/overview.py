@@ -78,6 +78,15 @@ def changes(before: OverviewJson, after: OverviewJson) -> OverviewJson:
     return cast(OverviewJson, {**new, "complete": False, **{name: _changed(old[name], new[name]) for name in TABLES}})
 
 
+def for_user(overview: OverviewJson, user: str) -> OverviewJson:
+    """Remove the commands that the role `user` may not see: those of all jobs that do not run as this user."""
+    jobs = dict(overview["jobs"])
+    for id, job in overview["jobs"].items():
+        if job is not None and not (job["user_job"] and job["owner"] == user):
+            jobs[id] = {**job, "command_line": None}
+    return {**overview, "jobs": jobs}
+
+
 def _changed(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
     rows = {key: row for key, row in new.items() if row is not (was := old.get(key)) and row != was}
     return rows | dict.fromkeys(old.keys() - new.keys())

@@ -51,6 +51,10 @@ def running(daemon, job):
     return daemon.wait_replica(job, lambda replica: replica["pid"])
 
 
+def listing(daemon, job, path):
+    return daemon.request("POST", f"/v1/jobs/{job}/files", {"path": path})[1]
+
+
 def uid_of(pid):
     return int(read(f"/proc/{pid}/status").partition(b"Uid:")[2].split()[0])
 
@@ -182,11 +186,14 @@ def test_copies_in_both_directions_have_only_the_accounts_rights(site):
     daemon.wait_ended(job)
     assert alice.cli("job", "cp", f"{job}:tree", "back").returncode == 0
     assert (local / "back/sub/large").read_bytes() == content
+    assert b'"path": "large"' in listing(daemon, job, "tree/sub")
 
     (site.home / "closed/key").write_text("private")
     for workdir, path in ((site.home, "closed/key"), (daemon.data_dir, "node.json"), ("/proc/self", "environ")):
         job = alice.submit(["true"], workdir=str(workdir))
         daemon.wait_ended(job)
+        if workdir != "/proc/self":
+            assert b'"type": "file"' not in listing(daemon, job, os.path.dirname(path))
         assert alice.cli("job", "cp", f"{job}:{path}", "taken").returncode != 0
         assert alice.cli("job", "cp", "tree/sub/large", f"{job}:{path}").returncode != 0
     assert ((local / "taken").exists(), (site.home / "closed/key").read_text()) == (False, "private")
