@@ -21,10 +21,11 @@ from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle
 from gpulayer.core.cluster import resumption
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
-from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on, needed_files
+from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
 from gpulayer.core.leader.forgetting import FORGET_BATCH
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import spec_of_rerun
+from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
