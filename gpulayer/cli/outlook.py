@@ -101,6 +101,11 @@ class OutlookNews:
         is_routine = status["rollout"] is not None or (bool(status.get("tasks")) and status["state"] != "waiting")
         if outlook is None or is_routine or status["state"] == "idle" or not self._is_news(outlook):
             return []
+        is_fetching = any(
+            replica["reason"] and replica["reason"]["code"] == "fetching" for replica in status["replicas"]
+        )
+        if is_fetching and not outlook["in_the_way"]:
+            return []  # it waits for its download, and for no other job
         self._told = outlook
         if own := _own_jobs_in_the_way(status, outlook):
             hint = f"it waits for your own work; if you no longer need that: gpulayer job cancel {' '.join(own)}"

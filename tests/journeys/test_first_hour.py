@@ -18,6 +18,8 @@ from tests.journeys.needs import download_model
 from tests.journeys.walk import DOCS, FREE_PORTS, SECONDS_MAX, blocks_of, end_own_daemon
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+# Nothing else runs, so nothing has to wait in the queue either.
+TROUBLE = r"\[exit [1-9]|[Ww]arning|Traceback|note: (?!a node installs)|expected start: unknown: it has no"
 TRAIN = """
 import os, sys, time
 import only_in_venv, utils
@@ -53,7 +55,7 @@ class Person:
     def wait_for_success(self):
         self.screen.expect("]> ")
         shown = self.screen.shown.decode(errors="replace")
-        assert not re.search(r"\[exit [1-9]|[Ww]arning|note:|Traceback", shown), shown
+        assert not re.search(TROUBLE, shown), shown
 
     def trains(self):
         project = self.home / "project"

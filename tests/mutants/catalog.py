@@ -4,6 +4,22 @@ from tests.mutants.mutant import Mutant
 
 GUARDS = (
     Mutant(
+        name="run-takes-a-cloned-disk-for-a-shared-one",
+        file="runtime/process/origin_probe.py",
+        old="if is_same_host(survey.boot_id):",
+        new="if True:",
+        test="integration/run/test_run_nodes.py::test_another_host_qualifies_only_by_the_marker_the_program_and_the_account",
+        fails_at='["lacks"] == lacks',
+    ),
+    Mutant(
+        name="run-stores-a-value-of-the-shell-with-the-job",
+        file="cli/run/command.py",
+        old=" if text not in forced]",
+        new="]",
+        test="integration/run/test_run_jobs.py::test_the_values_are_in_one_private_file_until_the_end_and_a_rerun_takes_its_callers",
+        fails_at="len(holders) == 1",
+    ),
+    Mutant(
         name="scancel-selects-everyones-jobs",
         file="runners/slurm_job/scancel.py",
         old="if options.me or not ids else",

@@ -37,7 +37,9 @@ def test_the_values_are_in_one_private_file_until_the_end_and_a_rerun_takes_its_
     assert project.cli("cluster", "backup", str(tmp_path / "backup"))[0] == 0
     with daemon.files_at_rest():
         files = [path for path in (*daemon.home.rglob("*"), tmp_path / "backup") if path.is_file()]
-        (holder,) = [path for path in files if SECRET.encode() in path.read_bytes()]
+        holders = [path for path in files if SECRET.encode() in path.read_bytes()]
+    assert len(holders) == 1
+    holder = holders[0]
     assert (holder.parent.name, holder.stat().st_mode & 0o777) == ("origins", 0o600)
     for view in ("", "/spec", "/history", "/events", "/explain", "/logs"):
         assert SECRET not in json.dumps(daemon.call("GET", f"/v1/jobs/{job}{view}"))
