@@ -73,8 +73,8 @@ def _print_submission(found: JobStatusJson) -> None:
     if git := found.get("git"):
         dirty = " (dirty)" if git["dirty"] else ""
         print_line(f"git: {git['commit'][:12]}{dirty}")
-    if origin := found.get("origin"):
-        print_line(f"directory: {origin['directory']}")
+    if workdir := found.get("workdir"):
+        print_line(f"directory: {workdir}")
     if found["command"]:
         print_line(f"command: {shlex.join(found['command'])}")
     ended_text = f", ended {ago(found['ended_at_utc'])} ago" if found["ended_at_utc"] else ""

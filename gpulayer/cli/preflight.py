@@ -56,7 +56,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
     if spec.kind == "batch" and spec.image is None and not spec.slurm:
         notes += _variables_not_passed(spec, files_of(request))
         if len(notes) > lint_count and IS_LINUX:
-            notes.append("on a host of the cluster, `gpulayer run CMD…` uses this shell's directory and variables")
+            notes[-1] += "; or, on a node, use `gpulayer run`, which has this shell's directory and variables"
     if not spec.interactive and _has_waiting_input():
         notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     notes += option_notes(spec)

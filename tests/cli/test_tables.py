@@ -124,7 +124,7 @@ def test_dry_run_groups_equal_replicas_and_equal_refusals(render: Render) -> Non
     waiting = [{"node": None, "devices": [], "refusals": refusals}] * 17
     replicas = [each | {"index": index} for index, each in enumerate(placed + waiting)]
     document = {"fits": False, "summary": "17 of 20 would wait", "replicas": replicas}
-    output = render(100, lambda: submission._print_dry_run(document, json=False))
+    output = render(100, lambda: submission.print_dry_run(document, json=False))
     groups = [line.split()[0] for line in output.splitlines() if line.startswith("replica=")]
     assert groups == ["replica=0-1", "replica=2", "replica=3-19"]
     assert output.count("0 of 4 GPUs free") == 1

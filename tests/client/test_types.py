@@ -27,6 +27,7 @@ WITH_UNTYPED_DICTS = {
     *(f"cli/doctor/{name}" for name in ("gpu_test", "report")),
     *(f"cli/description/{name}" for name in ("files", "models", "to_json", "to_toml")),
     *("cli/commands/sbatch", "cli/later", "client/admin_calls", "client/executor"),
+    *("cli/run/advice", "cli/run/command", "client/origin"),
     *(f"cli/sbatch/{name}" for name in ("nodes", "options", "submit_line", "translation")),
     *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),
 }

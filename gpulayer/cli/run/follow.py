@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.progress import BatchProgress
@@ -67,7 +67,7 @@ def follow(
 def attach(
     client: Client,
     job: Job,
-    streams: Mapping[str, Any],
+    streams: Mapping[str, object],
     wait_seconds: float | None = None,
     *,
     is_new: bool = False,

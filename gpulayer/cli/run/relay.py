@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Literal
+from typing import Literal
 
 from gpulayer.cli.run.keyboard import Keyboard
 from gpulayer.cli.run.piped_input import PipedInput
@@ -40,7 +40,7 @@ def handling(handlers: Mapping[signal.Signals, Callable[..., None]]) -> Iterator
 class Relay:
     """Lasts through the connections and attempts of one job."""
 
-    def __init__(self, streams: Mapping[str, Any], wakeups: Wakeups, *, is_first_client: bool) -> None:
+    def __init__(self, streams: Mapping[str, object], wakeups: Wakeups, *, is_first_client: bool) -> None:
         """A later client, from `job attach`, has neither the job's piped input nor the start of its output."""
         self._wakeups = wakeups
         self._is_first_client = is_first_client

@@ -279,8 +279,7 @@ class JobGateway(TypedDict):
 
 
 class JobOrigin(TypedDict):
-    directory: str
-    nodes: Annotated[list[str], doc("The nodes that have seen the directory. The job runs on no other.")]
+    nodes: Annotated[list[str], doc("The nodes that have seen its `workdir`. The job runs on no other.")]
     checkpoint: str | None
     streams: Annotated[dict[str, str] | None, doc("The kinds of stdin, stdout and stderr. null for a detached job.")]
 
@@ -587,8 +586,7 @@ def _origin_to_json(spec: JobSpec) -> JobOrigin | None:
     streams: dict[str, str] | None = None
     if own is not None:
         streams = {"stdin": own.stdin, "stdout": own.stdout, "stderr": own.stderr}
-    directory = spec.workdir or ""
-    return {"directory": directory, "nodes": list(origin.nodes), "checkpoint": origin.checkpoint, "streams": streams}
+    return {"nodes": list(origin.nodes), "checkpoint": origin.checkpoint, "streams": streams}
 
 
 def image_digest(spec: JobSpec) -> str | None:

@@ -91,7 +91,7 @@ def test_a_command_that_cannot_run_is_refused_at_once(project, daemon, arguments
 def test_the_options_of_submit_work(project, daemon):
     assert json.loads(project.run("--dry-run", "--json", "true")[1])["fits"]
     later = json.loads(project.run("--begin", "+1h", "--json", "true")[1])
-    assert daemon.job(later["id"])["origin"]["directory"] == str(project.directory)
+    assert daemon.job(later["id"])["workdir"] == str(project.directory)
     (project.directory / "job.toml").write_text('command = ["./built", "hi"]\nsetup = "cp /bin/echo built"')
     assert project.run("--file", "job.toml")[:2] == (0, b"hi\n")
     code, _, errors = project.run("--setup", "echo broken; exit 4", "true")
@@ -161,7 +161,9 @@ def test_submit_names_run_where_the_job_lacks_what_the_shell_has_also_after_a_lo
 
     for way in ({}, login):
         assert "gpulayer run" in notes(way | active)
-        assert "this shell's EPOCHS; add --env EPOCHS\nnote: on a host" in notes(way | {"EPOCHS": "3"})
+        assert "this shell's EPOCHS; add --env EPOCHS; or, on a node, use `gpulayer run`" in notes(
+            way | {"EPOCHS": "3"}
+        )
         assert "note" not in notes(way | {"EPOCHS": "3", "OTHER": "1"}, "--env", "EPOCHS")
 
 
