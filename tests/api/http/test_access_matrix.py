@@ -57,6 +57,8 @@ EXPECTED = {
     "watch": Row(CLUSTER, before="cancel"),
     "resources_fits": Row(CLUSTER, body=SERVICE),
     "submit": change(SUBMITTERS, 201, SERVICE),
+    **dict.fromkeys(("survey_origin", "store_origin", "submit_run"), Row(SUBMITTERS, 400, INVALID)),
+    "attach_to_streams": Row(OWNERS, 409, {}),
     "store_bundle": Row(SUBMITTERS, body={}),
     "store_chunk": Row(SUBMITTERS, body=CHUNK),
     "weights": Row(CLUSTER),
