@@ -57,7 +57,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
         notes += _variables_not_passed(spec, files_of(request))
         if len(notes) > lint_count and IS_LINUX:
             notes[-1] += "; or, on a node, use `gpulayer run`, which has this shell's directory and variables"
-    if not spec.interactive and _has_waiting_input():
+    if not spec.interactive and has_waiting_input():
         notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     notes += option_notes(spec)
     if IS_WINDOWS:
@@ -136,7 +136,7 @@ def _habits_of_windows(spec: JobSpec, shipped: BundleSource | None) -> Iterator[
             yield f"{program} is not executable in Git; run git update-index --chmod=+x {program}"
 
 
-def _has_waiting_input() -> bool:
+def has_waiting_input() -> bool:
     """Return whether standard input is a pipe or an unread file with data, as for a here-document. Consumes nothing."""
     try:
         found = os.fstat(0)

@@ -11,7 +11,7 @@ from typing import Any
 
 from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Unreachable
-from gpulayer.model.locations import API_PORT, PEER_PORT, SOCKET_NAME
+from gpulayer.model.locations import API_PORT, HAD_OPTIONS_NAME, OWN_LOG_NAME, PEER_PORT, SOCKET_NAME
 from gpulayer.system.host import IS_LINUX, reason_of
 
 CONNECT_SECONDS_MAX = 5.0
@@ -121,6 +121,9 @@ def start_hint(address: Address) -> str:
             command = "gpulayer up" if is_default else f"gpulayer up --data-dir {directory}"
             login = "; for a remote cluster: gpulayer login https://HOST:7450" if is_default else ""
             elsewhere = login_hint() or login
+            is_from_run = os.path.exists(os.path.join(directory, OWN_LOG_NAME))
+            if is_from_run and not os.path.exists(os.path.join(directory, HAD_OPTIONS_NAME)):
+                return f"start it again with `{command}`, or in the background with any gpulayer run{elsewhere}"
             if os.path.exists(os.path.join(directory, "node.json")):
                 # A daemon has run here. It does not remember options such as --bind, its ports or --config.
                 return f"start it as before: {command} with the same options, or its systemd unit{elsewhere}"

@@ -7,9 +7,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from gpulayer.model.locations import HAD_OPTIONS_NAME
 from gpulayer.node.config import UpOptions
-
-_FILE = "started-with-options"
 
 
 def has_options(options: UpOptions) -> bool:
@@ -19,16 +18,16 @@ def has_options(options: UpOptions) -> bool:
 def note_start(data_dir: Path, *, has_options: bool) -> None:
     with suppress(OSError):  # a full disk must not stop supervision (P10)
         if has_options:
-            (data_dir / _FILE).touch()
+            (data_dir / HAD_OPTIONS_NAME).touch()
         else:
-            (data_dir / _FILE).unlink()
+            (data_dir / HAD_OPTIONS_NAME).unlink()
 
 
 def needs_its_options(data_dir: Path) -> bool:
     """Return whether a start without options could change the node, such as the address at which peers reach it."""
     if not (data_dir / "cluster.json").exists():
         return False
-    if (data_dir / _FILE).exists():
+    if (data_dir / HAD_OPTIONS_NAME).exists():
         return True
     try:  # releases before 0.6.0 wrote no such file, and a variable can set the address too
         return (data_dir / "address").read_bytes().strip() != b"127.0.0.1"

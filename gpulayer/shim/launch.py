@@ -58,6 +58,8 @@ class Command(NamedTuple):
     """-1: the parent's own."""
     work_mount: tuple[str, ...] = ()
     """The sandbox's work/, and the path at which only this command sees it too."""
+    is_from_shell: bool = False
+    """This and the next three are for `gpulayer run`."""
     umask: int = 0o022
     open_files: int = 0
     """The soft limit, if it is not the daemon's."""
@@ -284,6 +286,9 @@ def _run_child(
             with open(linux.memfd_create(b"env"), "wb", closefd=False) as file:
                 file.write(os.fsencode(command.env_file))
         _reset_signals(not_default)
+        if command.is_from_shell and os.isatty(0):
+            # As with nohup. The command leads its session, so its exit would hang up on a tee that is still writing.
+            linux.raw_signal.signal(signal.SIGHUP, linux.raw_signal.SIG_IGN)
         if cgroup is not None:
             _join(cgroup, report_fd, is_required=bool(command.denied_devices))
         _reset_priorities()
@@ -353,6 +358,9 @@ def _execute(command: Command, paths: list[str]) -> NoReturn:
         try:
             os.execve(candidate, command.argv, command.env)
         except OSError as error:
+            if error.errno == errno.ENOEXEC and command.is_from_shell and _is_text(_first_line(candidate)):
+                shell = "/bin/bash" if os.path.exists("/bin/bash") else "/bin/sh"
+                os.execve(shell, [shell, candidate, *command.argv[1:]], command.env)
             if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.EACCES):
                 # Keep searching, but remember the first file that exists and cannot be executed.
                 is_there = not refused.path and os.path.exists(candidate) and not os.path.isdir(candidate)

@@ -117,7 +117,7 @@ def command(request: Json) -> launch.Command:
     shared = tuple(map(str, field(request, "shared", list))) if "shared" in request else ()
     sandbox = field(request, "sandbox", str) if account else ""
     of_shell = {key: field(request, key, kind) for key, kind in _FIELDS_OF_A_SHELL.items() if key in request}
-    return launch.Command(argv, env, cwd, env_file, account, sandbox, shared, **of_shell)
+    return launch.Command(argv, env, cwd, env_file, account, sandbox, shared, is_from_shell=bool(of_shell), **of_shell)
 
 
 def container(request: Json) -> Container | None:

@@ -22,6 +22,8 @@ Json: TypeAlias = dict[str, Any]
 
 # Caps the grace period of the processes that remain after the main process exits by itself.
 LEFTOVER_GRACE_SECONDS_MAX = 10.0
+# In a shell, a filter such as tee finishes after its command. `gpulayer run` gives it this long before any signal.
+LINGER_SECONDS = 5.0
 LEFT_NAMES_MAX = 5
 # A character can take twelve bytes in JSON, and the exit note must fit in notes.HALF_BYTES.
 MESSAGE_CHARACTERS_MAX = 250
@@ -59,6 +61,8 @@ class Run:
         """Whether the daemon expects no further run."""
         self.wanted_terminal: WantedTerminal | None = None
         self.wanted_streams: WantedStreams | None = None
+        self._may_linger = False
+        self._linger_until: float | None = None
         self.began_ns = results.file_clock_ns()
         self.unsynced_exit: Json | None = None
         """The note of a batch's success, which is recorded only when its results are on disk."""
@@ -74,6 +78,7 @@ class Run:
             tree.renew_cgroup(attempt.cgroup)
         if attempt.has_private_shm:
             shared_memory.renew()
+        self._may_linger = command.is_from_shell
         self._command, self._memory = command, limits.MemoryWatch.of_new_run(attempt.limits)
         if self.wanted_streams is not None:
             self.pid, self.report_fd = self.output.launch_with_streams(command, self.wanted_streams)
@@ -126,13 +131,22 @@ class Run:
     @property
     def poll_at(self) -> float | None:
         """The monotonic time at which to call `poll`."""
-        return self._stop_poll_at
+        return self._stop_poll_at or self._linger_until
 
     def poll(self) -> None:
-        """Continue an ordered stop."""
+        """Continue an ordered stop, or stop the processes that have lingered."""
+        if self._linger_until is not None:
+            self._linger_until = None
+            self._stop_lingering([stat for stat in self._job_processes() if not stat.is_zombie])
         if self._ordered is not None and self._stop_poll_at is not None:
             is_waiting = self._ordered.is_waiting() or self._signal_others(self._ordered)
             self._stop_poll_at = time.monotonic() + ordered_stop.POLL_SECONDS if is_waiting else None
+
+    def _stop_lingering(self, alive: list[tree.ProcessStat]) -> None:
+        if alive and self.output.streams is not None:
+            names = tree.printable(", ".join(stat.comm for stat in alive[:LEFT_NAMES_MAX]))
+            self.output.streams.tell(f"stopping what the command has left in the background: {names}")
+        signal_each(alive, self._shared.attempt.stop_signal, self._shared.attempt.cgroup)
 
     def _signal_others(self, stop: OrderedStop) -> bool:
         """Take the second step of an ordered stop. Return whether to poll again."""
@@ -231,10 +245,14 @@ class Run:
             self._ordered.send(alive)
             return None
         attempt = self._shared.attempt
+        grace_seconds = min(attempt.stop_grace_seconds, LEFTOVER_GRACE_SECONDS_MAX)
+        if self._may_linger and not is_stopping:
+            self._linger_until = time.monotonic() + LINGER_SECONDS
+            return LINGER_SECONDS + grace_seconds
         # During a stop, the main process's group already got the signal, and a second one may force an exit.
         unsignalled = [stat for stat in alive if not self.stop_signal or stat.pgrp != self.pid]
         signal_each(unsignalled, self.stop_signal or attempt.stop_signal, attempt.cgroup)
-        return None if is_stopping else min(attempt.stop_grace_seconds, LEFTOVER_GRACE_SECONDS_MAX)
+        return None if is_stopping else grace_seconds
 
     def not_executed(self, code: str, message: str) -> Json:
         """Record a failed exec as an exit, so that the marker is not mistaken for an interrupted run."""

@@ -18,14 +18,16 @@ STDERR = 2
 TERMINAL = 3
 TAKEN = 4  # the payload is the number of input bytes that the command has taken, in decimal
 END = 5
+NOTE = 6  # a line of gpulayer's own, for standard error
+ECHO = 7  # the payload is empty while the command's terminal hides what is typed
 # From the shim, outside that sequence.
-REPLACED = 6
+REPLACED = 15
 
 # From the client.
 CONFIRM = 16  # it has delivered all messages below this number
 INPUT = 17  # for the pipe, from the offset in the number; an empty payload ends the input
 KEYS = 18
-SIGNAL = 19  # for the foreground process group, as from a terminal
+SIGNAL = 19  # for the foreground process group, as from a terminal; a repeated payload marks a repeated message
 RESIZE = 20  # the number is rows * 65536 + columns
 CLOSE = 21  # the number is STDOUT or STDERR, whose reader is gone
 

@@ -10,11 +10,13 @@ import os
 import select
 import signal
 import struct
+import time
 from contextlib import suppress
 from typing import NamedTuple
 
 from gpulayer.shim import log_format, stream_messages
 from gpulayer.shim.log_writer import LogWriter
+from gpulayer.shim.stream_echo import EchoFilter
 from gpulayer.shim.stream_input import InputPipe
 from gpulayer.shim.stream_link import StreamLink
 from gpulayer.shim.stream_messages import PAYLOAD_BYTES_MAX, STDERR, STDOUT, TERMINAL, Message
@@ -58,7 +60,11 @@ class Streams:
         """The run's end. The shim keeps it open too, so that the terminal never hangs up."""
         self._input: InputPipe | None = None
         self._keys = b""
-        self._expected_echo = b""
+        self._echo = EchoFilter()
+        self._edits_lines = wanted.stdin == "terminal" and wanted.stdout != "terminal"
+        """In a pipeline, the client's own terminal edits and echoes the lines."""
+        self._echoes = True
+        self._last_signal: Message | None = None
         self._watched: dict[int, int] = {}
 
     def open(self) -> tuple[int, int, int]:
@@ -84,8 +90,6 @@ class Streams:
         self._resize(self._wanted.rows, self._wanted.columns)
         modes = termios.tcgetattr(self._terminal)
         modes[_OUTPUT_FLAGS] &= ~termios.ONLCR  # the client's terminal adds the carriage returns
-        if self._wanted.stdout != "terminal":
-            modes[_LOCAL_FLAGS] &= ~termios.ECHO  # in a pipeline, the client's terminal edits and echoes the lines
         termios.tcsetattr(self._terminal, termios.TCSANOW, modes)
 
     def _open_output(self, wanted: str, kind: int) -> int:
@@ -120,15 +124,19 @@ class Streams:
 
     def poll(self) -> None:
         """Call this after every event, and at `link.poll_at`."""
+        was_abandoned = self.link.is_abandoned
         self.link.poll()
         pipe = self._input
-        if pipe is not None and self.link.is_abandoned and not pipe.has_ended:
-            pipe.has_ended = True
-            self._log.note(log_format.SUPERVISOR, self._run, "the client is gone, so standard input ends here")
+        if pipe is not None and not pipe.has_ended and self.link.is_abandoned and not was_abandoned:
+            # The pipe stays open, because the command would take its end for the end of the data.
+            self._log.note(log_format.SUPERVISOR, self._run, "the client is gone, so standard input waits for it")
         if pipe is not None and pipe.is_due_to_close:
             self._set_events(pipe.fd, 0)
             pipe.close_writer()
         self._watch()
+
+    def tell(self, text: str) -> None:
+        self.link.send(stream_messages.NOTE, f"gpulayer: {text}\n".encode(errors="replace"))
 
     def drain(self) -> None:
         """Read the last output of a process, whether or not the window is full."""
@@ -155,7 +163,7 @@ class Streams:
             case stream_messages.KEYS if self._wanted.stdin == "terminal":
                 self._type(message.payload)
             case stream_messages.SIGNAL if message.number in _KEYS_OF_SIGNALS:
-                self._signal(message.number)
+                self._signal(message)
             case stream_messages.RESIZE if self._master >= 0:
                 self._resize(*divmod(message.number % 2**32, 2**16))
             case stream_messages.CLOSE if message.number in (STDOUT, STDERR):
@@ -165,22 +173,24 @@ class Streams:
 
     def _type(self, keys: bytes) -> None:
         self._keys = (self._keys + keys)[:PAYLOAD_BYTES_MAX]
-        if self._wanted.stdout == "terminal":
-            self._expected_echo = (self._expected_echo + keys.replace(b"\r", b"\n"))[:PAYLOAD_BYTES_MAX]
+        # A line editor turns both modes off, and then echoes by itself.
+        has_editor = not self._edits_lines and not self._has_mode("ICANON")
+        if self._has_mode("ECHO") or has_editor:
+            self._echo.note_keys(keys, time.monotonic())
 
-    def _signal(self, number: int) -> None:
+    def _signal(self, message: Message) -> None:
         """Do what a terminal does for Ctrl-C, but without discarding the pending output."""
-        import termios
-
-        with suppress(OSError, termios.error):
-            group = self.pid
-            if self._wanted.stdin == "terminal":
-                if not termios.tcgetattr(self._master)[_LOCAL_FLAGS] & termios.ISIG:
-                    self._keys += _KEYS_OF_SIGNALS[number]  # the program reads this key itself
-                    return
-                group = os.tcgetpgrp(self._master)
+        if message == self._last_signal:
+            return
+        self._last_signal = message
+        has_keyboard = self._wanted.stdin == "terminal"
+        if has_keyboard and not self._has_mode("ISIG"):
+            self._type(_KEYS_OF_SIGNALS[message.number])  # the program reads this key itself
+            return
+        with suppress(OSError):
+            group = os.tcgetpgrp(self._master) if has_keyboard else self.pid
             if group > 0:
-                os.killpg(group, number)
+                os.killpg(group, message.number)
 
     def _resize(self, rows: int, columns: int) -> None:
         with suppress(OSError):
@@ -196,22 +206,29 @@ class Streams:
             if kind != TERMINAL:
                 self._close_output(fd)
             return False
+        if self._edits_lines:
+            self._report_echo()  # before the prompt for a password
+        echo, own = self._echo.split(data, time.monotonic()) if kind == TERMINAL else (b"", data)
         is_stdout = kind == STDOUT or (kind == TERMINAL and self._wanted.stdout == "terminal")
-        if logged := self._without_echo(data) if kind == TERMINAL else data:
+        if logged := b"\n" * echo.count(b"\n") + own:
             self._log.output(log_format.STDOUT if is_stdout else log_format.STDERR, self._run, memoryview(logged))
-        self.link.send(kind, data)
+        if shown := own if self._edits_lines else data:
+            self.link.send(kind, shown)
         return True
 
-    def _without_echo(self, output: bytes) -> bytes:
-        """Keep typed text out of the log, because it may be a token. Its line breaks stay."""
-        expected = self._expected_echo
-        length = 0
-        while length < min(len(output), len(expected)) and output[length] == expected[length]:
-            length += 1
-        echo = output[:length]
-        is_unfinished = len(echo) == len(output)
-        self._expected_echo = expected[len(echo) :] if is_unfinished else b""
-        return b"\n" * echo.count(b"\n") + output[len(echo) :]
+    def _report_echo(self) -> None:
+        echoes = self._has_mode("ECHO")
+        if echoes != self._echoes:
+            self._echoes = echoes
+            self.link.send(stream_messages.ECHO, b"1" if echoes else b"")
+
+    def _has_mode(self, name: str) -> bool:
+        import termios
+
+        try:
+            return bool(termios.tcgetattr(self._master)[_LOCAL_FLAGS] & getattr(termios, name))
+        except termios.error:
+            return True
 
     def _close_output(self, fd: int) -> None:
         self._set_events(fd, 0)

@@ -22,6 +22,9 @@ def job_attach(job: JobOrReplica, /, *, connection: Connection = LOCAL) -> int:
     found = client.job(name)
     origin = found.status().get("origin")
     if origin and origin["streams"]:
+        if "pipe" in (origin["streams"]["stdout"], origin["streams"]["stderr"]):
+            message = f"the output of {found.name} goes to a file or a pipe, and attaching would take it away"
+            raise Refused(message, hint=f"follow it with gpulayer job logs -f {job}")
         if not IS_LINUX:
             raise needs_linux("attaching to a command from gpulayer run")
         from gpulayer.cli.run.follow import attach

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.job_options import given_keys, request_from_keys
-from gpulayer.cli.preflight import option_notes
+from gpulayer.cli.preflight import has_waiting_input, option_notes
 from gpulayer.cli.render import note, note_hint
 from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes
 from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
@@ -97,6 +97,11 @@ def _check(keys: Mapping[str, Any]) -> None:
         raise InvalidRequest("no command was given", hint="name one, as in: gpulayer run python train.py")
     if "timezone" in keys and "begin" not in keys:
         raise InvalidRequest("timezone has no effect by itself", hint="add --begin", field="timezone")
+    for word in keys["command"]:
+        directory, _, number = word.rpartition("=")[2].rpartition("/")
+        if directory in ("/dev/fd", "/proc/self/fd") and number.isdecimal() and number not in ("0", "1", "2"):
+            message = f"{directory}/{number} is open only in this shell; the job gets just the three standard streams"
+            raise InvalidRequest(message, hint="put <(…) into the job, as in: gpulayer run bash -c 'CMD <(…)'")
     variable, equals, _ = keys["command"][0].partition("=")
     if equals and variable.isidentifier():
         hint = f"put it first, as in: {variable}=… gpulayer run python train.py"
@@ -136,6 +141,8 @@ def _run(
     # 3. Submit, and follow.
     if is_attached and has_one_command(spec):
         wanted = wanted._replace(streams=own_streams())
+    elif not spec.interactive and has_waiting_input():
+        note("note: a sweep or a detached job gets no standard input; for a file, use sh -c 'CMD < FILE'")
     others = OtherNodes(client, wanted.request, nodes)
     others.report_free_gpus()
     try:
@@ -154,7 +161,7 @@ def _run(
 
 def _run_from(keys: Mapping[str, Any]) -> Run:
     # `--env NAME` takes a value of the shell, which must not be stored with the job either.
-    forced = [text for text in keys.get("env", ()) if text in os.environ]
+    forced = [text for text in keys.get("env", ()) if text.isascii() and text in os.environ]
     stored = [text for text in keys.get("env", ()) if text not in forced]
     request = request_from_keys({"workdir": os.getcwd(), **keys, "env": stored, "checkpoint": None})
     return Run(request, keys.get("checkpoint"), forced_variables=forced)

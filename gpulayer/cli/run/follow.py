@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import signal
 import time
 from collections.abc import Callable, Mapping
@@ -13,6 +14,7 @@ from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.progress import BatchProgress
 from gpulayer.cli.render import note, reason_code
 from gpulayer.cli.run.relay import Ending, Relay, handling
+from gpulayer.cli.run.streams import OutputWriter
 from gpulayer.client.origin import Run
 from gpulayer.client.sync import Client, Job, open_session
 from gpulayer.client.waits import ENDED_STATES, forgotten
@@ -23,6 +25,7 @@ from gpulayer.system.console import Wakeups
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
 
+NOT_EXECUTED_EXIT_CODE = 126
 RETRY_SECONDS = 0.25
 QUEUED_POLL_SECONDS = 15.0
 # How long the output of an ended attempt is awaited from a node that does not respond.
@@ -58,7 +61,8 @@ def follow(
 
         tasks = tasks or ranges.count(spec.task_indices) or None
         shows_output = tasks is None or tasks <= _MERGED_TASKS_MAX
-        return until_ended(job, wait_seconds, replicas=spec.replicas, tasks=tasks, in_foreground=shows_output)
+        with handling({} if os.isatty(1) else {signal.SIGHUP: OutputWriter(lambda: None).hang_up}):
+            return until_ended(job, wait_seconds, replicas=spec.replicas, tasks=tasks, in_foreground=shows_output)
     except (KeyboardInterrupt, Interrupted):
         _cancel(job)
         _die_of(signal.SIGINT)
@@ -86,7 +90,8 @@ def attach(
                 status = attempts.follow()
         except _Terminated:
             # A shutdown and a logout send it too, and the job must outlast both.
-            note(f"gpulayer: job {job.name} keeps running; {_next_steps(job)}")
+            lack = ", but gets no more input" if relay.owes_input else ""
+            note(f"gpulayer: job {job.name} keeps running{lack}; {_next_steps(job)}")
             _die_of(signal.SIGTERM)
         except OSError as error:
             if error is not relay.output.failure:
@@ -120,6 +125,8 @@ class _Attempts:
         self._attempt = 1 if is_new else _current_attempt(job.status())
         """The attempt whose output is due."""
         self._relayed_attempt = 0
+        self._reported_outage_at = -1
+        """The position in the output at which an outage was last reported."""
         self._is_setup_reported = False
 
     def follow(self) -> JobStatusJson:
@@ -132,6 +139,8 @@ class _Attempts:
                     _cancel(self._job)
                     message = f"job {self._job.name} has started again, but its first attempt has consumed the pipe"
                     raise GpulayerError(message, hint="give it the input as a file, with <")
+                if self._relay.has_written_stdout:
+                    note(f"gpulayer: warning: the output of attempt {self._attempt} follows that of an earlier one")
                 status = self._relay_attempt(status)
                 self._relay.output.flush()
                 self._attempt += 1
@@ -169,7 +178,11 @@ class _Attempts:
                 return self._relay.run(session, self._deadline)
         except (NotFound, Refused):
             return "cut"
-        except Unreachable:
+        except Unreachable as error:
+            if error.code != "no_answer" and self._reported_outage_at != self._relay.received:
+                self._reported_outage_at = self._relay.received
+                self._relay.output.end_line()
+                note(f"gpulayer: reconnecting: {error.message}")
             return None
 
     def _wait(self) -> JobStatusJson:
@@ -241,6 +254,10 @@ def _exit_code(job: Job, status: JobStatusJson, relay: Relay) -> int:
             return 128 + signal.SIGPIPE
         if exit["signal"] == signal.SIGINT and relay.is_interrupted:
             _die_of(signal.SIGINT)
+    reason = replica["reason"]
+    if reason and reason["code"] in ("bad_command", "bad_workdir"):  # their hints are about sandboxes
+        note(f"gpulayer: {reason['text']}")
+        return NOT_EXECUTED_EXIT_CODE if reason["code"] == "bad_command" else NO_JOB_EXIT_CODE
     from gpulayer.cli.follow import exit_code_of
 
     relay.output.end_line()

@@ -24,7 +24,7 @@ _END_OF_INPUT = b"\x04"
 
 class Keyboard:
     def __init__(self, *, sends_lines: bool) -> None:
-        """With `sends_lines`, as in a pipeline, the terminal's mode never changes. Otherwise each key goes at once."""
+        """With `sends_lines`, as in a pipeline, the terminal keeps editing lines. Otherwise each key goes at once."""
         self._sends_lines = sends_lines
         self._modes_before: list[Any] | None = None
         self._pasted_bytes = _waiting_bytes()
@@ -50,6 +50,22 @@ class Keyboard:
         except termios.error:
             return False  # it has hung up
         return True
+
+    @property
+    def is_silenced(self) -> bool:
+        """Whether this client has turned the terminal's own echo off."""
+        return self._modes_before is not None
+
+    def set_echo(self, echoes: bool) -> None:
+        """In a pipeline, hide what is typed while the command asks for a password."""
+        if echoes:
+            self.release()
+        elif not self.is_silenced and self.claim():
+            with suppress(termios.error):
+                self._modes_before = termios.tcgetattr(0)
+                modes = termios.tcgetattr(0)
+                modes[_LOCAL_FLAGS] &= ~termios.ECHO
+                termios.tcsetattr(0, termios.TCSANOW, modes)
 
     def release(self) -> None:
         if self._modes_before is not None and not _is_in_background():

@@ -165,6 +165,8 @@ def _open_log(data_dir: Path) -> BinaryIO:
 
 def _spawn(data_dir: Path, environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
     program = [os.path.abspath(sys.argv[0])] if getattr(sys, "frozen", False) else [sys.executable, "-m", "gpulayer"]
+    with suppress(OSError):  # after taskset, the daemon and all later jobs would have only those CPUs
+        os.sched_setaffinity(0, range(os.cpu_count() or 1))
     with _open_log(data_dir) as log:  # opened again, so that the daemon does not inherit the lock
         if log.tell() > LOG_BYTES_MAX:
             log.truncate(0)

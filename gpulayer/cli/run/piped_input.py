@@ -27,12 +27,12 @@ class PipedInput:
         self._taken = 0
         self._peeked = 0
         """The size of the first piece, while that is still in standard input."""
-        self._has_ended = False
+        self.has_ended = False
 
     @property
     def wants_more(self) -> bool:
         has_room = self._sent - self._taken < WINDOW_BYTES and len(self.unconfirmed) < _UNCONFIRMED_MAX
-        return has_room and not self._peeked and not self._has_ended
+        return has_room and not self._peeked and not self.has_ended
 
     def read(self) -> Message | None:
         """Return the next piece. Call this when standard input is readable."""
@@ -45,7 +45,7 @@ class PipedInput:
         message = Message(INPUT, self._sent, data)
         self.unconfirmed.append(message)
         self._sent += len(data)
-        self._has_ended = not data
+        self.has_ended = not data
         return message
 
     def confirm(self, taken: int) -> None:
@@ -54,7 +54,7 @@ class PipedInput:
         if self._peeked and taken:
             with suppress(OSError):
                 os.read(0, min(taken, self._peeked))
-            self._has_ended = taken < self._peeked  # only the command's end reports a part of this piece
+            self.has_ended = taken < self._peeked  # only the command's end reports a part of this piece
             self._peeked = 0
         while self.unconfirmed:
             oldest = self.unconfirmed[0]

@@ -48,18 +48,24 @@ class Relay:
         self._input = PipedInput() if streams["stdin"] == "pipe" and is_first_client else None
         has_keyboard = streams["stdin"] == "terminal" and os.isatty(0)
         self._keyboard = Keyboard(sends_lines=streams["stdout"] != "terminal") if has_keyboard else None
-        self._signals: list[int] = []
+        self._last_signal: Message | None = None
         self.received = 0
         """The number of the attempt's next message."""
         self.has_gap = False
+        self.has_written_stdout = False
         self.is_interrupted = False
         """The last thing that the user has typed is Ctrl-C."""
+
+    @property
+    def owes_input(self) -> bool:
+        return self._input is not None and not self._input.has_ended
 
     def begin_attempt(self) -> bool:
         """Return False if the new attempt cannot get all of the input."""
         self.output.flush()
         self.output.delivered = 0
         self.received = 0
+        self._last_signal = None
         return self._input is None or self._input.rewind()
 
     def run(self, session: Session, deadline: float) -> Ending:
@@ -76,7 +82,9 @@ class Relay:
 
     def _take_signal(self, number: int, _: object) -> None:
         self.is_interrupted = True
-        self._signals.append(number)
+        self._last_signal = Message(stream_messages.SIGNAL, number, os.urandom(8))
+        if self._keyboard is not None and self._keyboard.is_silenced and number == signal.SIGINT:
+            self.output.echo(b"^C")
 
     def _relay(self, session: Session, deadline: float) -> Ending:
         for message in self._input.unconfirmed if self._input is not None else ():
@@ -92,10 +100,8 @@ class Relay:
                 if message not in reported:
                     _send(session, message)
             reported = state
-            while self._signals:
-                _send(session, Message(stream_messages.SIGNAL, self._signals.pop(0)))
 
-            inputs = [0] if session.can_send and self._wants_input() else []
+            inputs = [0] if self._wants_input() and session.can_send else []
             frames, readable = session.poll([self._wakeups.descriptor, *inputs], POLL_SECONDS)
             for frame in frames:
                 if ending := self._receive(stream_messages.decode(frame.payload)):
@@ -113,6 +119,8 @@ class Relay:
             Message(stream_messages.CONFIRM, self.output.delivered),
             Message(stream_messages.RESIZE, rows * 2**16 + columns),
         ]
+        if self._last_signal is not None:
+            state.append(self._last_signal)
         # `| head` ends the command with SIGPIPE. But tee also dies of Ctrl-C or of a closed terminal, and the command
         # must then still be able to save, or to go on.
         closed = self.output.closed
@@ -143,6 +151,10 @@ class Relay:
         self.received = message.number + 1
         if message.kind == stream_messages.TAKEN and self._input is not None:
             self._input.confirm(int(message.payload))
+        if message.kind == stream_messages.ECHO and self._keyboard is not None:
+            self._keyboard.set_echo(bool(message.payload))
+        if message.kind == stream_messages.STDOUT:
+            self.has_written_stdout = True
         self.output.put(message)
         return "ended" if message.kind == stream_messages.END else None
 

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 
-from gpulayer.shim.stream_messages import STDERR, STDOUT, TERMINAL, Message
+from gpulayer.shim.stream_messages import NOTE, STDERR, STDOUT, TERMINAL, Message
 from gpulayer.system import console
 
 
@@ -50,7 +50,7 @@ class OutputWriter:
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._terminals = [fd for fd in (1, 2, 0) if os.isatty(fd)]
-        self._fds = {STDOUT: 1, STDERR: 2, TERMINAL: self._terminals[0] if self._terminals else 1}
+        self._fds = {STDOUT: 1, STDERR: 2, NOTE: 2, TERMINAL: self._terminals[0] if self._terminals else 1}
         self._queue: SimpleQueue[Message | threading.Event] = SimpleQueue()
         self.delivered = 0
         """The number of the next message to be written."""
@@ -63,6 +63,9 @@ class OutputWriter:
 
     def put(self, message: Message) -> None:
         self._queue.put(message)
+
+    def echo(self, keys: bytes) -> None:
+        self._queue.put(Message(TERMINAL, -1, keys))
 
     def flush(self) -> None:
         """Wait until everything has been written. Raises OSError if something could not be."""
@@ -92,7 +95,7 @@ class OutputWriter:
                 continue
             if message.kind in self._fds and message.kind not in self.closed:
                 self._write(message.kind, message.payload)
-            self.delivered = message.number + 1
+            self.delivered = max(self.delivered, message.number + 1)
             self._wake()
 
     def _write(self, kind: int, data: bytes) -> None:

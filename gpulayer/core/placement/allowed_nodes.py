@@ -23,10 +23,10 @@ from gpulayer.model.units import MILLI
 def refusal_of(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> Refusal | None:
     if spec.node is not None and spec.node != node.name:
         return PinnedElsewhere(node=node.name, pinned=spec.node)
-    if spec.is_cut_off_from(node.name):
-        return NotChosen(node=node.name, is_excluded=False, lacks_origin=True)
-    if not spec.may_run_on(node.name):
+    if not spec.is_chosen(node.name):
         return NotChosen(node=node.name, is_excluded=not spec.on_nodes or node.name in spec.on_nodes)
+    if not spec.may_run_on(node.name):
+        return NotChosen(node=node.name, is_excluded=False, lacks_origin=True)
     if _has_fixed_size(state, spec, owner) and len(gpus_of(node)) * MILLI > spec.requirements.gpus_milli:
         return TooManyGpus(node=node.name, all=len(gpus_of(node)), requested_milli=spec.requirements.gpus_milli)
     return None

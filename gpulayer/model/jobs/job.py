@@ -52,14 +52,12 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
 
     def may_run_on(self, name: str) -> bool:
         """Return whether its lists of names allow a node."""
-        if self.is_cut_off_from(name):
-            return False
+        return self.is_chosen(name) and (self.origin is None or _is_among(name, self.origin.nodes))
+
+    def is_chosen(self, name: str) -> bool:
+        """Return whether its options allow a node, whatever its origin."""
         is_named = self.node in (None, name) and (not self.on_nodes or _is_among(name, self.on_nodes))
         return is_named and not (self.exclude_node and _is_among(name, self.exclude_node))
-
-    def is_cut_off_from(self, name: str) -> bool:
-        """Return whether it runs in the directory of a shell, and a node cannot provide that."""
-        return self.origin is not None and not _is_among(name, self.origin.nodes)
 
     @property
     def node_names(self) -> tuple[object, ...]:

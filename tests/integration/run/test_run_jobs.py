@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import signal
 import subprocess
 import threading
 from base64 import b64encode
@@ -69,6 +70,7 @@ def test_a_sweep_is_one_flag_more_and_each_task_has_its_own_checkpoint_in_place(
         (["no-such-program"], 127, "command not found"),
         (["train.py"], 127, "write python train.py"),
         (["./train.py"], 126, "chmod +x"),
+        (["cat", "--in=/dev/fd/63"], 125, "bash -c"),
         ([], 125, "no command"),
         (["A=1", "true"], 125, "A=… gpulayer run"),
         (["--bundle", ".", "true"], 125, "gpulayer submit --bundle"),
@@ -192,7 +194,7 @@ def test_after_a_shutdown_a_checkpoint_resumes_untouched_and_the_queue_has_its_v
     assert (project.wait_file("resumes"), project.wait_file("once")) == ("a 1\n", "b 1\n")
     daemon.stop()
     for pid in daemon.shims_on_host():
-        os.kill(pid, 15)
+        os.kill(pid, signal.SIGTERM)
     daemon.wait_nothing_left()
     project.go()
     daemon.start()
@@ -221,3 +223,36 @@ def test_a_command_outlasts_a_long_outage_and_its_client_reports_the_missing_out
     daemon.start()
     _, errors = process.communicate(timeout=SECONDS_MAX)
     assert (process.returncode, b"some output has not reached" in errors) == (125, True)
+
+
+@pytest.mark.full
+def test_a_long_outage_never_passes_for_the_end_of_the_input(project, daemon):
+    (project.directory / "in").write_bytes(bytes(5_000_000))
+    with open(project.directory / "in") as source:
+        process = project.start("run", "sh", "-c", f"echo ready; {UNTIL_GO}; wc -c", stdin=source)
+    assert process.stdout.readline() == b"ready\n"
+    daemon.kill9()
+    project.go()
+    (log,) = daemon.data_dir.glob("sandboxes/*/logs/*.log")
+    wait_for(lambda: b"the client is gone" in log.read_bytes(), 2 * SECONDS_MAX)
+    daemon.start()
+    assert process.communicate(timeout=SECONDS_MAX)[0] == b"5000000\n"
+
+
+def test_ctrl_c_arrives_although_the_daemon_has_died_with_it(project, daemon):
+    screen = project.screen("exec $GL run sh -c 'trap \"exit 9\" INT; echo ready; while :; do sleep 0.05; done'")
+    screen.expect("ready")
+    os.kill(daemon.pid, signal.SIGSTOP)
+    screen.type("\x03")
+    screen.expect("^C")
+    daemon.restart9()
+    assert screen.exit_code() == 9
+
+
+@shared
+def test_a_script_needs_no_first_line_and_unused_input_is_pointed_out(project):
+    (project.directory / "plain").write_text("echo $1")
+    (project.directory / "plain").chmod(0o755)
+    assert project.run("./plain", "hi") == (0, b"hi\n", "")
+    with open(project.directory / "plain") as source:
+        assert "no standard input" in project.run("--detach", "cat", stdin=source)[2]

@@ -88,7 +88,7 @@ def test_a_progress_bar_a_prompt_and_pdb_work_and_typed_text_is_not_logged(proje
     modes = termios.tcgetattr(screen.fd)
     screen.expect("\rbar 100token: ")
     wait_for_keyboard(screen)
-    screen.type("hunter2\r")
+    screen.type("x\x7fhunter2\r")
     screen.expect("hunter2\r\n")
     screen.expect("(Pdb) ")
     screen.resize(30, 77)
@@ -153,6 +153,7 @@ def test_a_closed_terminal_harms_no_command_with_redirected_output(project, daem
     screen = project.screen(f"$GL run --name kept sh -c '{script}' {redirection}; true")
     screen.expect("ready")
     screen.hang_up()
+    assert "job logs -f kept" in project.cli("job", "attach", "kept")[2]  # it would take the file's output
     project.go()
     assert daemon.wait_ended("kept")["state"] == "succeeded"
     if redirection == "> log":
@@ -179,3 +180,26 @@ def test_the_keyboard_stays_with_the_shell_for_pasted_lines_and_in_the_backgroun
     wait_for_keyboard(screen)
     screen.type("five\n")
     screen.expect("got five")
+
+
+def test_a_password_is_not_echoed_in_a_pipeline_and_other_lines_once(project):
+    script = "import getpass; print(len(getpass.getpass()), flush=True); print(input().upper())"
+    screen = project.screen(f"$GL run $PY -c '{script}' | cat")
+    screen.expect("Password: ")
+    screen.type("hunter2\r")
+    screen.expect("7\r\n")
+    screen.type("shown\r")
+    screen.expect("SHOWN")
+    assert (screen.exit_code(), b"hunter2" in screen.shown, screen.shown.count(b"shown")) == (0, False, 1)
+
+
+@pytest.mark.parametrize("code", [0, 3])
+def test_a_filter_that_the_command_leaves_behind_finishes_its_file(project, code):
+    screen = project.screen(f"$GL run bash -c 'exec > >(sleep 0.3; cat > log); echo all; exit {code}'")
+    assert (screen.exit_code(), screen.shown, (project.directory / "log").read_text()) == (code, b"", "all\n")
+
+
+@pytest.mark.full
+def test_a_process_that_stays_in_the_background_is_stopped_and_named(project):
+    code, _, errors = project.run("sh", "-c", "sleep 300 &")
+    assert (code, "in the background: sleep" in errors) == (0, True)
