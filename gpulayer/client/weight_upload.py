@@ -17,7 +17,6 @@ from gpulayer.client.bundle_source import UploadProgress
 from gpulayer.client.bundle_upload import retried
 from gpulayer.client.calls import Call, document, post
 from gpulayer.client.transport import IdleConnections, Transport
-from gpulayer.files.gguf_choice import only_model_file
 from gpulayer.files.pack_stream import pack_pieces
 from gpulayer.files.weight_scan import directory_of, hashed, opened, sizes_in
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, Unreachable
@@ -67,10 +66,6 @@ def with_weights(
         return part | changed | ({"reference": uploaded[part["reference"]]} if "reference" in part else {})
 
     return replace(call, body=rewritten(cast(dict[str, Any], call.body)), local_weights=())
-
-
-def _upload_name(text: str) -> str:
-    return re.sub("[^A-Za-z0-9_.-]", "-", text)[:96] or "weights"
 
 
 class _Upload:
@@ -141,21 +136,8 @@ class _Upload:
     def _get(self, path: str) -> Any:
         return retried(lambda: self._transport.call(Call(path=path, read=document)))
 
-    def _name(self, files: Sequence[File]) -> str:
-        """Name a GGUF model after its file, as `serve` does, and anything else after its directory."""
-        of_directory = _upload_name(os.path.basename(directory_of(self._reference)))
-        model_file = only_model_file(self._sizes)
-        if not model_file or not self._reference.patterns:
-            return of_directory
-        # Earlier releases always used the directory. Another reference would upload and restart the model again.
-        earlier = f"/{of_directory}@{digest_of_upload(files)}"
-        with suppress(NotFound):  # a release without weights, which the upload reports
-            if any(stored["reference"].endswith(earlier) for stored in self._get("/v1/weights")["weights"]):
-                return of_directory
-        return _upload_name(model_file.rpartition("/")[2].removesuffix(".gguf"))
-
     def _body(self, files: Sequence[File]) -> dict[str, Any]:
-        name = self._name(files)
+        name = re.sub("[^A-Za-z0-9_.-]", "-", os.path.basename(directory_of(self._reference)))[:96] or "weights"
         listed = [{"path": each.path, "size": each.size, "sha256": each.digest} for each in files]
         packs = [
             {"size": each.size, "digest": each.digest, "files": each.files, "disk_bytes": each.disk_bytes}

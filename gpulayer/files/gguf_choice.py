@@ -37,14 +37,6 @@ def is_projector(path: str) -> bool:
     return "mmproj" in path.lower()
 
 
-def only_model_file(sizes: Mapping[str, int]) -> str:
-    """Return the first file of the model, if these are the files of exactly one GGUF model. Otherwise it is empty."""
-    models = list(_models_in(sizes).values())
-    if len(models) != 1 or len(gguf_files(sizes)) != len(sizes):
-        return ""
-    return models[0][0]
-
-
 def choose_model(sizes: Mapping[str, int], wanted: str) -> GgufChoice:
     """`wanted` is a quantization, a file's path, or empty for a usual quantization. Raises InvalidRequest."""
     models = _models_in(sizes)

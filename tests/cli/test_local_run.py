@@ -925,6 +925,7 @@ def test_the_new_files_of_a_run_stay_and_their_path_is_printed(host: Host) -> No
     ("script", "options", "path"),
     [
         ("echo 2 > model.pt; exit 3", (), "model.pt"),
+        ("mkdir exp; touch exp/pyvenv.cfg; echo 2 > exp/model.pt", (), "exp/model.pt"),
         ("echo 2 > model.pt; touch -d 2001-01-01 model.pt", (), "model.pt"),
         ("sleep 0.1; echo 'RATE = 2' > lib/utils.py", (), "lib/utils.py"),
         ("echo 2 > model.pt", ("--reuse", "key"), "model.pt"),

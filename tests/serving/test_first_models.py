@@ -6,6 +6,8 @@ from contextlib import closing
 
 import pytest
 
+import gpulayer as gl
+from tests.accounts import UserOf
 from tests.compat.release import extract, upgrade
 from tests.fakes.hub import FakeHub, gguf
 from tests.gateway.harness import request
@@ -105,30 +107,37 @@ def test_a_paste_is_one_message_and_bye_ends_the_chat(node, paste):
 
 
 def stored(node):
-    return [weights["name"].rpartition("/")[2] for weights in node.client().weights()]
+    return {weights["reference"] for weights in node.client().weights()}
 
 
-def test_the_name_that_serve_prints_for_a_file_works_in_other_commands(node):
-    name = node.cli_json(*serve(node, "Tiny-1.5B.Q8_0"))["model"]
-    assert name in stored(node)
+@pytest.mark.parametrize("file", ["Tiny-1.5B.Q8_0", pytest.param("tiny2.5-3b", marks=pytest.mark.full)])
+def test_the_name_that_serve_prints_for_a_file_works_in_other_commands_but_only_for_its_owner(node, file):
+    others = stored(node)
+    served = node.cli_json(*serve(node, file))
+    name = served["model"]
+    assert len(stored(node) - others) == 1
     assert "in use" in node.cli("model", "remove", name).stderr
+    by_name = gl.Job(UserOf(node, "stranger").client(), name, name)
+    for call in (by_name.spec, by_name.cancel):
+        with pytest.raises(gl.PermissionDenied):
+            call()
     for command in ("job status {}", "job logs {}", "model pull {}", "job cancel {} --wait 60s", "model remove {}"):
         done = node.cli(*command.format(name).split())
         assert done.returncode == 0, (command, done.stderr)
-    wait_for(lambda: name not in stored(node))
-    assert "first" in stored(node), "another file of the same directory"
+    assert others, "other files of the same directory"
+    wait_for(lambda: stored(node) == others)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["alias", "Mistral-7B-v0.3"])
 def test_a_name_that_was_chosen_works_in_other_commands(node, name):
     node.cli_json(*serve(node, "blob", "--model", name, "--name", "other"))
+    assert UserOf(node, "stranger").cli("job", "cancel", name).returncode == 5
     for command in ("status {}", "url {}", "events {}", "exec {} -- true", "logs {}", "cancel {} --wait 60s"):
         done = node.cli("job", *command.format(name).split())
         assert done.returncode == 0, (command, done.stderr)
     (removed,) = node.cli_json("model", "remove", name)["removed"]
-    assert "/blob@" in removed
-    wait_for(lambda: "blob" not in stored(node))
+    wait_for(lambda: removed not in stored(node))
 
 
 @pytest.mark.full
@@ -142,7 +151,6 @@ def test_one_quantization_is_removed_by_its_name(node):
 
 @pytest.mark.full
 def test_a_file_that_is_stored_under_its_directorys_name_keeps_its_reference(node, tmp_path):
-    """Earlier releases named every upload so, and a new reference would restart the model."""
     (tmp_path / "old.gguf").write_bytes(gguf())
     reference = node.cli_json("model", "pull", str(tmp_path))["reference"]
     node.cli_json("serve", str(tmp_path / "old.gguf"), *engine(node))

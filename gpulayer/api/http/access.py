@@ -6,8 +6,9 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
 from gpulayer.api.http.problems import no_such_path
 from gpulayer.core.job_rights import is_sibling
-from gpulayer.core.views.resolve import check_sole_owner, resolve_job, resolve_number
+from gpulayer.core.views.resolve import check_sole_owner, job_of_model, resolve_job, resolve_number
 from gpulayer.model.errors import GpulayerError, PermissionDenied
+from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.state.cluster import ROLES, ClusterState, Job, Role
 
 
@@ -75,6 +76,9 @@ def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, te
     job, and the name is that of several other owners' jobs.
     """
     name, dot, replica = text.partition(".")
+    is_replica = NAME_PATTERN.fullmatch(name) and replica.isdecimal()
+    if dot and not is_replica and (serving := job_of_model(state, text, caller.name)) is not None:
+        name, dot, replica = serving.id, "", ""  # a name such as qwen2.5-3b
     try:
         job, task = resolve_number(state, name, caller.name) or (resolve_job(state, name, caller.name), None)
     except GpulayerError:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from urllib.parse import quote
 
 from gpulayer.core.views.resolve import job_of_model
 from gpulayer.files.gguf_choice import is_projector, quantization_of
@@ -17,9 +16,6 @@ def references_named(state: ClusterState, stored: Sequence[str], name: str, owne
     parsed = {text: parse_reference(text) for text in stored}
     if listed := [text for text, found in parsed.items() if name in (text, found.name, f"hf://{found.name}")]:
         return listed
-    own_upload = f"upload://{quote(owner, safe='')}/{name}@"
-    if uploads := [text for text in stored if text.startswith(own_upload)]:
-        return uploads
     if quantized := [text for text, found in parsed.items() if _is_quantization(found, name)]:
         return quantized
     return [text for text in _weights_of_model(state, name, owner) if text in parsed]

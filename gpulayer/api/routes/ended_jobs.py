@@ -203,7 +203,7 @@ def _removable(state: ClusterState, body: PruneBody, jobs: Sequence[EndedJob]) -
             hint = f"release it first: gpulayer job keep {job.id} --release"
             refusal = Refused(f"the results of {job.name} are kept", hint=hint)
         elif job.id in needed:
-            hint = f"wait until {needed[job.id]} has ended, and prune it first, without --free"
+            hint = f"once {needed[job.id]} has ended, prune it first, without --free"
             refusal = Refused(f"job {needed[job.id]} needs the files of {job.name}", hint=hint)
         else:
             removable.append(job)

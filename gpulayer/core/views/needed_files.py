@@ -18,6 +18,8 @@ def needed_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
     """Return the candidates whose files must stay, each with the name of a job that needs them."""
     by_id: dict[str, str] = {}
     by_reuse_key: dict[str, str] = {}
+    pruned = {candidate.id for candidate in candidates}
+    staying = {job.id for job in state.jobs.values() if job.is_kept or job.id not in pruned}
     for job in state.jobs.values():
         paths = _paths_of(job)
         ids = _SANDBOX_PATH.findall(paths)
@@ -28,7 +30,7 @@ def needed_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
         if job.is_live:
             ids += [source.job for source in job.spec.inputs]
             ids += _resumed_by(state, job)
-        if job.is_live and job.spec.reuse is not None:
+        if job.id in staying and job.spec.reuse is not None:
             keys.append(job.spec.reuse)
         by_id.update(dict.fromkeys(ids, job.name))
         by_reuse_key.update(dict.fromkeys(keys, job.name))
@@ -36,7 +38,7 @@ def needed_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
     # The results of an array are completed from its earlier runs.
     names = {candidate.name for candidate in candidates}
     for job in state.jobs.values():
-        is_needed = job.id in by_id or job.is_kept
+        is_needed = job.id in by_id or job.id in staying
         if is_needed and job.tasks is not None and job.name in names:
             for run in plan_of(state, job).runs:
                 by_id.setdefault(run.job, job.name)

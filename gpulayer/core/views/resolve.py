@@ -45,7 +45,8 @@ def resolve_job(state: ClusterState, text: str, owner: str = "") -> Job:
     begun = [job for job in begun if owner and job.owner == owner] or begun
     if len(begun) == 1 and not _is_numbered_otherwise(text, begun[0].name):
         return begun[0]
-    if (serving := job_of_model(state, text, owner)) is not None:
+    # A handler names no owner, and must find only what the check of its caller's rights has found.
+    if owner and (serving := job_of_model(state, text, owner)) is not None:
         return serving
     if len(begun) > 1:
         raise InvalidRequest(

@@ -30,6 +30,10 @@ from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
 from gpulayer.runtime.storage.removal import freed_by_removing, make_writable, remove_tree
 
 # Python's, and those of a served model (core/serving/model_job.py).
+_OF_AN_ENVIRONMENT = (
+    *("bin", "lib", "lib64", "include", "share", "etc", "man", "pyvenv.cfg", "conda-meta"),
+    *(".gitignore", ".lock", "CACHEDIR.TAG"),
+)
 _CACHES = ("__pycache__", ".modules", ".hub")
 _NAME = re.compile(rf"(?:{NAME_PATTERN.pattern})-[0-9a-f]{{8}}")
 
@@ -88,8 +92,9 @@ def _has_other_files(work: Path, bundled_sizes: dict[str, int], unpacked_at_ns: 
             if kind == "special":
                 continue
             if kind == "directory":
-                if os.path.basename(path) not in _CACHES and not is_environment(reader.whole_path(path)):
-                    pending += [f"{path}/{name}" for name in reader.names_in(path)]
+                if os.path.basename(path) not in _CACHES:
+                    skipped = _OF_AN_ENVIRONMENT if is_environment(reader.whole_path(path)) else ()
+                    pending += [f"{path}/{name}" for name in reader.names_in(path) if name not in skipped]
                 continue
             # A program can set the time of modification, but not that of the last change.
             if path not in bundled_sizes or status.st_ctime_ns > unpacked_at_ns:

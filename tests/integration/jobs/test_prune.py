@@ -96,3 +96,16 @@ def test_free_reaches_other_nodes_and_names_one_that_is_down(cluster):
     assert leader.cli("job", "prune", "--free", "here").returncode == 0
     done = leader.cli("job", "prune", "--free")
     assert (done.returncode, "n2" in done.stderr) == (1, True)
+
+
+def test_freeing_the_failed_jobs_spares_the_results_of_those_that_stay(daemon):
+    client = daemon.client()
+    sweep = client.submit(
+        gl.batch(["sh", "-c", f"test $GPULAYER_INDEX = 0 || ! mkdir {daemon.home}/once"], completions=2)
+    )
+    assert sweep.wait()["state"] == "failed"
+    assert sweep.rerun(failed=True).wait()["state"] == "succeeded"
+    result(client, "good", 0, reuse="key")
+    client.submit(gl.batch(["false"], reuse="key")).wait()
+    assert client.prune(state="failed", free=True) == []
+    assert len(client.prune(free=True)) == 4

@@ -44,7 +44,8 @@ from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim import tree
 
-NODE = NodeId("n-0123456789abcdef")
+# A supervisor kills its node's shims in other data directories, so each test process needs its own id.
+NODE = NodeId(f"n-{os.getpid():016x}")
 BOOT = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 E = TypeVar("E")
 SECONDS_MAX = 60.0
