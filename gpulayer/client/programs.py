@@ -43,7 +43,7 @@ def _not_found(name: str, directory: str) -> InvalidRequest:
     if os.path.isfile(os.path.join(directory, name)):
         hint = f"write python {name}" if name.endswith(".py") else f"write ./{name}"
     else:
-        hint = "check its spelling and your PATH; an alias, a function or a builtin of your shell is not a program"
+        hint = "check its spelling, or activate its environment; an alias, a function or a builtin is not a program"
     return InvalidRequest(f"{name}: command not found", hint=hint, code=NOT_FOUND)
 
 

@@ -1,5 +1,6 @@
 """Submit, list, inspect, watch, cancel, restart and scale jobs."""
 
+import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from secrets import token_bytes
@@ -43,7 +44,7 @@ from gpulayer.core.job_rights import as_submitted_by
 from gpulayer.core.replica.start_errors import next_step
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.outlook import with_outlook
-from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
+from gpulayer.core.views.resolve import check_replica, newest_named, resolve_job, resolve_job_or_replica
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model import ids
 from gpulayer.model.access.owners import OWNER_PATTERN
@@ -393,6 +394,8 @@ async def _status(
     )
     if caller.may_enter(job):
         _add_next_steps(status, is_model=bool(job.spec.models))
+    if is_latest_wanted and not job.is_live and newest_named(current.state, job.name, {job.owner}) is not job:
+        _use_id_in_hints(status)
     return with_check_output(status) if caller.may_enter(job) else without_private(status)
 
 
@@ -431,6 +434,14 @@ def _add_next_steps(status: JobStatusJson, *, is_model: bool) -> None:
             if status["reason"] is not None and status["reason"]["hint"] == reason["hint"]:
                 status["reason"]["hint"] = hint
             reason["hint"] = hint
+
+
+def _use_id_in_hints(status: JobStatusJson) -> None:
+    """The name now means a later job."""
+    command = rf"(gpulayer job [a-z]+ ){re.escape(status['name'])}(?![\w-])"
+    for reason in (status["reason"], *(replica["reason"] for replica in status["replicas"])):
+        if reason is not None:
+            reason["hint"] = re.sub(command, rf"\g<1>{status['id']}", reason["hint"])
 
 
 def _attempts_with_lines(job: Job, placed: Mapping[AttemptId, ReplicaView], also: Sequence[int]) -> list[AttemptId]:

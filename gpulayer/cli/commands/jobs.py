@@ -129,8 +129,12 @@ def _print_jobs(found: Sequence[JobJson]) -> None:
     # Scripts may split the table of a cluster with one owner by position.
     is_shared = len({job.get("owner") for job in found} - {None}) > 1 or any(job.get("user_job") for job in found)
     of_owner = ("OWNER",) if is_shared else ()
-    # Ended jobs may share a name.
-    has_commands = any(job["state"] in ENDED_STATES and job.get("command_line") for job in found)
+    # Ended jobs may share a name, and batches often differ only in their arguments.
+    described = [job for job in found if job.get("command_line")]
+    has_several_batches = sum(job["kind"] == "batch" for job in described) > 1
+    has_commands = any(job["state"] in ENDED_STATES for job in described) or (
+        has_several_batches and sys.stdout.isatty()
+    )
     rows = [
         Row(
             (

@@ -235,9 +235,15 @@ def _processes_of(directory: Path) -> list[int]:
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it belongs to another user, or has ended
             is_marked = os.fsencode(f"{_MARK}={directory}") in (process / "environ").read_bytes().split(b"\0")
-            if is_marked or _is_shim_of(directory, process):
+            if (is_marked and not _is_podmans_pause(process)) or _is_shim_of(directory, process):
                 found.append(int(process.name))
     return found
+
+
+def _is_podmans_pause(process: Path) -> bool:
+    """The first call of a rootless podman leaves this process, which all of the user's containers then share."""
+    is_catatonit = (process / "cmdline").read_bytes().endswith(b"catatonit\0-P\0")
+    return is_catatonit or (process / "comm").read_bytes() == b"podman pause\n"
 
 
 def _is_shim_of(directory: Path, process: Path) -> bool:

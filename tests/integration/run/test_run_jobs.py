@@ -256,3 +256,14 @@ def test_a_script_needs_no_first_line_and_unused_input_is_pointed_out(project):
     assert project.run("./plain", "hi") == (0, b"hi\n", "")
     with open(project.directory / "plain") as source:
         assert "no standard input" in project.run("--detach", "cat", stdin=source)[2]
+
+
+@shared
+def test_runs_of_one_script_can_be_told_apart(project, daemon):
+    earlier = project.queue("--name", "again", "false")
+    assert "job logs again`" in daemon.wait_ended(earlier)["reason"]["hint"]
+    project.queue("--name", "again", "sleep", "301")
+    project.queue("sleep", "302")
+    status = daemon.job(earlier)
+    assert [f"job logs {earlier}`" in part["reason"]["hint"] for part in (status, *status["replicas"])] == [True, True]
+    project.screen("$GL job list").expect("sleep 301")
