@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import gpulayer as gl
+from gpulayer.cli.demo.cluster import _MARK, kill_processes
 from tests.integration.daemon import get, living, opens_below, read, wait_for
 
 DEMO_SECONDS_MAX = 180.0
@@ -167,3 +169,14 @@ def test_a_kept_demo_does_not_follow_a_link_in_place_of_its_directory(tmp_path: 
     (tmp_path / f"gpulayer-kept-demo-{os.getuid()}").symlink_to(other)
     assert "not a private directory" in finish(tmp_path, "--stop", code=5)
     assert (other / "file").exists()
+
+
+def test_the_demo_neither_awaits_nor_kills_the_pause_process_of_podman(tmp_path):
+    if shutil.which("catatonit") is None:
+        pytest.skip("catatonit is not installed")
+    with subprocess.Popen(["catatonit", "-P"], env=os.environ | {_MARK: str(tmp_path)}) as pause:
+        try:
+            kill_processes(tmp_path)
+            assert pause.poll() is None
+        finally:
+            pause.kill()
