@@ -33,7 +33,7 @@ PARTS = {
     "reboots": ("whole_host/",),
     "mutants": ("mutants/",),
     "simulations": ("sim/", "core/"),
-    "year": ("hosts/test_bad_year.py",),
+    "year": ("hosts/test_bad_year.py", "virtual/"),
     "hosts": ("hosts/", "compat/"),
     "daemons": ("integration/",),
     "cases": ("",),

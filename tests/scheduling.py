@@ -22,6 +22,7 @@ START_ORDER = (
     "tests/hosts/",
     "tests/cli/",
     "tests/integration/",
+    "tests/virtual/",
     "tests/api/",
     "tests/runtime/",
     "tests/client/",

@@ -34,7 +34,9 @@ class CheckpointSweep:
 
     async def sweep(self, name: Name, standing: Standing, nursery: trio.Nursery) -> None:
         """Raises OSError."""
-        match fate := fate_of(self._node.node_id, name.attempt, name.serial, standing):
+        is_later = name.attempt.attempt > standing.latest_attempt
+        has_run = is_later and await trio.to_thread.run_sync(self._store.has_run_command, name.attempt)
+        match fate := fate_of(self._node.node_id, name.attempt, name.serial, standing, has_run=has_run):
             case "needed":
                 self._verify_at.pop(name, None)
             case "superseded":

@@ -395,11 +395,14 @@ class Daemon:
             if self._config.stop_replicas or self._lifecycle.has_left:
                 specs = []
             if mesh is not None and not self.is_moving and await host_shutdown.is_host_stopping(notifier):
-                await mesh.announce_stop()  # so that this node gets neither new replicas nor the vote
-                await host_shutdown.hand_over_vote(self._context)
-                if specs:
-                    await host_shutdown.stop_replicas(self._context, self._host, notifier)
+                async with host_shutdown.announced(self._context, self._host, mesh):
+                    await host_shutdown.hand_over_vote(self._context)
+                    if specs:
+                        await host_shutdown.stop_replicas(self._context, self._host, notifier)
                 specs = []
+            elif mesh is not None and host_shutdown.is_drained(self._context):
+                await mesh.announce_stop()
+                await host_shutdown.hand_over_vote(self._context)
             others = sum(not node.is_self and node.state != "left" for node in self._peers.table().nodes.values())
             hint = while_away(specs, others=others)
             log.info("daemon.stopping", replicas_left_running=len(specs), **({"hint": hint} if hint else {}))

@@ -1,4 +1,4 @@
-"""Hand the only vote over, and stop the replicas in good order, when the host shuts down.
+"""Tell the cluster, hand the only vote over, and stop the replicas in good order, when the host shuts down.
 
 systemd stops the daemon before the network and the file systems (cli/systemd_unit.py), and leaves the replicas to its
 final signal, which comes after both are gone. So the daemon stops them itself, but only for a shutdown.
@@ -7,18 +7,23 @@ final signal, which comes after both are gone. So the daemon stops them itself, 
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Callable
-from contextlib import suppress
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaEnded
 from gpulayer.core.replica.messages import AttemptEvent, HostStopping
 from gpulayer.core.replica.reasons import SHUT_DOWN
 from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome, Reason
+from gpulayer.model.nodes.node import Shutdown
+from gpulayer.node.membership.mesh import Mesh
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.sd_notify import ServiceNotifier
+from gpulayer.node.worker.file_reports import files_of
 from gpulayer.node.worker.replica_host import ReplicaHost
 from gpulayer.runtime.net.tcp_probe import any_responds
 
@@ -31,6 +36,7 @@ COMMIT_SECONDS_MAX = 3.0
 MARGIN_SECONDS = 30.0
 # Enough for a standby that has only just caught up.
 HAND_OVER_SECONDS_MAX = 5.0
+SEARCH_SECONDS_MAX = 10.0
 PROBE_SECONDS = 1.0
 POLL_SECONDS = 0.1
 
@@ -43,6 +49,40 @@ async def is_host_stopping(notifier: ServiceNotifier) -> bool:
         done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
         return done.stdout.strip() == b"stopping"
     return False
+
+
+def is_drained(context: NodeContext) -> bool:
+    """Return whether the daemon's stop is probably part of maintenance, although no service manager says so."""
+    own = context.state.nodes.get(context.own)
+    return own is not None and "draining" in own.marks
+
+
+@asynccontextmanager
+async def announced(context: NodeContext, host: ReplicaHost, mesh: Mesh) -> AsyncIterator[None]:
+    """Publish the shutdown around the stop of the replicas.
+
+    A service may save as it stops, and the daemon may be killed at any time. So each has files until it is searched.
+    """
+    services = {id: order for id, order in context.orders.items() if order.spec.may_own_files}
+    shutdown = Shutdown(at_utc=time.time(), with_files=tuple(services))
+    host.own_record.set_shutdown(shutdown)
+    await mesh.announce_stop()  # so that this node gets neither new replicas nor the vote
+    yield
+    with trio.move_on_after(SEARCH_SECONDS_MAX):
+        for id, order in list(services.items()):
+            if await files_of(host.supervisor.sandboxes, order) == "none":
+                del services[id]
+    shutdown = replace(shutdown, with_files=tuple(services))
+    host.own_record.set_shutdown(shutdown)
+
+    def is_known() -> bool:
+        table = mesh.table()
+        if not any(each.state == "alive" and not each.is_self for each in table.nodes.values()):
+            return True
+        facts = None if table.leader is None else table.nodes[table.leader].facts
+        return facts is not None and any(each.shutdown == shutdown for each in facts.marked)
+
+    await _until_committed(is_known)
 
 
 async def hand_over_vote(context: NodeContext) -> None:

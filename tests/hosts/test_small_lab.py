@@ -36,7 +36,7 @@ def test_a_host_that_boots_alone_serves_but_only_within_a_day_and_runs_no_batch(
         assert (tmp_path / "runs").read_text() == "\n\n"
 
 
-def test_the_only_vote_moves_at_a_shutdown_or_a_drain_and_returns(tmp_path):
+def test_the_only_vote_moves_at_a_shutdown_or_a_stop_after_a_drain_and_returns(tmp_path):
     with lab_of(tmp_path, 2) as lab:
         first, second = lab.start().nodes
         first.shut_down()
@@ -47,6 +47,13 @@ def test_the_only_vote_moves_at_a_shutdown_or_a_drain_and_returns(tmp_path):
         second.boot()
         wait_for_voter(lab, first)
         first.call("POST", "/v1/nodes/n1/drain", {})
+        second.shut_down()
+        first.call("POST", "/v1/nodes/n1/uncordon", {})
+        second.boot()
+        lab.wait_until_well()
+        first.call("POST", "/v1/nodes/n1/drain", {})
+        (first.home / "systemctl").write_text("#!/bin/sh\necho running\n")
+        first.shut_down()
         wait_for_voter(lab, second)
 
 

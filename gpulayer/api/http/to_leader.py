@@ -17,6 +17,7 @@ from gpulayer.api.components.peers import Peers
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.cancellation import cancel_with_request
 from gpulayer.api.http.problems import NotAuthenticated
+from gpulayer.core.diagnosis.outage import hosts_to_switch_on
 from gpulayer.core.fair_slots import LIMIT_CODE
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
@@ -104,6 +105,9 @@ def _no_leader(table: Table) -> NoLeader:
             hint="try again in a few seconds; gpulayer node list shows the nodes that it sees",
         )
     away = [node for node in voters if _is_away(node)]
+    if switch_on := hosts_to_switch_on(away, len(voters)):
+        shutdowns = "; ".join(f"{node.name} was {node.reason}" for node in away)
+        return NoLeader(f"the cluster has lost quorum: {shutdowns}", hint=switch_on)
     absences = "; ".join(
         f"{node.name} is {node.state}" + (f": {node.reason}" if node.reason else f" for {_ago(node.age_seconds)}")
         for node in away

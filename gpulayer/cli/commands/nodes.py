@@ -172,6 +172,8 @@ def accepts_replicas(node: NodeFacts, conditions: Iterable[str] = ()) -> bool:
 
 
 def _state_and_marks(node: NodeFields) -> str:
+    if "shut_down" in node["conditions"]:
+        return ",".join(["shut down", *(mark for mark in node["marks"] if mark != "lost")])
     return ",".join([state_of(node), *node["marks"], *node["conditions"]])
 
 

@@ -54,7 +54,7 @@ def copied(state: ClusterState, command: CheckpointCopied) -> Applied:
     if job is None or replica is None or replica.outcome is not None or not replica.checkpoints:
         return rejected(state, "refused", f"{command.job}.{command.replica} needs no checkpoint any more")
     sandbox, *older = replica.checkpoints
-    has_newer = any(e.job == copy.job and (e.attempt, e.serial) > (copy.attempt, copy.serial) for e in older)
+    has_newer = any(each.writer == copy.writer and each.serial > copy.serial for each in older)
     if copy.writer != sandbox.writer or has_newer:
         return rejected(state, "refused", f"{job.name}.{replica.index} has a newer checkpoint")
     return finish(state, with_replica(job, replace(replica, checkpoints=(sandbox, copy))), ())
@@ -90,7 +90,7 @@ def latest_attempt(replica: Replica) -> int:
         return replica.checkpoints[0].attempt if replica.checkpoints[0].job is None else 0
     # The record of a task that has succeeded has no checkpoints. Without a record, `attempts` is only a bound.
     has_succeeded = replica.outcome is not None and replica.outcome.result == "succeeded"
-    return replica.attempts if has_succeeded and replica.last_node is not None else 0
+    return replica.shown_attempt if has_succeeded and replica.last_node is not None else 0
 
 
 def ended_with(job: Job, replica: Replica) -> tuple[Saved, ...]:

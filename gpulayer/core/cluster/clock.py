@@ -1,6 +1,7 @@
 """Apply the jumps of cluster time, and take back one that a wrong clock has caused.
 
 When time goes back, whatever had expired stays expired, and every other deadline keeps the time that it had left.
+A clock that is only hours behind may itself be the wrong one, so tokens and drains then keep their announced ends.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ DAY_SECONDS = 86400.0
 # Clocks that differ by less would set the time back and forth with each change of the leader.
 REWIND_SECONDS_MIN = 600.0
 _LEVEL = level_of("RewindTime")
+_DOUBT_LEVEL = level_of("NoteShutdown")
 
 
 def longest_jump(state: ClusterState, at_utc: float) -> float:
@@ -46,6 +48,11 @@ def may_rewind(state: ClusterState, to_utc: float) -> bool:
     """Time goes back only about as far as it has jumped. A clock that is further behind is itself the wrong one."""
     earliest_utc = state.certain_time_utc - DAY_SECONDS
     return state.feature_level >= _LEVEL and earliest_utc <= to_utc <= state.time_utc - REWIND_SECONDS_MIN
+
+
+def is_doubtful(state: ClusterState, to_utc: float) -> bool:
+    """Return whether the difference is that of a time zone, which says nothing about which clock is right."""
+    return state.time_utc - to_utc < DAY_SECONDS
 
 
 def rewind_time(state: ClusterState, command: RewindTime) -> Applied:
@@ -74,8 +81,21 @@ def rewind_time(state: ClusterState, command: RewindTime) -> Applied:
         token_ledger=_ledger_at(state.token_ledger, to_utc),
         longest_jump_seconds=max(0.0, state.longest_jump_seconds - seconds),
     )
+    if is_doubtful(state, to_utc) and state.feature_level >= _DOUBT_LEVEL:
+        after = _with_announced_ends(after, state)
     event = event_of(after, "clock.corrected", f"cluster time was {format_duration(seconds)} ahead, and is set back")
     return Applied(state=after, result=Accepted(), events=(event,))
+
+
+def _with_announced_ends(after: ClusterState, before: ClusterState) -> ClusterState:
+    def is_ahead(ends_utc: float | None) -> bool:
+        return ends_utc is not None and ends_utc > before.time_utc
+
+    tokens = {id: each for id, each in before.tokens.items() if is_ahead(each.expires_at_utc)}
+    people = {name: each for name, each in before.people.items() if is_ahead(each.keys_lapse_at_utc)}
+    drains = {id: each.drained_by_utc for id, each in before.nodes.items() if is_ahead(each.drained_by_utc)}
+    nodes = {id: replace(each, drained_by_utc=drains.get(id, each.drained_by_utc)) for id, each in after.nodes.items()}
+    return replace(after, tokens={**after.tokens, **tokens}, people={**after.people, **people}, nodes=nodes)
 
 
 def _is_of_wrong_clock(made_utc: float, ends_utc: float | None, now_utc: float) -> bool:

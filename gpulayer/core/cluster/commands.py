@@ -17,12 +17,12 @@ from gpulayer.model.access.trust import Authority, CaStep, GossipKey
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
 from gpulayer.model.jobs.image import ImagePin
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import DeviceShare, Outcome, Reason, Saved
+from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Reason, Saved
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.jobs.schedule import Schedule, Span
 from gpulayer.model.jobs.secret import Sealed
-from gpulayer.model.nodes.node import Accelerator, Capabilities
+from gpulayer.model.nodes.node import Accelerator, Capabilities, Shutdown
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.scheduling.autoscaling import Decision, Measurements, StartFailure, Surplus, Use
 from gpulayer.model.scheduling.queue_view import RecordedView
@@ -533,6 +533,22 @@ class Reconcile(Struct, frozen=True, kw_only=True):
     found: tuple[AttemptId, ...]
 
 
+class NoteShutdown(Struct, frozen=True, kw_only=True):
+    """Record that a node's host is shutting down, or with None that its daemon is back."""
+
+    node: NodeId
+    shutdown: Shutdown | None
+
+
+class FilesFound(Struct, frozen=True, kw_only=True):
+    """Report what an instance that competes with another one has written."""
+
+    job: JobId
+    replica: int
+    attempt: int
+    files: OwnFiles
+
+
 class KeepInstance(Struct, frozen=True, kw_only=True):
     """Make this ready instance the replica's primary one, and stop the others."""
 
@@ -931,6 +947,8 @@ Command: TypeAlias = (
     | ReplicaAccepted
     | ImagePulled
     | ReplicaPrepared
+    | FilesFound
+    | NoteShutdown
     | CheckpointCopied
     | MarkLost
     | Reconcile

@@ -40,6 +40,9 @@ def with_instance(replica: Replica, changed: Assignment) -> Replica:
 
 def without_instance(replica: Replica, attempt: int) -> Replica:
     """Remove an instance. If it was the primary, a secondary that is not withdrawn takes over."""
+    rest = [each for each in replica.instances if each.attempt != attempt]
+    if len(rest) == 1 and rest[0].own_files:
+        replica = with_instance(replica, replace(rest[0], own_files=""))
     if replica.assignment is None or replica.assignment.attempt != attempt:
         return replace(replica, others=tuple(other for other in replica.others if other.attempt != attempt))
     heir = next((other for other in replica.others if other.withdrawn is None), None)

@@ -1,7 +1,7 @@
 """Apply the loss of a node, and reconcile its replicas when it returns.
 
 core/leader/node_loss.py decides when a node is lost. A lost instance is remembered, because it may still be running
-behind a partition. When its node returns, it competes with its replacement, and the first one that is ready stays.
+behind a partition. When its node returns, it competes with its replacement (returned_copies.py).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import outages
+from gpulayer.core.cluster import outages, returned_copies
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import KeepInstance, MarkLost, Reconcile
 from gpulayer.core.cluster.eviction import is_leaving
@@ -184,10 +184,10 @@ def reconcile(state: ClusterState, command: Reconcile) -> Applied:
                 continue
             kept = replace(replica, lost=tuple(instance for instance in replica.lost if instance.node != node.id))
             for instance in lost:
-                instance = replace(instance, leaving=is_leaving(job, instance, node))
+                instance = replace(instance, leaving=is_leaving(job, instance, node), own_files="")
                 if job.is_live and instance.id in found:
                     back += 1
-                    kept = _with_returned(job, kept, instance)
+                    kept = _with_returned(state, job, kept, instance)
                     if kept.assignment is instance:
                         text = f"{job.name}.{replica.index} is back on {node.name}, and stays there"
                         events += (
@@ -203,12 +203,12 @@ def reconcile(state: ClusterState, command: Reconcile) -> Applied:
     return Applied(state=state, result=Accepted(name=node.name), events=(first, *events))
 
 
-def _with_returned(job: Job, replica: Replica, instance: Assignment) -> Replica:
+def _with_returned(state: ClusterState, job: Job, replica: Replica, instance: Assignment) -> Replica:
     """Merge a returned instance into its replica.
 
     A service keeps both instances until one is ready (KeepInstance), or only the newer one if it must not run twice.
-    For a batch, the newer attempt is recalled and continues only if it has started, so that no work is done twice. At
-    most one older attempt is kept as the fallback.
+    For a batch, the newer attempt is recalled, so that it does not start if it has not yet. At most one other attempt
+    competes with it.
     """
     if replica.outcome is not None or job.stopping is not None:
         why = (
@@ -221,6 +221,10 @@ def _with_returned(job: Job, replica: Replica, instance: Assignment) -> Replica:
     if job.spec.kind == "service" and job.spec.is_at_most_once and (replica.instances or instance.leaving):
         why = Reason(code="moved", text="rescheduled elsewhere, and only one instance may run at a time")
         return replace(replica, others=(*replica.others, stopped(replace(instance, leaving=False), why)))
+    keeps_the_work = returned_copies.keeps_the_work(state, job)
+    had_replacement = instance.attempt != replica.attempts
+    if own is None and had_replacement and keeps_the_work and job.spec.kind == "batch":
+        return returned_copies.compared(job, with_primary(replica, instance), instance)
     if own is None:
         return with_primary(replica, instance)
     back = next((other for other in replica.others if other.withdrawn is None), None)
@@ -230,7 +234,8 @@ def _with_returned(job: Job, replica: Replica, instance: Assignment) -> Replica:
     if job.spec.kind == "batch" and own.recalled is None:
         asked = Reason(code="moved", text=f"attempt {instance.attempt} is still running on a node that has returned")
         replica = replace(replica, assignment=replace(own, recalled=asked))
-    return replace(replica, others=(*replica.others, instance))
+    replica = replace(replica, others=(*replica.others, instance))
+    return returned_copies.compared(job, replica, instance) if keeps_the_work else replica
 
 
 def keep_instance(state: ClusterState, command: KeepInstance) -> Applied:
@@ -242,6 +247,7 @@ def keep_instance(state: ClusterState, command: KeepInstance) -> Applied:
         return rejected(state, "refused", f"attempt {command.attempt} of {job.name}.{command.replica} is being stopped")
     node = state.nodes[instance.node].name
     why = Reason(code="replaced", text=f"{job.name}.{replica.index} is ready on {node}")
+    files_left = returned_copies.events_of_files_left(state, job, replica, instance)
     own = replica.assignment
     if own is not None and own is not instance:
         replica = replace(replica, others=(*replica.others, own))
@@ -255,4 +261,4 @@ def keep_instance(state: ClusterState, command: KeepInstance) -> Applied:
         node=node,
         data=(("attempt", str(instance.attempt)),),
     )
-    return finish(state, with_replica(job, replica), (event,))
+    return finish(state, with_replica(job, replica), (event, *files_left))

@@ -1,7 +1,7 @@
 """Let a batch replica outlast an outage of its node. It is probably still running there.
 
     assigned ── PATIENCE_SECONDS ──> another attempt is allowed, or other ranks wait ──> lost (lost_nodes.py)
-       ^                        └──> awaited ── WAIT_SECONDS, its timeout, or the node's removal ──> lost
+       ^                        └──> awaited ── WAIT_SECONDS, or the node's removal ──> lost
        └────── the node returns ────────┘
 
 An awaited replica has no assignment, so it counts against neither a limit nor an array's parallelism.
@@ -16,16 +16,19 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Applied, event_of
 from gpulayer.core.cluster.instances import node_name, with_primary, with_replica
 from gpulayer.core.cluster.termination import by_policy, finish
+from gpulayer.core.cluster.troubles import schedule_of
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.declarations import LOST_AFTER_SECONDS
 from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
 from gpulayer.model.units import format_duration
 
 # Longer than a switch's restart or a host's reboot.
 PATIENCE_SECONDS = 300.0
 WAIT_SECONDS = 86400.0
+_LEVEL = level_of("NoteShutdown")
 
 
 def has_default_times(job: Job) -> bool:
@@ -42,9 +45,7 @@ def patience_seconds(job: Job, replica: Replica, instance: Assignment) -> float:
     if not job.outlasts_outages or not is_wanted:
         return 0.0
     if has_default_times(job):
-        if spec.timeout_seconds is None:
-            return PATIENCE_SECONDS
-        return min(PATIENCE_SECONDS, spec.timeout_seconds + spec.stop_seconds)
+        return PATIENCE_SECONDS
     # A user who has set only one of the two times does not expect the other kind of outage to end the job sooner.
     if spec.lost_after_seconds == LOST_AFTER_SECONDS:
         return spec.lost_after_silent_seconds or 0.0
@@ -59,8 +60,12 @@ def awaiting(state: ClusterState, job: Job, replica: Replica, instance: Assignme
     has_other_ranks = (spec.nodes or 1) > 1
     if not has_default_times(job) or not is_wanted or can_be_replaced or has_other_ranks or replica.others:
         return None
+    if state.nodes[instance.node].is_ephemeral and state.feature_level >= _LEVEL:
+        return None
     until_utc = state.time_utc + WAIT_SECONDS - PATIENCE_SECONDS
-    if spec.timeout_seconds is not None:
+    # It may have succeeded within its timeout. But a schedule skips its runs for as long as this one lasts.
+    ends_at_timeout = schedule_of(state, job) is not None or state.feature_level < _LEVEL
+    if spec.timeout_seconds is not None and ends_at_timeout:
         until_utc = min(until_utc, instance.placed_at_utc + spec.timeout_seconds + spec.stop_seconds)
     if until_utc <= state.time_utc:
         return None

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import checkpoints, groups, images, node_blocks, registry, relocation, updates
+from gpulayer.core.cluster import (
+    checkpoints,
+    groups,
+    images,
+    node_blocks,
+    registry,
+    relocation,
+    returned_copies,
+    updates,
+)
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.claims import inheriting
@@ -49,7 +58,10 @@ def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
 
     # 2. The report may be about another instance, repeated, or out of date.
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
-    if other is not None:
+    if instance is not None and _is_standing_success(state, job, replica, instance, command.outcome):
+        why = Reason(code="replica_ended", text=f"attempt {instance.attempt} has succeeded")
+        replica = returned_copies.with_only(job, replica, instance, why)
+    elif other is not None:
         if not _is_outcome_of_the_replica(job, replica, other, command.outcome):
             return _other_instance_ended(state, job, replica, other, command)
         replica = with_primary(replica, other)
@@ -100,19 +112,35 @@ def _counted_against_node(applied: Applied, job: Job, assignment: Assignment, co
 
 def _is_outcome_of_the_replica(job: Job, replica: Replica, instance: Assignment, outcome: Outcome) -> bool:
     """Return whether a secondary instance's outcome is final: a finished batch with no newer attempt."""
-    if job.spec.nodes is not None or (
-        instance.withdrawn is not None and instance.withdrawn.code in ("retrying", "requeued")
-    ):
-        return False  # the gang or the requeued replica starts again, or this outcome has been counted
+    if job.spec.nodes is not None or _is_settled(instance):
+        return False
     is_its_end = job.spec.kind == "batch" and outcome.result in ("succeeded", "failed")
     return is_its_end and replica.assignment is None and replica.outcome is None
+
+
+def _is_standing_success(
+    state: ClusterState, job: Job, replica: Replica, instance: Assignment, outcome: Outcome
+) -> bool:
+    """Return whether an attempt that had a rival has finished the batch's work, which ends any other attempt."""
+    if instance is replica.assignment and instance.attempt == replica.attempts:
+        return False
+    has_finished = job.spec.kind == "batch" and outcome.result == "succeeded" and not _is_settled(instance)
+    return has_finished and replica.outcome is None and returned_copies.keeps_the_work(state, job)
+
+
+def _is_settled(instance: Assignment) -> bool:
+    """Return whether its outcome has been counted, or the replica starts again whatever that is."""
+    return instance.withdrawn is not None and instance.withdrawn.code in ("retrying", "requeued")
 
 
 def _other_instance_ended(
     state: ClusterState, job: Job, replica: Replica, instance: Assignment, command: cmd.ReplicaEnded
 ) -> Applied:
     """Release a secondary instance. The replica continues."""
-    if instance.withdrawn is None and job.spec.kind == "batch":
+    is_undecided = instance.withdrawn is None and job.spec.kind == "batch"
+    if is_undecided and returned_copies.keeps_the_work(state, job):
+        is_undecided = replica.assignment is not None and replica.assignment.recalled is not None
+    if is_undecided:
         newer = f"attempt {replica.attempts} of {job.name}.{replica.index}"
         return rejected(
             state,
@@ -246,6 +274,10 @@ def replica_accepted(state: ClusterState, command: cmd.ReplicaAccepted) -> Appli
         data=(("attempt", str(command.attempt)),),
     )
     kept = with_instance(replica, replace(assignment, recalled=None))
+    if job.spec.kind == "batch" and returned_copies.keeps_the_work(state, job):
+        kept = returned_copies.with_oldest_run(state, job, kept)
+        is_decided = [each.attempt for each in kept.instances if each.withdrawn is None] == [command.attempt]
+        return finish(state, with_replica(job, kept), (event,) if is_decided else ())
     if job.spec.kind == "batch":
         kept = with_others_stopped(kept, Reason(code="moved", text=f"attempt {command.attempt} is running on {name}"))
     return finish(state, with_replica(job, kept), (event,))

@@ -33,7 +33,8 @@ def requeue(state: ClusterState, command: RequeueAttempts) -> Applied:
         if replica is None or replica.outcome is not None or (instance := replica.instance(attempt)) is None:
             continue
         has_found = True
-        if replica.attempts != attempt or (instance.withdrawn is not None and instance.withdrawn.code == REQUEUED.code):
+        has_successor = attempt != (replica.last_attempt or replica.attempts)
+        if has_successor or (instance.withdrawn is not None and instance.withdrawn.code == REQUEUED.code):
             continue  # it has a successor, or this request is a repetition
         for rank in job.gang_of(index):
             job = with_replica(job, _requeued(state, rank, attempt))

@@ -50,7 +50,7 @@ def trouble_begun(state: ClusterState, event: Event) -> Trouble | None:
         case "schedule.skipped" if "schedule" in data:
             return Trouble(kind="schedule.skipped", subject=data["schedule"])
         case "job.ended" if data["result"] in ("failed", "lost"):
-            schedule = _schedule_of(state, state.jobs.get(JobId(event.job)))
+            schedule = schedule_of(state, state.jobs.get(JobId(event.job)))
             return None if schedule is None else Trouble(kind="job.failed", subject=schedule.key)
     return None
 
@@ -72,12 +72,12 @@ def recoveries(state: ClusterState, event: Event) -> Iterator[Recovery]:
                     text = f"{gpu.label} on {event.node} works again"
                     yield Recovery(ends=gpu_trouble(data["id"], gpu.uuid), kind="gpu.recovered", text=text)
         case "job.submitted":
-            if (schedule := _schedule_of(state, job)) is not None:
+            if (schedule := schedule_of(state, job)) is not None:
                 yield _recovery_of_schedule(schedule, "schedule.skipped", "runs again")
         case "job.ended" if job is not None and data["result"] == "succeeded":
             text = f"{job.name} has succeeded after its crash loop"
             yield Recovery(ends=crash_loop_of(job.id), kind="job.recovered", text=text)
-            if (schedule := _schedule_of(state, job)) is not None:
+            if (schedule := schedule_of(state, job)) is not None:
                 yield _recovery_of_schedule(schedule, "job.failed", "has succeeded again")
 
 
@@ -95,7 +95,7 @@ def _recovery_of_schedule(schedule: Schedule, after: str, how: str) -> Recovery:
     return Recovery(ends=Trouble(kind=after, subject=schedule.key), kind="schedule.recovered", text=text)
 
 
-def _schedule_of(state: ClusterState, job: Job | None) -> Schedule | None:
+def schedule_of(state: ClusterState, job: Job | None) -> Schedule | None:
     """Return the schedule whose latest run is this job."""
     if job is None:
         return None

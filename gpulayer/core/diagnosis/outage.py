@@ -27,7 +27,10 @@ def why_no_leader(table: Table, voters: Collection[NodeId], *, has_lost_log: boo
     down = [each for each in needed if each.state not in _UP]
     without_log = [each for each in needed if voters and each.facts is not None and not each.facts.is_voter]
     recover = f"run gpulayer cluster recover {'here' if voters else 'on a node that has the log'}"
-    if down:
+    if switch_on := hosts_to_switch_on(down, len(voters)):
+        cause = "; ".join(f"{each.name} was {each.reason}" for each in down)
+        hint = switch_on
+    elif down:
         cause = f"it cannot reach {_names(down)}"
         hint = f"start the daemon there, and check the network; if that host is gone permanently, {recover}"
     elif has_lost_log:
@@ -40,6 +43,15 @@ def why_no_leader(table: Table, voters: Collection[NodeId], *, has_lost_log: boo
         cause = f"{_names(needed) or 'its own log'} responds, but does not lead it"
         hint = "compare the hosts' clocks, and run gpulayer doctor there"
     return Reason(code="no_leader", text=f"this node has no leader, so no job can start: {cause}", hint=hint)
+
+
+def hosts_to_switch_on(down: Collection[NodeView], voters: int) -> str:
+    """Return the step that restores a quorum, if all voters that are down were shut down in good order."""
+    missing = len(down) - (voters - 1) // 2
+    if not voters or missing < 1 or not all(each.is_shut_down for each in down):
+        return ""
+    names = sorted(each.name for each in down)
+    return f"switch on {' or '.join(names)}" if missing == 1 else f"switch on {missing} of {', '.join(names)}"
 
 
 def clocks_disagree(names: Collection[str], today: str) -> Reason:

@@ -1,7 +1,7 @@
 """Keep the oldest ready instance of a replica's current revision, and stop the others. Pure; runs on the leader.
 
 A replica has several instances during a drain or update, and after a lost node returns. All keep running until the
-chosen one is ready, so that service is not interrupted.
+chosen one is ready, so that service is not interrupted. After a return, only the one that has the work is a candidate.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from gpulayer.core.cluster.commands import KeepInstance
+from gpulayer.core.cluster.returned_copies import with_the_work
 from gpulayer.core.leader.readiness import Readiness
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.replica import Assignment
@@ -24,6 +25,8 @@ RETRY_SECONDS = Duration(1.0)
 KNOWN_SECONDS = Duration(2.0)
 # How long to wait for an older instance's node. A node that has just returned may briefly be suspected again.
 UNHEARD_SECONDS = Duration(10.0)
+# How long to wait for the instance that has the work to become ready.
+WORK_SECONDS = Duration(600.0)
 
 
 class DuplicateResolver:
@@ -80,7 +83,8 @@ class DuplicateResolver:
         ready = [(each.attempt, at) for each in staying if (at := self._passing.since(each)) is not None]
         if not ready:
             return None
-        attempt, ready_at = min(ready)
+        with_work = {each.attempt for each in with_the_work(staying)}
+        attempt, ready_at = min(ready, key=lambda each: (each[0] not in with_work, each))
         healthy_seconds = job.rollout.min_healthy_seconds if job.rollout is not None else 0.0
         # The record of a node that has just returned arrives a moment later.
         proven_at = Instant(max(ready_at, several_since) + max(KNOWN_SECONDS, healthy_seconds))
@@ -89,11 +93,13 @@ class DuplicateResolver:
         may_have_older = any(each.attempt < attempt and not self._passing.is_alive(each.node) for each in staying)
         if may_have_older:
             due_at = max(due_at, Instant(several_since + UNHEARD_SECONDS))
+        if attempt not in with_work:
+            due_at = max(due_at, Instant(several_since + WORK_SECONDS))
         return attempt, due_at
 
 
 def _going_on(job: Job, replica: Replica) -> list[Assignment]:
-    """Return a service replica's live instances. For a batch, the newer attempt's node decides (ReplicaAccepted)."""
+    """Return a service replica's live instances. For a batch, the nodes' answers decide (ReplicaAccepted)."""
     if job.spec.kind == "batch" or not replica.others or replica.outcome is not None:
         return []
     return [instance for instance in replica.instances if instance.withdrawn is None]

@@ -24,6 +24,7 @@ from gpulayer.core.leader.node_reports import NodeReported
 from gpulayer.core.leader.planning import Planning
 from gpulayer.core.leader.readiness import Readiness
 from gpulayer.core.leader.rollout import Rollouts
+from gpulayer.core.leader.shutdown_notes import ShutdownNotes
 from gpulayer.core.placement.what_if import WhatIf
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -66,6 +67,7 @@ class Duties:
         failing = FailingReplicas(fits_elsewhere=self._fits_elsewhere)
         group_moves = GroupMoves(self._ready, fits_instead=self._fits_instead)
         failed_moves = FailedMoves(planning.traffic.failing)
+        shutdowns = ShutdownNotes()
         # Their commands are proposed in this order. The last report of a node that is not alive counts as none.
         self._duties = (
             _Duty(levels, levels.due, observe=lambda report, _: levels.observe(report.node, report.facts)),
@@ -77,6 +79,7 @@ class Duties:
                     report.node, report.facts if report.is_alive else None, self._state, now
                 ),
             ),
+            _Duty(shutdowns, shutdowns.due, observe=shutdowns.observe),
             _Duty(duplicates, duplicates.due, follow=duplicates.follow),
             _Duty(
                 rollouts,

@@ -6,7 +6,7 @@ from itertools import islice
 
 from gpulayer.core.cluster.commands import Command, ForgetJobs
 from gpulayer.model.ids import RETRY_KEY_PREFIX, NodeId
-from gpulayer.model.nodes.node import EPHEMERAL_LABEL, Node
+from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.fair_share import eviction_order
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import NEVER, Duration, Instant
@@ -120,6 +120,6 @@ def _long_lost(state: ClusterState) -> list[NodeId]:
 def _has_expired(node: Node, state: ClusterState) -> bool:
     if node.lost_at_utc is None:
         return False
-    if EPHEMERAL_LABEL in node.capabilities.labels:
+    if node.is_ephemeral:
         return node.lost_at_utc + EPHEMERAL_NODES_KEPT_SECONDS <= state.time_utc
     return node.lost_at_utc + LOST_NODES_KEPT_SECONDS <= state.certain_time_utc

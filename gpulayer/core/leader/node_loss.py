@@ -5,6 +5,7 @@ Once gossip suspects a node, the leader and two other members probe its host eve
 - If gossip declares the node dead and no probe is answered, the host is silent. Services with a port are lost at once,
   and everything else after `lost_after_silent`.
 - A batch may keep its assignment for longer than that, although its node is lost (core/cluster/outages.py).
+- A host that was shut down needs no probes. A service with files there waits for it (core/cluster/shutdowns.py).
 
 A firewall can block a node that gossip never declares dead: one that sends but does not receive stays suspect, and one
 without TCP stays alive with the flag TCP_IMPAIRED. Neither can get assignments, so both are probed too. The same rules
@@ -29,6 +30,7 @@ from typing import TypeAlias, assert_never
 from msgspec import Struct
 
 from gpulayer.core.base import Tick
+from gpulayer.core.cluster import shutdowns
 from gpulayer.core.cluster.commands import MarkLost, ReplicaEnded
 from gpulayer.core.cluster.outages import patience_seconds
 from gpulayer.core.leader.core import ProposalFailed, Propose, StateAdvanced
@@ -462,6 +464,9 @@ class LossDetector:
         sight = self._members.get(instance.node)
         if sight is not None and instance.id in sight.outcomes:
             return lost_at
+        if seconds := shutdowns.wait_seconds(self._state.nodes[instance.node], spec, instance):
+            # The hosts that have just made a quorum may have been switched on together with this one.
+            return max(lost_at, Instant(max(self._last_seen(instance.node), self._began) + seconds))
         job = self._state.jobs[instance.replica.job]
         patience = patience_seconds(job, job.replica(instance.replica.index), instance)
         return max(lost_at, Instant(self._last_seen(instance.node) + patience)) if patience else lost_at
@@ -480,8 +485,9 @@ class LossDetector:
     def _lost_without_lease(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:
         is_dead = self._state_of(node) == "dead"
         lost_after = spec.lost_after_seconds if spec is not None else LOST_AFTER_SECONDS
-        if doubt.silent_since != NEVER and (is_dead or node in self._blocked):
-            lost_at = doubt.silent_since + (spec.silent_host_grace_seconds if spec is not None else 0.0)
+        silent_since = doubt.silent_since if self._state.nodes[node].shutdown is None else doubt.since
+        if silent_since != NEVER and (is_dead or node in self._blocked):
+            lost_at = silent_since + (spec.silent_host_grace_seconds if spec is not None else 0.0)
             booted_at = doubt.since + (0.0 if node in self._members else min(BOOT_SECONDS, lost_after))
             return Instant(max(lost_at, booted_at))
         return Instant(self._last_seen(node) + (lost_after if is_dead else max(lost_after, BLOCKED_LOST_AFTER)))
@@ -500,6 +506,8 @@ class LossDetector:
         elif self._state_of(node) != "dead":
             what = "it sends gossip, but cannot be connected to; check its firewall"
         why = Reason(code="node_lost", text=f"{known.name} unreachable for {quiet} ({what})")
+        if known.shutdown is not None:
+            why = Reason(code="node_lost", text=f"{known.name} was {known.shutdown.text}")
         reports, command = loss_commands(known, due, outcomes, why)
         self._in_flight[node] = command
         return [*(Propose(command=report) for report in reports), Propose(command=command)]

@@ -65,7 +65,7 @@ class Candidate(Struct, frozen=True, kw_only=True):
     is_draining: bool = False
     conditions: tuple[str, ...] = ()
     is_stopping: bool = False
-    """Its host is shutting down, or was drained for that. It should not be the only voter."""
+    """Its host is shutting down, or its daemon is stopping. It should not be the only voter."""
     is_usual_voter: bool = False
     """It has lent the only vote to another node, and gets it back."""
 

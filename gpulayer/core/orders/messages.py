@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import (
+    FilesFound,
     ImagePulled,
     ReplicaAccepted,
     ReplicaEnded,
@@ -62,7 +63,9 @@ class Reported(Struct, frozen=True, kw_only=True):
     """A report for the log. `serial` pairs it with its ReportAnswered."""
 
     serial: int
-    report: ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled | ReplicaPrepared
+    report: (
+        ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled | ReplicaPrepared | FilesFound
+    )
 
 
 class Returned(Struct, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import (
+    FilesFound,
     ImagePulled,
     ReplicaAccepted,
     ReplicaEnded,
@@ -18,7 +19,9 @@ from gpulayer.core.cluster.commands import (
 from gpulayer.core.replica.messages import AttemptEffect, Report, ReportAccepted, ReportRefused, ReportReleased
 from gpulayer.model.jobs.replica import HOST_FAULT_REASONS
 
-LogReport: TypeAlias = ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled | ReplicaPrepared
+LogReport: TypeAlias = (
+    ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled | ReplicaPrepared | FilesFound
+)
 
 
 def report_of(effect: AttemptEffect) -> LogReport | None:

@@ -46,10 +46,12 @@ def is_place(saved: Saved | None, node: NodeId, attempt: AttemptId, serial: int,
     return (saved.node, saved.attempt, saved.serial) == (node, attempt.attempt, serial)
 
 
-def fate_of(node: NodeId, attempt: AttemptId, serial: int, standing: Standing) -> Fate:
+def fate_of(node: NodeId, attempt: AttemptId, serial: int, standing: Standing, *, has_run: bool = False) -> Fate:
     """Return the fate of a copy, or with serial 0 of the sandbox of an attempt that is no longer assigned."""
     if any(is_place(each, node, attempt, serial, standing.heir) for each in standing.needed):
         return "needed"
+    if not serial and has_run and attempt.attempt > standing.latest_attempt > 0:
+        return "result"  # it was stopped for an older run, which only probably has come further
     if not serial:
         return _fate_of_sandbox(attempt.attempt, standing)
     if any(is_place(each, node, attempt, serial) for each in standing.ended_with):

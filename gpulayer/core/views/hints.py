@@ -89,6 +89,7 @@ HINTS: dict[str, str] = {
     "not_accepted": ("if one node causes this often, check its daemon log and disk"),
     "no_current_orders": "if the leader stays unreachable, check `gpulayer status` and the node's log",
     "address_lost": "if bind or advertise names the old address, change that and restart the daemon; else wait",
+    "node_shut_down": "switch the host on",
     "node_unsupervised": "the replica keeps running; check `journalctl -u gpulayer` on the node and restart its daemon",
     "node_silent": "check the node's host and network; its replicas are rescheduled automatically",
     "node_unreachable": (

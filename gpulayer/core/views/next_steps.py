@@ -83,6 +83,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return f"ready when {condition}{until}"
         case "starting":
             return "ready after running for 1 s"
+        case "unready" if view.reason is not None and view.reason.code == "node_shut_down":
+            return f"starts again with its files when {view.node} is back"
         case "unready" if view.reason is not None and view.reason.code == "held":
             return "starts again when it is released"
         case "unready" if view.reason is not None and view.reason.code == "waiting_for_ranks":

@@ -25,6 +25,7 @@ from gpulayer.model.nodes.member import (
     TCP_IMPAIRED,
     Member,
 )
+from gpulayer.model.nodes.node import Shutdown
 from gpulayer.model.nodes.node_view import NodeState, NodeView, Table
 from gpulayer.model.nodes.record import NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.units import format_duration
@@ -104,6 +105,9 @@ def make_table(
             conditions = (*conditions, "isolated")
         facts = record.facts
         restrictions = restricted.get(node)
+        shutdown = (facts and facts.shutdown) or (restrictions and restrictions.shutdown)
+        if shutdown and state not in ("alive", "left"):
+            state, reason, conditions = _during_shutdown(shutdown, member, conditions)
         nodes[node] = NodeView(
             id=node,
             name=facts.name if facts else names.get(node, node),
@@ -128,6 +132,14 @@ def make_table(
 
     is_leader_there = leader is not None and _is_there(nodes.get(leader))
     return Table(seen_by=own, nodes=nodes, leader=leader if is_leader_there else None)
+
+
+def _during_shutdown(
+    shutdown: Shutdown, member: Member | None, conditions: tuple[str, ...]
+) -> tuple[NodeState, str, tuple[str, ...]]:
+    if member is not None and member.state == "alive":
+        return "unsupervised", "its host is shutting down", conditions
+    return "silent", shutdown.text, ("shut_down",)
 
 
 def _liveness_of_unseen(now: float, entered_at: float | None, listening_since: float) -> _Liveness:

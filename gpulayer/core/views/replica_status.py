@@ -8,6 +8,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.outages import has_default_times
+from gpulayer.core.cluster.shutdowns import wait_seconds
 from gpulayer.core.views.batches import (
     checkpoint_view,
     reason_not_queued,
@@ -38,7 +39,7 @@ from gpulayer.model.nodes.node_view import NodeState, NodeView
 from gpulayer.model.scheduling.pool import backoff_ends_utc
 from gpulayer.model.serving.fallback import BUILD_REPLACED
 from gpulayer.model.state.cluster import Job, Replica
-from gpulayer.model.units import format_size, format_time
+from gpulayer.model.units import format_duration, format_size, format_time
 
 _CODE_BY_NODE_STATE: Mapping[NodeState, str] = {
     "suspect": "node_suspect",
@@ -97,6 +98,8 @@ def replica_view(
         view = replace(view, state="waiting", reason=why, node="")
     elif assignment.withdrawn is not None:
         view = _withdrawn(view, assignment.withdrawn, status)
+    elif (shut_down := _reason_of_shutdown(job, assignment, nodes)) is not None:
+        view = replace(view, state="unready", reason=shut_down, endpoint=None, pid=None)
     else:
         view = _placed(view, assignment, status)
         view = _with_run_warnings(view, job, assignment, status, nodes, now_utc)
@@ -157,6 +160,18 @@ def _withdrawn(view: ReplicaView, why: Reason, status: ReplicaStatus | None) -> 
     """Show a replica that is told to stop as stopping, although its node's last report may predate the request."""
     reported = status.reason if status is not None and status.state == "stopping" else None
     return replace(view, state="stopping", reason=reported or why, endpoint=None)
+
+
+def _reason_of_shutdown(job: Job, assignment: Assignment, nodes: Mapping[NodeId, Node]) -> Reason | None:
+    node = nodes.get(assignment.node)
+    if node is None or node.shutdown is None or not (seconds := wait_seconds(node, job.spec, assignment)):
+        return None
+    limit = format_duration(seconds)
+    return Reason(
+        code="node_shut_down",
+        text=f"waits up to {limit} for {node.name}, which has its files and was {node.shutdown.text}",
+        hint=f"switch on {node.name}; to start elsewhere without the files, run `gpulayer node drain {node.name}`",
+    )
 
 
 def _placed(view: ReplicaView, assignment: Assignment, status: ReplicaStatus | None) -> ReplicaView:
@@ -280,6 +295,8 @@ def with_node_warning(
     node = seen.get(replica.assignment.node) if replica.assignment is not None else None
     if node is None:
         return view
+    if node.is_shut_down and view.reason is not None and view.reason.code == "node_shut_down":
+        return replace(view, is_verified=False)
     code = _CODE_BY_NODE_STATE.get(node.state)
     if code is None:
         return replace(view, is_verified=node.is_verified)

@@ -122,8 +122,16 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
     @property
     def is_disposable(self) -> bool:
         """Whether a replica may lose its sandbox so that a waiting job fits."""
-        keeps_no_state = self.movable or self.is_autoscaled or bool(self.models) or self.preemptible
-        return self.move and keeps_no_state
+        return self.move and self._keeps_no_state
+
+    @property
+    def may_own_files(self) -> bool:
+        """Whether it is a service whose replicas' files may be somebody's work, as those of a notebook are."""
+        return self.kind == "service" and not self._keeps_no_state and not self.has_groups
+
+    @property
+    def _keeps_no_state(self) -> bool:
+        return self.movable or self.is_autoscaled or bool(self.models) or self.preemptible
 
     @property
     def is_at_most_once(self) -> bool:

@@ -74,6 +74,7 @@ REASON_CODES: tuple[str, ...] = (
     "no_current_orders",
     "node_suspect",
     "node_unsupervised",
+    "node_shut_down",
     "node_silent",
     "node_lost",
     "node_drained",
@@ -216,6 +217,10 @@ class Saved(Struct, frozen=True, kw_only=True):
         return self.job, self.attempt
 
 
+OwnFiles: TypeAlias = Literal["none", "from_start", "from_use"]
+"""What a service's instance has written: nothing, files before it was first ready, or files since then."""
+
+
 class Assignment(Struct, frozen=True, kw_only=True):
     """The assignment of one attempt of a replica to a node: an instance.
 
@@ -292,6 +297,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """No other instance may be on its node."""
     requeued_from: tuple[tuple[int, Saved], ...] = ()
     """The sandboxes whose working directories it starts with, each with its replica. A later one's files win."""
+    own_files: Literal["", "asked", "none", "from_start", "from_use"] = ""
+    """Set while it competes with another instance (core/cluster/returned_copies.py)."""
 
     @property
     def id(self) -> AttemptId:

@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.image import Containers
 from gpulayer.model.nodes.accounts import Accounts
 from gpulayer.model.units import MILLI, format_time
@@ -197,6 +197,18 @@ class FailedStart(Struct, frozen=True, kw_only=True):
 EPHEMERAL_LABEL = ("ephemeral", "true")
 
 
+class Shutdown(Struct, frozen=True, kw_only=True):
+    """A host has stopped its replicas in good order, to reboot or to be switched off."""
+
+    at_utc: float
+    with_files: tuple[AttemptId, ...] = ()
+    """The instances of services that have files of their own there."""
+
+    @property
+    def text(self) -> str:
+        return f"shut down at {format_time(self.at_utc, seen_from_utc=0)}"
+
+
 class Node(Struct, frozen=True, kw_only=True):
     """A node's entry in the registry."""
 
@@ -221,6 +233,12 @@ class Node(Struct, frozen=True, kw_only=True):
     """The latest of each job, oldest first."""
     blocks_ended: tuple[Block, ...] = ()
     """Expired automatic blocks, which lengthen the next one."""
+    shutdown: Shutdown | None = None
+    """Set until its daemon is back."""
+
+    @property
+    def is_ephemeral(self) -> bool:
+        return EPHEMERAL_LABEL in self.capabilities.labels
 
     @property
     def shown_marks(self) -> tuple[str, ...]:

@@ -33,7 +33,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     load: Load | None = None
     replicas: Mapping[AttemptId, ReplicaRecord] = {}
     conditions: tuple[str, ...] = ()
-    """sluggish, impaired, tcp_impaired, isolated, restarting, duplicate, disk_low, address_lost."""
+    """sluggish, impaired, tcp_impaired, isolated, restarting, duplicate, disk_low, address_lost, shut_down."""
     marks: tuple[str, ...] = ()
     """cordoned, draining, blocked, lost. This and `blocks` come from the leader's record."""
     blocks: tuple[Block, ...] = ()
@@ -53,6 +53,10 @@ class NodeView(Struct, frozen=True, kw_only=True):
     def troubles(self) -> tuple[str, ...]:
         """The conditions that exclude it from placement. `isolated` describes its view of others and does not count."""
         return tuple(condition for condition in self.conditions if condition != "isolated")
+
+    @property
+    def is_shut_down(self) -> bool:
+        return "shut_down" in self.conditions
 
     @property
     def is_verified(self) -> bool:

@@ -17,7 +17,7 @@ from gpulayer.model.jobs.replica import DeviceShare, ReplicaStatus
 from gpulayer.model.jobs.scraping import MetricsPath
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.disk import DiskUse
-from gpulayer.model.nodes.node import Block, Capabilities
+from gpulayer.model.nodes.node import Block, Capabilities, Shutdown
 from gpulayer.model.serving.gateway import GatewayFacts
 
 NODE_KEY = "node"
@@ -34,6 +34,7 @@ class MarkedNode(Struct, frozen=True, kw_only=True):
     marks: tuple[str, ...]
     """cordoned, draining, blocked, lost."""
     blocks: tuple[Block, ...] = ()
+    shutdown: Shutdown | None = None
 
 
 class NodeFacts(Struct, frozen=True, kw_only=True):
@@ -65,6 +66,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """None until a service is exposed."""
     is_usual_voter: bool = False
     """It has lent the only vote for a planned stop, and so gets it back."""
+    shutdown: Shutdown | None = None
 
 
 class Load(Struct, frozen=True, kw_only=True):

@@ -311,6 +311,10 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=4, name="reporting tasks to the leader", formats=("TaskStates",)),
     Feature(level=5, name="keys for an owner's models", formats=("KeyRules.scope",)),
     Feature(level=5, name="jobs from gpulayer run", formats=("JobSpec.origin",)),
+    Feature(level=5, name="waiting for a reboot", formats=("NoteShutdown", "Node.shutdown")),
+    # Not gated: older nodes ignore these fields.
+    Feature(level=0, name="showing a shutdown", formats=("NodeFacts.shutdown", "MarkedNode.shutdown")),
+    Feature(level=5, name="keeping the copy that has the work", formats=("FilesFound", "Assignment.own_files")),
     # Add new features above this line.
 )
 

@@ -30,6 +30,7 @@ LATER_TROUBLE = (
     "job.unreachable",
     "job.silent",
     "job.model_displaced",
+    "job.files_left",
 )
 KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired", "job.interrupted")
 TEST = "notification.test"

@@ -24,6 +24,8 @@ ENDING = (
     cmd.ImagePulled,
     cmd.ReplicaPrepared,
     cmd.CheckpointCopied,
+    cmd.FilesFound,
+    cmd.NoteShutdown,
     cmd.MarkLost,
     cmd.Reconcile,
     cmd.KeepInstance,

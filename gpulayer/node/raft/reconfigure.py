@@ -150,10 +150,9 @@ class VoterManager:
         # An older node would not return the vote.
         if state.feature_level < level_of("RewindTime"):
             return set()
-        drained = {id for id, node in state.nodes.items() if "draining" in node.marks}
         # A mere restart of this daemon is over sooner than the vote would be back.
         announced = {id for id, each in seen.items() if "restarting" in each.conditions and not each.is_self}
-        return drained | announced | ({self._raft.own} if self.is_host_stopping else set())
+        return announced | ({self._raft.own} if self.is_host_stopping else set())
 
 
 def _candidate(node: Node, seen: NodeView | None, stopping: Collection[NodeId]) -> Candidate:

@@ -28,7 +28,7 @@ from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.jobs.scraping import valid_metrics_path
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.disk import FULL_OF_KEPT, DiskUse
-from gpulayer.model.nodes.node import Capabilities
+from gpulayer.model.nodes.node import Capabilities, Shutdown
 from gpulayer.model.nodes.record import Load, MarkedNode, NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.nodes.software import software_of_node
 from gpulayer.model.serving.gateway import GatewayFacts
@@ -96,6 +96,7 @@ class OwnRecord:
         """The address at which other hosts reach this node's API."""
         self._gateway: GatewayFacts | None = None
         self._is_usual_voter = False
+        self._shutdown: Shutdown | None = None
         self._node = node
         self._config = config
         self._data_dir = data_dir
@@ -213,7 +214,12 @@ class OwnRecord:
             pinned_level=self._pinned_level,
             gateway=self._gateway,
             is_usual_voter=self._is_usual_voter,
+            shutdown=self._shutdown,
         )
+
+    def set_shutdown(self, shutdown: Shutdown) -> None:
+        self._shutdown = shutdown
+        self.publish()
 
     def set_membership(self, member: Membership) -> None:
         if member.is_usual_voter != self._is_usual_voter:
@@ -241,9 +247,9 @@ class OwnRecord:
     def _marked(self) -> tuple[MarkedNode, ...]:
         nodes = self._context.state.nodes if self._context.leader_loop is not None else {}
         return tuple(
-            MarkedNode(node=id, marks=node.shown_marks, blocks=node.blocks)
+            MarkedNode(node=id, marks=node.shown_marks, blocks=node.blocks, shutdown=node.shutdown)
             for id, node in sorted(nodes.items())
-            if node.shown_marks or node.blocks
+            if node.shown_marks or node.blocks or node.shutdown
         )
 
     def statuses(self) -> Mapping[AttemptId, ReplicaStatus]:

@@ -36,6 +36,7 @@ from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.node.config import Config, DeviceOwner
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.worker.agent_loop import AgentLoop
+from gpulayer.node.worker.file_reports import report_files
 from gpulayer.node.worker.host_audit import audit_host
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
@@ -215,6 +216,7 @@ class ReplicaHost:
             lambda: self._context.orders,
             self.agent_loop.put_nowait,
         )
+        nursery.start_soon(report_files, self.supervisor.sandboxes, lambda: self._context.orders, self._report)
         if self._self_tests is not None:
             runner = SelfTestRunner(self._self_tests, self.devices, self._data.path, dict(self._config.env))
             self.devices.test_suspects = runner.test_suspects

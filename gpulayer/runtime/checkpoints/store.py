@@ -261,6 +261,9 @@ class CheckpointStore:
         tree.entries = list(settled.entries)
         return settled
 
+    def has_run_command(self, attempt: AttemptId) -> bool:
+        return any(not is_setup(each.marker) for each in self._sandboxes.runs(attempt))
+
     def _end_of(self, attempt: AttemptId) -> _End:
         if not (runs := self._sandboxes.runs(attempt)):
             return _End("clean")

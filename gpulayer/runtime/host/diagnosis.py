@@ -253,7 +253,8 @@ def check_network(report: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]] 
     if not peers:
         hint = "start it with --bind to let other hosts join" if is_alone_on_loopback(report) else None
         yield Finding("network", "skipped", "the cluster has no other node", hint)
-    peers = [peer for peer in peers if peer["node"] not in lost]
+    switched_off = {each["name"] for each in nodes if "shut_down" in each["conditions"]}
+    peers = [peer for peer in peers if peer["node"] not in {*lost, *switched_off}]
     port = address.rpartition(":")[2]
     targets = {
         "peer_tcp": (f"the peer port {address} over TCP", f"TCP port {port}"),

@@ -19,6 +19,7 @@ from gpulayer.core.replica.messages import Discard, FoundRun, Note, Order, Repli
 from gpulayer.core.replica.reasons import gpus_not_held
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.check import CheckStatus
+from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Endpoint, Reason
 from gpulayer.runtime.checkpoints.work_path import move_back
 from gpulayer.runtime.checks.checker import Checker
@@ -35,6 +36,7 @@ from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.session_command import KEEPER_SECONDS_MAX, Surroundings
 from gpulayer.runtime.process.shim_connection import QUIT_SECONDS_MAX, RECONNECT_PAUSE_SECONDS, UNREACHABLE_SECONDS_MAX
 from gpulayer.runtime.process.shim_link import Json, ShimGone, ShimProcess, ShimSilent
+from gpulayer.runtime.storage.own_files import note_first_ready
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim import tree
 from gpulayer.shim.containers import name_of_run
@@ -157,12 +159,14 @@ class AttemptShell:
     def close_job_socket(self) -> None:
         self._starter.job_socket.close()
 
-    def note_ready(self, *, has_cache: bool) -> None:
+    def note_ready(self, spec: JobSpec) -> None:
         """Record that the latest run has started well."""
         if (run := self._tracker.run) is None:
             return
         run.start_ended.set()
-        if has_cache:
+        if spec.may_own_files:
+            self._context.start_soon(trio.to_thread.run_sync, note_first_ready, self._context.directory)
+        if spec.cache is not None:
             note = self._services.sandboxes.caches.note_ready
             self._context.start_soon(trio.to_thread.run_sync, note, self._context.directory, run.number)
 

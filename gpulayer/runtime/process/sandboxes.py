@@ -2,6 +2,7 @@
 
     attempt.json   the attempt's settings; written by the daemon before the shim starts
     bundle.done    the bundle that has been unpacked into work/; written by the daemon
+    ready.done     its time is when a service was first ready; written by the daemon
     check.json     the stage of the newest run's health check; written by the daemon
     shim.json, shim.sock, runs/, logs/   written by the shim
     sockets/       the sockets of a job that may use Slurm's commands (job_socket.py)

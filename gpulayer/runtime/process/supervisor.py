@@ -255,7 +255,7 @@ class Supervisor:
 
     def note_ready(self, attempt: AttemptId, order: Order | None) -> None:
         if order is not None and attempt in self._attempts:
-            self._attempts[attempt].note_ready(has_cache=order.spec.cache is not None)
+            self._attempts[attempt].note_ready(order.spec)
 
     def has_account(self, attempt: AttemptId) -> bool:
         """Return False only if the attempt is known to run as the daemon."""

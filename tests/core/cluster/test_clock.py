@@ -66,3 +66,20 @@ def test_a_lost_workstation_stays_for_a_year_of_running_and_a_pod_for_three_days
         state = at(state, NOW + day * DAY).state
         expired.append(overdue(state).nodes)
     assert (expired.index(("pod",)), expired.index(("desk", "pod"))) == (2, 364)
+
+
+def test_a_clock_that_is_hours_behind_shortens_no_token_and_no_drain():
+    ends_utc = NOW + 4 * 3600
+    token = Token(id="t", role="read", digest="t", created_at_utc=NOW - 1, expires_at_utc=ends_utc)
+    node = Node(
+        id="n",
+        name="n",
+        capabilities=Capabilities(cpus_milli=1, memory_mib=1),
+        advertise="",
+        admitted_at_utc=0,
+        drained_by_utc=ends_utc,
+    )
+    before = replace(BEFORE, tokens={"t": token}, nodes={"n": node})
+    state = at(before, NOW - 5 * 3600, RewindTime(to_utc=NOW - 5 * 3600)).state
+    assert state.time_utc == NOW - 5 * 3600
+    assert state.tokens["t"].expires_at_utc == state.nodes["n"].drained_by_utc == ends_utc

@@ -133,7 +133,7 @@ def test_removing_the_node_ends_the_wait():
     ("options", "seconds"),
     [
         ({}, 300),
-        ({"timeout_seconds": 50}, 60),
+        ({"timeout_seconds": 50}, 300),
         ({"lost_after_seconds": 60}, 60),
         ({"lost_after_seconds": 7200}, 7200),
         ({"lost_after_silent_seconds": 7200}, 7200),

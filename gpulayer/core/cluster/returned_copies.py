@@ -1,0 +1,119 @@
+"""Choose between an instance that returns with its lost node and its replacement: keep the one that has the work.
+
+A batch: both are recalled, so that each node says whether its attempt runs or how it has ended. A success stands, and
+otherwise the older run stays.
+
+A service: both nodes report what their instance has written (FilesFound), until one instance is left. The leader keeps
+the one with the work once that is ready (core/leader/duplicate_replicas.py). The other's sandbox stays on its node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Applied, event_of, rejected
+from gpulayer.core.cluster.commands import FilesFound
+from gpulayer.core.cluster.instances import node_name, running, stopped, with_instance, with_primary, with_replica
+from gpulayer.core.cluster.termination import finish
+from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.jobs.replica import Assignment, Reason, Saved
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
+
+_LEVEL = level_of("FilesFound")
+
+
+def keeps_the_work(state: ClusterState, job: Job) -> bool:
+    """Return whether these rules apply. Otherwise a batch's newer attempt stays, or a service's first ready one."""
+    if state.feature_level < _LEVEL or job.spec.stop_after_seconds is not None:
+        return False
+    is_single_batch = job.spec.kind == "batch" and not job.starts_together
+    return is_single_batch or job.spec.may_own_files
+
+
+def compared(job: Job, replica: Replica, returned: Assignment) -> Replica:
+    """Ask the nodes what the choice depends on. `returned` is among the replica's instances."""
+    if job.spec.kind == "batch":
+        asked = Reason(code="moved", text=f"attempt {replica.attempts} was placed while its node was away")
+        # Once set, `last_attempt` follows the primary instance.
+        replica = replace(replica, last_attempt=replica.current_attempt)
+        return with_instance(replica, replace(returned, recalled=asked))
+    for instance in replica.instances:
+        if instance.withdrawn is None:
+            replica = with_instance(replica, replace(instance, own_files="asked"))
+    return replica
+
+
+# --- batches ---
+
+
+def with_oldest_run(state: ClusterState, job: Job, replica: Replica) -> Replica:
+    """Keep only the oldest attempt, once its node has answered that it runs."""
+    rivals = [each for each in replica.instances if each.withdrawn is None]
+    if not rivals or replica.attempts == 1:
+        return replica
+    # One behind its gate has not begun its command.
+    oldest = min(rivals, key=lambda each: (each.gate != "open", each.attempt))
+    if oldest.recalled is not None:
+        return replica
+    why = Reason(code="moved", text=f"attempt {oldest.attempt} is running on {node_name(state, oldest.node)}")
+    return with_only(job, replica, oldest, why)
+
+
+def with_only(job: Job, replica: Replica, kept: Assignment, why: Reason) -> Replica:
+    """Stop the other attempts of a batch replica. Its output, files and checkpoint are then those of `kept`."""
+    others = tuple(stopped(each, why) for each in replica.instances if each.attempt != kept.attempt)
+    replica = with_primary(replace(replica, others=others, last_attempt=kept.attempt), kept)
+    if job.spec.checkpoint is None or kept.gate != "open":
+        return replica
+    sandbox = Saved(node=kept.node, attempt=kept.attempt, at_utc=kept.placed_at_utc)
+    return replace(replica, checkpoints=(sandbox, *replica.checkpoints[1:]))
+
+
+# --- services ---
+
+
+def files_found(state: ClusterState, command: FilesFound) -> Applied:
+    found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
+    if found is None or not found[2].own_files:
+        return rejected(state, "refused", f"{command.job}.{command.replica} has only one instance left")
+    job, replica, instance = found
+    return finish(state, with_replica(job, with_instance(replica, replace(instance, own_files=command.files))), ())
+
+
+def with_the_work(instances: Sequence[Assignment]) -> Sequence[Assignment]:
+    """Return the instances that may stay, or none while that is unknown. The one that has been serving comes first.
+
+    What a replacement writes as it starts, such as an empty database, is no work that the original lacks.
+    """
+    if not all(each.own_files for each in instances):
+        return instances
+    for instance in instances:
+        if instance.own_files == "asked":
+            return ()
+        if instance.own_files == "from_use":
+            return (instance,)
+    with_files = [each for each in instances if each.own_files == "from_start"]
+    return (min(with_files, key=lambda each: each.attempt),) if with_files else instances
+
+
+def events_of_files_left(state: ClusterState, job: Job, replica: Replica, kept: Assignment) -> tuple[Event, ...]:
+    """Name the files of the instances that are stopped for `kept`."""
+    events: tuple[Event, ...] = ()
+    for instance in replica.instances:
+        may_have_older_files = instance.own_files in ("asked", "from_start") and instance.attempt < kept.attempt
+        has_work = instance.own_files == "from_use" or may_have_older_files
+        if instance is kept or instance.withdrawn is not None or not has_work:
+            continue
+        name = f"{job.name}.{replica.index}"
+        node = node_name(state, instance.node)
+        text = (
+            f"{name} stays on {node_name(state, kept.node)}, without the files that it wrote on {node}; "
+            f"copy them with: gpulayer job cp --attempt {instance.attempt} {name}:. {job.name}-{instance.attempt}"
+        )
+        data = (("attempt", str(instance.attempt)),)
+        events += (event_of(state, "job.files_left", text, job=job.id, replica=replica.index, node=node, data=data),)
+    return events

@@ -1,0 +1,93 @@
+"""Find out whether a service has written files that a new instance would lack. Blocks.
+
+Caches, logs, and whatever its bundle, inputs and setup have brought do not count. In any doubt it has files.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+from gpulayer.files.environments import is_environment
+from gpulayer.files.tree_reader import TreeReader
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.jobs.replica import OwnFiles
+from gpulayer.runtime.host.diagnosis import NETWORK_FILE_SYSTEMS, file_system_of
+from gpulayer.runtime.process.adoption import is_setup
+from gpulayer.shim import notes
+
+SEARCH_SECONDS_MAX = 2.0
+_READY = "ready.done"
+_CACHE_OR_LOG_DIRECTORY = re.compile(
+    r"__pycache__|\.?cache|\..+_cache|\.(hub|modules|npm|nv|triton)|node_modules|logs?"
+)
+_LOG_FILE = re.compile(r".+\.(log|log\.[\d-]+|pid)|nohup\.out")
+
+
+def note_first_ready(sandbox: Path) -> None:
+    with suppress(OSError):
+        (sandbox / _READY).touch(exist_ok=False)
+
+
+def own_files(sandbox: Path, workdir: str | None) -> OwnFiles:
+    """`workdir` is that of a job which does not work in its sandbox."""
+    found: OwnFiles = "none"
+    try:
+        directory = os.path.realpath(sandbox / "work" / (workdir or ""))
+        if workdir is not None and _is_shared(directory):
+            return "none"
+        prepared_at_ns = _prepared_at_ns(sandbox, is_elsewhere=workdir is not None)
+        ready_at_ns = _written_at_ns(sandbox / _READY)
+        for changed_at_ns in _changes(directory):
+            if 0 < ready_at_ns < changed_at_ns:
+                return "from_use"
+            if changed_at_ns > prepared_at_ns:
+                found = "from_start"
+    except (OSError, GpulayerError):
+        return "from_start"
+    return found
+
+
+def _is_shared(directory: str) -> bool:
+    mounts = Path("/proc/self/mountinfo").read_text(errors="replace")
+    return file_system_of(directory, mounts) in NETWORK_FILE_SYSTEMS
+
+
+def _prepared_at_ns(sandbox: Path, *, is_elsewhere: bool) -> int:
+    steps = [sandbox / "bundle.done", sandbox / "inputs.done"]
+    steps += [sandbox / f"runs/{each.run:06d}" for each in notes.read_all(f"{sandbox}/runs") if is_setup(each.marker)]
+    if is_elsewhere:
+        steps.append(sandbox / "attempt.json")
+    return max(map(_written_at_ns, steps))
+
+
+def _written_at_ns(path: Path) -> int:
+    return path.stat().st_mtime_ns if path.exists() else 0
+
+
+def _changes(directory: str) -> Iterator[int]:
+    """Yield when each file that counts was last changed, from the top down. Raises TimeoutError in a huge tree."""
+    deadline = time.monotonic() + SEARCH_SECONDS_MAX
+    with closing(TreeReader(directory)) as reader:
+        pending = deque(reader.names_in(""))
+        while pending:
+            if time.monotonic() > deadline:
+                raise TimeoutError
+            path = pending.popleft()
+            name = os.path.basename(path)
+            with suppress(FileNotFoundError):  # the service is running
+                kind, status, _ = reader.entry(path)
+                if kind == "file" and not _LOG_FILE.fullmatch(name):
+                    yield status.st_ctime_ns
+                if kind == "directory" and not _is_derived(reader.whole_path(path)):
+                    pending += [f"{path}/{below}" for below in reader.names_in(path)]
+
+
+def _is_derived(directory: str) -> bool:
+    is_named_so = _CACHE_OR_LOG_DIRECTORY.fullmatch(os.path.basename(directory)) is not None
+    return is_named_so or is_environment(directory) or os.path.lexists(f"{directory}/CACHEDIR.TAG")

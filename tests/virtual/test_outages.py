@@ -1,0 +1,40 @@
+"""P13 to P16 on whole daemons. A failure prints the arguments of `python -m tests.virtual` that repeat its fault."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+def run(tmp_path, *arguments):
+    with open(tmp_path / "daemons.log", "w") as log:
+        command = [sys.executable, "-m", "tests.virtual", *arguments]
+        done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=log, text=True)
+    assert done.returncode == 0, done.stdout + (tmp_path / "daemons.log").read_text()[-3000:]
+
+
+def test_the_ordinary_events_of_a_lab_with_two_hosts(tmp_path):
+    plans = [
+        {"fault": "reboot", "seconds": 90},
+        {"fault": "reboot", "seconds": 30, "drained": "leader", "victim": "follower"},
+        {"fault": "boot-alone", "seconds": 90, "writes": True},
+        {"fault": "cut", "seconds": 330, "victim": "follower", "trainings": "retries", "finishing": "others"},
+        {"fault": "wrong-clock", "seconds": 45, "victim": "leader", "drained": "follower"},
+    ]
+    run(tmp_path, "--hosts=2", *(f"--plan={json.dumps(each)}" for each in plans))
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_few_random_faults(tmp_path, seed):
+    run(tmp_path, f"--seed={seed}", "--hosts=3", "--faults=2")
+
+
+@pytest.mark.full
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", range(3, 13))
+def test_random_faults(tmp_path, seed):
+    run(tmp_path, f"--seed={seed}")
