@@ -193,7 +193,7 @@ class ReplicaOwners:
                 await trio.sleep(SUSPECT_SECONDS_MAX)
                 seen = self._node.peers.table().nodes.get(owner)
                 if seen is not None and seen.state != "alive":
-                    result = Unreachable(f"it is {seen.state}", hint="see gpulayer node list")
+                    result = Unreachable(f"it is {seen.state_text}", hint="see gpulayer node list")
                     nursery.cancel_scope.cancel()
 
         with trio.move_on_after(seconds):
@@ -218,7 +218,7 @@ class ReplicaOwners:
         if seen is None:
             raise Unreachable("it is no longer a member of the cluster", hint="gpulayer node list shows the nodes")
         if seen.state not in ("alive", "suspect"):
-            why = "it has left" if seen.state == "left" else f"it is {seen.state}"
+            why = "it has left" if seen.state == "left" else f"it is {seen.state_text}"
             raise Unreachable(why, hint="see gpulayer node list")
 
     def name_of(self, owner: NodeId) -> str:

@@ -190,7 +190,7 @@ async def _list_everywhere(
             if seen.id != node.node_id and seen.state in ("alive", "suspect"):
                 nursery.start_soon(ask, seen.id, seen.name)
             elif seen.id != node.node_id and seen.state != "left":
-                silent[seen.id] = f"{seen.name} is {seen.state}"
+                silent[seen.id] = f"{seen.name} is {seen.state_text}"
     return kept, silent
 
 

@@ -68,7 +68,7 @@ async def _of_other(node: NodeFacade, seen: NodeView) -> AuditJson:
     why = f"no response within {NODE_SECONDS_MAX:g}s"
     try:
         if seen.state not in ("alive", "suspect"):
-            raise Unreachable(f"{name} is {seen.state}")
+            raise Unreachable(f"{name} is {seen.state_text}")
         with trio.move_on_after(NODE_SECONDS_MAX):
             head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node")
             return _checked(json.loads(await ask_node(node.peers, seen.id, head)))

@@ -260,7 +260,7 @@ async def _on_its_node(
         return await _serve(request, place, begin)
     seen = current.table.nodes[place.node]
     if seen.state not in ("alive", "suspect"):
-        raise Unreachable(f"{place.name} is on {seen.name}, which is {seen.state}", hint="see gpulayer node list")
+        raise Unreachable(f"{place.name} is on {seen.name}, which is {seen.state_text}", hint="see gpulayer node list")
     head = RequestHead(
         method="POST",
         path=request.scope["raw_path"].decode("ascii"),

@@ -306,6 +306,8 @@ def with_node_warning(
     elif node.state == "silent":
         hint = _hint_without_retries(job.spec, replica, now_utc)
     warning = Reason(code=code, text=f"{view.node} is {node.state}: {node.reason}", hint=hint)
+    if node.is_shut_down:
+        warning = Reason(code=code, text=f"{view.node} was {node.reason}", hint=f"switch on {view.node}")
     if view.state == "assigned" and view.reason is not None and view.reason.code == "starting":
         # The node never reported this replica, so "starting" would be a guess.
         view = replace(view, reason=with_hint(warning, job.name))

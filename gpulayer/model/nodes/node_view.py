@@ -59,6 +59,10 @@ class NodeView(Struct, frozen=True, kw_only=True):
         return "shut_down" in self.conditions
 
     @property
+    def state_text(self) -> str:
+        return "shut down" if self.is_shut_down else self.state
+
+    @property
     def is_verified(self) -> bool:
         """Whether the endpoints that it reported are believed to be current."""
         is_impaired = not self.is_self and ("impaired" in self.conditions or "tcp_impaired" in self.conditions)
