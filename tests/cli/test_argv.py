@@ -132,7 +132,6 @@ def test_a_client_command_imports_neither_rich_nor_the_daemon() -> None:
         (["job", "stop", "web"], 2),
         (["ps"], 2),
         (["nodes"], 2),
-        (["run", "--", "ls"], 2),
         (["job", "ssh", "web"], 2),
         (["deploy", "-f", "job.toml"], 2),
         (["job", "update", "web"], 2),

@@ -41,7 +41,9 @@ def assert_state_survived(daemon: Daemon, before: dict[str, Any]) -> None:
 
 
 def files_of(directory: Path) -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file() and path.name != "lock"}
+    of_any_start = ("lock", "last-failure.json")
+    files = (path for path in directory.iterdir() if path.is_file() and path.name not in of_any_start)
+    return {path.name: path.read_bytes() for path in files}
 
 
 @pytest.mark.parametrize(
