@@ -306,7 +306,9 @@ def test_a_program_of_an_activated_environment_is_pointed_out(daemon: Daemon, tm
     python = tmp_path / "venv" / "bin" / "python3"
     for command in (["python3", "-V"], ["sh", "-c", "exec python3 -V"], ["env", "A=1", "python3", "-V"]):
         (note,) = notes(daemon, "--", *command, env=activated)
-        assert re.fullmatch(rf"note: python3 is {python} .* /\S+/python3; .*{python}.*--env PATH; .*gpulayer run.*", note)
+        assert re.fullmatch(
+            rf"note: python3 is {python} .* /\S+/python3; .*{python}.*--env PATH; .*gpulayer run.*", note
+        )
     assert str(tool) in pinned_note(daemon, "--", "serve-it", env=activated)
     assert "note:" not in submit(daemon, "--env", "PATH", "--", "python3", "-V", env=activated)
     assert "note:" not in submit(daemon, "--", str(python), "-V", env=activated)

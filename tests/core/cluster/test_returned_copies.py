@@ -12,8 +12,8 @@ from gpulayer.core.replica.checkpoint_fate import Standing, fate_of
 from gpulayer.model.jobs.replica import Outcome, Reason, Saved
 from gpulayer.model.nodes.node import EPHEMERAL_LABEL, Shutdown
 from gpulayer.model.state.cluster import ClusterState
+from tests.core.cluster.outages import JOB, come_back, cut_off, notified, running
 from tests.core.cluster.states import ended, service, succeeded
-from tests.core.cluster.test_outages import JOB, come_back, cut_off, notified, running
 
 FAILED = Outcome(result="failed", reason=Reason(code="exit_nonzero"))
 CANCELLED = Outcome(result="cancelled", reason=Reason(code="moved"))
