@@ -11,7 +11,7 @@ from tests.virtual.hosts import eventually
 BATCH_WAITS_SECONDS = 300
 # Enough to notice a fault, elect a leader and move a service.
 REACTION_SECONDS = 30
-TRAININGS = {"plain": {}, "retries": {"retries": 1}, "timeout": {"timeout": "4m"}}
+TRAININGS = {"plain": {}, "retries": {"retries": 1}, "timeout": {"timeout_seconds": 240}}
 
 
 class Plan(NamedTuple):
@@ -143,11 +143,13 @@ class Episode:
     async def _judge_trainings(self):
         for training in self.lab.trainings:
             first, *later = training.runs
-            was_switched_off = self.fault.ends_processes and first.host is self.victim
+            was_switched_off = self.fault.ends_processes and (first.host is self.victim or self.fault.hits_all)
             if not was_switched_off:
                 promise = "P14" if later else "P15"
                 self.expect(first.state in ("running", "succeeded"), f"{promise}: {training.name} was stopped")
-                may_repeat = first.host is self.victim and self.plan.seconds > BATCH_WAITS_SECONDS
+                # Of two hosts, each is cut off from the other.
+                was_away = first.host is self.victim or len(self.lab.hosts) == 2
+                may_repeat = was_away and self.plan.seconds > BATCH_WAITS_SECONDS
                 self.expect(may_repeat or not later, f"P15: {training.name} was started again within the waiting time")
             if any(run.state == "succeeded" for run in training.runs):
                 state = (await self.lab.status(training.name))["state"]

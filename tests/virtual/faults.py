@@ -4,12 +4,27 @@ from collections.abc import Callable
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
+from tests.virtual import edges
+
 HOUR = 3600
 
 
 @asynccontextmanager
 async def reboot(host):
     await host.shut_down()
+    yield
+    await host.boot()
+
+
+@asynccontextmanager
+async def lab_reboot(host):
+    """All hosts are switched off. This one is the last, so no leader learns of it, and it is switched on late."""
+    others = [each for each in edges.HOSTS.values() if each is not host]
+    for each in (*others, host):
+        await each.shut_down()
+    edges.CLOCK.jump(HOUR / 2)
+    for each in others:
+        await each.boot()
     yield
     await host.boot()
 
@@ -59,10 +74,12 @@ class Fault(NamedTuple):
     ends_processes: bool = False
     keeps_leader: bool = False
     """Also in a cluster of two."""
+    hits_all: bool = False
 
 
 FAULTS = {
     "reboot": Fault(reboot, (30, 90, 90, 540, 660), 600, ends_processes=True, keeps_leader=True),
+    "lab-reboot": Fault(lab_reboot, (30, 90), 600, ends_processes=True, hits_all=True),
     "power-cut": Fault(power_cut, (30, 30, 330), 0, ends_processes=True),
     "cut": Fault(cut, (1, 45, 270, 330, 330), 2),
     "boot-alone": Fault(boot_alone, (30, 90, 90), 0, ends_processes=True),

@@ -28,6 +28,10 @@ def test_the_ordinary_events_of_a_lab_with_two_hosts(tmp_path):
     run(tmp_path, "--hosts=2", *(f"--plan={json.dumps(each)}" for each in plans))
 
 
+def test_the_last_host_of_a_lab_is_awaited_although_no_leader_saw_its_shutdown(tmp_path):
+    run(tmp_path, "--hosts=3", '--plan={"fault": "lab-reboot", "seconds": 30}')
+
+
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_few_random_faults(tmp_path, seed):
     run(tmp_path, f"--seed={seed}", "--hosts=3", "--faults=2")

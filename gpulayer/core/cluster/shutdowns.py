@@ -33,9 +33,15 @@ def note_shutdown(state: ClusterState, command: NoteShutdown) -> Applied:
     return Applied(state=replace(state, nodes=nodes), result=Accepted(name=node.name), events=events)
 
 
-def wait_seconds(node: Node, spec: JobSpec, instance: Assignment) -> float:
+def has_ended_quorum(state: ClusterState) -> bool:
+    """Return whether so many voters were shut down that the log could record no further shutdown."""
+    shut_down = [id for id in state.voters if id in state.nodes and state.nodes[id].shutdown is not None]
+    return 2 * len(shut_down) > len(state.voters)
+
+
+def wait_seconds(node: Node, spec: JobSpec, instance: Assignment, *, may_be_unrecorded: bool = False) -> float:
     """Return for how long an instance waits for a host that was shut down, beyond the times after a crash."""
-    has_files_there = node.shutdown is not None and instance.id in node.shutdown.with_files
+    has_files_there = may_be_unrecorded if node.shutdown is None else instance.id in node.shutdown.with_files
     is_meant_to_stay = instance.withdrawn is None and not instance.leaving and spec.may_own_files
     if not has_files_there or not is_meant_to_stay or node.is_ephemeral:
         return 0.0

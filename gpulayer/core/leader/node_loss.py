@@ -223,6 +223,8 @@ class LossDetector:
         self._began = now
         self._woke_at: Instant = Instant(-NEVER)
         self._state = ClusterState()
+        self._follows_shutdowns = False
+        """The cluster was switched off in good order before this term."""
         self._members: Mapping[NodeId, MemberView] = {}
         self._doubts: dict[NodeId, _Suspect] = {}
         self._answering: set[NodeId] = set()
@@ -255,6 +257,8 @@ class LossDetector:
             self._woke_at = now
         match event:
             case StateAdvanced(state=state):
+                if not self._state.index:
+                    self._follows_shutdowns = shutdowns.has_ended_quorum(state)
                 if state.index > self._state.index:
                     self._state = state
                     self._held = None
@@ -464,7 +468,9 @@ class LossDetector:
         sight = self._members.get(instance.node)
         if sight is not None and instance.id in sight.outcomes:
             return lost_at
-        if seconds := shutdowns.wait_seconds(self._state.nodes[instance.node], spec, instance):
+        node = self._state.nodes[instance.node]
+        may_be_unrecorded = self._follows_shutdowns and sight is None
+        if seconds := shutdowns.wait_seconds(node, spec, instance, may_be_unrecorded=may_be_unrecorded):
             # The hosts that have just made a quorum may have been switched on together with this one.
             return max(lost_at, Instant(max(self._last_seen(instance.node), self._began) + seconds))
         job = self._state.jobs[instance.replica.job]
