@@ -33,6 +33,7 @@ log = structlog.get_logger()
 
 # A shim normally answers `quit` at once. A hung one must not block the daemon's exit.
 LEAVE_SECONDS = 15.0
+ORDERS_POLL_SECONDS = 0.02
 # Two elections.
 HAND_OVER_SECONDS = 3.0
 HAND_OVER_AGAIN_SECONDS = 0.3
@@ -205,6 +206,10 @@ class NodeLifecycle:
         # The log may show the replicas as released before their shims were told to exit.
         with trio.move_on_after(LEAVE_SECONDS):
             await self.host.supervisor.wait_for_nothing()
+            while self.context.leads and self.context.orders:  # noqa: ASYNC110  # they lag behind the log by a write
+                await trio.sleep(ORDERS_POLL_SECONDS)
+        # Workers outlive the daemon, and a route to a URL needs no replica.
+        await self.close_gateway()
         if self.context.mesh is not None and self.has_left:
             await self.context.mesh.leave()
             failpoint("leave.after_goodbye")

@@ -97,3 +97,13 @@ def test_who_leaves_is_told_when_the_secrets_of_the_cluster_stay_on_the_host(hos
     assert done.returncode == 1, done.stderr
     assert f"{second.data_dir} manually" in done.stderr
     assert not second.is_running
+
+
+def test_a_lone_host_with_a_url_route_leaves_nothing_running(make_daemon) -> None:
+    node = make_daemon().start()
+    node.wait_ready(node.submit(serve()))
+    node.cli_json("route", "set", "chat", "http://127.0.0.1:1/v1")
+    wait_for(lambda: node.call("GET", "/v1/status").get("gateway_url"))
+    assert node.cli("leave", "--stop-all").returncode == 0
+    wait_for(lambda: not node.is_running and not node.gateway_workers(), 10)
+    assert "keep running" not in node.log_tail()
