@@ -19,6 +19,7 @@ from gpulayer.model.nodes.activity import Activity, ServiceRate
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import NodeView
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.wire.api.current_problems import problem_to_json
 from gpulayer.wire.api.jobs import gateway_to_json, job_summary
 from gpulayer.wire.api.nodes import load_to_json, node_fields
 from gpulayer.wire.api.overview import GpuUseJson, OverviewJobJson, OverviewJson, OverviewNodeJson, RequestRateJson
@@ -69,6 +70,7 @@ class OverviewBuilder:
             "leader": node.lifecycle.leader_name or None,
             "log_unknown": None if node.cluster.leads else why_no_leader(current.table),
             "log_age_seconds": round(node.cluster.age_seconds, 3) if node.cluster.has_log else None,
+            "problems": [problem_to_json(problem) for problem in current.problems],
             "waiting_omitted": self._selected[2],
             "nodes": {id: row for id, (_, row) in nodes.items()},
             "jobs": {id: row.document for id, row in jobs.items()},

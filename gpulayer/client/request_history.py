@@ -210,7 +210,7 @@ HISTORY = """
 0.6.0 POST /v1/jobs/*/rerun origin.streams.stdin=pipe origin.streams.stdin=terminal origin.streams.stdout
 0.6.0 POST /v1/jobs/*/rerun origin.streams.stdout=pipe origin.streams.stdout=terminal
 0.6.0 POST /v1/jobs/*/streams attempt
-0.6.0 POST /v1/notifications/* events=job.files_left
+0.6.0 POST /v1/notifications/* events=job.files_left events=job.stalled
 0.6.0 POST /v1/origins boot_id nodes open_files uid umask variables
 0.6.0 POST /v1/origins/survey boot_id directory inode machine marker programs uid
 0.6.0 POST /v1/prune free

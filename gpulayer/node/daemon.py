@@ -59,6 +59,7 @@ from gpulayer.node.leader.closed_nodes import ClosedNodes
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.leader.notice_details import NoticeDetails
 from gpulayer.node.leader.planning import Planning
+from gpulayer.node.leader.standstill_watch import announce_standstills
 from gpulayer.node.membership.advertise import wait_for_new_address
 from gpulayer.node.membership.certificates import Certificates
 from gpulayer.node.membership.membership_file import MembershipFile
@@ -428,6 +429,7 @@ class Daemon:
         nursery.start_soon(remove_needless_origins, self.facade)
         nursery.start_soon(self._disk.run)
         nursery.start_soon(keep_filling_gaps, self.facade)
+        nursery.start_soon(announce_standstills, self.facade)
         if self._config.backup is not None:
             nursery.start_soon(keep_backing_up, self.facade, self._config.backup)
 

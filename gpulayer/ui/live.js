@@ -77,6 +77,11 @@ export const gpuName = (gpu) =>
     : gpu.source === "declared"
       ? gpu.uuid.split("-").at(-1)
       : gpu.uuid.slice(0, 12);
+/** A node's state and marks. A host that was shut down in good order is neither silent nor lost. */
+export const statesOf = (node) =>
+  node.conditions.includes("shut_down")
+    ? ["shut_down", ...node.marks.filter((mark) => mark !== "lost")]
+    : [node.state, ...node.marks];
 export const isUp = (node) => node.state === "alive" || node.state === "suspect";
 export const useOf = (node, gpu) => (isUp(node) && live.overview?.gpu_use.get(node.id)?.[gpu.uuid]) || {};
 

@@ -2,14 +2,14 @@
 
 import { h } from "./dom.js";
 import { NONE, date, duration, sentence, codeText } from "./format.js";
-import { colourOf, nowUtc } from "./live.js";
+import { colourOf, nowUtc, statesOf } from "./live.js";
 import { pageUrl, param, setParam } from "./router.js";
 
 const TONES = {
   good: ["running", "ready", "alive", "succeeded", "healthy", "current", "passing", "leader", "fits", "placed"],
   busy: ["starting", "assigned", "updating", "stopping", "draining", "trial"],
   warn: ["waiting", "degraded", "unready", "suspect", "cordoned", "drained", "blocked", "unfinished", "refused"],
-  bad: ["failed", "lost", "silent", "unsupervised", "backing_off", "unhealthy", "failing", "crash_looping"],
+  bad: ["failed", "lost", "silent", "unsupervised", "backing_off", "unhealthy", "failing", "crash_looping", "shut_down"],
 };
 const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state));
 
@@ -18,8 +18,8 @@ export const jobBadge = (job) => badge(job.crash_looping ? "crash_looping" : job
 export const nodeBadges = (node) =>
   h(
     "span.badges",
-    [node.state, ...node.marks].map((each) => badge(each)),
-    node.conditions.map((each) => badge(each, "warn")),
+    statesOf(node).map((each) => badge(each)),
+    node.conditions.filter((each) => each !== "shut_down").map((each) => badge(each, "warn")),
   );
 
 export function jobLink(id, name) {

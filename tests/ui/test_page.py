@@ -229,7 +229,7 @@ def test_use_requests_idle_gpus_and_faults_are_shown(page, tmp_path):
 
         wait_for(shows_requests)
         expect(page.locator("a.gpu.idle")).to_contain_text("forgottenidle for 1m", timeout=120_000)
-        expect(page.get_by_role("region", name="Problems")).to_contain_text("holds 1 GPU that has been idle")
+        expect(page.get_by_role("region", name="Notices")).to_contain_text("holds 1 GPU that has been idle")
         page.locator("a.gpu").filter(has_text="busy").click()
         expect(page.locator("figure").filter(has_text="GPU use").locator(".legend")).to_have_text("mean 83%")
         titles = ["Requests per second", "Latency", "Replicas", "GPU use", "GPU memory"]

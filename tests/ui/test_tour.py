@@ -125,7 +125,7 @@ def visit_overview_and_batches(page, node):
     node.batch([f"/missing/{MARKUP}"], name="broken")
     expect(region(page, "GPUs").locator("a.gpu")).to_have_count(6)
     expect(region(page, "GPUs").locator("a.gpu.held").first).to_have_text(re.compile("^web"))
-    for name in ("GPUs", "Queue", "Problems"):
+    for name in ("GPUs", "Queue", "Notices"):
         assert_shows_markup_as_text(page, region(page, name))
 
     follow(page, "Jobs")

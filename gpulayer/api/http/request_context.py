@@ -19,6 +19,7 @@ from gpulayer.api.http.outlooks import Outlooks
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.remote.endpoint_probe import EndpointProber
 from gpulayer.api.remote.replica_owner import ReplicaOwners
+from gpulayer.core.diagnosis.problems import job_problems, node_problems, outage_problems
 from gpulayer.core.placement.capacity import NodeUsage, capacities_of
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.refusal_text import KEEPS_ROOM
@@ -32,6 +33,7 @@ from gpulayer.model.scheduling.pool import wakes_on_gpus
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.scheduling.reserved_rooms import ReservedRoom, reserved_rooms
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.problem import Problem
 from gpulayer.wire.api.fields import dump
 from gpulayer.wire.api.node_types import NodeJson
 from gpulayer.wire.api.nodes import node_to_json
@@ -88,6 +90,14 @@ class ClusterView:
     @cached_property
     def node_documents(self) -> list[NodeJson]:
         return [node_to_json(each) for each in self.usage]
+
+    @cached_property
+    def problems(self) -> list[Problem]:
+        """The current problems, errors first. Only the leader knows those of jobs."""
+        found = outage_problems(self.node.node_name, self.node.lifecycle.outages) + node_problems(self.table)
+        if self.node.cluster.leads:
+            found += job_problems(self.state, self.table, self.statuses, self.view)
+        return sorted(found, key=lambda problem: problem.severity != "error")
 
     def view(
         self, job: Job, *, suggest_explain: bool = True, also: Iterable[int] = (), is_public: bool = True

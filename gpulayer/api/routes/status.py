@@ -10,13 +10,14 @@ from starlette.requests import Request
 
 from gpulayer import __version__
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, views_of
+from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, caller_of_request, views_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
 from gpulayer.api.remote.leaders_view import catch_up_with_leader
 from gpulayer.core.views.addresses import gateway_of, serving_nodes
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.resolve import resolve_node
 from gpulayer.model.errors import GpulayerError
+from gpulayer.wire.api.current_problems import CurrentProblemJson, problem_to_json, problems_for_user
 from gpulayer.wire.api.jobs import job_summary, reason_to_json
 from gpulayer.wire.api.node_types import NodeJson, NodeStatusJson, ResourcesJson
 from gpulayer.wire.api.nodes import away_to_json, gpu_capacity, node_status, nodes_by_state, resources_to_json
@@ -42,6 +43,8 @@ async def status(request: Request) -> StatusJson:
         jobs = _jobs_of_log(current)
     else:
         jobs = await _jobs_elsewhere(current, may_ask=PEER_REQUEST not in request.scope)
+    if (user := caller_of_request(request).user) is not None:
+        jobs["problems"] = problems_for_user(jobs["problems"], user)
     return {
         "leader": node.lifecycle.leader_name or None,
         "version": __version__,
@@ -67,6 +70,10 @@ async def resources(request: Request) -> ResourcesJson:
 async def _capacity_view(request: Request) -> ClusterView:
     views = views_of(request)
     return views.recent(await catch_up_with_leader(views.node))
+
+
+def _problems(current: ClusterView) -> list[CurrentProblemJson]:
+    return [problem_to_json(problem) for problem in current.problems]
 
 
 def _jobs_of_log(current: ClusterView) -> JobCounts:
@@ -100,6 +107,7 @@ def _jobs_of_log(current: ClusterView) -> JobCounts:
         "queued": queued,
         "services": [job_summary(view, job.spec) for job, view in services[:SHOWN_MAX]],
         "unhealthy": unhealthy[:SHOWN_MAX],
+        "problems": _problems(current),
         "log_unknown": None,
     }
 
@@ -113,6 +121,8 @@ async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> JobCounts:
             with trio.fail_after(LEADER_SECONDS_MAX):
                 # A leader of release 0.1.0 lists no services.
                 from_leader = {"services": []} | json.loads(await ask_leader(current.node, head))
+            if "problems" not in from_leader:  # before 0.6.0
+                from_leader["problems"] = _problems(current)
             return cast(JobCounts, {key: from_leader[key] for key in JobCounts.__annotations__})
         except trio.TooSlowError:
             why = why_no_answer(current.node.peers.table(), LEADER_SECONDS_MAX)
@@ -128,6 +138,7 @@ async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> JobCounts:
         "queued": [],
         "services": [],
         "unhealthy": [],
+        "problems": _problems(current),
         "log_unknown": why,
     }
 

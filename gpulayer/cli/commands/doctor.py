@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from gpulayer.node.config import Config
     from gpulayer.runtime.accelerators.survey import DriverQuery, Survey
     from gpulayer.wire.api.node_types import DiskJson, NodeJson
+    from gpulayer.wire.api.responses.cluster import StatusJson
     from gpulayer.wire.api.responses.diagnosis import ConnectivityJson
 
 IMAGE = "python:3.13-slim"
@@ -143,6 +144,7 @@ class _Daemon:
     def __init__(self) -> None:
         self.pid: int | None = None
         self.connectivity: ConnectivityJson | None = None
+        self.status: StatusJson | None = None
         self.nodes: list[NodeJson] = []
         self.own_node: NodeJson | None = None
         self.disks: list[DiskJson] = []
@@ -155,8 +157,8 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
     from gpulayer.runtime.accelerators.survey import survey
     from gpulayer.runtime.host import diagnosis
 
-    if daemon.connectivity:
-        yield from check_cluster(daemon.connectivity, daemon.nodes)
+    if daemon.connectivity and daemon.status:
+        yield from check_cluster(daemon.connectivity, daemon.status)
     for warning in config.warnings:
         yield Finding("config", "warning", warning)
     found = survey(
@@ -193,7 +195,8 @@ def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:
     try:
         client = connect(data_dir=str(config.data_dir))
         daemon.connectivity, daemon.pid = client.check_connectivity(), client.daemon_pid()
-        daemon.nodes = client.nodes()
+        daemon.status = client.status()
+        daemon.nodes = daemon.status["nodes"]
         daemon.own_node = next((each for each in daemon.nodes if each["is_self"]), None)
         if daemon.own_node:
             daemon.disks = client.node(daemon.own_node["id"]).get("disks", [])  # absent before 0.4.0

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 NODES_EACH_MAX = 12
 TROUBLED_SHOWN_MAX = 10
 SERVICES_SHOWN_MAX = 10
+PROBLEMS_SHOWN_MAX = 5
 
 
 @Help(examples={"Show the cluster.": "gpulayer status"})
@@ -64,6 +65,7 @@ def print_cluster(found: StatusJson) -> None:
     )
     for warning in found["warnings"]:
         print_line(f"warning: {warning}")
+    _print_problems(found)
     print_line()
     is_folded = len(found["nodes"]) > NODES_EACH_MAX
     _print_nodes(found, is_folded=is_folded)
@@ -97,6 +99,19 @@ def print_cluster(found: StatusJson) -> None:
             why = reason_text(job["reason"])
             ready = f"{job['ready']} of {job['replicas']} ready"
             _print_job(f"{job['name']} is {job_state(job)}, {ready}{why and ': ' + why}")
+
+
+def _print_problems(found: StatusJson) -> None:
+    # The responding node's warnings include its outages. A daemon before 0.6.0 lists no problems.
+    printed = {f"{found['node']}: {warning}" for warning in found["warnings"]}
+    problems = [
+        problem for problem in found.get("problems", []) if f"{problem['text']}; {problem['hint']}" not in printed
+    ]
+    for problem in problems[:PROBLEMS_SHOWN_MAX]:
+        print_wrapped(f"problem: {problem['text']}", indent="  ", first="")
+        print_wrapped(f"hint: {problem['hint']}", indent="  ")
+    if len(problems) > PROBLEMS_SHOWN_MAX:
+        print_line("more problems: gpulayer status --json")
 
 
 def _print_gpu_counts(gpus: Sequence[GpuCount]) -> None:

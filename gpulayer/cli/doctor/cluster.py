@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 from gpulayer.model.nodes.finding import Finding
 from gpulayer.runtime.storage.last_failure import last_failure
 from gpulayer.runtime.storage.mounts import missing_disk
 from gpulayer.wire.api.node_types import NodeJson
+from gpulayer.wire.api.responses.cluster import StatusJson
 from gpulayer.wire.api.responses.diagnosis import ConnectivityJson, Health
 
 
@@ -24,27 +25,28 @@ def why_not_running(data_dir: Path) -> Finding | None:
     return None
 
 
-def check_cluster(report: ConnectivityJson, nodes: Sequence[NodeJson]) -> Iterator[Finding]:
+def check_cluster(report: ConnectivityJson, status: StatusJson) -> Iterator[Finding]:
+    """Yield the cluster's problems, and then what else each node reports about itself."""
     if "outages" not in report:  # the daemon is older than 0.5.0
         return
     if report["leader"] and not report["outages"]:
         yield Finding("cluster", "ok", f"{report['leader']} is the leader")
+    listed = set()
+    for problem in status.get("problems", []):
+        listed.add(problem["text"])
+        yield Finding("jobs" if problem["job"] else "cluster", problem["severity"], problem["text"], problem["hint"])
     asked: dict[str, Health] = {each["node"]: each for each in report["peers"]}
     asked[report["node"]] = report
-    for node in sorted(nodes, key=lambda each: not each["is_self"]):
-        if node["state"] != "left":
+    for node in sorted(status["nodes"], key=lambda each: not each["is_self"]):
+        if node["state"] in ("alive", "suspect"):
             health = asked.get(node["name"], {"outages": [], "warnings": []})
-            yield from _check_node(node, health, has_leader=bool(report["leader"]))
+            yield from (finding for finding in _check_node(node, health) if finding.text not in listed)
+        elif node["state"] != "left" and "problems" not in status:  # the daemon is older than 0.6.0
+            yield Finding("cluster", "warning", f"{node['name']} is {node['state']}", "run gpulayer doctor there")
 
 
-def _check_node(node: NodeJson, health: Health, *, has_leader: bool) -> Iterator[Finding]:
+def _check_node(node: NodeJson, health: Health) -> Iterator[Finding]:
     name = node["name"]
-    if node["state"] not in ("alive", "suspect"):
-        hint = "run gpulayer doctor there"
-        if has_leader:  # a removal needs one
-            hint += f"; if it is gone, run gpulayer node remove {name}"
-        yield Finding("cluster", "warning", f"{name} is {node['state']}", hint)
-        return
     for outage in health["outages"]:
         yield Finding("cluster", "error", f"{name}: {outage['text']}", outage["hint"])
     of_gateway = node["gateway"]["problems"] if node["gateway"] else []

@@ -119,7 +119,7 @@ class Tables:
         """Short groups, which the screen arranges in lines."""
         gpus = self._all_gpus
         rates = self.overview["requests"].values()
-        states = Counter(node["state"] for node in self._nodes if node["state"] != "alive")
+        states = Counter(_state_name(node) for node in self._nodes if node["state"] != "alive")
         live = [job for job in self._started if job["state"] not in ENDED_STATES]
         queued = len(self._queued) + self.overview["waiting_omitted"]
         groups = [
@@ -167,6 +167,9 @@ class Tables:
         else:
             style = "good"
         notes = [*troubles(node, with_gpus=False), *node["conditions"], *node["warnings"]]
+        if "shut_down" in node["conditions"]:
+            state = "shut down"
+            notes = [node["reason"] or state, f"switch on {node['name']}"]
         if unhealthy := sum(bool(gpu.device["unhealthy"]) for gpu in gpus):
             notes.append(f"{counted(unhealthy, 'GPU')} unhealthy")
         if idle := sum(bool(gpu.idle_seconds) for gpu in gpus):
@@ -315,6 +318,10 @@ def _gpu_note(node: OverviewNodeJson, gpu: _Gpu) -> Part:
     if names := reserved_names(device):
         return f"reserved for {', '.join(names)}", "warning"
     return f"foreign: {device['foreign']}" if device["foreign"] else device["blocked"] or "", "warning"
+
+
+def _state_name(node: OverviewNodeJson) -> str:
+    return "shut down" if "shut_down" in node["conditions"] else node["state"]
 
 
 def _symbol(gpu: _Gpu) -> Part:

@@ -28,6 +28,10 @@ def crash_loop_of(job: str) -> Trouble:
     return Trouble(kind="job.crash_looping", subject=job)
 
 
+def standstill_of(job: str) -> Trouble:
+    return Trouble(kind="job.stalled", subject=job)
+
+
 def gpu_trouble(node: str, uuid: str) -> Trouble:
     return Trouble(kind="gpu.failed", subject=f"{node}/{uuid}")
 
@@ -43,6 +47,8 @@ def trouble_begun(state: ClusterState, event: Event) -> Trouble | None:
     match event.kind:
         case "job.crash_looping":
             return crash_loop_of(event.job)
+        case "job.stalled":
+            return standstill_of(event.job)
         case "node.lost" if "id" in data:
             return Trouble(kind="node.lost", subject=data["id"])
         case "backup.failed":
@@ -62,6 +68,8 @@ def recoveries(state: ClusterState, event: Event) -> Iterator[Recovery]:
     match event.kind:
         case "job.recovered":
             yield Recovery(ends=crash_loop_of(event.job), kind=event.kind, text=event.text)
+        case "job.resumed":
+            yield Recovery(ends=standstill_of(event.job), kind="job.recovered", text=event.text)
         case "backup.recovered":
             yield Recovery(ends=BACKUP_TROUBLE, kind=event.kind, text=event.text)
         case "node.returned":
@@ -79,6 +87,8 @@ def recoveries(state: ClusterState, event: Event) -> Iterator[Recovery]:
             yield Recovery(ends=crash_loop_of(job.id), kind="job.recovered", text=text)
             if (schedule := schedule_of(state, job)) is not None:
                 yield _recovery_of_schedule(schedule, "job.failed", "has succeeded again")
+            # Last, because a notice's id has its position here, which older voters must agree on.
+            yield Recovery(ends=standstill_of(job.id), kind="job.recovered", text=f"{job.name} has succeeded")
 
 
 def subject_gone(event: Event) -> str | None:

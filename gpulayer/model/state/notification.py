@@ -31,6 +31,7 @@ LATER_TROUBLE = (
     "job.silent",
     "job.model_displaced",
     "job.files_left",
+    "job.stalled",
 )
 KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired", "job.interrupted")
 TEST = "notification.test"

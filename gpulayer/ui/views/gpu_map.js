@@ -2,7 +2,7 @@
 
 import { h, memoized } from "../dom.js";
 import { counted, duration, percent, size } from "../format.js";
-import { colourOf, gpuName, gpusOf, idleSecondsOf, isUp, live, useOf } from "../live.js";
+import { colourOf, gpuName, gpusOf, idleSecondsOf, isUp, live, statesOf, useOf } from "../live.js";
 import { pageUrl, param } from "../router.js";
 import { badge, nodeLink, searchMatcher } from "../widgets.js";
 
@@ -24,7 +24,7 @@ export function gpuMap(nodes) {
 const nodeBox = memoized((node, isDense) => {
   const gpus = gpusOf(node);
   const models = [...new Set(gpus.map((gpu) => gpu.model))].join(", ");
-  const states = [node.state, ...node.marks].filter((state) => state !== "alive");
+  const states = statesOf(node).filter((state) => state !== "alive");
   return h(
     "div.node",
     { key: node.id, class: !isUp(node) && "away" },

@@ -7,10 +7,11 @@ import { card, jobBadge, jobLink, pager, reason, searchField, table } from "../w
 import { gpuMap } from "./gpu_map.js";
 import { within } from "./job_outlook.js";
 import { gpusColumn, jobWithCommand, progressOf, rateOf } from "./jobs.js";
+import { notices } from "./notices.js";
 import { problems } from "./problems.js";
 
 export function overviewView() {
-  const paging = { problems: pager(5), services: pager(10), queue: pager(10) };
+  const paging = { problems: pager(5), notices: pager(3), services: pager(10), queue: pager(10) };
   return () => {
     if (!live.overview) return h("p.empty", "Loading…");
     const waiting = queue();
@@ -19,6 +20,7 @@ export function overviewView() {
     return [
       h("h1.unseen", "Overview"),
       problems(paging.problems),
+      notices(paging.notices),
       totals(queued),
       card(["GPUs", searchField("Highlight a job, node or model")], gpuMap(live.nodes)),
       knowsJobs() &&

@@ -6,6 +6,7 @@ An overview has five tables. A stream sends them whole once, and then only the r
 from collections.abc import Mapping
 from typing import Annotated, Any, TypeAlias, TypedDict, cast
 
+from gpulayer.wire.api.current_problems import CurrentProblemJson, problems_for_user
 from gpulayer.wire.api.jobs import JobGateway, JobJson
 from gpulayer.wire.api.node_types import LoadPercent, NodeFields
 from gpulayer.wire.api.schema import Count, Utc, doc
@@ -50,6 +51,7 @@ class OverviewFields(TypedDict):
     leader: str | None
     log_unknown: Annotated[str | None, doc("Why jobs may be outdated or missing; normally null.")]
     log_age_seconds: Annotated[float | None, doc("An upper bound on the age of `jobs`; null if the node has no log.")]
+    problems: Annotated[list[CurrentProblemJson], doc("Errors first. Without a leader, those of jobs are missing.")]
     waiting_omitted: Annotated[Count, doc("The jobs at the end of a long queue, which `jobs` lacks.")]
 
 
@@ -84,7 +86,7 @@ def for_user(overview: OverviewJson, user: str) -> OverviewJson:
     for id, job in overview["jobs"].items():
         if job is not None and not (job["user_job"] and job["owner"] == user):
             jobs[id] = {**job, "command_line": None}
-    return {**overview, "jobs": jobs}
+    return {**overview, "jobs": jobs, "problems": problems_for_user(overview["problems"], user)}
 
 
 def _changed(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:

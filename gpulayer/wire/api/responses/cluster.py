@@ -2,6 +2,7 @@
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 
+from gpulayer.wire.api.current_problems import CurrentProblemJson
 from gpulayer.wire.api.jobs import JobJson, Named, ReasonJson, ReservedStart
 from gpulayer.wire.api.node_types import AwayNodeJson, Block, GpuCount, Marks, NodeJson, VersionGroup
 from gpulayer.wire.api.schema import Count, Kind, Utc, doc, one_of
@@ -94,6 +95,7 @@ class JobCounts(TypedDict):
     queued: list[QueuedJob]
     services: Annotated[list[JobJson], doc("The services whose replicas are all ready.")]
     unhealthy: list[JobJson]
+    problems: Annotated[list[CurrentProblemJson], doc("Errors first. Without a leader, those of jobs are missing.")]
     log_unknown: Annotated[str | None, doc("Why jobs are counted from gossip, without the queue; normally null.")]
 
 

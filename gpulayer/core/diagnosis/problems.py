@@ -1,0 +1,188 @@
+"""List the cluster's current problems, for `status`, `doctor`, the web page and notifications. Pure.
+
+A problem is derived from the present state, so it goes when its cause does. It always has a next step.
+A queue, a model at zero, a normal start, a drain and an ended job are not problems.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+
+from gpulayer.core.cluster.checkpoints import is_stranded
+from gpulayer.core.views.addresses import gateway_of
+from gpulayer.core.views.status_types import JobView, ReplicaView
+from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.jobs.replica import CRASH_LOOP_RUNS, HOST_FAULT_REASONS, Reason, ReplicaStatus
+from gpulayer.model.nodes.node_view import NodeView, Table
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.problem import Problem
+
+# For nodes and for jobs each, so that neither hides the other.
+PROBLEMS_MAX = 50
+_AWAY = ("unsupervised", "silent", "lost")
+_NO_ROOM = ("no_capacity", "never_fits", "blocked")
+# The reasons of a replica for which its program is not to blame.
+_FAULTS = (
+    *HOST_FAULT_REASONS,
+    "address_lost",
+    "bundle_unavailable",
+    "checkpoint_unavailable",
+    "node_shut_down",
+    "node_unreachable",
+)
+_CONDITIONS = {
+    "sluggish": "its daemon responds slowly",
+    "impaired": "it cannot exchange gossip with some nodes",
+    "address_lost": "its host no longer has its advertised address",
+    "tcp_impaired": "it cannot connect to some nodes over TCP",
+    "isolated": "it cannot reach any other node",
+    "duplicate": "another daemon claims its id or its address",
+    "disk_low": "its disk is nearly full",
+}
+
+
+def outage_problems(node: str, outages: Iterable[Reason]) -> list[Problem]:
+    """List the faults that only the node itself knows of, such as why it has no leader."""
+    return [
+        Problem(
+            code=outage.code,
+            text=f"{node}: {outage.text}",
+            hint=outage.hint or f"run gpulayer doctor on {node}",
+            severity="error",
+            node=node,
+        )
+        for outage in outages
+    ]
+
+
+def node_problems(table: Table) -> list[Problem]:
+    """List the hosts that are away, and then the faults of the others. Gossip suffices for both."""
+    nodes = sorted(table.nodes.values(), key=lambda node: node.name)
+    found = [_absence(node, has_leader=table.leader is not None) for node in nodes if node.state in _AWAY]
+    for node in nodes:
+        if node.state in ("alive", "suspect"):
+            found += _faults_of_node(node)
+    return found[:PROBLEMS_MAX]
+
+
+def _absence(node: NodeView, *, has_leader: bool = True) -> Problem:
+    name = node.name
+    if node.is_shut_down:
+        return Problem(code="shut_down", text=f"{name} was {node.reason}", hint=f"switch on {name}", node=name)
+    hint = f"run gpulayer doctor on {name}"
+    if has_leader:  # a removal needs one
+        hint += f"; if it is gone, run gpulayer node remove {name}"
+    return Problem(code=node.state, text=f"{name} is {node.state}: {node.reason}", hint=hint, node=name)
+
+
+def _faults_of_node(node: NodeView) -> Iterator[Problem]:
+    def problem(code: str, text: str, hint: str = f"run gpulayer doctor on {node.name}") -> Problem:
+        return Problem(code=code, text=f"{node.name}: {text}", hint=hint, node=node.name)
+
+    for gpu in node.facts.capabilities.accelerators if node.facts else ():
+        if gpu.unhealthy:
+            yield problem("gpu_fault", f"{gpu.label} is unhealthy: {gpu.unhealthy}")
+    for condition in node.conditions:
+        if condition in _CONDITIONS:
+            yield problem(condition, _CONDITIONS[condition])
+    for block in node.blocks:
+        if block.times:  # an automatic one
+            yield problem("blocked", block.text, f"fix the cause, and run gpulayer node unblock {node.name}")
+    for text in gateway_of(node).problems:
+        yield problem("gateway", text)
+
+
+def job_problems(
+    state: ClusterState, table: Table, statuses: Mapping[AttemptId, ReplicaStatus], view_of: Callable[[Job], JobView]
+) -> list[Problem]:
+    """List at most one problem for each job. A view is costly, so only the jobs with a sign of trouble get one."""
+    away = {node.id: node for node in table.nodes.values() if node.state in _AWAY}
+    faulted = []
+    crashed = []
+    for job in state.jobs.values():
+        if not job.is_live or job.stopping is not None:
+            continue
+        placed_before = [replica for replica in job.replicas if replica.attempts and not replica.retired]
+        if not placed_before:
+            continue
+        if any(_may_have_fault(state, job, replica, statuses, away) for replica in placed_before):
+            faulted.append(job)
+        elif any(_may_crash_loop(job, replica, statuses) for replica in placed_before):
+            crashed.append(job)
+    found = (_problem_of_job(state, job, view_of(job), away) for job in (*faulted, *crashed))
+    return list(islice(filter(None, found), PROBLEMS_MAX))
+
+
+def _may_have_fault(
+    state: ClusterState,
+    job: Job,
+    replica: Replica,
+    statuses: Mapping[AttemptId, ReplicaStatus],
+    away: Mapping[NodeId, NodeView],
+) -> bool:
+    if replica.outcome is not None:
+        return False
+    if job.spec.kind == "service" and (replica.last_node in away or _has_lost_its_node(state, replica)):
+        return True
+    if replica.assignment is not None:
+        status = statuses.get(replica.assignment.id)
+        return status is not None and _is_fault(status.reason)
+    return replica.outage is not None or is_stranded(state.nodes, replica) or _is_fault(replica.last_failure)
+
+
+def _may_crash_loop(job: Job, replica: Replica, statuses: Mapping[AttemptId, ReplicaStatus]) -> bool:
+    if job.spec.has_groups and replica.retries >= CRASH_LOOP_RUNS:
+        return True
+    status = statuses.get(replica.assignment.id) if replica.assignment is not None else None
+    return status is not None and status.streaks.short_runs > 0
+
+
+def _is_fault(reason: Reason | None) -> bool:
+    return reason is not None and reason.code in _FAULTS
+
+
+def _has_lost_its_node(state: ClusterState, replica: Replica) -> bool:
+    """Return whether the replica was lost with a node that has since been removed."""
+    return replica.losses > 0 and replica.last_node not in state.nodes
+
+
+def _problem_of_job(state: ClusterState, job: Job, view: JobView, away: Mapping[NodeId, NodeView]) -> Problem | None:
+    replicas = [replica for replica in view.replicas if replica.state not in ("ended", "stopping")]
+    faults = {replica.index: fault for replica in replicas if (fault := _fault_of(state, job, replica, away))}
+    if not faults:
+        if (loop := view.crash_loop) is None:
+            return None
+        return Problem(code=loop.code, text=loop.text, hint=loop.hint or f"see `gpulayer job logs {job.name}`", job=job)
+
+    fault = faults[min(faults)]
+    hint = fault.hint or f"see `gpulayer job status {job.name}`"
+    if job.spec.kind == "batch":
+        return Problem(code=fault.code, text=f"{job.name} waits: {fault.text}", hint=hint, severity="error", job=job)
+    if any(replica.state == "ready" and not replica.rank and replica.index not in faults for replica in replicas):
+        return Problem(code=fault.code, text=f"{job.name} is degraded: {fault.text}", hint=hint, job=job)
+    text = f"{job.name} has no ready replica: {fault.text}"
+    return Problem(code=fault.code, text=text, hint=hint, severity="error", job=job)
+
+
+def _fault_of(state: ClusterState, job: Job, replica: ReplicaView, away: Mapping[NodeId, NodeView]) -> Reason | None:
+    """Return the fault of the cluster that keeps a replica from working."""
+    reason = replica.reason
+    host = away.get(replica.node_id) if replica.node_id is not None else None
+    if _is_fault(reason):
+        return reason
+    if job.spec.kind == "batch":
+        return None  # it runs on through an outage, or is back in the queue
+    if replica.state != "waiting":
+        # A replica keeps serving while only its daemon is down.
+        return replica.warning if host is not None and host.state == "silent" else None
+    if reason is None or reason.code not in _NO_ROOM:
+        return None
+    explain = f"`gpulayer job explain {job.name}` shows what the other nodes lack"
+    if host is not None:
+        absence = _absence(host)
+        text = f"no other node has room, and {absence.text}"
+        return Reason(code="no_room", text=text, hint=f"{absence.hint}; {explain}")
+    if _has_lost_its_node(state, job.replica(replica.index)):
+        return Reason(code="no_room", text="its node was removed, and no other has room", hint=explain)
+    return None

@@ -1,0 +1,129 @@
+"""What is a problem, what is none, and when a standstill is announced."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.commands import MarkLost, SetDestination
+from gpulayer.core.diagnosis.problems import PROBLEMS_MAX, job_problems, node_problems
+from gpulayer.core.leader.standstills import Standstills, may_announce
+from gpulayer.core.placement.explainer import waiting_reasons
+from gpulayer.core.views.job_status import job_view
+from gpulayer.model.jobs.replica import Reason, ReplicaStatus, Saved, Streaks
+from gpulayer.model.nodes.node_view import NodeView, Table
+from gpulayer.model.state.features import SUPPORTED_LEVEL
+from gpulayer.model.state.notification import Destination
+from gpulayer.wire.api.current_problems import problem_to_json, problems_for_user
+from tests.core.cluster.states import Cluster, admit, batch, gpu, service, submit
+
+OFF = {"state": "silent", "reason": "shut down at 18:02", "conditions": ("shut_down",)}
+SERVICE = service("web", gpus=1)
+
+
+def seen(name, state="alive", **more):
+    return NodeView(id=f"n-{name}", name=name, state=state, age_seconds=0, facts=None, **more)
+
+
+def table(*nodes):
+    return Table(seen_by="n-n2", nodes={node.id: node for node in nodes}, leader="n-n2")
+
+
+class Lab(Cluster):
+    """One job on the only GPU, which n1 has."""
+
+    def __init__(self, spec, **host):
+        super().__init__(admit("n1", gpu("g1")), admit("n2"))
+        self.state = replace(self.state, feature_level=SUPPORTED_LEVEL)
+        self.do(submit(spec, "j-web"))
+        self.plan()
+        self.table = table(seen("n1", **host), seen("n2"))
+        self.id = self.job().replicas[0].assignment.id
+        self.says("ready")
+
+    def says(self, state, code="", runs=0):
+        reason = Reason(code=code) if code else None
+        status = ReplicaStatus(attempt=self.id, state=state, reason=reason, streaks=Streaks(short_runs=runs))
+        self.statuses = {self.id: status}
+
+    def lose(self):
+        self.do(MarkLost(node="n-n1", attempts=(self.id,), reason=Reason(code="node_lost")))
+
+    def view(self, job):
+        nodes = {"node_names": {"n-n1": "n1"}, "nodes": self.state.nodes, "seen": self.table.nodes}
+        return job_view(job, self.statuses, waiting_reasons(self.state, {}), now_utc=0, **nodes)
+
+    def problems(self):
+        return job_problems(self.state, self.table, self.statuses, self.view)
+
+
+@pytest.mark.parametrize(
+    ("spec", "host", "status", "expected"),
+    [
+        (SERVICE, "alive", ("starting",), []),
+        (SERVICE, "alive", ("backing_off", "exit_nonzero", 1), []),
+        (SERVICE, "alive", ("backing_off", "exit_nonzero", 3), ["warning"]),
+        (SERVICE, "alive", ("backing_off", "disk_full"), ["error"]),
+        (SERVICE, "unsupervised", ("ready",), []),
+        (SERVICE, "silent", ("ready",), ["error"]),
+        (batch("web", gpus=1), "silent", ("ready",), []),
+    ],
+)
+def test_only_a_fault_of_the_cluster_is_an_error(spec, host, status, expected):
+    lab = Lab(spec, state=host)
+    lab.says(*status)
+    assert [problem.severity for problem in lab.problems()] == expected
+
+
+@pytest.mark.parametrize(("spec", "code"), [(SERVICE, "no_room"), (batch("web", gpus=1), "node_unreachable")])
+def test_work_that_waits_for_a_lost_host_names_it(spec, code):
+    lab = Lab(spec, **OFF)
+    lab.lose()
+    (problem,) = lab.problems()
+    assert (problem.code, problem.severity, "n1" in problem.text) == (code, "error", True)
+
+
+def test_a_requeued_batch_is_a_problem_only_if_its_checkpoint_is_away():
+    lab = Lab(batch("web", gpus=1, retry_max_attempts=1), **OFF)
+    lab.lose()
+    assert lab.problems() == []
+    replica = replace(lab.job().replicas[0], retry_at_utc=1.0, checkpoints=(Saved(node="n-n1", attempt=1),))
+    lab.state = replace(lab.state, jobs=lab.state.job_table.with_jobs([replace(lab.job(), replicas=(replica,))]))
+    (problem,) = lab.problems()
+    assert (problem.code, "n1" in problem.text) == ("checkpoint_unavailable", True)
+
+
+def test_a_healthy_job_and_a_queue_cost_no_view():
+    lab = Lab(SERVICE)
+    lab.do(submit(service("second", gpus=1), "j-second"))
+    assert job_problems(lab.state, lab.table, lab.statuses, view_of=None) == []
+
+
+def test_hosts_that_are_off_are_listed_within_a_bound():
+    found = node_problems(table(*(seen(f"n{number}", **OFF) for number in range(200))))
+    assert (len(found), found[0].text, found[0].hint) == (PROBLEMS_MAX, "n0 was shut down at 18:02", "switch on n0")
+
+
+@pytest.mark.parametrize("user", ["ann", "bob"])
+def test_a_user_reads_only_the_hints_of_their_own_jobs(user):
+    problem = problem_to_json(Lab(SERVICE, **OFF).problems()[0]) | {"user": "ann"}
+    assert (problems_for_user([problem], user) == [problem]) == (user == "ann")
+
+
+def test_a_standstill_is_announced_once_across_leaders_and_recovers_only_when_the_job_works():
+    lab = Lab(SERVICE)
+    lab.do(SetDestination(destination=Destination(name="ops", format="slack", webhook="http://a")))
+    assert not may_announce(replace(lab.state, feature_level=4))
+
+    def notices_after_leading(seconds):
+        standstills = Standstills()
+        for now in range(0, seconds, 10):
+            for command in standstills.due(lab.state, lab.problems(), lab.view, now):
+                lab.do(command)
+        return [notice.kind for outbox in lab.state.outboxes.values() for notice in outbox.notices]
+
+    lab.says("starting", "bundle_unavailable")
+    assert notices_after_leading(50) == []
+    assert notices_after_leading(200) == notices_after_leading(200) == ["job.stalled"]
+    lab.says("starting")
+    assert notices_after_leading(50) == ["job.stalled"]
+    lab.says("ready")
+    assert notices_after_leading(50) == ["job.stalled", "job.recovered"]

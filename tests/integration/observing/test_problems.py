@@ -1,0 +1,66 @@
+"""One list of problems, as status, doctor, the overview and a destination show it."""
+
+import json
+from contextlib import closing
+
+import pytest
+
+import gpulayer as gl
+from tests.fakes.webhook import Receiver
+from tests.integration.commands import run
+from tests.integration.daemon import wait_for
+
+
+def codes(node):
+    return [problem["code"] for problem in node.client().status()["problems"]]
+
+
+def findings(node, subject):
+    found = json.loads(node.cli("doctor", "--json").stdout)["findings"]
+    return [finding["status"] for finding in found if finding["text"].startswith(subject)]
+
+
+@pytest.fixture
+def restored(tmp_path, make_daemon):
+    """A host whose service has lost its bundle in a restore."""
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site" / "file").write_text("one")
+    old, file = make_daemon().start(), str(tmp_path / "state.json")
+    old.client().submit(gl.service(["sleep", "300"], name="site", port=False, bundle=tmp_path / "site"))
+    assert codes(old) == []
+    run(old, "cluster", "backup", file)
+    new = make_daemon()
+    run(new, "cluster", "restore", file, "--name", new.name)
+    run(new.start(), "node", "remove", old.name, "--force")
+    wait_for(lambda: codes(new) == ["bundle_unavailable"], what=lambda: new.job("site"))
+    return new
+
+
+def test_a_dead_service_is_named_everywhere_until_it_is_repaired(restored, tmp_path):
+    assert "problem: site has no ready replica" in restored.cli("status").stdout
+    assert findings(restored, "site") == ["error"]
+    assert [problem["job"] for problem in restored.client().overview()["problems"]] == ["site"]
+    run(restored, "job", "update", "site", "--bundle", str(tmp_path / "site"))
+    wait_for(lambda: not codes(restored))
+
+
+@pytest.mark.full
+def test_a_crashing_program_is_a_warning_and_an_ended_job_is_nothing(make_daemon):
+    node = make_daemon().start()
+    node.wait_ended(node.batch(["false"], name="typo"))
+    looping = node.submit(["false"], name="loops")
+    wait_for(lambda: codes(node) == ["crash_loop"])
+    assert findings(node, "loops") == ["warning"]
+    node.cancel(looping)
+    wait_for(lambda: not codes(node))
+
+
+@pytest.mark.full
+def test_a_lasting_standstill_is_notified_once_with_its_recovery(restored, tmp_path):
+    with closing(Receiver()) as receiver:
+        restored.client().set_secret("KEY", "key")
+        restored.client().set_destination("ops", webhook=receiver.url, signing_secret="KEY")
+        wait_for(receiver.events, seconds=120)
+        run(restored, "job", "update", "site", "--bundle", str(tmp_path / "site"))
+        wait_for(lambda: receiver.events("job.recovered"))
+        assert [event["kind"] for event in receiver.events()] == ["job.stalled", "job.recovered"]
