@@ -45,7 +45,7 @@ class Lab(Cluster):
         self.statuses = {self.id: status}
 
     def lose(self):
-        self.do(MarkLost(node="n-n1", attempts=(self.id,), reason=Reason(code="node_lost")))
+        self.do(MarkLost(node="n-n1", generation=1, attempts=(self.id,), reason=Reason(code="node_lost")))
 
     def view(self, job):
         nodes = {"node_names": {"n-n1": "n1"}, "nodes": self.state.nodes, "seen": self.table.nodes}
@@ -73,7 +73,9 @@ def test_only_a_fault_of_the_cluster_is_an_error(spec, host, status, expected):
     assert [problem.severity for problem in lab.problems()] == expected
 
 
-@pytest.mark.parametrize(("spec", "code"), [(SERVICE, "no_room"), (batch("web", gpus=1), "node_unreachable")])
+@pytest.mark.parametrize(
+    ("spec", "code"), [(SERVICE, "no_room"), (batch("web", gpus=1, retry_max_attempts=0), "node_unreachable")]
+)
 def test_work_that_waits_for_a_lost_host_names_it(spec, code):
     lab = Lab(spec, **OFF)
     lab.lose()

@@ -9,6 +9,7 @@ import gpulayer as gl
 from tests.fakes.webhook import Receiver
 from tests.integration.commands import run
 from tests.integration.daemon import wait_for
+from tests.integration.local_cluster import Hosts
 
 
 def codes(node):
@@ -21,17 +22,31 @@ def findings(node, subject):
 
 
 @pytest.fixture
-def restored(tmp_path, make_daemon):
-    """A host whose service has lost its bundle in a restore."""
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site" / "file").write_text("one")
-    old, file = make_daemon().start(), str(tmp_path / "state.json")
-    old.client().submit(gl.service(["sleep", "300"], name="site", port=False, bundle=tmp_path / "site"))
-    assert codes(old) == []
-    run(old, "cluster", "backup", file)
-    new = make_daemon()
-    run(new, "cluster", "restore", file, "--name", new.name)
-    run(new.start(), "node", "remove", old.name, "--force")
+def restore(tmp_path, make_daemon):
+    """Back up a host that has a bundled service, lose its disk, and restore it on a new one."""
+
+    def restore(*options):
+        (tmp_path / "site").mkdir()
+        (tmp_path / "site" / "serve.sh").write_text("exec sleep 300")
+        old, file = Hosts(tmp_path / "old", 1), str(tmp_path / "backup")
+        try:
+            node = old.start()[1]
+            node.client().submit(gl.service(["sh", "serve.sh"], name="site", port=False, bundle=tmp_path / "site"))
+            assert codes(node) == []
+            run(node, "cluster", "backup", file, *options)
+        finally:
+            old.end()
+        new = make_daemon(name=node.name)
+        run(new, "cluster", "restore", file, "--name", new.name)
+        return new.start()
+
+    return restore
+
+
+@pytest.fixture
+def restored(restore):
+    """A host whose service has lost its bundle."""
+    new = restore()
     wait_for(lambda: codes(new) == ["bundle_unavailable"], what=lambda: new.job("site"))
     return new
 
