@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.commands import Command, Reconcile, ReplicaPrepared
+from gpulayer.core.cluster.commands import Command, FilesFound, Reconcile, ReplicaPrepared
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
 from gpulayer.core.consensus.messages import ReadWanted
@@ -466,9 +466,19 @@ class Obeying:
                 if is_current:
                     self.working.across.follows(self, orders)
                 self.agent.put(OrdersChanged(orders=orders, is_current=is_current))
+                self._report_files()
                 self.publish()
             case _:
                 pass  # the registry comes from cluster.py
+
+    def _report_files(self) -> None:
+        """Answer as node/worker/file_reports.py does. Simulated services write nothing."""
+        instances = (order.assignment for order in self.orders.values())
+        asked = [each.id for each in instances if each.own_files == "asked" and each.withdrawn is None]
+        for id in asked:
+            self.report(FilesFound(job=id.replica.job, replica=id.replica.index, attempt=id.attempt, files="none"))
+        if asked:
+            self.working.timeline.after(GATE_SECONDS, self.process._put, self._report_files)
 
     def _persist(self, heard: ReceivedOrders) -> None:
         if self.process.has_ended:

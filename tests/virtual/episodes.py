@@ -29,13 +29,13 @@ class Plan(NamedTuple):
 
 
 def draw(rng):
-    fault = rng.choice(sorted(FAULTS))
+    fault = rng.choice([*FAULTS, "reboot", "reboot", "cut"])
     trainings = rng.choice(["plain", "retries", "retries", "timeout"])
     return Plan(
         fault=fault,
         seconds=rng.choice(FAULTS[fault].seconds),
         victim=rng.choice(["notebook", "notebook", "leader", "follower"]),
-        drained=rng.choice(["", "", "", "leader", "leader", "follower"]),
+        drained=rng.choice([*[""] * 6, "leader", "leader", "follower"]),
         trainings=trainings,
         # A shim counts its timeout in real time, so these must end by themselves.
         finishing="all" if trainings == "timeout" else rng.choice(["", "victim", "others", "others", "all"]),
