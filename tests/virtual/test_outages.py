@@ -38,7 +38,6 @@ def test_a_few_random_faults(tmp_path, seed):
 
 
 @pytest.mark.full
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(3, 13))
 def test_random_faults_cost_no_work(tmp_path, seed):
     run(tmp_path, f"--seed={seed}")
