@@ -18,6 +18,7 @@ from gpulayer.cli.systemd_unit import option_in, own_command, unit_text
 from gpulayer.files.atomic import NewFile
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
 from gpulayer.model.locations import CONFIG_PATH, UNIT_PATH, config_home, default_data_dir, user_config_path
+from gpulayer.model.units import format_duration, parse_duration
 from gpulayer.system.host import needs_linux
 
 if TYPE_CHECKING:
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 # Longer than the unit's TimeoutStopSec and TimeoutStartSec together.
 SYSTEMCTL_SECONDS_MAX = 180
+# systemd ends the whole shutdown after this long.
+SHUTDOWN_SECONDS_MAX = 1800
 JOURNAL_LINES = 6
 # The home of a new run_as account is here, because /home is often shared and its uid differs between hosts.
 HOMES = "/var/lib"
@@ -232,6 +235,8 @@ def _install(setup: _Setup, *, starts_now: bool) -> None:
         _save_settings(config_path, settings)
     _write(unit_path, unit, 0o644)
     _warn_about_the_program(is_user=setup.is_user)
+    if setup.is_user:
+        _show_time_at_shutdown()
 
     # 3. Start the daemon.
     if not starts_now:
@@ -260,6 +265,25 @@ def _warn_about_the_program(*, is_user: bool) -> None:
         note(f"warning: the unit runs {program}, which may be gone after a reboot; move it to /usr/local/bin")
     for finding in () if is_user else check_selinux(program):
         note(f"warning: {finding.text}; {finding.hint}")
+
+
+def _show_time_at_shutdown() -> None:
+    """The stop timeout of the user's service manager limits all its units, and none of them can extend it."""
+    assert sys.platform == "linux"
+    manager = f"user@{os.geteuid()}.service"
+    shown = _run("systemctl", "show", "--property=TimeoutStopUSec", manager).stdout
+    try:
+        seconds = parse_duration(shown.removeprefix("TimeoutStopUSec="))
+    except InvalidRequest:
+        return  # there is no limit, or no systemd
+    if seconds >= SHUTDOWN_SECONDS_MAX:
+        return
+    directory = f"/etc/systemd/system/{manager}.d"
+    note(f"warning: at a shutdown, systemd kills your jobs after {format_duration(seconds)}; to allow more, run:")
+    note(f"  sudo mkdir -p {directory}")
+    # Drop-ins apply in the order of their names, so Ubuntu's timeout.conf would override an override.conf.
+    note(f"  printf '[Service]\\nTimeoutStopSec=30min\\n' | sudo tee {directory}/zz-gpulayer.conf")
+    note("  sudo systemctl daemon-reload")
 
 
 def _enable_linger() -> None:

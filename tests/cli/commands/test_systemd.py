@@ -130,3 +130,17 @@ def test_a_second_run_keeps_the_paths_of_the_installed_unit(home):
     assert "other" in config.read_text()
     assert main(["systemd", "--user", "--data-dir", "/srv/new"]) == 0
     assert unit.read_text() == first.replace("/srv/node", "/srv/new")
+
+
+@pytest.mark.parametrize(
+    ("answer", "shown"), [("5s", "5s"), ("1min 30s", "90s"), ("30min", ""), ("infinity", ""), ("", "")]
+)
+def test_a_user_is_told_how_long_jobs_have_at_a_shutdown(home, monkeypatch, capsys, answer, shown):
+    (home / "systemctl").write_text(
+        f'#!/bin/sh\ntest "$3" = user@{os.geteuid()}.service && echo TimeoutStopUSec={answer}\n'
+    )
+    (home / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(home))
+    assert main(["systemd", "--user"]) == 0
+    text = capsys.readouterr().err
+    assert (f"jobs after {shown}" in text) == ("TimeoutStopSec=30min" in text) == bool(shown)
