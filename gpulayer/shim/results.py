@@ -11,6 +11,10 @@ import time
 
 # One write of gigabytes would make every other sync on that disk wait, and the Raft log is among them.
 STEP_BYTES = 8 * 2**20
+# A smaller file, or end of a file, is not worth a step of its own.
+STEP_BYTES_MIN = 2**20
+# Each fsync waits for the disk. One syncfs replaces any number of them, but also waits for other jobs' data.
+FSYNCS_MAX = 64
 # After this long, the daemon gives the run's GPUs to the next job. That costs a commit.
 SLOW_SECONDS = 0.25
 
@@ -35,17 +39,25 @@ def sync_tree(path: str | os.PathLike[str], since_ns: int = 0) -> None:
         top = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return  # the job has removed or closed it
+    changed: list[int] = []
     try:
-        _sync_directory(top, since_ns)
+        _collect_changes(top, since_ns, changed)
+        if len(changed) > FSYNCS_MAX:
+            _check(_syncfs(top))
+        else:
+            for fd in changed:
+                os.fsync(fd)
     except (OSError, RecursionError) as error:
         if isinstance(error, OSError) and error.errno in _WRITE_ERRORS:
             raise
         _check(_syncfs(top))  # this also reaches what is unreadable or too deep
     finally:
-        os.close(top)
+        for fd in (top, *changed):
+            os.close(fd)
 
 
-def _sync_directory(directory: int, since_ns: int) -> None:
+def _collect_changes(directory: int, since_ns: int, changed: list[int]) -> None:
+    """Write large files in steps. Add descriptors of what has changed to `changed`, until it exceeds FSYNCS_MAX."""
     own = os.fstat(directory)
     for name in os.listdir(directory):
         found = os.lstat(name, dir_fd=directory)
@@ -53,23 +65,30 @@ def _sync_directory(directory: int, since_ns: int) -> None:
         is_subdirectory = stat.S_ISDIR(found.st_mode) and found.st_dev == own.st_dev
         if not is_changed_file and not is_subdirectory:
             continue
+        if is_changed_file and found.st_size <= STEP_BYTES_MIN and len(changed) > FSYNCS_MAX:
+            continue
         fd = os.open(name, _FLAGS, dir_fd=directory)
         try:
             if is_changed_file:
-                _sync_file(fd, found)
+                _write_in_steps(fd, found)
+                _keep_open(fd, changed)
             elif not os.access("pyvenv.cfg", os.F_OK, dir_fd=fd):
-                _sync_directory(fd, since_ns)
+                _collect_changes(fd, since_ns, changed)
         finally:
             os.close(fd)
     if own.st_ctime_ns >= since_ns:
-        os.fsync(directory)
+        _keep_open(directory, changed)
 
 
-def _sync_file(fd: int, found: os.stat_result) -> None:
+def _keep_open(fd: int, changed: list[int]) -> None:
+    if len(changed) <= FSYNCS_MAX:
+        changed.append(os.dup(fd))
+
+
+def _write_in_steps(fd: int, found: os.stat_result) -> None:
     stored_bytes = min(found.st_size, found.st_blocks * 512)  # a sparse file may have any size
-    for offset in range(0, stored_bytes - STEP_BYTES, STEP_BYTES):
+    for offset in range(0, stored_bytes - STEP_BYTES_MIN, STEP_BYTES):
         _check(_sync_file_range(fd, offset, STEP_BYTES, _WAIT_WRITE_WAIT))
-    os.fsync(fd)
 
 
 def _check(result: int) -> None:

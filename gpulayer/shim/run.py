@@ -290,6 +290,14 @@ class Run:
             self.sync = results.Sync(sandbox, self.began_ns)
             self._shared.epoll.register(self.sync.done_fd, select.EPOLLIN)
 
+    def record_before_shutdown(self) -> None:
+        """Record a success that waits for its sync. The shutdown may kill the shim, but then syncs the disks itself.
+
+        The daemon is still told only after the sync, and a sync that fails replaces this record.
+        """
+        if self.unsynced_exit is not None:
+            self._record(dict(self.unsynced_exit))
+
     def end_sync(self) -> Json:
         """Record the exit that has waited for the sync, and return its note."""
         note = self.unsynced_exit

@@ -681,9 +681,11 @@ class Shim:
         """
         self._reap()
         self._settle()
+        run = self._run
+        if run is not None and reason == "shutdown":
+            run.record_before_shutdown()
         if self._is_tree_gone():
             return
-        run = self._run
         if run is not None and not run.has_exited:
             if run.stopping is None:
                 run.ended_by = ended_by

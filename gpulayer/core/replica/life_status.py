@@ -26,6 +26,8 @@ from gpulayer.model.jobs.check import CheckStatus
 from gpulayer.model.jobs.replica import Reason, ReplicaState, ReplicaStatus
 from gpulayer.model.units import NEVER
 
+SYNCING = Reason(code="syncing", text="exited with 0; writing its results to disk")
+
 
 def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> msg.Owed | None:
     """Return the report that still has to be committed. core/agent/core.py repeats it until it is.
@@ -109,6 +111,8 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
             return "starting", delay or Reason(code="starting", text=f"starting run {life.run}"), None
         case Launching(cancelled=reason):
             return "stopping", reason, None
+        case Starting() | Ready() | Unready() | Stopping() if life.syncing_run == life.run:
+            return "stopping", SYNCING, replace(life.phase.process, pid=None)
         case Starting(process=process, reason=reason):
             return "starting", reason, process
         case Ready(process=process):

@@ -208,6 +208,8 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
             return on_listener_missing(life, reason)
         case msg.Unkillable(pids=pids):
             return on_unkillable(life, pids)
+        case msg.SyncingResults(run=run):
+            return replace(life, syncing_run=run), []
         case msg.DevicesNotClear(text=text):
             return on_not_clear(life, text)
         case msg.RunWarning(warning=warning):
@@ -277,6 +279,7 @@ def _run_of(
     | msg.ConnectionsCounted
     | msg.ShimDied
     | msg.Unkillable
+    | msg.SyncingResults
     | msg.RunWarning
     | msg.DevicesNotClear,
 ) -> int:

@@ -134,6 +134,12 @@ class StartDelayed(Struct, frozen=True, kw_only=True):
     reason: Reason | None
 
 
+class SyncingResults(Struct, frozen=True, kw_only=True):
+    """The run has exited with 0. RunExited follows once its files are on disk."""
+
+    run: int
+
+
 class Withdrawn(Struct, frozen=True, kw_only=True):
     """The assignment was withdrawn: stop the attempt and release its resources."""
 
@@ -177,6 +183,7 @@ ReplicaEvent: TypeAlias = (
     | OrderAmended
     | ShimDied
     | Unkillable
+    | SyncingResults
     | DevicesNotClear
     | RunWarning
     | PullProgressed

@@ -185,7 +185,17 @@ def _batch_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
         return "running" if job.tasks.attempts or any(map(has_started, replicas)) else "starting"
     if any(replica.outcome is not None and replica.outcome.result != "succeeded" for replica in job.replicas):
         return "degraded"
+    if _reason_of_sync(replicas) is not None:
+        return "stopping"
     return "running" if all(has_started(view) for view in replicas) else "starting"
+
+
+def _reason_of_sync(replicas: tuple[ReplicaView, ...]) -> Reason | None:
+    """Return the reason of the replicas that have not ended, if they all wait only for their disks."""
+    reasons = [view.reason for view in replicas if view.state != "ended"]
+    if reasons and all(reason is not None and reason.code == "syncing" for reason in reasons):
+        return reasons[0]
+    return None
 
 
 def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) -> Reason | None:
@@ -195,6 +205,8 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
         return job.stopping.reason
     if state == "running":
         return None
+    if state == "stopping":
+        return _reason_of_sync(replicas)
     if state == "parked":
         return Reason(code="parked", text="scaled to zero by a user")
     if state == "idle":

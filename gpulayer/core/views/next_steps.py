@@ -100,6 +100,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             delay = (view.next_start_at_utc or now_utc) - now_utc
             when = f"in {math.ceil(delay)} s" if delay > 0 else "now"
             return f"restarts {when}{restarts_used(view.restarts, spec.max_restarts)}"
+        case "stopping" if view.reason is not None and view.reason.code == "syncing":
+            return "ends when its files are on disk"
         case "stopping" if view.reason is not None and view.reason.code == "devices_not_clear":
             return f"continues when its GPUs are confirmed free, within {format_duration(CONFIRM_SECONDS)}"
         case "stopping" if view.reason is not None and view.reason.code == "draining":

@@ -110,6 +110,7 @@ REASON_CODES: tuple[str, ...] = (
     "build_replaced",
     "silent_start",
     "shutdown",
+    "syncing",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
 DRAIN_REASONS = ("replaced", "scaled_down", "moved", "yielded")

@@ -174,8 +174,10 @@ class RunTracker:
                 self._on_exit(run, event)
             case "gone":
                 self._on_gone(run)
-            case "syncing" if self._context.shares:
-                self._context.start_soon(self._release_devices, run)
+            case "syncing":
+                self._emit(messages.SyncingResults(run=run.number))
+                if self._context.shares:
+                    self._context.start_soon(self._release_devices, run)
             case "unkillable":
                 pids = tuple(pid for pid in event.get("pids", ()) if isinstance(pid, int))
                 self._emit(messages.Unkillable(run=run.number, pids=pids))
