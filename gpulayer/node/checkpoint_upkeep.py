@@ -39,6 +39,11 @@ SWEEP_SECONDS = 2.0
 COPIES_AT_ONCE_MAX = 2
 # The job's log gets a warning when no copy has succeeded for two intervals, and at least this long.
 WARN_AFTER_SECONDS = 10.0
+HAND_OVER_POLL_SECONDS = 0.25
+# A shutdown waits this long for the leader's answer.
+ANSWER_SECONDS_MAX = 3.0
+# An attempt that began to fetch the checkpoint together with the copy ends at about the same time.
+RESTORE_SECONDS_MAX = 30.0
 
 
 class _NotCopied(Exception):
@@ -53,6 +58,8 @@ class CheckpointUpkeep:
         self._store = restorer.store
         self._note = note
         self._copying: set[AttemptId] = set()
+        self._failed: set[AttemptId] = set()
+        """Those of `_copying` that wait to try their final copy again."""
         self._sweeper = CheckpointSweep(node, restorer)
         self._slots = trio.CapacityLimiter(COPIES_AT_ONCE_MAX)
 
@@ -182,8 +189,10 @@ class CheckpointUpkeep:
             if isinstance(error, Damaged):
                 self._store.mark_damaged(name)
             log.warning("checkpoint.not_copied", attempt=str(id), reason=_why(error))
+            self._failed.add(id)
             await trio.sleep(WARN_AFTER_SECONDS)
         finally:
+            self._failed.discard(id)
             self._copying.discard(id)
 
     async def _confirm(self, id: AttemptId, standing: Standing) -> None:
@@ -218,10 +227,65 @@ class CheckpointUpkeep:
                 await self._sweeper.sweep(name, standing, nursery)
             except OSError as error:
                 log.info("checkpoint.not_swept", name=str(name), reason=_why(error))
-            is_only_here = is_place(standing.sole_place, self._node.node_id, name.attempt, name.serial, standing.heir)
-            if is_only_here and standing.needs_final_copy and standing.targets and name.attempt not in self._copying:
+            if self._owes_copy(name, standing) and name.attempt not in self._copying:
                 self._copying.add(name.attempt)
                 nursery.start_soon(self._copy_ended, name, standing)
+
+    def _owes_copy(self, name: Name, standing: Standing) -> bool:
+        return (
+            self._is_here(standing.sole_place, name, standing) and standing.needs_final_copy and bool(standing.targets)
+        )
+
+    def _is_here(self, saved: Saved | None, name: Name, standing: Standing) -> bool:
+        return is_place(saved, self._node.node_id, name.attempt, name.serial, standing.heir)
+
+    async def wait_until_handed_over(self) -> None:
+        """Wait while other nodes take the checkpoints that only this node has. The caller limits the time."""
+
+        def is_being_copied(name: Name, standing: Standing) -> bool:
+            return self._owes_copy(name, standing) and name.attempt not in self._failed
+
+        def is_being_read(name: Name, standing: Standing) -> bool:
+            return standing.is_being_restored and any(self._is_here(saved, name, standing) for saved in standing.needed)
+
+        try:
+            names = await trio.to_thread.run_sync(self._store.names) if self._store.is_in_use() else []
+            await self._wait_while(is_being_copied, names)
+            with trio.move_on_after(RESTORE_SECONDS_MAX):
+                await self._wait_while(is_being_read, names)
+        except OSError as error:
+            log.warning("checkpoints.not_handed_over", reason=_why(error))
+        except trio.TooSlowError:
+            log.warning("checkpoints.not_handed_over", reason="no leader responds")
+
+    async def _wait_while(self, is_awaited: Callable[[Name, Standing], bool], names: list[Name]) -> None:
+        logged = 0
+        while names and self._has_peer_that_stays():
+            awaited = []
+            for start in range(0, len(names), REPLICAS_MAX):
+                part = names[start : start + REPLICAS_MAX]
+                standings = await self._ask_until_answered(part)
+                awaited += [name for name, standing in zip(part, standings, strict=True) if is_awaited(name, standing)]
+            names = awaited
+            if not names:
+                return
+            if len(names) != logged:
+                logged = len(names)
+                log.info("checkpoints.handing_over", left=logged)
+            await trio.sleep(HAND_OVER_POLL_SECONDS)
+
+    async def _ask_until_answered(self, names: list[Name]) -> list[Standing]:
+        """Raises trio.TooSlowError."""
+        with trio.fail_after(ANSWER_SECONDS_MAX):
+            while True:
+                with suppress(GpulayerError):
+                    return await ask_about(self._node, Query(tuple(_key(name.attempt.replica) for name in names)))
+                await trio.sleep(HAND_OVER_POLL_SECONDS)
+
+    def _has_peer_that_stays(self) -> bool:
+        """Gossip knows of a peer's shutdown even when no leader is left to record it."""
+        peers = (node for node in self._node.peers.table().nodes.values() if not node.is_self)
+        return any(peer.state in ("alive", "suspect") and "restarting" not in peer.conditions for peer in peers)
 
 
 def _replica_of(writer: AttemptId, standing: Standing) -> ReplicaId:

@@ -184,6 +184,7 @@ class Daemon:
         self._notice_details: NoticeDetails = NoticeDetails(
             self.facade, partial(open_version, file_keys=config.secrets_keys, node=config.name)
         )
+        self._checkpoint_upkeep = CheckpointUpkeep(self.facade, self._checkpoints, host.supervisor.note)
         self._job_app = make_job_app(self.facade)
         self._router: PeerRouter
         raft.callbacks = replace(
@@ -396,10 +397,9 @@ class Daemon:
             if self._config.stop_replicas or self._lifecycle.has_left:
                 specs = []
             if mesh is not None and not self.is_moving and await host_shutdown.is_host_stopping(notifier):
-                async with host_shutdown.announced(self._context, self._host, mesh):
-                    await host_shutdown.hand_over_vote(self._context)
-                    if specs:
-                        await host_shutdown.stop_replicas(self._context, self._host, notifier)
+                await host_shutdown.shut_down(
+                    self._context, self._host, mesh, self._checkpoint_upkeep, notifier, stops_replicas=bool(specs)
+                )
                 specs = []
             elif mesh is not None and host_shutdown.is_drained(self._context):
                 await mesh.announce_stop()
@@ -441,7 +441,7 @@ class Daemon:
 
     def _start_tasks_of_every_node(self, nursery: trio.Nursery) -> None:
         nursery.start_soon(self._host.own_record.run)
-        nursery.start_soon(CheckpointUpkeep(self.facade, self._checkpoints, self._host.supervisor.note).run)
+        nursery.start_soon(self._checkpoint_upkeep.run)
         nursery.start_soon(self.facade.metrics.loop_lag.run)
         nursery.start_soon(self._monitor.run)
         nursery.start_soon(self._planning.run)

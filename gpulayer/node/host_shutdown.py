@@ -1,4 +1,4 @@
-"""Tell the cluster, hand the only vote over, and stop the replicas in good order, when the host shuts down.
+"""Tell the cluster, stop the replicas, and hand over the only vote and the checkpoints, when the host shuts down.
 
 systemd stops the daemon before the network and the file systems (cli/systemd_unit.py), and leaves the replicas to its
 final signal, which comes after both are gone. So the daemon stops them itself, but only for a shutdown.
@@ -16,10 +16,13 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaEnded
+from gpulayer.core.replica.life_status import SYNCING
 from gpulayer.core.replica.messages import AttemptEvent, HostStopping
 from gpulayer.core.replica.reasons import SHUT_DOWN
+from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome, Reason
 from gpulayer.model.nodes.node import Shutdown
+from gpulayer.node.checkpoint_upkeep import CheckpointUpkeep
 from gpulayer.node.membership.mesh import Mesh
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.sd_notify import ServiceNotifier
@@ -37,6 +40,9 @@ MARGIN_SECONDS = 30.0
 # Enough for a standby that has only just caught up.
 HAND_OVER_SECONDS_MAX = 5.0
 SEARCH_SECONDS_MAX = 10.0
+SYNC_SECONDS_MAX = 600.0
+# About 30 GB at 1 Gbit/s. The host may be back from a reboot sooner than a larger copy would end.
+COPY_SECONDS_MAX = 300.0
 PROBE_SECONDS = 1.0
 POLL_SECONDS = 0.1
 
@@ -57,8 +63,35 @@ def is_drained(context: NodeContext) -> bool:
     return own is not None and "draining" in own.marks
 
 
+async def shut_down(
+    context: NodeContext,
+    host: ReplicaHost,
+    mesh: Mesh,
+    checkpoints: CheckpointUpkeep,
+    notifier: ServiceNotifier,
+    *,
+    stops_replicas: bool,
+) -> None:
+    async with _announced(context, host, mesh):
+        # Neither waits for the other, because a user's unit may have only 5 s in all.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(hand_over_vote, context)
+            if stops_replicas:
+                await _stop_replicas(context, host, notifier)
+        if stops_replicas:
+            await _until_committed(lambda: all(order.spec.kind == "service" for order in context.orders.values()))
+    with _extend_stop(notifier, COPY_SECONDS_MAX, "handing checkpoints over"):
+        await checkpoints.wait_until_handed_over()
+
+
+def _extend_stop(notifier: ServiceNotifier, seconds: float, status: str) -> trio.CancelScope:
+    """Ask systemd for more time, and return a scope that ends within it."""
+    notifier.send(f"EXTEND_TIMEOUT_USEC={round((seconds + MARGIN_SECONDS) * 1e6)}", f"STATUS={status}")
+    return trio.move_on_after(seconds)
+
+
 @asynccontextmanager
-async def announced(context: NodeContext, host: ReplicaHost, mesh: Mesh) -> AsyncIterator[None]:
+async def _announced(context: NodeContext, host: ReplicaHost, mesh: Mesh) -> AsyncIterator[None]:
     """Publish the shutdown around the stop of the replicas.
 
     A service may save as it stops, and the daemon may be killed at any time. So each has files until it is searched.
@@ -100,20 +133,28 @@ async def hand_over_vote(context: NodeContext) -> None:
         log.warning("voter.not_handed_over", reason=f"this node {why}")
 
 
-async def stop_replicas(context: NodeContext, host: ReplicaHost, notifier: ServiceNotifier) -> None:
+async def _stop_replicas(context: NodeContext, host: ReplicaHost, notifier: ServiceNotifier) -> None:
     seconds = MARGIN_SECONDS + max((order.spec.stop_seconds for order in context.orders.values()), default=0.0)
-    notifier.send(f"EXTEND_TIMEOUT_USEC={round((seconds + MARGIN_SECONDS) * 1e6)}", "STATUS=stopping the replicas")
     log.info("host.stopping", replicas=len(context.orders))
     host.supervisor.starts_runs = False
-    await _withdraw_gangs(context, host)
 
-    with trio.move_on_after(seconds):
+    def stop(attempt: AttemptId) -> None:
+        host.agent_loop.put_nowait(AttemptEvent(attempt=attempt, event=HostStopping()))
+
+    with _extend_stop(notifier, seconds, "stopping the replicas"):
+        for attempt in host.supervisor.running():
+            if attempt in context.orders and (context.orders[attempt].spec.nodes or 1) == 1:
+                stop(attempt)  # only gangs wait for a commit
+        await _withdraw_gangs(context, host)
         # A start that was under way may add a run.
         while running := host.supervisor.running():
             for attempt in running:
-                host.agent_loop.put_nowait(AttemptEvent(attempt=attempt, event=HostStopping()))
+                stop(attempt)
             await trio.sleep(POLL_SECONDS)
-    await _until_committed(lambda: all(order.spec.kind == "service" for order in context.orders.values()))
+        return
+    with _extend_stop(notifier, SYNC_SECONDS_MAX, "writing results to disk"):
+        while any(status.reason == SYNCING for status in host.agent.statuses().values()):  # noqa: ASYNC110
+            await trio.sleep(POLL_SECONDS)
 
 
 async def stop_services_not_at(address: str, context: NodeContext, host: ReplicaHost) -> None:

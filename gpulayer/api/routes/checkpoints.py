@@ -14,10 +14,13 @@ from gpulayer.api.http.request_context import body_of, node_of
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.core.cluster import checkpoints, resumption
 from gpulayer.core.cluster.commands import CheckpointCopied
+from gpulayer.core.placement.allowed_nodes import is_allowed
+from gpulayer.core.placement.fit import suits, without_weights
 from gpulayer.core.replica.checkpoint_fate import Standing
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Saved
+from gpulayer.model.nodes.node import Node
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -81,7 +84,12 @@ def _standing(state: ClusterState, key: tuple[JobId, int], heir: Job | None, ali
 def _needs(state: ClusterState, job: Job, index: int, alive: set[NodeId]) -> Standing:
     if (replica := job.find_replica(index)) is None or not (needed := checkpoints.needed(job, replica)):
         return Standing()
-    is_final = checkpoints.needs_final_copy(state, job, replica)
+
+    def could_run_on(node: Node) -> bool:
+        return is_allowed(state, job.spec, job.owner, node) and suits(without_weights(job.spec).requirements, node)
+
+    is_handed_over = checkpoints.needs_hand_over(state, job, replica, could_run_on)
+    is_final = is_handed_over or checkpoints.needs_final_copy(state, job, replica)
     is_copied = is_final or job.spec.checkpoint_every_seconds is not None
     targets = [each for each in checkpoints.targets(state, job, replica) if each in alive] if is_copied else []
     return Standing(
@@ -90,4 +98,5 @@ def _needs(state: ClusterState, job: Job, index: int, alive: set[NodeId]) -> Sta
         is_final,
         tuple(targets[:TARGETS_MAX]),
         checkpoints.sole_place(state, job, replica),
+        is_being_restored=checkpoints.is_being_restored(state, replica),
     )

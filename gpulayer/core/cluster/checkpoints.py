@@ -7,7 +7,7 @@ another node. A replica that has a checkpoint never starts without it: it waits,
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -107,6 +107,26 @@ def needs_final_copy(state: ClusterState, job: Job, replica: Replica) -> bool:
     return (job.spec.checkpoint_every_seconds is not None and not only.serial) or "draining" in node.marks
 
 
+def needs_hand_over(state: ClusterState, job: Job, replica: Replica, could_run_on: Callable[[Node], bool]) -> bool:
+    """Return whether the only host with a checkpoint is shutting down, and a copy would let the job resume."""
+    only = sole_place(state, job, replica)
+    if only is None or only.node not in state.nodes or state.nodes[only.node].shutdown is None:
+        return False
+    suitable = [id for id in targets(state, job, replica) if could_run_on(state.nodes[id])]
+    return len(suitable) >= (job.spec.nodes or 1)
+
+
+def is_being_restored(state: ClusterState, replica: Replica) -> bool:
+    """Return whether an attempt on a node that stays up is fetching the checkpoint, and knows of no final copy."""
+    for instance in replica.instances:
+        if instance.gate != "closed" or instance.withdrawn is not None or not instance.checkpoints:
+            continue
+        stays_up = _is_present(state.nodes, instance.node) and state.nodes[instance.node].shutdown is None
+        if stays_up and not instance.checkpoints[0].is_final:
+            return True
+    return False
+
+
 def sole_place(state: ClusterState, job: Job, replica: Replica) -> Saved | None:
     """Return the only place with a waiting replica's latest checkpoint: a sandbox, or a copy that has outlived it."""
     if len(replica.checkpoints) > 1 and not _is_present(state.nodes, replica.checkpoints[0].node):
@@ -142,5 +162,5 @@ def targets(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:
         own = only.node
     usable = (id for id, node in state.nodes.items() if id != own and node.lost_at_utc is None)
     key = f"{job.id}.{replica.index}"
-    others = (id for id in usable if "draining" not in state.nodes[id].marks)
+    others = (id for id in usable if "draining" not in state.nodes[id].marks and state.nodes[id].shutdown is None)
     return sorted(others, key=lambda id: (id != last, zlib.crc32(f"{key} {id}".encode()), id))

@@ -37,6 +37,8 @@ class Standing(Struct, frozen=True):
     attempts: int = 0
     ended_with: tuple[Saved, ...] = ()
     """The sandbox and the copy of a replica that has ended without success."""
+    is_being_restored: bool = False
+    """The next attempt is reading the sandbox, and knows of no final copy."""
 
 
 def is_place(saved: Saved | None, node: NodeId, attempt: AttemptId, serial: int, heir: JobId | None = None) -> bool:

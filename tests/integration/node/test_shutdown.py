@@ -1,8 +1,11 @@
 """A shutdown stops replicas in good order, and a success waits for the disk. tests/whole_host has real reboots."""
 
+import os
 import shutil
+import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -67,8 +70,17 @@ def test_only_a_shutdown_stops_replicas_and_they_go_on_afterwards(make_daemon, t
     assert daemon.job("notebook")["restarts"] == 0
 
 
-@pytest.mark.skipif(not shutil.which("gcc"), reason="needs gcc")
-def test_a_success_waits_for_the_disk_but_its_gpu_does_not(make_daemon, tmp_path):
+def stopping_systemd(directory):
+    """Return the variables with which a daemon takes each stop for a shutdown."""
+    (directory / "systemctl").write_text("#!/bin/sh\necho stopping\n")
+    (directory / "systemctl").chmod(0o755)
+    return {"NOTIFY_SOCKET": str(directory / "notify"), "PATH": f"{directory}:/usr/bin:/bin"}
+
+
+@pytest.fixture
+def on_bad_disk(make_daemon, tmp_path):
+    if not shutil.which("gcc"):
+        pytest.skip("needs gcc")
     library = str(tmp_path / "disk.so")
     subprocess.run(["gcc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=DISK, text=True, check=True)
     # Shims inherit no variable from their daemon, but they are started with its interpreter.
@@ -76,25 +88,64 @@ def test_a_success_waits_for_the_disk_but_its_gpu_does_not(make_daemon, tmp_path
     python.write_text(f'#!/bin/sh\nLD_PRELOAD={library} exec {sys.executable} "$@"\n')
     python.chmod(0o755)
     start = f"import runpy, sys; sys.executable = '{python}'; runpy.run_module('gpulayer', run_name='__main__')"
-    daemon = make_daemon(config=ONE_GPU, command=[sys.executable, "-c", start]).start()
+    return make_daemon(config=ONE_GPU, command=[sys.executable, "-c", start], env=stopping_systemd(tmp_path)).start()
+
+
+def wait_until_syncing(daemon, job):
+    shown = daemon.wait_job(job, lambda found: found["state"] == "stopping")
+    assert shown["reason"]["code"] == "syncing"
+
+
+def test_a_success_waits_for_the_disk_but_its_gpu_does_not(on_bad_disk):
+    daemon = on_bad_disk
     slow, broken = (daemon.batch(["touch", name], gpus=1) for name in ("slow", "broken"))
 
     failure = daemon.wait_ended(broken)
     assert (failure["state"], failure["reason"]["code"]) == ("failed", "not_synced")
     daemon.restart9()
     assert daemon.wait_ended(daemon.batch(["true"], gpus=1))["state"] == "succeeded"
-    assert daemon.job(slow)["state"] == "running"
+    wait_until_syncing(daemon, slow)
+    text = daemon.cli("job", "status", slow).stdout
+    assert "writing its results to disk" in text
+    assert "kill" not in text.lower()
     (daemon.data_dir / f"sandboxes/{slow}.0.1/work/slow").unlink()
     assert daemon.wait_ended(slow)["state"] == "succeeded"
 
 
+@pytest.mark.parametrize(
+    ("event", "state"),
+    [
+        ("short shutdown", "succeeded"),
+        pytest.param("shutdown", "succeeded", marks=pytest.mark.full),
+        pytest.param("power cut", "failed", marks=pytest.mark.full),
+    ],
+)
+def test_a_shutdown_during_the_sync_keeps_the_success(on_bad_disk, event, state):
+    daemon = on_bad_disk
+    job = daemon.batch(["touch", "slow"])
+    slow = daemon.data_dir / f"sandboxes/{job}.0.1/work/slow"
+    wait_for(slow.exists)
+    time.sleep(0.5)
+    if event != "power cut":
+        daemon.process.terminate()
+        wait_for(lambda: "stopping: the host" in daemon.cli("job", "logs", job, "--json").stdout)
+        time.sleep(0.5)
+        assert daemon.job(job)["state"] != "succeeded"
+    if event == "shutdown":
+        slow.unlink()
+        assert daemon.process.wait(30) == 0
+    else:
+        daemon.kill9()
+        for pid in daemon.shims_on_host():
+            os.kill(pid, signal.SIGKILL)
+    assert daemon.start().wait_ended(job)["state"] == state
+
+
 @pytest.fixture
-def hosts(tmp_path):
-    (tmp_path / "systemctl").write_text("#!/bin/sh\necho stopping\n")
-    (tmp_path / "systemctl").chmod(0o755)
-    made = Hosts(tmp_path, 3)
+def hosts(tmp_path, request):
+    made = Hosts(tmp_path, getattr(request, "param", 3))
     for each in made.all:
-        each.env |= {"NOTIFY_SOCKET": str(tmp_path / "notify"), "PATH": f"{tmp_path}:/usr/bin:/bin"}
+        each.env |= stopping_systemd(tmp_path)
     try:
         yield made.start()
     finally:
@@ -119,3 +170,52 @@ def test_a_gang_and_a_notebook_outlast_the_reboot_of_one_host(hosts, is_leader):
     assert other.wait_ended(gang)["state"] == "succeeded"
     assert other.output(gang).count("saved on TERM") == 3
     wait_for(lambda: "edit edit" in other.output("notebook"), what=lambda: other.job("notebook"))
+
+
+def training_on(host, other, script=SAVER, **spec):
+    """Start a training, and leave the other host cordoned."""
+    other.call("POST", f"/v1/nodes/{other.name}/cordon", {})
+    job = host.batch(["sh", "-c", script], checkpoint="ck", **spec)
+    wait_for(lambda: host.output(job))
+    return job
+
+
+@pytest.mark.parametrize("hosts", [2], indirect=True)
+@pytest.mark.parametrize(
+    ("number", "is_free"),
+    [(1, False), pytest.param(1, True, marks=pytest.mark.full), pytest.param(2, True, marks=pytest.mark.full)],
+)
+def test_a_training_resumes_elsewhere_while_its_host_is_off(hosts, number, is_free):
+    away, other = hosts[number], hosts[3 - number]
+    job = training_on(away, other, f"head -c {200_000_000 if is_free else 1} /dev/zero > ck/weights" + SAVER)
+    if is_free:
+        other.call("POST", f"/v1/nodes/{other.name}/uncordon", {})
+    assert away.stop() == 0
+    other.call("POST", f"/v1/nodes/{other.name}/uncordon", {})
+    assert other.wait_ended(job)["state"] == "succeeded"  # which it does only with the final save
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("hosts", [2], indirect=True)
+@pytest.mark.parametrize("peer", ["shuts down too", "cannot store it", "cannot run it"])
+def test_a_shutdown_does_not_wait_for_a_peer_that_cannot_take_over(hosts, peer):
+    away, other = hosts.all
+    training_on(away, other, **({"node": away.name} if peer == "cannot run it" else {}))
+    if peer == "cannot store it":
+        shutil.rmtree(other.data_dir / "checkpoints", ignore_errors=True)
+        (other.data_dir / "checkpoints").touch()
+    if peer == "shuts down too":
+        other.process.terminate()
+    away.process.terminate()
+    assert away.process.wait(20) == 0
+    assert peer == "cannot store it" or "checkpoints.handing_over" not in away.log_tail(200)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("hosts", [2], indirect=True)
+def test_jobs_get_their_signal_while_the_vote_cannot_move(hosts):
+    away, other = hosts.all
+    training_on(away, other)
+    other.process.send_signal(signal.SIGSTOP)
+    away.process.terminate()
+    wait_for(lambda: not away.runs_on_host(), seconds=1.5)
