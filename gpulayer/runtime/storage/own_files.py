@@ -26,6 +26,8 @@ _READY = "ready.done"
 _CACHE_OR_LOG_DIRECTORY = re.compile(
     r"__pycache__|\.?cache|\..+_cache|\.(hub|modules|npm|nv|triton)|node_modules|logs?"
 )
+# A job's home may be its working directory. Jupyter writes to these as soon as an open browser tab reconnects.
+_OF_TOOLS = ("/.jupyter", "/.ipython", "/.local/share/jupyter", "/.virtual_documents", "/.config")
 _LOG_FILE = re.compile(r".+\.(log|log\.[\d-]+|pid)|nohup\.out")
 
 
@@ -89,5 +91,6 @@ def _changes(directory: str) -> Iterator[int]:
 
 
 def _is_derived(directory: str) -> bool:
-    is_named_so = _CACHE_OR_LOG_DIRECTORY.fullmatch(os.path.basename(directory)) is not None
-    return is_named_so or is_environment(directory) or os.path.lexists(f"{directory}/CACHEDIR.TAG")
+    if _CACHE_OR_LOG_DIRECTORY.fullmatch(os.path.basename(directory)) or directory.endswith(_OF_TOOLS):
+        return True
+    return is_environment(directory) or os.path.lexists(f"{directory}/CACHEDIR.TAG")

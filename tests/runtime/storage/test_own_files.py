@@ -32,6 +32,7 @@ def test_caches_logs_and_the_setups_output_do_not_count(sandbox):
     note_first_ready(sandbox)
     for name in ("a/__pycache__/a.pyc", ".cache/hub/model", "server.log.1", "logs/today", "target/CACHEDIR.TAG"):
         write(sandbox / "work" / name)
+    write(sandbox / "work/.jupyter/lab/workspaces/default")
     (sandbox / "work/outside").symlink_to(sandbox)
     assert own_files(sandbox, None) == "none"
 
