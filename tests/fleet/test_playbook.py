@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import hashlib
 import http.client
-import json
 import re
 import shutil
 import signal
 import ssl
+import tarfile
 import threading
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -176,7 +176,7 @@ def test_an_upgrade_under_load_restarts_no_replica_and_fails_no_request(fleet, t
     assert moments == sorted(moments)
     (backup,) = set(leader.path("/var/backups/gpulayer").glob("*")) - backups
     assert backup.stat().st_mode & 0o077 == 0
-    assert json.loads(backup.read_text())
+    assert tarfile.is_tarfile(backup)
 
 
 def test_a_downgrade_is_refused(fleet, three, released):

@@ -73,6 +73,8 @@ def test_only_a_change_restarts_a_node_and_only_a_new_file_takes_a_backup():
     labelled, upgraded = plan(cluster(), "0.3.0", {"labels": {"zone": "a"}}), plan(cluster())
     assert actions(labelled) == actions(upgraded) == ["restart"] * 3
     assert (labelled["needs_backup"], upgraded["needs_backup"]) == (False, True)
+    assert upgraded["backs_up_whole"]
+    assert not plan(cluster(view(versions=("0.2.0", "0.3.0", "0.3.0"))))["backs_up_whole"]
 
 
 @pytest.mark.parametrize("change", [{"sha256": "another build"}, {"is_unfinished": True}, {"is_enabled": False}])

@@ -234,6 +234,7 @@ def plan(surveys: Json, wishes: Json, inventory: Sequence[str]) -> Json:
         "steps": steps,
         "contact": _contact(via, surveys[via]),
         "needs_backup": upgrades and view is not None,
+        "backs_up_whole": view is not None and _has_whole_backups(view),
     }
 
 
@@ -342,6 +343,11 @@ def _downgrade_refusal(view: Json, file: Json) -> str:
     if not all(version and _release(version) > _release(file["version"]) for version in versions):
         return ""
     return f"every member runs a newer release than {file['version']}; see 'Rolling back' in docs/operate/upgrading.md"
+
+
+def _has_whole_backups(view: Json) -> bool:
+    versions = [node["gpulayer_version"] for node in view["nodes"] if node["state"] == "alive"]
+    return all(_release(version) >= (0, 3) for version in versions if version)
 
 
 def _release(version: str) -> tuple[int, ...]:

@@ -21,6 +21,13 @@ class Lifecycle(Protocol):
         """The faults that stop work on this node."""
         ...
 
+    @property
+    def has_backup(self) -> bool:
+        """Whether this node has ever produced a whole backup."""
+        ...
+
+    def note_backup(self) -> None: ...
+
     def start_services(self) -> list[str]:
         """Restart, without a leader, the services that ended with the host, and return their names."""
         ...

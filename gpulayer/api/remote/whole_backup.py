@@ -67,6 +67,7 @@ class WholeBackup:
                 problem = f"bundle {digest[:12]} was corrupt on {node.node_name}"
                 raise StorageFailed(problem, hint="the next backup fetches it again; check that disk") from None
         yield self._writer.end(self.summary)
+        await trio.to_thread.run_sync(node.lifecycle.note_backup, abandon_on_cancel=True)
 
     def _chunk(self, digest: str) -> bytes:
         return self._writer.member(f"{CHUNKS}{digest}", self._node.bundles.store.read(digest))

@@ -23,6 +23,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.api.remote.replica_owner import LOCAL_PREFIX
+from gpulayer.core.diagnosis.backups import needs_backup
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.address import Address
@@ -78,6 +79,7 @@ async def connectivity(request: Request) -> ConnectivityJson:
         "service_ports_tested": ports,
         "peers": sorted(peers, key=lambda peer: peer["node"]),
         "leader": node.lifecycle.leader_name or None,
+        "lacks_backup": needs_backup(node.cluster.state, time.time()) and not node.lifecycle.has_backup,
         "recent_errors": recent_errors(),
         **_health(node),
     }

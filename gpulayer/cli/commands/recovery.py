@@ -112,8 +112,8 @@ def _recover_stopped(path: Path, *, is_confirmed: bool, as_json: bool) -> None:
 
 @Help(
     examples={
-        "Back up the state.": "gpulayer cluster backup backup.json",
-        "Include the bundles and the usage records.": "gpulayer cluster backup backup.tar --whole",
+        "Back up the state, the bundles and the usage records.": "gpulayer cluster backup backup.tar --whole",
+        "Back up only the state, without the jobs' code.": "gpulayer cluster backup backup.json",
     }
 )
 def cluster_backup(

@@ -31,6 +31,10 @@ def check_cluster(report: ConnectivityJson, status: StatusJson) -> Iterator[Find
         return
     if report["leader"] and not report["outages"]:
         yield Finding("cluster", "ok", f"{report['leader']} is the leader")
+    if report.get("lacks_backup"):  # absent before 0.6.0
+        text = "this host has the only copy of the cluster's jobs, keys and settings, and knows of no whole backup"
+        hint = "run gpulayer cluster backup backup.tar --whole, and keep the file on another host"
+        yield Finding("backup", "warning", text, hint)
     listed = set()
     for problem in status.get("problems", []):
         listed.add(problem["text"])

@@ -26,6 +26,7 @@ from gpulayer.node.worker.leaderless import Leaderless
 from gpulayer.node.worker.replica_host import ReplicaHost
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.host.environments import should_have_cgroups
+from gpulayer.runtime.storage.backup_mark import has_backup, mark_backup
 from gpulayer.runtime.storage.data_dir import DataDir
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 
@@ -121,6 +122,13 @@ class NodeLifecycle:
             hint = "unless one was cancelled or a key was revoked meanwhile, run gpulayer node start-services"
             found.append(Reason(code="no_current_orders", text=text, hint=hint))
         return found
+
+    @property
+    def has_backup(self) -> bool:
+        return has_backup(self.data.path)
+
+    def note_backup(self) -> None:
+        mark_backup(self.data.path)
 
     def start_services(self) -> list[str]:
         if self.removal_notice:

@@ -3,7 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
+from gpulayer.cli.doctor.cluster import check_cluster
 from gpulayer.core.cluster.commands import MarkLost, SetDestination
+from gpulayer.core.diagnosis.backups import needs_backup
 from gpulayer.core.diagnosis.problems import PROBLEMS_MAX, job_problems, node_problems
 from gpulayer.core.leader.standstills import Standstills, may_announce
 from gpulayer.core.placement.explainer import waiting_reasons
@@ -129,3 +131,14 @@ def test_a_standstill_is_announced_once_across_leaders_and_recovers_only_when_th
     assert notices_after_leading(50) == ["job.stalled"]
     lab.says("ready")
     assert notices_after_leading(50) == ["job.stalled", "job.recovered"]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "spec", "hours", "warns"),
+    [(1, SERVICE, 25, True), (1, SERVICE, 1, False), (2, SERVICE, 25, False), (1, batch("web"), 25, False)],
+)
+def test_only_a_settled_lone_host_is_asked_for_a_backup(nodes, spec, hours, warns):
+    state = Cluster(*(admit(f"n{number}") for number in range(nodes)), submit(spec, "j-web")).state
+    report = {"node": "n0", "leader": "n0", "outages": [], "peers": []}
+    report["lacks_backup"] = needs_backup(state, state.time_utc + hours * 3600)
+    assert any(finding.check == "backup" for finding in check_cluster(report, {"nodes": []})) == warns

@@ -1,11 +1,14 @@
 """One list of problems, as status, doctor, the overview and a destination show it."""
 
 import json
+import re
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 import gpulayer as gl
+from gpulayer.runtime.storage.backup_mark import has_backup
 from tests.fakes.webhook import Receiver
 from tests.integration.commands import run
 from tests.integration.daemon import wait_for
@@ -34,6 +37,7 @@ def restore(tmp_path, make_daemon):
             node.client().submit(gl.service(["sh", "serve.sh"], name="site", port=False, bundle=tmp_path / "site"))
             assert codes(node) == []
             run(node, "cluster", "backup", file, *options)
+            assert has_backup(node.data_dir) == ("--whole" in options)
         finally:
             old.end()
         new = make_daemon(name=node.name)
@@ -57,6 +61,14 @@ def test_a_dead_service_is_named_everywhere_until_it_is_repaired(restored, tmp_p
     assert [problem["job"] for problem in restored.client().overview()["problems"]] == ["site"]
     run(restored, "job", "update", "site", "--bundle", str(tmp_path / "site"))
     wait_for(lambda: not codes(restored))
+
+
+def test_the_backup_that_the_manual_advises_starts_a_bundled_job_on_a_new_disk(restore):
+    manual = "".join(page.read_text() for page in (Path(__file__).parents[3] / "docs" / "operate").glob("*.md"))
+    (options,) = set(re.findall(r"^(?:sudo )?gpulayer cluster backup \S+(.*)", manual, re.MULTILINE))
+    node = restore(*options.split())
+    node.wait_job("site", lambda job: job["state"] == "running")
+    assert codes(node) == []
 
 
 @pytest.mark.full

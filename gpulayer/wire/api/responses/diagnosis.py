@@ -59,6 +59,7 @@ class ConnectivityJson(Health):
     service_ports_tested: list[Count]
     peers: Annotated[list[PeerPaths], doc(f"The results of at most {PEERS_MAX} other nodes.")]
     leader: str | None
+    lacks_backup: Annotated[bool, doc("It is the only node, has something to lose, and has made no whole backup.")]
     recent_errors: Annotated[list[LoggedError], doc("The latest warnings and errors in the daemon's log.")]
 
 
