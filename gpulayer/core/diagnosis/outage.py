@@ -29,7 +29,7 @@ def why_no_leader(table: Table, voters: Collection[NodeId], *, has_lost_log: boo
     recover = f"run gpulayer cluster recover {'here' if voters else 'on a node that has the log'}"
     if switch_on := hosts_to_switch_on(down, len(voters)):
         cause = "; ".join(f"{each.name} was {each.reason}" for each in down)
-        hint = switch_on
+        hint = f"{switch_on}; if that is no longer possible, {recover}"
     elif down:
         cause = f"it cannot reach {_names(down)}"
         hint = f"start the daemon there, and check the network; if that host is gone permanently, {recover}"
