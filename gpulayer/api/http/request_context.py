@@ -19,11 +19,11 @@ from gpulayer.api.http.outlooks import Outlooks
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.remote.endpoint_probe import EndpointProber
 from gpulayer.api.remote.replica_owner import ReplicaOwners
-from gpulayer.core.diagnosis.problems import job_problems, node_problems, outage_problems
 from gpulayer.core.placement.capacity import NodeUsage, capacities_of
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.refusal_text import KEEPS_ROOM
 from gpulayer.core.views.job_status import job_view, with_hints_for_user
+from gpulayer.core.views.problems import job_problems, node_problems, outage_problems
 from gpulayer.core.views.status_types import JobView
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import Reason, ReplicaStatus

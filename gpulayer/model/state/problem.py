@@ -1,4 +1,4 @@
-"""An entry in the list of current problems (core/diagnosis/problems.py). It is derived, and never stored."""
+"""An entry in the list of current problems (core/views/problems.py). It is derived, and never stored."""
 
 from __future__ import annotations
 

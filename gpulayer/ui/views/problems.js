@@ -1,4 +1,4 @@
-// Show the cluster's list of problems (core/diagnosis/problems.py).
+// Show the cluster's list of problems (core/views/problems.py).
 
 import { h } from "../dom.js";
 import { live } from "../live.js";

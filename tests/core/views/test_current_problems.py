@@ -6,10 +6,10 @@ from msgspec.structs import replace
 from gpulayer.cli.doctor.cluster import check_cluster
 from gpulayer.core.cluster.commands import MarkLost, SetDestination
 from gpulayer.core.diagnosis.backups import needs_backup
-from gpulayer.core.diagnosis.problems import PROBLEMS_MAX, job_problems, node_problems
 from gpulayer.core.leader.standstills import Standstills, may_announce
 from gpulayer.core.placement.explainer import waiting_reasons
 from gpulayer.core.views.job_status import job_view
+from gpulayer.core.views.problems import PROBLEMS_MAX, job_problems, node_problems
 from gpulayer.model.jobs.replica import Reason, ReplicaStatus, Saved, Streaks
 from gpulayer.model.nodes.node_view import NodeView, Table
 from gpulayer.model.state.features import SUPPORTED_LEVEL
