@@ -157,3 +157,24 @@ def test_a_bundle_is_accepted_while_the_other_host_is_off_and_is_copied_at_its_r
             return {each.name for each in (node.data_dir / "chunks").rglob("*")}
 
         wait_for(lambda: chunks(first) == chunks(second))
+
+
+def test_a_host_with_wifi_waits_for_its_cable_also_at_a_boot(tmp_path):
+    with lab_of(tmp_path, 2) as lab:
+        node = lab.start()[2]
+        lab.serve(node)
+        service = node.runs_on_host()
+        node.host.run("ip", "link", "add", "wlan0", "up", "type", "veth", "peer", "name", "air")
+        node.host.run("ip", "address", "add", "192.168.77.2/24", "dev", "wlan0")
+        node.host.run("ip", "address", "flush", "dev", "eth0")
+        node.host.run("ip", "route", "replace", "default", "dev", "wlan0")
+        wait_for(lambda: node.log_events("address.lost"))
+        assert stays_so(lambda: not node.log_events("address.changed"), 2)
+        assert node.runs_on_host() == service
+
+        node.cut_power()
+        node.boot()
+        wait_for(lambda: "--advertise" in " ".join(node.warnings()))
+        node.renew_lease()
+        lab.wait_for(lambda: len(node.log_events("daemon.ready")) == 3)
+        lab.wait_until_well()

@@ -16,7 +16,10 @@ def address_lost(node: str, address: str) -> Reason:
     return Reason(
         code="address_lost",
         text=f"the host of {node} no longer has its advertised address {address}",
-        hint=f"{node} takes a new one by itself; if bind or advertise names the old one, change that and restart it",
+        hint=(
+            f"check its cable. {node} takes a new one by itself, but on another interface only with --advertise; "
+            "if bind or advertise names the old one, change that and restart it"
+        ),
     )
 
 

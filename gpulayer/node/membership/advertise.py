@@ -6,10 +6,14 @@ In order of preference:
 2. The source address of the route to other nodes.
 3. The default route's source address. This is only a guess, so the next start does not prefer it.
 4. The previous address even if it is gone, so that replicas stay supervised (P10). network_warnings.py reports that.
+
+A lost address is replaced only by one on the same interface: peers may not reach the Wi-Fi that remains when a cable
+is pulled. A start may choose another interface if the old one no longer exists, or if the node has no peers.
 """
 
 from __future__ import annotations
 
+import socket
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,6 +28,7 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.nodes.address import Address, shares_family
 from gpulayer.node.config import Config
 from gpulayer.node.membership.join import RESOLVE_SECONDS, resolved, shown_to
+from gpulayer.runtime.net.interfaces import interface_with
 from gpulayer.runtime.net.source_address import default_source, is_local_address
 from gpulayer.runtime.storage.peer_cache import PeerCache
 from gpulayer.runtime.ticks import next_tick
@@ -31,6 +36,7 @@ from gpulayer.runtime.ticks import next_tick
 log = structlog.get_logger()
 
 _FILE = "address"
+_INTERFACE_FILE = "interface"
 _GUESS = " guessed"
 # The most peers to look up routes for.
 ROUTE_LOOKUPS_MAX = 64
@@ -45,7 +51,10 @@ async def own_address(config: Config, data_dir: Path) -> str:
     if not last or not Address(last, 1).is_usable_elsewhere or not shares_family(config.bind, last):
         last = ""
     if last and not is_guess and is_local_address(last):
+        _note_interface(last, data_dir)
         return last
+    if last and not is_local_address(last) and _known(data_dir) and _exists(_noted_interface(data_dir)):
+        return await _take_successor(config, data_dir, last) or last
     # Seeds come first: if every node's address has changed, only they are current.
     found = _on_the_way_to(await _seeds(config), config.bind) or _on_the_way_to(_known(data_dir), config.bind)
     by_default = default_source(config.bind)
@@ -58,6 +67,7 @@ async def own_address(config: Config, data_dir: Path) -> str:
     if found != last:
         # The route to a peer on a former network is also just the default route.
         note_own_address(found, data_dir, is_guess=found == by_default)
+    _note_interface(found, data_dir)
     return found
 
 
@@ -67,21 +77,59 @@ async def wait_for_new_address(config: Config, data_dir: Path, *, is_lost: Calla
     while True:
         await next_tick(POLL_SECONDS)
         polls = polls + 1 if is_lost() else 0
-        with suppress(InvalidRequest):
-            if polls >= POLLS_LOST and (found := await own_address(config, data_dir)) != config.advertise:
-                log.warning("address.changed", reason=f"restarting the daemon, to advertise {found}")
-                return found
+        if polls < POLLS_LOST or is_local_address(config.advertise):
+            continue
+        if found := await _take_successor(config, data_dir, config.advertise):
+            log.warning("address.changed", reason=f"restarting the daemon, to advertise {found}")
+            return found
+
+
+async def _take_successor(config: Config, data_dir: Path, lost: str) -> str:
+    """Store and return the new address of the lost one's interface, or return an empty string."""
+    interface = _noted_interface(data_dir)
+    to_seeds = _on_the_way_to(await _seeds(config), config.bind)
+    by_default = default_source(config.bind)
+    for found in (to_seeds, _on_the_way_to(_known(data_dir), config.bind), by_default):
+        if not found or found == lost:
+            continue
+        if not interface or interface_with(found) == interface:
+            note_own_address(found, data_dir, is_guess=found == by_default)
+            return found
+    return ""
+
+
+def _exists(interface: str) -> bool:
+    with suppress(OSError, ValueError):
+        return socket.if_nametoindex(interface) > 0
+    return False
+
+
+def _noted_interface(data_dir: Path) -> str:
+    with suppress(OSError, ValueError):
+        return (data_dir / _INTERFACE_FILE).read_text().strip()
+    return ""
+
+
+def _note_interface(address: str, data_dir: Path) -> None:
+    interface = interface_with(address)
+    if interface and interface != _noted_interface(data_dir):
+        _write(data_dir / _INTERFACE_FILE, interface)
 
 
 def note_own_address(address: str, data_dir: Path, *, is_guess: bool = False) -> None:
     """Store the address for the next start."""
+    _note_interface(address, data_dir)
     if _noted(data_dir) == (address, is_guess):
         return
     suffix = _GUESS if is_guess else ""
+    _write(data_dir / _FILE, f"{address}{suffix}")
+
+
+def _write(path: Path, line: str) -> None:
     try:
-        atomic_write(data_dir / _FILE, f"{address}{suffix}\n".encode())
+        atomic_write(path, f"{line}\n".encode())
     except OSError as error:  # a full disk must not stop supervision (P10)
-        log.warning("address.not_written", path=str(data_dir / _FILE), reason=error.strerror)
+        log.warning("address.not_written", path=str(path), reason=error.strerror)
 
 
 def _noted(data_dir: Path) -> tuple[str, bool]:

@@ -109,7 +109,8 @@ class NetworkWarnings:
             return ""
         return (
             f"this host no longer has its advertised address {self.lost_address}, so it gets no new replicas, "
-            "and its services are unlisted. It takes a new address by itself; "
+            "and its services are unlisted. It takes a new address of the same interface by itself, "
+            "and one of another after a restart with --advertise ADDRESS; "
             "if bind or advertise names the old one, change that and restart the daemon"
         )
 

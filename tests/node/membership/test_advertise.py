@@ -51,3 +51,18 @@ async def test_loopback_is_not_kept_for_others(tmp_path: Path) -> None:
     """This happens on a host where gpulayer was first tried as a single node."""
     note_own_address("127.0.0.1", tmp_path)
     assert await own_address(config(tmp_path), tmp_path) == OF_THE_DEFAULT_ROUTE
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "has_peers", "moves"),
+    [("lo", "wlan0", True, False), ("lo", "lo", True, True), ("gone0", "lo", True, True), ("lo", "wlan0", False, True)],
+)
+async def test_a_start_changes_the_interface_only_if_it_is_gone_or_no_peer_uses_it(
+    tmp_path, monkeypatch, old, new, has_peers, moves
+):
+    monkeypatch.setattr(module, "interface_with", {"10.0.9.9": old}.get)
+    note_own_address("10.0.9.9", tmp_path)
+    monkeypatch.setattr(module, "interface_with", {OF_THE_DEFAULT_ROUTE: new}.get)
+    monkeypatch.setattr(module, "is_local_address", lambda host: False)
+    monkeypatch.setattr(module, "_known", lambda path: [Address("10.0.9.1", 7451)] * has_peers)
+    assert await own_address(config(tmp_path), tmp_path) == (OF_THE_DEFAULT_ROUTE if moves else "10.0.9.9")
