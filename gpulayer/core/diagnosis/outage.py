@@ -20,7 +20,9 @@ def may_serve_alone(*, nodes: int, seconds_since_leader: float) -> bool:
     return nodes <= ALONE_NODES_MAX and 0 <= seconds_since_leader <= ALONE_AGE_SECONDS_MAX
 
 
-def why_no_leader(table: Table, voters: Collection[NodeId], *, has_lost_log: bool) -> Reason:
+def why_no_leader(
+    table: Table, voters: Collection[NodeId], *, has_lost_log: bool, distrusted: Collection[NodeId] = ()
+) -> Reason:
     """`voters` are those of this node's log, or none if it has no log."""
     others = [each for each in table.nodes.values() if not each.is_self and each.state != "left"]
     needed = [each for each in others if each.id in voters or not voters]
@@ -34,10 +36,13 @@ def why_no_leader(table: Table, voters: Collection[NodeId], *, has_lost_log: boo
         cause = f"it cannot reach {_names(down)}"
         hint = f"start the daemon there, and check the network; if that host is gone permanently, {recover}"
     elif has_lost_log:
-        cause = "its own log was damaged or lost"
+        cause = "its own log was damaged or lost, or came from a disk snapshot"
         hint = recover
     elif without_log:
         cause = f"{_names(without_log)} no longer has the log"
+        hint = recover
+    elif voters and all(voter in distrusted for voter in voters):
+        cause = f"the log of {_names(needed)} is outdated"
         hint = recover
     else:
         cause = f"{_names(needed) or 'its own log'} responds, but does not lead it"

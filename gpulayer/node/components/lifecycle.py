@@ -117,6 +117,8 @@ class NodeLifecycle:
         found = list(filter(None, [self.certificates.problem or self.leaderless.reason]))
         if not found and self.context.leads and (full := self.context.raft.refusal(ends_something=False)):
             found.append(Reason(code=full.code, text=full.message, hint=full.hint))
+        if (peers := self.context.raft_peers) is not None and peers.history.problem:
+            found.append(peers.history.problem)
         if stopped := self.host.agent.stopped_services():
             text = f"the last boot has ended {counted(len(stopped), 'service replica')}, which no leader has restarted"
             hint = "unless one was cancelled or a key was revoked meanwhile, run gpulayer node start-services"

@@ -42,7 +42,8 @@ def forget_cluster_if_left(data_dir: Path) -> None:
         shutil.rmtree(data_dir / ORIGINS_NAME, ignore_errors=True)
         TrustFiles(data_dir).remove()
         unlink_log(data_dir / "log.db")
-        for name in ("peers.json", "voters.json", ORDERS_NAME, CATALOG_NAME, USAGE_NAME, DAMAGED_NAME):
+        of_peers = "peers.json", "voters.json", "shared-entries.json"
+        for name in (*of_peers, ORDERS_NAME, CATALOG_NAME, USAGE_NAME, DAMAGED_NAME):
             (data_dir / name).unlink(missing_ok=True)
         for path in data_dir.glob(REWOUND_PATTERN):
             path.unlink()

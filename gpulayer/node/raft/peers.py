@@ -23,6 +23,7 @@ from gpulayer.files.atomic import atomic_write
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.member import Run
+from gpulayer.node.raft.history_check import HistoryCheck
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.net.frame_stream import FrameStream
 from gpulayer.runtime.net.raft_links import RaftLinkCallbacks, RaftLinks
@@ -100,6 +101,7 @@ class RaftPeers:
         """The epoch of each peer's latest run."""
         self._runs = trio.Event()
         self._nursery: trio.Nursery | None = None
+        self.history = HistoryCheck(raft, path.with_name("shared-entries.json"))
         self.links = RaftLinks(
             RaftLinkCallbacks(
                 open_stream=open_stream,
@@ -109,6 +111,9 @@ class RaftPeers:
                 refused=partial(raft.unreachable, refused=True),
                 judged=raft.record_verdict,
                 snapshot=self._snapshot,
+                shared_with=self.history.shared_with,
+                check_own=self.history.check_own,
+                checked=self.history.note_checked,
             )
         )
 
@@ -118,11 +123,13 @@ class RaftPeers:
             if self._raft.replicated is not None:
                 self.members_changed(self._raft.replicated.consensus.config, True)
             self._nursery.start_soon(self._end_if_needless)
+            self._nursery.start_soon(self.history.run)
             self._runs.set()
             task_status.started()
             while True:
                 await next_tick(POLL_SECONDS)
                 await self._remember()
+                await self.history.remember()
                 self._polls_silent = self._polls_silent + 1 if self._has_leader() else 0
                 self._polls_leaderless = 0 if self._has_leader() else self._polls_leaderless + 1
                 if self._is_surplus():
@@ -179,12 +186,16 @@ class RaftPeers:
         if self._epochs.get(run.node) != run.epoch:
             self._epochs[run.node] = run.epoch
             self._raft.restarted(run.node)
+        if disk.is_lost and self._raft.is_alone and disk.term >= self._raft.term > 0:
+            # The peer has given itself assignments in that term, and accepts only later ones.
+            self._raft.observe(run.node, Appended(term=disk.term + 1, session=0, round=0))
         return ""
 
     def _disk(self) -> DiskHeld:
         has_log = self._raft.has_log
         is_led = has_log and (self._has_leader() or self._polls_leaderless * POLL_SECONDS <= LED_SECONDS)
-        return replace(self._raft.disk, is_restored=self._is_restored and has_log, is_led=is_led)
+        term = self._raft.disk.term if has_log else self.history.abandoned_term
+        return replace(self._raft.disk, term=term, is_restored=self._is_restored and has_log, is_led=is_led)
 
     def _check_disk(self, run: Run, disk: DiskHeld) -> str:
         own = self._disk()
@@ -215,6 +226,7 @@ class RaftPeers:
                 self._is_opening = True
                 self._nursery.start_soon(self._open)
         self._raft.observe(run.node, message)
+        self.history.observe(run, message)
 
     async def _open(self) -> None:
         """Create an empty log for a leader that has started replicating to this node."""

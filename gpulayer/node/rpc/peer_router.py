@@ -7,7 +7,7 @@ from collections.abc import Callable
 import structlog
 import trio
 
-from gpulayer.core.orders.messages import Orders, OrdersAsked, OrdersConfirmed, OrdersDelta, Reported
+from gpulayer.core.orders.messages import Orders, OrdersAsked, OrdersConfirmed, OrdersDelta, ReportAnswered, Reported
 from gpulayer.model.access.keys import UseReport, UseUpdate
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.member import Run
@@ -41,6 +41,9 @@ from gpulayer.wire.peer.messages import (
 )
 
 log = structlog.get_logger()
+
+# The frames that a leader derives from its log.
+_DECISIONS = (Orders, OrdersDelta, OrdersConfirmed, ReportAnswered, CatalogGiven, KeysGiven, TrustGiven)
 
 
 class PeerRouter:
@@ -82,6 +85,10 @@ class PeerRouter:
 
     def route_frame(self, run: Run, frame: PeerFrame) -> None:
         """Handle a frame from a peer, or one that this node sent to itself."""
+        peers = self._context.raft_peers
+        if isinstance(frame, _DECISIONS) and peers is not None and peers.history.is_unchecked(run):
+            peers.history.defer(run, lambda: self.route_frame(run, frame))
+            return
         is_of_leader = run.node == self._context.leader
         match frame:
             case CertificateGiven() if is_of_leader:

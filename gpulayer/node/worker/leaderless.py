@@ -68,7 +68,9 @@ class Leaderless:
             return clocks_disagree(mesh.with_other_date, time.strftime("%Y-%m-%d"))
         if self._context.session.is_current:
             return None
-        return why_no_leader(self._table(), raft.electors, has_lost_log=raft.disk.is_lost)
+        peers = self._context.raft_peers
+        distrusted = peers.distrusted.keys() if peers is not None else ()
+        return why_no_leader(self._table(), raft.electors, has_lost_log=raft.disk.is_lost, distrusted=distrusted)
 
     def _has_leader(self) -> bool:
         raft = self._context.raft

@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from gpulayer.core.consensus.messages import Message
 from gpulayer.core.consensus.rollback_guard import DiskHeld
+from gpulayer.core.consensus.shared_entry import ROLLED_BACK, SharedEntry
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.member import Run
@@ -62,6 +63,11 @@ class RaftLinkCallbacks(Struct, frozen=True, kw_only=True):
     """Called with the peer's reason for rejecting this node's disk, or ""."""
     snapshot: Callable[[Run, SnapshotOffer, bytes], Awaitable[bool]]
     """Installs a complete snapshot, and returns whether it was readable."""
+    shared_with: Callable[[NodeId], SharedEntry | None] = lambda node: None
+    check_own: Callable[[SharedEntry | None], str] = lambda entry: ""
+    """Returns ROLLED_BACK if the peer's entry proves that of this node's disk, or ""."""
+    checked: Callable[[Run, bool], None] = lambda run, has_passed: None
+    """Called when a peer has checked its own log, with whether it still has one."""
 
 
 @dataclass(slots=True, eq=False)
@@ -180,13 +186,21 @@ class RaftLinks:
             stream.close()
         return True
 
+    def _greeting(self, node: NodeId, objection: str = "") -> LogGreeting:
+        return LogGreeting(disk=self._callbacks.disk(), objection=objection, shared=self._callbacks.shared_with(node))
+
     async def _greeted(self, node: NodeId) -> FrameStream | None:
         stream = await self._callbacks.open_stream(node)
         try:
             with trio.move_on_after(GREETING_SECONDS):
-                await stream.send_frame(LogGreeting(disk=self._callbacks.disk()))
+                await stream.send_frame(self._greeting(node))
                 answer = await stream.receive_frame()
                 if isinstance(answer, LogGreeting) and stream.hello is not None:
+                    is_rolled_back = answer.objection == ROLLED_BACK
+                    self._callbacks.checked(stream.hello.run, not is_rolled_back and answer.disk.generation > 0)
+                    if is_rolled_back or self._callbacks.check_own(answer.shared):
+                        stream.close()
+                        return None
                     # that node will exit, and its rejection would never be cleared
                     if not answer.disk.is_needless_beside(self._callbacks.disk()):
                         self._callbacks.judged(node, answer.objection)
@@ -261,8 +275,8 @@ class RaftLinks:
             greeting = await stream.receive_frame()
         if timeout.cancelled_caught or not isinstance(greeting, LogGreeting):
             return
-        objection = self._callbacks.objection(run, greeting.disk)
-        await stream.send_frame(LogGreeting(disk=self._callbacks.disk(), objection=objection))
+        objection = self._callbacks.check_own(greeting.shared) or self._callbacks.objection(run, greeting.disk)
+        await stream.send_frame(self._greeting(run.node, objection))
         if objection:
             log.warning("voters.disk_not_trusted", node=run.node, reason=objection)
             await stream.aclose(Goodbye(code="refused", message=objection))

@@ -11,6 +11,7 @@ peer-port     the last peer port (node/startup.py)
 address       the last advertise address (node/membership/advertise.py)
 last-leader   when a leader last confirmed the assignments (node/worker/leaderless.py)
 voters.json   the high-water marks of the other Raft members (node/raft/peers.py)
+shared-entries.json  the last committed entry shared with each of them (node/raft/history_check.py)
 """
 
 from __future__ import annotations
@@ -430,6 +431,11 @@ def _read_epoch(where: Path) -> tuple[int, str]:
     if not text.isdigit() or len(text) > 18:
         return 0, f"{text[:40]!r} is not a number"
     return int(text), ""
+
+
+def skip_epochs(where: Path, epoch: int) -> None:
+    """Give the next start an epoch above those that a rollback of the disk has erased. Raise OSError."""
+    atomic_write(where / "epoch", b"%d\n" % max(epoch, _above_all_starts(where)))
 
 
 def _above_all_starts(where: Path) -> int:

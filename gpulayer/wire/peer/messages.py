@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from gpulayer.core.consensus.messages import Message
 from gpulayer.core.consensus.rollback_guard import DiskHeld
+from gpulayer.core.consensus.shared_entry import SharedEntry
 from gpulayer.core.orders.messages import LeaderToNode, LeaseGiven, LeaseWanted, NodeToLeader, OrderStamp
 from gpulayer.model.access.keys import UseReport, UseUpdate
 from gpulayer.model.access.trust import KeyRing
@@ -326,6 +327,7 @@ class LogGreeting(Struct, frozen=True, kw_only=True):
     disk: DiskHeld
     objection: str = ""
     """In the reply: why the dialer's messages are rejected, or ""."""
+    shared: SharedEntry | None = None
 
 
 class RaftBatch(Struct, frozen=True, kw_only=True):
