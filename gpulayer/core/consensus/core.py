@@ -60,6 +60,8 @@ class Consensus:
         self._is_vouched = is_vouched
         self._removed_at = 0
         """The index of a configuration that, according to a peer, excludes this node."""
+        self._leader_commit = 0
+        """The highest commit index that a leader has reported."""
         self._session = 0
         self._round = 0
         self._match = 0
@@ -95,6 +97,11 @@ class Consensus:
     @property
     def may_vote(self) -> bool:
         return self._is_vouched or self.config.is_alone
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the log is known to lack committed entries, so that its configuration may be long past."""
+        return self.log.last < self._leader_commit
 
     @property
     def is_removed(self) -> bool:
@@ -251,6 +258,8 @@ class Consensus:
 
     @property
     def _is_electable(self) -> bool:
+        if self.is_catching_up and self.config.electors == {self.own}:
+            return False  # no other voter would refuse its short log
         return (self.own in self.config.electors or self._is_handing_over) and self.may_vote and not self.is_removed
 
     @property
@@ -461,6 +470,7 @@ class Consensus:
         commit = self.commit
         self._on_leader(source, append.term, append.session, append.quorum_age)
         self._round = max(self._round, append.round)
+        self._leader_commit = max(self._leader_commit, append.commit)
         if append.prev_index > self.commit and self.log.term_at(append.prev_index) != append.prev_term:
             self._refuse_append(source, append)
             return

@@ -69,7 +69,7 @@ class HistoryCheck:
     def check_own(self, entry: SharedEntry | None) -> str:
         """Check the local log against a peer's entry. Return ROLLED_BACK while the log is being set aside."""
         replicated = self._raft.replicated
-        if entry is not None and replicated is not None:
+        if entry is not None and replicated is not None and not replicated.consensus.is_catching_up:
             is_missing = entry.is_missing_from(replicated.consensus.log, self._raft.disk.generation)
             if is_missing and self._raft.is_alone:
                 self._rolled_back.set()

@@ -1,10 +1,15 @@
 """Only a committed entry that a log certainly lacks proves a rollback."""
 
+from random import Random
+
 import pytest
 
+from gpulayer.core.base import Tick
 from gpulayer.core.consensus.configuration import Config
+from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Base, Entry, Log
-from gpulayer.core.consensus.messages import Appended
+from gpulayer.core.consensus.messages import Append, Appended, Received
+from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.shared_entry import shared_entry
 
 
@@ -30,3 +35,12 @@ def log_of(*terms, payload=b"a", compacted=0):
 def test_which_logs_lack_the_entry(log, generation, is_missing):
     entry = shared_entry(Appended(term=2, session=1, round=1, durable=3), log_of(1, 2, 2), commit=2, generation=1)
     assert entry.is_missing_from(log, generation) == is_missing
+
+
+def test_a_former_sole_voter_that_replays_the_log_does_not_elect_itself():
+    node = Consensus("a", log_of(), term=0, voted_for=None, is_vouched=True, profile=Profile(), random=Random(1), now=0)
+    old = Entry(index=1, term=1, kind="config", config=Config(voters=frozenset("a"), learners=frozenset("b")))
+    append = Append(term=5, session=1, round=1, prev_index=0, prev_term=0, entries=(old,), commit=900, quorum_age=0)
+    node.step(Received(source="b", message=append), 0)
+    node.step(Tick(), 0)
+    assert (node.role, node.term) == ("follower", 5)
