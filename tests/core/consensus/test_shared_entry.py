@@ -42,5 +42,5 @@ def test_a_former_sole_voter_that_replays_the_log_does_not_elect_itself():
     old = Entry(index=1, term=1, kind="config", config=Config(voters=frozenset("a"), learners=frozenset("b")))
     append = Append(term=5, session=1, round=1, prev_index=0, prev_term=0, entries=(old,), commit=900, quorum_age=0)
     node.step(Received(source="b", message=append), 0)
-    node.step(Tick(), 0)
+    node.step(Tick(), min(node.deadline, 60))  # the leader falls silent
     assert (node.role, node.term) == ("follower", 5)

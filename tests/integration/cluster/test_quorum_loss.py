@@ -229,8 +229,8 @@ def test_where_the_only_voter_was_set_back_the_other_node_goes_on_with_what_it_h
     for file in first.data_dir.iterdir():  # keep the directory itself, so that it is not detected as a copy
         shutil.rmtree(file) if file.is_dir() else file.unlink()
     subprocess.run(["cp", "-a", f"{tmp_path}/snapshot/.", first.data_dir], check=True)
-    first.start()
-    assert job not in jobs_of(first)
+    first.spawn()
+    wait_for((first.data_dir / "log-given-up.db").exists)
     done = second.cli("cluster", "recover", "--yes")
     assert done.returncode == 0, done.stderr
     assert job in jobs_of(second)
