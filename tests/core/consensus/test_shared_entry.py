@@ -8,7 +8,7 @@ from gpulayer.core.base import Tick
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Base, Entry, Log
-from gpulayer.core.consensus.messages import Append, Appended, Received
+from gpulayer.core.consensus.messages import Append, Appended, Persisted, Received
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.shared_entry import shared_entry
 
@@ -42,5 +42,6 @@ def test_a_former_sole_voter_that_replays_the_log_does_not_elect_itself():
     old = Entry(index=1, term=1, kind="config", config=Config(voters=frozenset("a"), learners=frozenset("b")))
     append = Append(term=5, session=1, round=1, prev_index=0, prev_term=0, entries=(old,), commit=900, quorum_age=0)
     node.step(Received(source="b", message=append), 0)
+    node.step(Persisted(seq=1), 0)
     node.step(Tick(), min(node.deadline, 60))  # the leader falls silent
     assert (node.role, node.term) == ("follower", 5)
