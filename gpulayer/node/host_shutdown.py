@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import subprocess
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 
 import structlog
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaEnded
 from gpulayer.core.replica.life_status import SYNCING
-from gpulayer.core.replica.messages import AttemptEvent, HostStopping
+from gpulayer.core.replica.messages import AttemptEvent, HostStopping, Order
 from gpulayer.core.replica.reasons import SHUT_DOWN
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome, Reason
@@ -27,6 +27,7 @@ from gpulayer.node.membership.mesh import Mesh
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.node.worker.file_reports import files_of
+from gpulayer.node.worker.node_record import OwnRecord
 from gpulayer.node.worker.replica_host import ReplicaHost
 from gpulayer.runtime.net.tcp_probe import any_responds
 
@@ -43,6 +44,8 @@ SEARCH_SECONDS_MAX = 10.0
 SYNC_SECONDS_MAX = 600.0
 # About 30 GB at 1 Gbit/s. The host may be back from a reboot sooner than a larger copy would end.
 COPY_SECONDS_MAX = 300.0
+# About as long as the cluster takes to notice that a host is off.
+LASTING_SECONDS = 5.0
 PROBE_SECONDS = 1.0
 POLL_SECONDS = 0.1
 
@@ -72,7 +75,13 @@ async def shut_down(
     *,
     stops_replicas: bool,
 ) -> None:
-    async with _announced(context, host, mesh):
+    record = host.own_record
+    # A service may save as it stops, and the daemon may be killed at any time. So each has files until it is searched.
+    services = [order for order in context.orders.values() if order.spec.may_own_files]
+    record.set_shutdown(Shutdown(at_utc=time.time(), with_files=tuple(each.assignment.id for each in services)))
+    await mesh.announce_stop()  # so that this node gets neither new replicas nor the vote
+
+    async with _noted_if_lasting(record, mesh):
         # Neither waits for the other, because a user's unit may have only 5 s in all.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(hand_over_vote, context)
@@ -80,8 +89,10 @@ async def shut_down(
                 await _stop_replicas(context, host, notifier)
         if stops_replicas:
             await _until_committed(lambda: all(order.spec.kind == "service" for order in context.orders.values()))
-    with _extend_stop(notifier, COPY_SECONDS_MAX, "handing checkpoints over"):
-        await checkpoints.wait_until_handed_over()
+        await _publish_files(host, services)
+        await _until_committed(lambda: _is_known(record.shutdown, mesh))
+        with _extend_stop(notifier, COPY_SECONDS_MAX, "handing checkpoints over"):
+            await checkpoints.wait_until_handed_over()
 
 
 def _extend_stop(notifier: ServiceNotifier, seconds: float, status: str) -> trio.CancelScope:
@@ -91,31 +102,38 @@ def _extend_stop(notifier: ServiceNotifier, seconds: float, status: str) -> trio
 
 
 @asynccontextmanager
-async def _announced(context: NodeContext, host: ReplicaHost, mesh: Mesh) -> AsyncIterator[None]:
-    """Publish the shutdown around the stop of the replicas.
+async def _noted_if_lasting(record: OwnRecord, mesh: Mesh) -> AsyncIterator[None]:
+    async def note() -> None:
+        await trio.sleep(LASTING_SECONDS)
+        record.set_shutdown(replace(record.shutdown, is_lasting=_has_peer(mesh)))
 
-    A service may save as it stops, and the daemon may be killed at any time. So each has files until it is searched.
-    """
-    services = {id: order for id, order in context.orders.items() if order.spec.may_own_files}
-    shutdown = Shutdown(at_utc=time.time(), with_files=tuple(services))
-    host.own_record.set_shutdown(shutdown)
-    await mesh.announce_stop()  # so that this node gets neither new replicas nor the vote
-    yield
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(note)
+        yield
+        nursery.cancel_scope.cancel()
+    record.set_shutdown(replace(record.shutdown, is_lasting=False))
+
+
+async def _publish_files(host: ReplicaHost, services: Iterable[Order]) -> None:
+    record = host.own_record
+    with_files = list(record.shutdown.with_files)
     with trio.move_on_after(SEARCH_SECONDS_MAX):
-        for id, order in list(services.items()):
+        for order in services:
             if await files_of(host.supervisor.sandboxes, order) == "none":
-                del services[id]
-    shutdown = replace(shutdown, with_files=tuple(services))
-    host.own_record.set_shutdown(shutdown)
+                with_files.remove(order.assignment.id)
+    record.set_shutdown(replace(record.shutdown, with_files=tuple(with_files)))
 
-    def is_known() -> bool:
-        table = mesh.table()
-        if not any(each.state == "alive" and not each.is_self for each in table.nodes.values()):
-            return True
-        facts = None if table.leader is None else table.nodes[table.leader].facts
-        return facts is not None and any(each.shutdown == shutdown for each in facts.marked)
 
-    await _until_committed(is_known)
+def _has_peer(mesh: Mesh) -> bool:
+    return any(each.state == "alive" and not each.is_self for each in mesh.table().nodes.values())
+
+
+def _is_known(shutdown: Shutdown, mesh: Mesh) -> bool:
+    """Return whether the leader's record shows the shutdown, or no node is left to tell."""
+    table = mesh.table()
+    facts = None if table.leader is None else table.nodes[table.leader].facts
+    is_in_log = facts is not None and any(each.shutdown == shutdown for each in facts.marked)
+    return is_in_log or not _has_peer(mesh)
 
 
 async def hand_over_vote(context: NodeContext) -> None:

@@ -35,8 +35,17 @@ def is_leaving(job: Job, instance: Assignment, node: Node) -> bool:
         return False
     if job.is_outdated(instance) or instance.makes_room_for is not None:
         return True
+    if _leaves_for_shutdown(job, instance, node):
+        return True
     block = block_over(node, instance) if instance.start_failed else None
     return "draining" in node.marks or instance.device_fault is not None or (block is not None and block.times > 0)
+
+
+def _leaves_for_shutdown(job: Job, instance: Assignment, node: Node) -> bool:
+    """After a brief shutdown, the node's loss moves the instance."""
+    if node.shutdown is None or not node.shutdown.is_lasting or instance.id in node.shutdown.with_files:
+        return False
+    return job.spec.lost_after_silent_seconds is None and not job.spec.is_at_most_once and not job.starts_together
 
 
 def with_leaving(state: ClusterState, nodes: Collection[NodeId]) -> ClusterState:

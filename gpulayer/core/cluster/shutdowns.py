@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import NoteShutdown
+from gpulayer.core.cluster.eviction import with_leaving
 from gpulayer.model.jobs.declarations import LOST_AFTER_SECONDS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment
@@ -30,7 +31,8 @@ def note_shutdown(state: ClusterState, command: NoteShutdown) -> Applied:
         text = f"the host of node {node.name} is shutting down"
         events = (event_of(state, "node.shut_down", text, node=node.name, data=(("id", node.id),)),)
     nodes = {**state.nodes, node.id: replace(node, shutdown=command.shutdown)}
-    return Applied(state=replace(state, nodes=nodes), result=Accepted(name=node.name), events=events)
+    state = with_leaving(replace(state, nodes=nodes), (node.id,))
+    return Applied(state=state, result=Accepted(name=node.name), events=events)
 
 
 def has_ended_quorum(state: ClusterState) -> bool:

@@ -203,6 +203,8 @@ class Shutdown(Struct, frozen=True, kw_only=True):
     at_utc: float
     with_files: tuple[AttemptId, ...] = ()
     """The instances of services that have files of their own there."""
+    is_lasting: bool = False
+    """The daemon stays for a slow job or a copy, which the services that have stopped should not wait for."""
 
     @property
     def text(self) -> str:

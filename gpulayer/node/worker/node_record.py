@@ -217,6 +217,11 @@ class OwnRecord:
             shutdown=self._shutdown,
         )
 
+    @property
+    def shutdown(self) -> Shutdown:
+        assert self._shutdown is not None, "the host is shutting down"
+        return self._shutdown
+
     def set_shutdown(self, shutdown: Shutdown) -> None:
         self._shutdown = shutdown
         self.publish()
