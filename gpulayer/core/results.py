@@ -130,9 +130,11 @@ def choose(plan: CollectionPlan, kept: Mapping[NodeId, Iterable[Kept]], *, any_o
     for node, sandboxes in kept.items():
         for each in sandboxes:
             run = runs[each.job]
+            last = run.placed.get(each.index)
             if ranges.contains(run.succeeded, each.index):
-                last = run.placed.get(each.index)
                 is_wanted = each.has_succeeded if last is None else last == (each.attempt, node)
+            elif last is not None and each.attempt > last[0]:
+                is_wanted = False  # it was stopped for the older run
             else:
                 is_wanted = any_outcome and run is plan.runs[0] and ranges.contains(plan.unsuccessful, each.index)
             if is_wanted and (each.index not in chosen or chosen[each.index].attempt.attempt < each.attempt):

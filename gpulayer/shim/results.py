@@ -43,7 +43,8 @@ def sync_tree(path: str | os.PathLike[str], since_ns: int = 0) -> None:
     try:
         _collect_changes(top, since_ns, changed)
         if len(changed) > FSYNCS_MAX:
-            _check(_syncfs(top))
+            if _syncfs(top) < 0:
+                _sync_each_file(top)
         else:
             for fd in changed:
                 os.fsync(fd)
@@ -78,6 +79,16 @@ def _collect_changes(directory: int, since_ns: int, changed: list[int]) -> None:
             os.close(fd)
     if own.st_ctime_ns >= since_ns:
         _keep_open(directory, changed)
+
+
+def _sync_each_file(top: int) -> None:
+    """Find out whether an error of the file system concerns this tree, or only another job's files."""
+    for _, _, names, directory in os.fwalk(dir_fd=top):
+        for name in names:
+            if stat.S_ISREG(os.lstat(name, dir_fd=directory).st_mode):
+                with open(os.open(name, _FLAGS, dir_fd=directory), "rb", buffering=0) as file:
+                    os.fsync(file)
+        os.fsync(directory)
 
 
 def _keep_open(fd: int, changed: list[int]) -> None:

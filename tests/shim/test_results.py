@@ -28,7 +28,7 @@ def test_only_many_files_wait_for_the_file_system_and_a_large_one_goes_in_steps(
     assert not calls
 
 
-def test_an_error_of_the_file_system_is_raised(tmp_path, monkeypatch):
+def test_an_error_of_the_file_system_is_raised_only_if_it_concerns_the_tree(tmp_path, monkeypatch):
     def fail(_):
         ctypes.set_errno(errno.EIO)
         return -1
@@ -36,5 +36,7 @@ def test_an_error_of_the_file_system_is_raised(tmp_path, monkeypatch):
     for number in range(100):
         (tmp_path / str(number)).touch()
     monkeypatch.setattr(results, "_syncfs", fail)
+    results.sync_tree(tmp_path)
+    monkeypatch.setattr(os, "fsync", lambda fd: results._check(fail(fd)))
     with pytest.raises(OSError, match="Input/output"):
         results.sync_tree(tmp_path)

@@ -28,7 +28,7 @@ from gpulayer.core.results import CollectionPlan, Kept, Source, choose, plan_of
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
-from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind, task_frame
 from gpulayer.runtime.process.child_env import without_users_modules
 from gpulayer.runtime.process.sandboxes import Sandboxes, has_exited_well
@@ -90,6 +90,12 @@ def _kept(sandboxes: Sandboxes, jobs: frozenset[JobId]) -> list[Kept]:
         has_succeeded = last is not None and has_exited_well(last) and not last.marker.get("note", {}).get("setup")
         found.append(Kept(attempt.replica.job, attempt.replica.index, attempt.attempt, has_succeeded))
     return found
+
+
+async def successful_attempts(node: NodeFacade, replica: ReplicaId) -> list[AttemptId]:
+    kept, _ = await _list_everywhere(node, frozenset({replica.job}))
+    sandboxes = (each for of_node in kept.values() for each in of_node if each.index == replica.index)
+    return [AttemptId(replica, each.attempt) for each in sandboxes if each.has_succeeded]
 
 
 async def read_here(node: NodeFacade, asked: ReadRequest, emit: Emit) -> None:

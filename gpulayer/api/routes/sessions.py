@@ -23,6 +23,7 @@ from gpulayer.api.http.access import not_own
 from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of, caller_of_request, node_of, views_of
+from gpulayer.api.remote.results import successful_attempts
 from gpulayer.api.routes.endpoints import ask_leader_about, known_job_for
 from gpulayer.api.routes.logs import ATTEMPTS_KEPT
 from gpulayer.api.sessions import work
@@ -315,8 +316,11 @@ async def _locate(
     if node is None and attempt and (job.is_array or source is not None):
         candidates = [AttemptId(replica, each) for each in range(attempt, 0, -1)[:ATTEMPTS_KEPT]]
         if kept := await _holders(current, candidates):
-            attempt = max(kept).attempt
-            node = kept[max(kept)]
+            # An older run may have finished the task, after a newer one was stopped for it.
+            successful = await successful_attempts(current.node, replica) if job.is_array and len(kept) > 1 else []
+            chosen = max(kept, key=lambda each: (each in successful, each))
+            attempt = chosen.attempt
+            node = kept[chosen]
     if node is None or not attempt:
         raise Refused(f"{job.name}.{index} is not on any node of the cluster", hint=hint)
     return _Place(attempt=AttemptId(replica, attempt), name=f"{job.name}.{index}", node=node, workdir=job.workdir)

@@ -125,6 +125,7 @@ class _Attempts:
         self._attempt = 1 if is_new else _current_attempt(job.status())
         """The attempt whose output is due."""
         self._relayed_attempt = 0
+        self._given_up: set[int] = set()
         self._reported_outage_at = -1
         """The position in the output at which an outage was last reported."""
         self._is_setup_reported = False
@@ -146,6 +147,8 @@ class _Attempts:
                 self._attempt += 1
                 if status["state"] not in ENDED_STATES:
                     status = self._wait()
+            # The attempt that has succeeded may also be an earlier one, whose node has returned.
+            self._relay.has_gap |= status["state"] == "succeeded" and _current_attempt(status) in self._given_up
             return status
         finally:
             self._progress.end()
@@ -164,8 +167,8 @@ class _Attempts:
                 give_up_at = min(give_up_at, time.monotonic() + ENDED_SECONDS_MAX)
                 if ending == "cut" or time.monotonic() > give_up_at:
                     # An attempt that its node has refused, or whose setup has failed, had no streams.
-                    is_the_success = status["state"] == "succeeded" and _current_attempt(status) == self._attempt
-                    self._relay.has_gap |= self._relay.received > 0 or is_the_success
+                    self._relay.has_gap |= self._relay.received > 0
+                    self._given_up.add(self._attempt)
                     break
             time.sleep(RETRY_SECONDS)
             status = self._wait()

@@ -20,6 +20,7 @@ from gpulayer.model.jobs.replica import Assignment, Outcome, Reason, Saved
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
 
 UNAVAILABLE, LOST = REFUSALS = ("checkpoint_unavailable", "checkpoint_lost")
 # By the number of recent failures. The first is short, because another node may have the disk space.
@@ -54,7 +55,9 @@ def copied(state: ClusterState, command: CheckpointCopied) -> Applied:
     if job is None or replica is None or replica.outcome is not None or not replica.checkpoints:
         return rejected(state, "refused", f"{command.job}.{command.replica} needs no checkpoint any more")
     sandbox, *older = replica.checkpoints
-    has_newer = any(each.writer == copy.writer and each.serial > copy.serial for each in older)
+    if state.feature_level >= level_of("FilesFound"):  # a later attempt may have been stopped for this one
+        older = [each for each in older if each.writer == copy.writer]
+    has_newer = any(e.job == copy.job and (e.attempt, e.serial) > (copy.attempt, copy.serial) for e in older)
     if copy.writer != sandbox.writer or has_newer:
         return rejected(state, "refused", f"{job.name}.{replica.index} has a newer checkpoint")
     return finish(state, with_replica(job, replace(replica, checkpoints=(sandbox, copy))), ())

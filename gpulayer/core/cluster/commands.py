@@ -481,6 +481,8 @@ class ReplicaAccepted(Struct, frozen=True, kw_only=True):
     job: JobId
     replica: int
     attempt: int
+    has_no_work: bool = False
+    """Its command has not begun, or it has lost a GPU."""
 
 
 class ImagePulled(Struct, frozen=True, kw_only=True):

@@ -223,6 +223,9 @@ def _with_returned(state: ClusterState, job: Job, replica: Replica, instance: As
         return replace(replica, others=(*replica.others, stopped(replace(instance, leaving=False), why)))
     keeps_the_work = returned_copies.keeps_the_work(state, job)
     had_replacement = instance.attempt != replica.attempts
+    if had_replacement and keeps_the_work and instance.gate != "open":
+        why = Reason(code="moved", text="it was replaced before its command began")
+        return replace(replica, others=(*replica.others, stopped(instance, why)))
     if own is None and had_replacement and keeps_the_work and job.spec.kind == "batch":
         return returned_copies.compared(job, with_primary(replica, instance), instance)
     if own is None:

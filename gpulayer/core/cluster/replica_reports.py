@@ -275,7 +275,7 @@ def replica_accepted(state: ClusterState, command: cmd.ReplicaAccepted) -> Appli
     )
     kept = with_instance(replica, replace(assignment, recalled=None))
     if job.spec.kind == "batch" and returned_copies.keeps_the_work(state, job):
-        kept = returned_copies.with_oldest_run(state, job, kept)
+        kept = returned_copies.after_answer(state, job, kept, command)
         is_decided = [each.attempt for each in kept.instances if each.withdrawn is None] == [command.attempt]
         return finish(state, with_replica(job, kept), (event,) if is_decided else ())
     if job.spec.kind == "batch":

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, event_of, rejected
-from gpulayer.core.cluster.commands import FilesFound
+from gpulayer.core.cluster.commands import FilesFound, ReplicaAccepted
 from gpulayer.core.cluster.instances import node_name, running, stopped, with_instance, with_primary, with_replica
 from gpulayer.core.cluster.termination import finish
 from gpulayer.model.ids import AttemptId, ReplicaId
@@ -50,17 +50,18 @@ def compared(job: Job, replica: Replica, returned: Assignment) -> Replica:
 # --- batches ---
 
 
-def with_oldest_run(state: ClusterState, job: Job, replica: Replica) -> Replica:
-    """Keep only the oldest attempt, once its node has answered that it runs."""
-    rivals = [each for each in replica.instances if each.withdrawn is None]
-    if not rivals or replica.attempts == 1:
+def after_answer(state: ClusterState, job: Job, replica: Replica, answer: ReplicaAccepted) -> Replica:
+    """Keep only the oldest attempt once its node has answered that it runs, unless it is of no use."""
+    rivals = sorted((each for each in replica.instances if each.withdrawn is None), key=lambda each: each.attempt)
+    if replica.attempts == 1 or not rivals or rivals[0].recalled is not None:
         return replica
-    # One behind its gate has not begun its command.
-    oldest = min(rivals, key=lambda each: (each.gate != "open", each.attempt))
-    if oldest.recalled is not None:
-        return replica
-    why = Reason(code="moved", text=f"attempt {oldest.attempt} is running on {node_name(state, oldest.node)}")
-    return with_only(job, replica, oldest, why)
+    kept = rivals[0]
+    drained_by_utc = state.nodes[kept.node].drained_by_utc
+    must_stop = drained_by_utc is not None and drained_by_utc <= state.time_utc
+    if must_stop or (answer.has_no_work and answer.attempt == kept.attempt):
+        kept = rivals[-1]
+    why = Reason(code="moved", text=f"attempt {kept.attempt} is running on {node_name(state, kept.node)}")
+    return with_only(job, replica, kept, why)
 
 
 def with_only(job: Job, replica: Replica, kept: Assignment, why: Reason) -> Replica:

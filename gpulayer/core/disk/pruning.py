@@ -55,4 +55,4 @@ def may_have_run_on(job: Job, node: NodeId) -> bool:
     """The state has the node of a replica's last attempt only, and forgets most tasks and surplus replicas."""
     if job.tasks is not None or job.spec.kind == "service":
         return True
-    return any(replica.last_node == node or replica.shown_attempt > 1 for replica in job.replicas)
+    return any(replica.last_node == node or replica.attempts > 1 for replica in job.replicas)

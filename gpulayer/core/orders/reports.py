@@ -47,8 +47,8 @@ def report_of(effect: AttemptEffect) -> LogReport | None:
             return ReplicaReleased(job=job, replica=replica, attempt=attempt)
         case ReportRefused(reason=reason, observed=observed):
             return ReplicaRefused(job=job, replica=replica, attempt=attempt, reason=reason, observed=observed)
-        case ReportAccepted():
-            return ReplicaAccepted(job=job, replica=replica, attempt=attempt)
+        case ReportAccepted(is_preparing=is_preparing):
+            return ReplicaAccepted(job=job, replica=replica, attempt=attempt, has_no_work=is_preparing)
         case _:
             return None
 

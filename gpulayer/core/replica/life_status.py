@@ -35,7 +35,8 @@ def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> 
     `is_recalled` means that the leader believes the attempt has not started.
     """
     if not isinstance(life.phase, Ended):
-        return msg.ReportAccepted() if is_recalled and not outcome_known else None
+        is_preparing = life.is_setup or (isinstance(life.phase, Launching) and not life.all_restarts)
+        return msg.ReportAccepted(is_preparing=is_preparing) if is_recalled and not outcome_known else None
     if not outcome_known and life.phase.refused is not None:
         return life.phase.refused
     if not outcome_known and life.phase.outcome is not None:

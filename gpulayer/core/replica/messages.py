@@ -277,6 +277,9 @@ class ReportRefused(Struct, frozen=True, kw_only=True):
 class ReportAccepted(Struct, frozen=True, kw_only=True):
     """Commit that a recalled assignment had already started here, so that it continues."""
 
+    is_preparing: bool = False
+    """Its command has not begun."""
+
 
 class Discard(Struct, frozen=True, kw_only=True):
     """Release the shim. Logs and the sandbox stay until their retention expires."""

@@ -16,7 +16,7 @@ from gpulayer.core.agent.core import Agent
 from gpulayer.core.agent.gpu_health import Inventory
 from gpulayer.core.agent.gpu_mask import masks_of
 from gpulayer.core.agent.self_tests import SelfTests
-from gpulayer.core.cluster.commands import ReplicaEnded
+from gpulayer.core.cluster.commands import ReplicaAccepted, ReplicaEnded
 from gpulayer.core.metrics.service_counts import ServiceCounts
 from gpulayer.core.orders.messages import FollowOrders
 from gpulayer.core.orders.reports import LogReport, merged, report_of
@@ -263,11 +263,17 @@ class ReplicaHost:
             self._assigned = orders, found
         return self._assigned[1]
 
+    def _has_lost_gpu(self, attempt: AttemptId) -> bool:
+        held = {share.uuid for share in self._assigned_devices().get(attempt, ())}
+        return any(each.uuid in held and each.fault == "lost" for each in self.devices.inventory.accelerators)
+
     def _perform(self, effect: AgentEffect) -> None:
         report = report_of(effect)
         done = effect.effect
         if isinstance(report, ReplicaEnded):
             self._report(replace(report, use=self.use.get(effect.attempt)))
+        elif isinstance(report, ReplicaAccepted) and self._has_lost_gpu(effect.attempt):
+            self._report(replace(report, has_no_work=True))
         elif report is not None:
             self._report(report)
         elif isinstance(done, Announce):

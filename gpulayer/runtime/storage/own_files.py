@@ -23,12 +23,12 @@ from gpulayer.shim import notes
 
 SEARCH_SECONDS_MAX = 2.0
 _READY = "ready.done"
-_CACHE_OR_LOG_DIRECTORY = re.compile(
-    r"__pycache__|\.?cache|\..+_cache|\.(hub|modules|npm|nv|triton)|node_modules|logs?"
-)
+_CACHE_DIRECTORY = re.compile(r"__pycache__|\.?cache|\..+_cache|\.(hub|modules|npm|nv|triton)|node_modules")
 # A job's home may be its working directory. Jupyter writes to these as soon as an open browser tab reconnects.
 _OF_TOOLS = ("/.jupyter", "/.ipython", "/.local/share/jupyter", "/.virtual_documents", "/.config")
-_LOG_FILE = re.compile(r".+\.(log|log\.[\d-]+|pid)|nohup\.out")
+# A database's journal may be named 000003.log, and a training may save its model below logs/.
+_LOG_FILE = re.compile(r"(?!\d{6}\.log).+\.(log|log\.[\d-]+|pid)|nohup\.out")
+_LOG_DIRECTORIES = ("log", "logs")
 
 
 def note_first_ready(sandbox: Path) -> None:
@@ -81,16 +81,20 @@ def _changes(directory: str) -> Iterator[int]:
             if time.monotonic() > deadline:
                 raise TimeoutError
             path = pending.popleft()
-            name = os.path.basename(path)
             with suppress(FileNotFoundError):  # the service is running
                 kind, status, _ = reader.entry(path)
-                if kind == "file" and not _LOG_FILE.fullmatch(name):
+                if kind == "file" and not _is_log(path):
                     yield status.st_ctime_ns
                 if kind == "directory" and not _is_derived(reader.whole_path(path)):
                     pending += [f"{path}/{below}" for below in reader.names_in(path)]
 
 
+def _is_log(path: str) -> bool:
+    directory, name = os.path.split(path)
+    return os.path.basename(directory) in _LOG_DIRECTORIES or _LOG_FILE.fullmatch(name) is not None
+
+
 def _is_derived(directory: str) -> bool:
-    if _CACHE_OR_LOG_DIRECTORY.fullmatch(os.path.basename(directory)) or directory.endswith(_OF_TOOLS):
+    if _CACHE_DIRECTORY.fullmatch(os.path.basename(directory)) or directory.endswith(_OF_TOOLS):
         return True
     return is_environment(directory) or os.path.lexists(f"{directory}/CACHEDIR.TAG")

@@ -623,10 +623,10 @@ def test_a_recalled_order_that_was_begun_goes_on_and_that_is_said_until_the_log_
     if is_started:
         table.tell(a, started())
     accepted = [told.effect for told in table.orders(recalled)]
-    assert accepted == [ReportAccepted()]
+    assert accepted == [ReportAccepted(is_preparing=not is_started)]
     assert table.orders(recalled) == []
     table.wait(REPORT_AGAIN_AFTER)
-    assert [told.effect for told in table.effects] == [ReportAccepted()]
+    assert [told.effect for told in table.effects] == [ReportAccepted(is_preparing=not is_started)]
     assert table.orders(a) == []
     assert table.wait(REPORT_AGAIN_AFTER * 3) == []
     assert table.state(a) in ("starting", "ready")

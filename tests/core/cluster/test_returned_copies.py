@@ -170,3 +170,21 @@ def test_who_waits_for_a_reboot(options, seconds):
     assert not wait_seconds(node, spec, replace(instance, leaving=True))
     assert not wait_seconds(make_ephemeral(node), spec, instance)
     assert not wait_seconds(replace(node, shutdown=Shutdown(at_utc=1)), spec, instance)
+
+
+@pytest.mark.parametrize("why", ["it has no work", "its drain is overdue"])
+def test_an_older_attempt_that_is_of_no_use_stops_no_run(why):
+    cluster = returned()
+    if why == "its drain is overdue":
+        cluster.do(cmd.DrainNode(node=cluster.job(JOB).replica(0).instance(1).node, by_utc=cluster.state.time_utc))
+    cluster.do(cmd.ReplicaAccepted(**of(1), has_no_work=why == "it has no work"))
+    assert going_on(cluster) == [2]
+
+
+def test_an_attempt_that_was_lost_behind_its_gate_replaces_no_checkpoint():
+    cluster = running(level=5, retry_max_attempts=1, checkpoint="ck")
+    original = cut_off(cluster)
+    cluster.plan()
+    cluster.do(cmd.ReplicaPrepared(**of(2)))
+    come_back(cluster, original, (original.id,))
+    assert (going_on(cluster), latest_attempt(cluster.job(JOB).replica(0))) == ([2], 2)

@@ -37,6 +37,12 @@ def test_caches_logs_and_the_setups_output_do_not_count(sandbox):
     assert own_files(sandbox, None) == "none"
 
 
+@pytest.mark.parametrize("name", ["logs/fit/model.ckpt", "data/000003.log"])
+def test_data_that_resembles_a_log_counts(sandbox, name):
+    write(sandbox / "work" / name)
+    assert own_files(sandbox, None) == "from_start"
+
+
 def test_use_counts_from_the_first_time_that_it_was_ready(sandbox):
     write(sandbox / "work/data/empty.db")
     note_first_ready(sandbox)
