@@ -527,7 +527,7 @@ async def restart(request: Request, body: RestartBody) -> RestartedJson:
     if not here:
         raise Refused(
             "; ".join(list(away.values())[:5]),
-            hint="replicas of a lost node are placed again automatically; see gpulayer node list",
+            hint="bring the node back, or move its services with gpulayer node drain; see gpulayer node list",
         )
     accepted = await node.cluster.propose(RestartReplicas(job=job.id, replicas=here))
     document: RestartedJson = {"id": job.id, "name": job.name, "replicas": list(here)}

@@ -98,7 +98,7 @@ def remove_node(state: ClusterState, command: RemoveNode) -> Applied:
             state,
             "refused",
             f"node {node.name} still has {counted(len(held), 'replica')} ({shown}{more})",
-            "move them with gpulayer node drain; a lost node's replicas are rescheduled within a minute",
+            "move them with gpulayer node drain, or give up those of a host that is gone with --abandon-replicas",
         )
     removed, events = _without(state, [(node, f"node {node.name} removed from the cluster")])
     return Applied(state=removed, result=Accepted(name=node.name), events=events)

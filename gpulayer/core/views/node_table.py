@@ -194,7 +194,7 @@ def _without_address(record: NodeRecord) -> Mapping[AttemptId, ReplicaRecord]:
 def why_closed(node: NodeView) -> str:
     """Return why a node is unschedulable, if it is. It has no durations, since a change triggers a new plan."""
     if node.state != "alive":
-        return node.state
+        return node.state_text
     if node.troubles:
         is_full_of_kept = node.load is not None and any(each.is_full_of_kept for each in node.load.disks)
         return ", ".join(node.troubles) + (f": {FULL_OF_KEPT}" if is_full_of_kept else "")

@@ -63,6 +63,8 @@ def node_problems(table: Table) -> list[Problem]:
     for node in nodes:
         if node.state in ("alive", "suspect"):
             found += _faults_of_node(node)
+    if all(node.is_self or node.is_shut_down for node in nodes):
+        found = [each for each in found if each.code != "isolated"]
     return found[:PROBLEMS_MAX]
 
 

@@ -170,7 +170,10 @@ def _reason_of_shutdown(job: Job, assignment: Assignment, nodes: Mapping[NodeId,
     return Reason(
         code="node_shut_down",
         text=f"waits up to {limit} for {node.name}, which has its files and was {node.shutdown.text}",
-        hint=f"switch on {node.name}; to start elsewhere without the files, run `gpulayer node drain {node.name}`",
+        hint=(
+            f"switch on {node.name}; to start elsewhere without the files, run `gpulayer node drain {node.name}`, "
+            "and uncordon it when it is back"
+        ),
     )
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from gpulayer.files.environments import is_environment
 from gpulayer.files.tree_reader import TreeReader
 from gpulayer.model.errors import GpulayerError
+from gpulayer.model.jobs.inputs import INPUTS_DIRECTORY
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
 
 NAMES_MAX = 5
@@ -27,7 +28,7 @@ def names_with_new_files(sandbox: Path) -> list[str]:
     with suppress(OSError, ValueError, ChunksMissing, GpulayerError), closing(TreeReader(work)) as reader:
         search = _Search(sandbox, reader)
         for name in search.newest_first():
-            if search.has_new_file(name):
+            if name != INPUTS_DIRECTORY and search.has_new_file(name):
                 names.append(name)
             if len(names) == NAMES_MAX:
                 break
