@@ -11,6 +11,7 @@ an earlier release omits the keys that were added since. This module loads much 
 """
 
 from gpulayer.model.jobs.session import Collected, Copied, MissingTasks
+from gpulayer.wire.api.current_problems import CurrentProblemJson
 from gpulayer.wire.api.jobs import (
     AutoscalingJson,
     CheckpointJson,
@@ -199,6 +200,7 @@ __all__ = [
     "ConnectivityJson",
     "ContainersJson",
     "Copied",
+    "CurrentProblemJson",
     "DescriptionJson",
     "DestinationJson",
     "DifferenceJson",

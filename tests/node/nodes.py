@@ -83,6 +83,7 @@ class Node:
     warnings: tuple[str, ...] = ()
     not_ready: str = ""
     removal_notice: str = ""
+    outages: tuple = ()
     running: int = 0
     hosts_up: set[NodeId] = field(default_factory=set)
     """Unreachable nodes whose hosts respond."""
