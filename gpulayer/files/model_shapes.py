@@ -51,6 +51,8 @@ def _dimensions(keys: Keys) -> dict[str, Any]:
     kinds = kinds_of(keys)
     if not {"full", "sliding"} & set(kinds):
         raise ValueError("no layer has attention")
+    experts = keys.number("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
+    active = keys.get("num_experts_per_tok")
     latent_rank = keys.number("kv_lora_rank")
     return {
         "layers": len(kinds),
@@ -64,7 +66,8 @@ def _dimensions(keys: Keys) -> dict[str, Any]:
         # Falcon-H1 has no layers of that kind, but a state beside the attention of each layer.
         "state_elements": (kinds.count("state") or len(kinds)) * state_elements_of(keys),
         "latent": latent_rank and latent_rank + keys.number("qk_rope_head_dim"),
-        "has_experts": bool(keys.number("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")),
+        "has_experts": bool(experts),
+        "active_experts_part": active / experts if isinstance(active, int) and 0 < active < experts else 1.0,
         "caches": msgspec.to_builtins(caches_of(keys, kinds)),
         "has_fp8_cache": _has_fp8_cache(keys.table("quantization_config")),
         "encoder_tokens": encoder_tokens,

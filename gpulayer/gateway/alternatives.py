@@ -24,7 +24,12 @@ class Alternatives:
         return bool(self._untried or self._skipped)
 
     def ready(self) -> Destination | None:
-        return next((each for each in (*self._skipped, *self._untried) if each.service.has_replica), None)
+        """Return the first target that answers at its usual speed."""
+        targets = (*self._skipped, *self._untried)
+        return next((each for each in targets if each.service.has_replica and not each.service.is_on_cpu), None)
+
+    def _on_cpu(self) -> Destination | None:
+        return next((each for each in self._skipped if each.service.spec.may_use_cpu), None)
 
     def promising(self) -> Destination | None:
         """Return the first untried target that is not failing."""
@@ -36,7 +41,7 @@ class Alternatives:
 
     def take(self, skipped: Destination | None) -> Destination | None:
         """Return the next target, if there is one. `skipped` is the current one, unless it has failed the request."""
-        found = self.ready() or self.promising() or next(iter(self._untried), None)
+        found = self.ready() or self.promising() or self._on_cpu() or next(iter(self._untried), None)
         if found is not None:
             if skipped is not None and not self._is_return:
                 self._skipped.append(skipped)

@@ -15,7 +15,11 @@ def timed_out(route: Route, waited: float, expected_wait: int | None, hint: str)
     spec = route.service
     text = f"no replica of {spec.name} became ready within {format_duration(min(waited, spec.hold_seconds))}"
     if spec.is_behind_long_work:
-        text = f"{spec.name} cannot start in time, because batch work holds its GPUs"
+        text = f"{spec.name} cannot start in time, because {spec.gpu_holders or 'batch work holds its GPUs'}"
+    elif spec.gpu_holders:
+        text += f", because {spec.gpu_holders}"
+    if spec.gpu_holders:
+        hint = f"try again when that work has ended, or use another model; to stop that work, {hint}"
     if spec.failed_start:
         text += f"; its last start failed: {spec.failed_start}"
     elif expected_wait is not None:

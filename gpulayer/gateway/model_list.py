@@ -124,6 +124,8 @@ def _readiness(services: Sequence[Service]) -> dict[str, Any]:
         state = "loading"
         wait = service.expected_wait()
     found = {"state": state, "expected_wait_seconds": wait, "start_seconds": spec.measured_start_seconds or None}
+    if service.is_on_cpu:
+        found["on_cpu"] = True
     return found | ({"leaves_cluster": True} if any(each.is_url for each in services) else {})
 
 

@@ -11,7 +11,8 @@ ANY_ORIGIN = b"Access-Control-Allow-Origin: *\r\n"
 # A browser hides every header that is not named here from a page of another origin.
 EXPOSED_HEADERS = (
     b"Access-Control-Expose-Headers: Retry-After, Retry-After-Ms, X-Should-Retry, X-Request-Id, X-Gpulayer-Replica, "
-    b"X-Gpulayer-Left-Cluster, X-Ratelimit-Limit-Requests, X-Ratelimit-Remaining-Requests, X-Ratelimit-Reset-Requests, "
+    b"X-Gpulayer-On-Cpu, X-Gpulayer-Left-Cluster, "
+    b"X-Ratelimit-Limit-Requests, X-Ratelimit-Remaining-Requests, X-Ratelimit-Reset-Requests, "
     b"X-Ratelimit-Limit-Tokens, X-Ratelimit-Remaining-Tokens, X-Ratelimit-Reset-Tokens\r\n"
 )
 CHUNKED_HEADER = b"Transfer-Encoding: chunked\r\n"

@@ -129,6 +129,8 @@ class Call:
 class Service:
     is_url = False
     """It stands for a server outside the cluster (url_service.py)."""
+    is_on_cpu = False
+    """Its stand-in answers, which is slower than any other target of a route."""
 
     def __init__(self, context: Context, route: Route) -> None:
         self.route = route
@@ -212,6 +214,7 @@ class Service:
         if self.route.expects_more or not self.pools:
             self._progress_at = self._loop.now
         self.route, self.spec = route, route.service
+        self.is_on_cpu = any(target.is_on_cpu for target in route.targets)
         if self.spec.policy != self.balancer.policy:
             self._change_policy()
         before = self.pools
@@ -466,6 +469,8 @@ class Service:
         self._send(call, lease)
 
     def _excluded(self, call: Call) -> frozenset[str]:
+        if self.is_on_cpu and call.can_go_elsewhere():
+            return frozenset(self.pools)
         excluded = self._ejection.excluded
         if call.replica is not None:
             others = {key for key, pool in self.pools.items() if pool.target.replica != call.replica}
@@ -590,8 +595,11 @@ class Service:
         return None
 
     def _is_wait_futile(self, call: Call, waited: float) -> bool:
-        if waited >= self.spec.hold_seconds or self.spec.is_behind_long_work:
+        if waited >= self.spec.hold_seconds:
             return True
+        if self.spec.is_behind_long_work:
+            waits_for_cpu = self.spec.may_use_cpu and call.is_counted and not call.can_wait_elsewhere()
+            return not waits_for_cpu
         return self.spec.is_idle and not call.is_counted
 
     def _wake(self) -> None:

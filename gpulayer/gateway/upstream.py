@@ -43,6 +43,8 @@ class Pool:
         self.target = target
         self.key = target.key
         self.header = b"X-Gpulayer-Replica: %b.%d\r\n" % (service.encode(), target.replica)
+        if target.is_on_cpu:
+            self.header += b"X-Gpulayer-On-Cpu: true\r\n"
         self.idle: list[Upstream] = []
         self.memo: Memo | None = None
         self.load = 0

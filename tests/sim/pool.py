@@ -44,6 +44,7 @@ class Request:
     sent_at: float | None = None
     result: str = ""
     """served, refused, left or cut."""
+    is_on_cpu: bool = False
 
     @property
     def wait(self):
@@ -71,6 +72,8 @@ class World:
         self.placed = []
         """The time and the assignment of every placement."""
         self.on_state = lambda: None
+        self.more_reported = {}
+        """Further arguments of every node's report."""
         self._stop_seconds, self._tick_seconds, self._checks = stop_seconds, tick_seconds, checks
         self._timeline, self._order = [], itertools.count()
         self._held, self._meters, self._active = defaultdict(list), {}, {}
@@ -110,6 +113,11 @@ class World:
         instance.is_stopping = True
         outcome = Outcome(result="failed", reason=Reason(code="exit_nonzero", text="exit code 1"))
         self._release(instance, ReplicaEnded, outcome=outcome, released=True)
+
+    def set_load(self, load):
+        self.more_reported = {"load": load}
+        for node in self.state.nodes:
+            self._report_node(node)
 
     def change_leader(self):
         now_utc = EPOCH_UTC + self.now
@@ -205,7 +213,7 @@ class World:
             instance = self.instances[copy.id] = Instance(copy, self.now, None)
             self.placed.append((self.now, copy))
             self._set_status(instance, state="starting", started_at_utc=EPOCH_UTC + self.now)
-            seconds = self.seconds[job.id]
+            seconds = self.seconds[self._served_by(job.id)]
             self.after(seconds or 1.0, self._ended if job.spec.kind == "batch" else self._started, instance, seconds)
         instance.copy = copy
         if copy.withdrawn is not None and instance.drain is None:
@@ -222,7 +230,7 @@ class World:
 
     def _report_node(self, node):
         statuses = {id: each.status for id, each in self.instances.items() if each.copy.node == node}
-        self._step(node_report(node, None, statuses, is_alive=True))
+        self._step(node_report(node, None, statuses, is_alive=True, **self.more_reported))
 
     def _started(self, instance, seconds):
         if instance.drain is None and seconds is None:
@@ -231,7 +239,7 @@ class World:
         elif instance.drain is None:
             self._set_status(instance, state="ready", ready_since_utc=EPOCH_UTC + self.now)
             self._ticked_at = -math.inf
-            self._dispatch(instance.copy.replica.job)
+            self._dispatch(self._served_by(instance.copy.replica.job))
 
     def _ended(self, instance, seconds):
         if instance.drain is None:
@@ -273,11 +281,19 @@ class World:
 
     # --- the gateway ---
 
+    def _served_by(self, job):
+        # A benchmark also runs this file on the latest release, which has no stand-ins.
+        return getattr(self.state.jobs[job], "stands_in_for", None) or job
+
+    def _ready(self, job):
+        return [each for id, each in self.instances.items() if id.replica.job == job and each.status.state == "ready"]
+
     def _dispatch(self, job):
-        ready = [each for id, each in self.instances.items() if id.replica.job == job and each.status.state == "ready"]
+        ready = self._ready(job) or self._ready(getattr(self.state.jobs[job], "stand_in_job", None))
         for request in self._held.pop(job, ()) if ready else ():
             instance = min(ready, key=lambda each: len(each.requests))
             request.sent_at = self.now
+            request.is_on_cpu = instance.copy.replica.job != job
             instance.requests.add(request)
             self.after(request.seconds, self._finish, request, instance, "served")
 

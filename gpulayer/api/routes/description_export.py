@@ -32,7 +32,8 @@ async def export(request: Request) -> DescriptionJson:
     state = node_of(request).cluster.state
     caller = caller_of_request(request)
     found: dict[str, Any] = {"policy": None} | {section: {} for section in SECTIONS}
-    jobs = sorted(state.live_jobs(), key=lambda job: (job.name, job.owner))
+    submitted = (job for job in state.live_jobs() if job.stands_in_for is None)
+    jobs = sorted(submitted, key=lambda job: (job.name, job.owner))
     owned: list[tuple[Kind, str, str, JobSpec]] = [
         *(("services", job.id, job.owner, job.spec) for job in jobs if job.spec.kind == "service" and not job.stopping),
         *(("schedules", key, each.owner, each.spec) for key, each in sorted(state.schedules.items())),

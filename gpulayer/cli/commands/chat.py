@@ -170,6 +170,8 @@ def _answer(gateway: httpx.Client, model: str, history: list[dict[str, str]]) ->
         with gateway.stream("POST", "chat/completions", content=body, headers=headers) as response:
             if not response.is_success:
                 raise _refusal(next(response.iter_bytes(_ERROR_BYTES_MAX), b""), response.status_code)
+            if "x-gpulayer-on-cpu" in response.headers:
+                note(f"{model} answers on a CPU until a GPU is free")
             yield from response.iter_lines()
 
     try:

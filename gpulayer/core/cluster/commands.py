@@ -287,6 +287,26 @@ class ReplaceEngine(Struct, frozen=True, kw_only=True):
     spec: JobSpec | None = None
 
 
+class StartStandIn(Struct, frozen=True, kw_only=True):
+    """Submit the job that answers for a model on a CPU, or record the `problem` if there is no `spec`."""
+
+    model: JobId
+    revision: int
+    job: JobId
+    spec: JobSpec | None = None
+    problem: str = ""
+
+
+class EndStandIn(Struct, frozen=True, kw_only=True):
+    """Stop a model's stand-in, or forget the recorded problem if there is no `job`."""
+
+    model: JobId
+    job: JobId | None
+    text: str = ""
+    is_problem: bool = False
+    """The model gets no other one for a while."""
+
+
 class Placement(Struct, frozen=True, kw_only=True):
     """One placement in a plan."""
 
@@ -1006,6 +1026,8 @@ Command: TypeAlias = (
     | RemoveRoute
     | CountTokens
     | ReplaceEngine
+    | StartStandIn
+    | EndStandIn
     | RewindTime
 )
 

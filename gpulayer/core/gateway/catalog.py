@@ -7,6 +7,9 @@ from collections.abc import Iterable, Set
 from functools import cache
 from hashlib import blake2b
 
+from msgspec.structs import replace
+
+from gpulayer.core.gateway.gpu_holders import describe_holders
 from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.views.gossiped_jobs import KnownJob, known_jobs
 from gpulayer.model.access.keys import KeyRules, UseLimits
@@ -15,7 +18,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Endpoint
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import Table
-from gpulayer.model.scheduling.pool import measured_start, ready_at_utc
+from gpulayer.model.scheduling.pool import lacks_room, measured_start, ready_at_utc
 from gpulayer.model.serving.gateway import (
     AWAITED_MAX,
     TEXT_BYTES_MAX,
@@ -28,7 +31,9 @@ from gpulayer.model.serving.gateway import (
 )
 from gpulayer.model.serving.model_route import ModelRoute
 from gpulayer.model.serving.plan_record import engine_of
+from gpulayer.model.serving.stand_in import cpu_sizes_of
 from gpulayer.model.state.cluster import ClusterState, Job, Token
+from gpulayer.model.state.features import level_of
 
 _NO_RULES = KeyRules()
 # A worker of an earlier release can outlive its daemon's upgrade, and ignores a key's scope. No job can have this name,
@@ -52,7 +57,7 @@ def sign_in_url_of(state: ClusterState) -> str:
 def services_of(state: ClusterState) -> tuple[ExposedService, ...]:
     jobs = [job for job in state.job_table.active.values() if job.spec.is_exposed and job.stopping is None]
     shared = {job for job, (_, until) in state.token_ledger.users.items() if until * HOUR_SECONDS > state.time_utc}
-    return tuple(_exposed(job, job.id in shared) for job in sorted(jobs, key=lambda job: job.name))
+    return tuple(_exposed(state, job, job.id in shared) for job in sorted(jobs, key=lambda job: job.name))
 
 
 def model_routes_of(state: ClusterState) -> tuple[ModelRoute, ...]:
@@ -97,7 +102,7 @@ def key_expiry(state: ClusterState, token: Token) -> float | None:
     return min(person.keys_lapse_at_utc, token.expires_at_utc or math.inf)
 
 
-def _exposed(job: Job, is_shared: bool) -> ExposedService:
+def _exposed(state: ClusterState, job: Job, is_shared: bool) -> ExposedService:
     spec = job.spec
     failed = job.failed_start
     running = {
@@ -127,7 +132,7 @@ def _exposed(job: Job, is_shared: bool) -> ExposedService:
         awaited=_awaited(job),
         measured_start_seconds=math.ceil(measured_start(job) or 0),
         ready_at_utc=_ready_at_utc(job),
-        failed_start="" if failed is None else failed.reason.text.encode()[:TEXT_BYTES_MAX].decode(errors="ignore"),
+        failed_start="" if failed is None else _shortened(failed.reason.text),
         owner=job.owner,
         is_private=spec.private,
         is_for_all_users=spec.shared,
@@ -136,7 +141,20 @@ def _exposed(job: Job, is_shared: bool) -> ExposedService:
         reports_usage=bool(spec.models) and any("llama-server" in word for word in spec.argv),
         has_built_in_engine=bool(spec.models) and engine_of(spec) in BUILT_IN,
         is_behind_long_work=job.is_waking and job.reservation is not None and job.reservation.outlasts_hold,
+        gpu_holders=_shortened(describe_holders(state, job)) if failed is None else "",
+        may_use_cpu=_may_use_cpu(state, job),
+        stand_in=job.stand_in_job,
     )
+
+
+def _shortened(text: str) -> str:
+    return text.encode()[:TEXT_BYTES_MAX].decode(errors="ignore")
+
+
+def _may_use_cpu(state: ClusterState, job: Job) -> bool:
+    if job.stand_in is not None:
+        return not job.stand_in.problem
+    return state.feature_level >= level_of("StartStandIn") and lacks_room(job) and bool(cpu_sizes_of(job.spec))
 
 
 def _ready_at_utc(job: Job) -> int:
@@ -194,10 +212,21 @@ def routes_of(catalog: Catalog, table: Table, withdrawn: Set[AttemptId] = frozen
             if node.facts is not None and reported.status.port is not None:
                 key = str(Endpoint(address=node.facts.advertise, port=reported.status.port))
                 lost.setdefault(attempt.replica.job, []).append(key)
-    return tuple(
-        _route(each, jobs.get(each.job), _chooser(each.job, choosers), tuple(lost.get(each.job, ())), withdrawn)
-        for each in catalog.services
-    )
+    routes = []
+    for service in catalog.services:
+        chooser = _chooser(service.job, choosers)
+        route = _route(service, jobs.get(service.job), chooser, tuple(lost.get(service.job, ())), withdrawn)
+        if service.stand_in is not None and not route.targets:
+            route = _with_stand_in(route, jobs.get(service.stand_in), tuple(lost.get(service.stand_in, ())))
+        routes.append(route)
+    return tuple(routes)
+
+
+def _with_stand_in(route: Route, job: KnownJob | None, lost: tuple[str, ...]) -> Route:
+    own = _route(replace(route.service, awaited=()), job, None, lost, frozenset())
+    # No instance of the service itself has these numbers.
+    targets = tuple(replace(target, revision=0, attempt=0, is_on_cpu=True) for target in own.targets)
+    return replace(route, targets=targets, lost=(*route.lost, *lost))
 
 
 def _route(

@@ -55,7 +55,7 @@ from gpulayer.model.scheduling.pool import REFUSED_SECONDS, backoff_ends_utc, se
 from gpulayer.model.serving.gateway import ServiceLoad
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
-from gpulayer.model.units import NEVER, Instant, format_duration
+from gpulayer.model.units import MILLI, NEVER, Instant, format_duration
 
 TICK_SECONDS = 1.0
 # A commit takes milliseconds, so a proposal that has had no effect after a second has failed.
@@ -70,7 +70,7 @@ STARTING_SECONDS_MAX = 3600.0
 START_CHANGE = 1.25
 # A service that was woken, and has no room yet, returns to zero this long after its last client has left.
 ABANDONED_SECONDS = 5.0
-# With a reservation it waits this much longer, because the room that it has collected would otherwise be lost.
+# With a reservation it waits this much longer, if the room would otherwise be lost to other work.
 RESERVED_SECONDS = 1800.0
 
 
@@ -351,8 +351,7 @@ class Autoscaler:
             return self._wake(service, now) or _news(service, None, now)
         is_woken_without_room = self._has_pool and job.is_waking and not job.claims
         if is_woken_without_room:
-            extra_seconds = 0.0 if job.reservation is None else RESERVED_SECONDS
-            if now >= service.wanted_until + extra_seconds:
+            if self._is_abandoned(service, now):
                 return _scale(service, 0, "unneeded", now)
             service.needs.add(now, 1)
         need = _replicas_needed(service, replicas)
@@ -360,6 +359,19 @@ class Autoscaler:
         if need > job.size and service.load.limit in ("", "max_replicas"):
             return _scale(service, need, "load", now)
         return self._shrink_or_keep(service, replicas, need, grace_seconds, now)
+
+    def _is_abandoned(self, service: _Service, now: Instant) -> bool:
+        """Return whether a woken service without room would start for nobody."""
+        assert self._state is not None
+        job = service.job
+        if now < service.wanted_until or job.stand_in_job is not None:
+            return False
+        if job.reservation is None or now >= service.wanted_until + RESERVED_SECONDS:
+            return True
+        # A client that returns finds the room free, unless other work has taken it.
+        collects_gpus = job.spec.requirements.gpus_milli * job.spec.ranks > MILLI
+        has_rival = any(other.unplaced and not other.is_waking for other in self._state.live_jobs())
+        return not (collects_gpus or has_rival)
 
     def _shrink_or_keep(
         self, service: _Service, replicas: _Replicas, need: int, grace_seconds: float, now: Instant

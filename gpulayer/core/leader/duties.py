@@ -25,6 +25,7 @@ from gpulayer.core.leader.planning import Planning
 from gpulayer.core.leader.readiness import Readiness
 from gpulayer.core.leader.rollout import Rollouts
 from gpulayer.core.leader.shutdown_notes import ShutdownNotes
+from gpulayer.core.leader.stand_ins import StandIns
 from gpulayer.core.placement.what_if import WhatIf
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -68,6 +69,7 @@ class Duties:
         group_moves = GroupMoves(self._ready, fits_instead=self._fits_instead)
         failed_moves = FailedMoves(planning.traffic.failing)
         shutdowns = ShutdownNotes()
+        stand_ins = StandIns(planning, self._ready)
         # Their commands are proposed in this order. The last report of a node that is not alive counts as none.
         self._duties = (
             _Duty(levels, levels.due, observe=lambda report, _: levels.observe(report.node, report.facts)),
@@ -101,6 +103,7 @@ class Duties:
                     report.node, report.statuses if report.is_alive else {}, now
                 ),
             ),
+            _Duty(stand_ins, stand_ins.due, follow=stand_ins.follow, observe=stand_ins.observe),
             _Duty(device_faults, device_faults.due, follow=device_faults.follow),
             _Duty(backoffs, lambda _, now: backoffs.due(now), follow=backoffs.follow),
             _Duty(group_moves, group_moves.due, follow=group_moves.follow),

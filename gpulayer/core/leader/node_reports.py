@@ -10,7 +10,7 @@ from gpulayer.core.views.replica_status import why_restarted
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.check import CheckStatus
 from gpulayer.model.jobs.replica import Reason, ReplicaStatus
-from gpulayer.model.nodes.record import NodeFacts
+from gpulayer.model.nodes.record import Load, NodeFacts
 
 
 class NodeReported(Struct, frozen=True, kw_only=True):
@@ -32,6 +32,7 @@ class NodeReported(Struct, frozen=True, kw_only=True):
     """Attempts with a run that ended by its own fault, with the latest reason."""
     statuses: Mapping[AttemptId, ReplicaStatus] = {}
     is_alive: bool = True
+    load: Load | None = None
 
     @property
     def checks(self) -> dict[AttemptId, CheckStatus]:
@@ -39,7 +40,12 @@ class NodeReported(Struct, frozen=True, kw_only=True):
 
 
 def node_report(
-    node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_alive: bool
+    node: NodeId,
+    facts: NodeFacts | None,
+    replicas: Mapping[AttemptId, ReplicaStatus],
+    *,
+    is_alive: bool,
+    load: Load | None = None,
 ) -> NodeReported:
     """Build a NodeReported event from a node's record."""
     return NodeReported(
@@ -57,4 +63,5 @@ def node_report(
         failed={attempt: why for attempt, status in replicas.items() if (why := why_restarted(status)) is not None},
         statuses=replicas,
         is_alive=is_alive,
+        load=load,
     )

@@ -97,7 +97,7 @@ class Traffic:
             could_stop_one = any(pool.surplus(job, during_updates=True) for job in state.job_table.active.values())
             self.known_at = now + SETTLE_SECONDS if could_stop_one else now
         for old, new in differences(before.job_table.active, state.job_table.active):
-            if new is not None and new.spec.is_exposed and _lacks_room(new):
+            if new is not None and new.spec.is_exposed and pool.lacks_room(new):
                 self._roomless.add(new.id)
                 if old is not None and not old.size and not new.is_waking:
                     self._started_at[new.id] = now
@@ -189,6 +189,16 @@ class Traffic:
         moment = _Moment(now, now_utc, contested_since=now + held_since_utc - now_utc)
         return View(now_utc, offers_of=partial(self._offers, moment), demands=demands, late_starts=self._late_starts)
 
+    def held_seconds(self, job: JobId, now: Instant) -> float:
+        """Return how long the service's oldest held request had waited when it was last reported."""
+        reports = self._traffic.get(job, _Traffic()).reports.values()
+        return max((load.held_seconds for at, load in reports if now - at < SETTLE_SECONDS), default=0.0)
+
+    def unused_seconds(self, job: JobId, now: Instant) -> float:
+        """Return for how long the service is known to have had no request."""
+        used_at = self._traffic.get(job, _Traffic()).used_at
+        return now - SETTLE_SECONDS - max(used_at, self.known_at)
+
     def next_change(self, now: Instant) -> float:
         """Return when the view may next change, although no report says so."""
         used = (traffic.used_at + UNUSED_SECONDS for traffic in self._traffic.values() if not traffic.reports)
@@ -203,6 +213,8 @@ class Traffic:
         since = self._traffic[job.id].waiting_since(now) if job.id in self._traffic else None
         if since is not None:
             return Demand(job=job.id, cause="requests", since_utc=now_utc + since - now)
+        if job.stand_in is not None and job.stand_in_job and self.unused_seconds(job.id, now) < pool.REFUSED_SECONDS:
+            return Demand(job=job.id, cause="requests", since_utc=job.stand_in.since_utc)
         if job.spec.min_replicas == 0 and not job.attempts and not job.is_waking:
             return Demand(job=job.id, cause="first_start", since_utc=job.submitted_at_utc)
         if job.spec.min_replicas == 0 and job.id in self._started_at:
@@ -321,8 +333,3 @@ def _offers_of_withdrawn(job: Job, busy: set[int]) -> Iterator[YieldOffer]:
 def _hides_busy_replicas(load: ServiceLoad) -> bool:
     """A gateway that is holding requests, or does not balance by replica, does not say which ones are busy."""
     return bool(load.held or (load.in_flight and not load.busy))
-
-
-def _lacks_room(job: Job) -> bool:
-    is_unplaced = all(replica.assignment is None for replica in job.replicas)
-    return is_unplaced and not job.starts_together and bool(job.waiting_replicas())

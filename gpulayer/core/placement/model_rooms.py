@@ -66,10 +66,13 @@ class ModelRooms:
         """Return the rooms on a node that a job must leave."""
         if node not in self.nodes or not pool.leaves_room_for_models(job):
             return []
-        kind = self._kind_of(job), ranks_needed(job), job.spec.shares_nodes
+        waived = self._waived_kinds(job)
+        kind = self._kind_of(job), ranks_needed(job), job.spec.shares_nodes, waived
         if kind not in self._binding:
             kept: list[ModelRoom] = []
             for ranks in reversed(self._rooms):
+                if waived and self._kind_of(ranks[0].model) in waived:
+                    continue
                 if ranks[0].model.spec.priority >= job.spec.priority and self._could_run_beside(job, kept + ranks):
                     kept += ranks
             self._binding[kind] = kept
@@ -80,6 +83,7 @@ class ModelRooms:
         if not pool.leaves_room_for_models(job):
             return []
         own = (each for each in self._models if each.owner == job.owner and each.spec.priority >= job.spec.priority)
+        own = (model for model in own if not _waives_room(model, job))
         return sorted(own, key=lambda model: (_size(model)[0], any(_instances(model))), reverse=True)
 
     def displaced(self, job: Job, node: NodeId, placed: Mapping[NodeId, Sequence[Assignment]]) -> tuple[JobId, ...]:
@@ -164,6 +168,13 @@ class ModelRooms:
 
     # --- whom it binds --------------------------------------------------------------------------------------------
 
+    def _waived_kinds(self, job: Job) -> frozenset[Hashable]:
+        """Return the kinds of room that only models need which give it up for this job."""
+        if job.spec.origin is None:
+            return frozenset()
+        needed = {self._kind_of(model) for model in self._models if not _waives_room(model, job)}
+        return frozenset(map(self._kind_of, self._models)) - needed
+
     def _could_run_beside(self, job: Job, rooms: Sequence[ModelRoom]) -> bool:
         """Return whether the job would fit beside these rooms, on the nodes that are up, once batch work has ended."""
         needs = without_weights(job.spec).requirements
@@ -194,6 +205,11 @@ class ModelRooms:
     def _kind_of(self, job: Job) -> Hashable:
         spec = without_weights(job.spec)
         return spec.requirements, spec.priority, spec.nodes, spec.same, restriction_of(self._state, spec, job.owner)
+
+
+def _waives_room(model: Job, job: Job) -> bool:
+    """A sweep makes progress without the model's room, and would keep it for hours."""
+    return pool.yields_to_run(model, job) and job.tasks is None
 
 
 def _in_use(index: Index, now_utc: float) -> list[Job]:

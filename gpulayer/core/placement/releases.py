@@ -5,6 +5,7 @@
     stopping                                    now                                         none
     a replica that is only kept warm            now, unless `_would_lose_it_again`          the waiting that it causes
     a replica above its minimum                 see `_yield_times`                          the same
+    the owner's own model, for `gpulayer run`   between two requests                        the same
     preemptible work of lower priority          now                                         GPU time since its last save
     work that has borrowed the need's room      now                                         as above
     a replica that can move                     now, if another node has room               one start
@@ -145,6 +146,8 @@ class Releases:
         if self._need.urgency is Urgency.DORMANT:
             return UNKNOWN
         if queue.warm or job.id in self._index.borrowers:
+            return self._now_utc
+        if job.spec.origin is not None and any(pool.yields_to_run(model, job) for model in queue.models.values()):
             return self._now_utc
         lowest = min(queue.preemptible_priorities, default=math.inf)
         if lowest < job.spec.priority or (lowest == job.spec.priority and self._has_demand):
@@ -306,7 +309,11 @@ class Releases:
         now_utc = self._now_utc
         is_borrower = instance.borrowed_from == self._need.job.id
         stop_seconds_max = other.spec.stop_seconds + other.spec.drain_seconds
-        times = _YieldTimes(now_utc, now_utc, now_utc) if is_borrower else self._yield_times(other.spec.priority)
+        times = self._yield_times(other.spec.priority)
+        if is_borrower:
+            times = _YieldTimes(unused=now_utc, idle=now_utc, busy=now_utc)
+        elif pool.yields_to_run(other, self._need.job):
+            times = _YieldTimes(unused=now_utc, idle=now_utc, busy=self._need.patient_until_utc)
         if replica.instance(instance.attempt) is None:  # placed by this plan
             if times is not None and pool.would_be_surplus(other):
                 release = Release(

@@ -18,6 +18,7 @@ from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.families import Family, with_family
 from gpulayer.core.serving.model_job import explanation_of, job_for, notes_on
 from gpulayer.core.serving.offers import Asked
+from gpulayer.core.serving.on_cpu import plan_on_cpu
 from gpulayer.core.serving.remedies import title_of
 from gpulayer.core.serving.size import Size
 from gpulayer.core.serving.wishes import wishes_of, with_context_option_of
@@ -124,6 +125,7 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         user_arguments=len(arguments),
         backend=backend,
         has_fallen_back=bool(tried.title),
+        on_cpu=plan_on_cpu(asked.facts, chosen.engine, chosen.size, asked.wishes),
     )
     may_fall_back = chosen.size.gpus_milli > 0 and not is_declared and not asked.brings_engine
     return ModelPlan(

@@ -70,6 +70,9 @@ def job_view(
 
     def waiting_reason(index: int) -> Reason | None:
         found = waiting_reasons.get((job.id, index)) if isinstance(waiting_reasons, Mapping) else waiting_reasons(index)
+        if found is not None and job.stand_in is not None:
+            meanwhile = "answers on a CPU" if job.stand_in_job else f"cannot use a CPU: {job.stand_in.problem}"
+            found = replace(found, text=f"{found.text}; meanwhile it {meanwhile}")
         if found is None or found.code not in ("no_capacity", "never_fits") or not suggest_explain:
             return found
         return replace(found, hint=f"{found.hint or hint_for(found.code)}; `gpulayer job explain JOB` has details")

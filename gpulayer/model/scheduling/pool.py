@@ -12,7 +12,7 @@ from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.autoscaling import START_SECONDS, Use, replica_range
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.scheduling.policy import ClusterPolicy
-from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
 # A request after this much silence begins a session.
 SESSION_GAP_SECONDS = 120.0
@@ -66,6 +66,41 @@ def wakes_on_gpus(job: Job) -> bool:
     has_never_started = job.failed_start is not None and measured_start(job) is None
     is_off = job.is_parked or job.stopping is not None or has_never_started or job.awaited or job.begin_utc
     return job.spec.min_replicas == 0 and job.spec.requirements.gpus_milli > 0 and not is_off
+
+
+def lacks_room(job: Job) -> bool:
+    """Return whether a service waits for its only replica."""
+    is_unplaced = all(replica.assignment is None for replica in job.replicas)
+    return is_unplaced and not job.starts_together and bool(job.waiting_replicas())
+
+
+def jobs_in_the_way(state: ClusterState, job: Job) -> list[Job]:
+    """Return the jobs on the GPUs that a job has reserved. If it has none, return the services that keep any GPU."""
+    if job.reservation is not None:
+        reserved = {(room.node, share.uuid) for room in job.reservation.rooms for share in room.devices}
+        instances = (
+            each for each in state.instances() for share in each.devices if (each.node, share.uuid) in reserved
+        )
+        holders = [state.jobs[id] for id in {instance.replica.job for instance in instances}]
+    else:
+        services = (other for other in state.job_table.active.values() if other.spec.kind == "service")
+        staying = (other for other in services if other.spec.requirements.gpus_milli and not surplus(other))
+        holders = [other for other in staying if any(replica.instances for replica in other.replicas)]
+    return sorted((other for other in holders if other.id != job.id), key=lambda other: other.name)
+
+
+def is_personal_model(job: Job) -> bool:
+    """Return whether a job is a model that may stop, and that its owner has not opened to others."""
+    spec = job.spec
+    return bool(spec.models) and spec.min_replicas == 0 and not (spec.shared or spec.public)
+
+
+def yields_to_run(model: Job, job: Job) -> bool:
+    """Return whether the model's owner waits for `job` in `gpulayer run`, which shows what they want the GPU for."""
+    is_owners_run = job.spec.origin is not None and job.owner == model.owner
+    # The model's next request would stop a preemptible job again.
+    keeps_the_gpu = job.spec.priority >= model.spec.priority and not job.spec.preemptible
+    return is_owners_run and keeps_the_gpu and is_personal_model(model)
 
 
 def last_use_utc(job: Job) -> float:

@@ -82,6 +82,12 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     """`serve` has planned it with an engine whose paths the gateway knows."""
     is_behind_long_work: bool = False
     """It waits for batch work that is expected to outlast a held request."""
+    gpu_holders: str = ""
+    """What has the GPUs for which it waits. Never set together with `failed_start`, which bounds the size."""
+    may_use_cpu: bool = False
+    """A request that is held for lack of a GPU starts a stand-in."""
+    stand_in: JobId | None = None
+    """The job that takes its requests while it has no ready replica."""
 
     @property
     def has_models(self) -> bool:
@@ -141,6 +147,8 @@ class Target(Struct, frozen=True, kw_only=True):
     is_suspect: bool = False
     """Its host does not respond, so it gets no request before a probe has reached it."""
     attempt: int = 0
+    is_on_cpu: bool = False
+    """It is the service's stand-in."""
 
     @property
     def key(self) -> str:

@@ -52,3 +52,5 @@ class Shape(Struct, frozen=True, kw_only=True):
     """The length of an encoder's output, which the decoder caches for each request."""
     pools_last_token: bool = False
     """An embedding is that of the last token, so the input can be read in several batches."""
+    active_experts_part: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    """The part of its experts that one token uses."""

@@ -32,6 +32,19 @@ class OtherBuild(Struct, frozen=True, kw_only=True, omit_defaults=True):
     software: str | None = None
 
 
+class CpuSize(Struct, frozen=True, kw_only=True):
+    context: int
+    memory_mib: int
+
+
+class OnCpu(Struct, frozen=True, kw_only=True):
+    """How a model runs while it waits for its GPUs (stand_in.py)."""
+
+    instead_of_gpus_milli: int
+    """The plan's choice. A job with another number has the user's."""
+    sizes: tuple[CpuSize, ...]
+
+
 class Builds(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The build that a job has, and its replacements (fallback.py)."""
 
@@ -46,6 +59,7 @@ class Builds(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The arguments that select the portable backend. Empty if there is none, or if the user has chosen one."""
     others: tuple[OtherBuild, ...] = ()
     has_fallen_back: bool = False
+    on_cpu: OnCpu | None = None
 
 
 class PlanRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -32,6 +32,7 @@ from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.autoscaling import Autoscaling, StartFailure
 from gpulayer.model.scheduling.policy import ClusterPolicy, PastUse
 from gpulayer.model.serving.model_route import ModelRoute
+from gpulayer.model.serving.stand_in import StandIn
 from gpulayer.model.state.applied_set import SetMember
 from gpulayer.model.state.job_table import JobTable
 from gpulayer.model.state.notification import Destination, Outbox
@@ -350,6 +351,14 @@ class Job(Struct, frozen=True, kw_only=True):
     """Of the attempts that have ended one of its replicas."""
     displaced_at_utc: float = 0.0
     """When its owner was last told that other work had taken a model's last room."""
+    stand_in: StandIn | None = None
+    stands_in_for: JobId | None = None
+    """The model for which it answers on a CPU."""
+
+    @property
+    def stand_in_job(self) -> JobId | None:
+        """The job that answers for it on a CPU, or is starting to."""
+        return None if self.stand_in is None else self.stand_in.job
 
     @property
     def is_kept(self) -> bool:

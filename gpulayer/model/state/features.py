@@ -317,6 +317,20 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=5, name="keeping the copy that has the work", formats=("FilesFound", "Assignment.own_files")),
     # Not gated: `apply` ignores the field below level 5, as older nodes do.
     Feature(level=0, name="attempts without work", formats=("ReplicaAccepted.has_no_work",)),
+    Feature(
+        level=5,
+        name="answering on a CPU",
+        formats=(
+            "StartStandIn",
+            "EndStandIn",
+            "Job.stand_in",
+            "Job.stands_in_for",
+            "ExposedService.stand_in",
+            "ExposedService.may_use_cpu",
+        ),
+    ),
+    # Not gated: an older gateway only gives a less helpful error.
+    Feature(level=0, name="naming what has a model's GPUs", formats=("ExposedService.gpu_holders",)),
     # Add new features above this line.
 )
 

@@ -63,7 +63,7 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.activity import Activity
 from gpulayer.model.nodes.node_view import Table
-from gpulayer.model.nodes.record import NodeFacts
+from gpulayer.model.nodes.record import Load, NodeFacts
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import level_of
 from gpulayer.model.units import Duration
@@ -207,10 +207,16 @@ class LeaderLoop:
     # --- inputs ---------------------------------------------------------------------------------------------------
 
     def node_reported(
-        self, node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_alive: bool
+        self,
+        node: NodeId,
+        facts: NodeFacts | None,
+        replicas: Mapping[AttemptId, ReplicaStatus],
+        *,
+        is_alive: bool,
+        load: Load | None = None,
     ) -> None:
         """Take a node's current record and liveness. This node's own record comes this way too."""
-        report = node_report(node, facts, replicas, is_alive=is_alive)
+        report = node_report(node, facts, replicas, is_alive=is_alive, load=load)
         self._inbox.put_nowait(report)
         self._autoscaler_inbox.put_nowait(report)
         self._crash_loops.observe(node, replicas, is_alive=is_alive)

@@ -265,7 +265,7 @@ class Leadership:
             record = mesh.peers.record(node)
             is_alive = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
             statuses = {attempt: reported.status for attempt, reported in record.replicas.items()}
-            leader_loop.node_reported(node, record.facts, statuses, is_alive=is_alive)
+            leader_loop.node_reported(node, record.facts, statuses, is_alive=is_alive, load=record.load)
 
     def defer_or_refuse(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:
         status = self._context.raft.status.value

@@ -310,7 +310,9 @@ class OwnRecord:
     def notify_leader(self) -> None:
         """Pass the record to this node's own leader loop, which does not get it by gossip."""
         if self._context.leader_loop is not None:
-            self._context.leader_loop.node_reported(self._node, self.facts(), self.statuses(), is_alive=True)
+            self._context.leader_loop.node_reported(
+                self._node, self.facts(), self.statuses(), is_alive=True, load=self._load
+            )
 
     def _publish(self) -> None:
         mesh = self._context.mesh

@@ -1,0 +1,81 @@
+"""One GPU, one model, and its owner's training, with default options."""
+
+import json
+import os
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.fakes.hub import gguf
+from tests.integration.daemon import wait_for
+from tests.integration.programs import PYTHON
+from tests.serving.models import llama_server
+from tests.serving.serve_command import in_background
+
+ONE_GPU = '[[accelerators]]\nkind = "cuda"\nmodel = "NVIDIA L4"\nmemory = "24GiB"\n'
+ENGINE = """
+import http.server, os
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b'data: {"choices": [{"delta": {"content": "Paris"}}]}\\n\\n')
+
+    do_POST = do_GET
+
+http.server.HTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Handler).serve_forever()
+"""
+
+
+@pytest.fixture(params=["fake", pytest.param("real", marks=pytest.mark.full)])
+def node(request, make_daemon, tmp_path):
+    if request.param == "real":
+        from tests.serving.smollm2 import model_path
+
+        llama_server()
+        model = model_path()
+    else:
+        (model := tmp_path / "small.gguf").write_bytes(gguf())
+        (tmp_path / "llama-server").write_text(f"#!/bin/sh\nexec {shlex.join([*PYTHON, '-c', ENGINE])}\n")
+        (tmp_path / "llama-server").chmod(0o755)
+    daemon = make_daemon(config=ONE_GPU, env={"PATH": f"{tmp_path}:{os.environ['PATH']}"}).start()
+    served = daemon.cli("serve", str(model), "--name", "chat")
+    assert served.returncode == 0, served.stderr
+    return daemon
+
+
+def answers_on_cpu(node):
+    done = node.cli("chat", "chat", "What is the capital of France? Answer in one word.")
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.strip()
+    return "answers on a CPU" in done.stderr
+
+
+def test_a_training_starts_at_once_and_the_chat_goes_on(node):
+    assert not answers_on_cpu(node)
+    with in_background(node, "run", "--name", "train", "--", "sh", "-c", "echo step $((0+1)); exec sleep 600") as run:
+        run.wait_for("step 1")
+        assert answers_on_cpu(node)
+        assert "answers on a CPU" in node.cli("job", "status", "chat").stdout
+        stand_in = node.job("chat-on-cpu")
+        assert Path(f"/proc/{stand_in['replicas'][0]['pid']}/oom_score_adj").read_text() == "1000\n"
+        assert "chat-on-cpu" not in json.dumps(node.cli_json("export"))
+    node.wait_ready("chat")
+    wait_for(lambda: not answers_on_cpu(node))
+    assert node.wait_ended(stand_in["id"])["reason"]["text"] == "chat has a GPU again"
+
+
+@pytest.mark.full
+def test_the_error_names_the_training_if_the_cpu_is_no_way_out(node):
+    with in_background(node, "run", "--name", "train", "--timeout", "2h", "--", "sh", "-c", "pwd; exec sleep 600"):
+        node.wait_job("chat", lambda status: status["state"] == "idle" and not status["replicas"])
+        assert answers_on_cpu(node)
+        os.kill(node.replica("chat-on-cpu")["pid"], 9)
+        node.wait_ended("chat-on-cpu")
+        refused = node.cli("chat", "chat", "Hello").stderr
+        assert "batch work holds its GPUs (train), and it cannot use a CPU" in refused
+        assert "try again when that work has ended" in refused
+        assert node.job("train")["state"] == "running"
