@@ -205,6 +205,8 @@ class Shutdown(Struct, frozen=True, kw_only=True):
     """The instances of services that have files of their own there."""
     is_lasting: bool = False
     """The daemon stays for a slow job or a copy, which the services that have stopped should not wait for."""
+    epoch: int = 0
+    """The run of the daemon that it has ended."""
 
     @property
     def text(self) -> str:

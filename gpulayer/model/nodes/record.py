@@ -67,6 +67,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     is_usual_voter: bool = False
     """It has lent the only vote for a planned stop, and so gets it back."""
     shutdown: Shutdown | None = None
+    epoch: int = 0
+    """The run of its daemon."""
 
 
 class Load(Struct, frozen=True, kw_only=True):

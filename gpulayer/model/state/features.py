@@ -313,7 +313,9 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=5, name="jobs from gpulayer run", formats=("JobSpec.origin",)),
     Feature(level=5, name="waiting for a reboot", formats=("NoteShutdown", "Node.shutdown")),
     # Not gated: older nodes ignore these fields.
-    Feature(level=0, name="showing a shutdown", formats=("NodeFacts.shutdown", "MarkedNode.shutdown")),
+    Feature(
+        level=0, name="showing a shutdown", formats=("NodeFacts.shutdown", "NodeFacts.epoch", "MarkedNode.shutdown")
+    ),
     Feature(level=5, name="keeping the copy that has the work", formats=("FilesFound", "Assignment.own_files")),
     # Not gated: `apply` ignores the field below level 5, as older nodes do.
     Feature(level=0, name="attempts without work", formats=("ReplicaAccepted.has_no_work",)),

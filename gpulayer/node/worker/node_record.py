@@ -97,6 +97,7 @@ class OwnRecord:
         self._gateway: GatewayFacts | None = None
         self._is_usual_voter = False
         self._shutdown: Shutdown | None = None
+        self._epoch = epoch
         self._node = node
         self._config = config
         self._data_dir = data_dir
@@ -215,6 +216,7 @@ class OwnRecord:
             gateway=self._gateway,
             is_usual_voter=self._is_usual_voter,
             shutdown=self._shutdown,
+            epoch=self._epoch,
         )
 
     @property
@@ -223,7 +225,7 @@ class OwnRecord:
         return self._shutdown
 
     def set_shutdown(self, shutdown: Shutdown) -> None:
-        self._shutdown = shutdown
+        self._shutdown = replace(shutdown, epoch=self._epoch)
         self.publish()
 
     def set_membership(self, member: Membership) -> None:

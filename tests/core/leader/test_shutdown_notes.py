@@ -1,0 +1,22 @@
+"""When the leader removes a shutdown from the log."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.commands import NoteShutdown
+from gpulayer.core.leader.node_reports import node_report
+from gpulayer.core.leader.shutdown_notes import ShutdownNotes
+from gpulayer.model.nodes.node import Shutdown
+from gpulayer.model.nodes.record import NodeFacts
+from tests.core.cluster.states import Cluster, admit, capabilities
+
+
+@pytest.mark.parametrize(("epoch", "is_alive", "removes"), [(4, True, True), (3, True, False), (4, False, False)])
+def test_only_a_later_run_of_the_daemon_ends_its_shutdown(epoch, is_alive, removes):
+    cluster = Cluster(admit("a"))
+    cluster.state = replace(cluster.state, feature_level=5)
+    cluster.do(NoteShutdown(node="n-a", shutdown=Shutdown(at_utc=1, epoch=3)))
+    facts = NodeFacts(name="a", advertise="127.0.0.1", capabilities=capabilities(), epoch=epoch)
+    notes = ShutdownNotes()
+    notes.observe(node_report("n-a", facts, {}, is_alive=is_alive), 0)
+    assert notes.due(cluster.state, 0) == [NoteShutdown(node="n-a", shutdown=None)] * removes
