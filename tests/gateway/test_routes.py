@@ -4,6 +4,7 @@ import json
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from gpulayer.model.serving.model_route import ModelRoute
 from tests.gateway.engine import CHAT
@@ -58,6 +59,26 @@ def test_a_target_at_zero_is_woken_while_its_fallback_answers(gateway, pair):
     pair[2](FALLBACK, ports=(), is_autoscaled=True, is_idle=True)
     assert ask(gateway).json["replica"] == "new"
     wait_for(lambda: any(load.arrived for status in gateway.statuses for load in status.loads))
+
+
+@pytest.mark.parametrize(
+    ("fallback", "expected"), [("ready", "new"), ("is_behind_long_work", "old"), ("is_parked", "old")]
+)
+def test_a_model_on_a_cpu_answers_only_if_no_fallback_can(gateway, pair, fallback, expected):
+    old, new, _ = pair
+    primary = route("old", old.port, models=("m1",), may_use_cpu=True, is_behind_long_work=True)
+    primary = replace(primary, targets=(replace(primary.targets[0], is_on_cpu=True),))
+    ports, options = ([new.port], {}) if fallback == "ready" else ([], {fallback: True})
+    gateway.set_routes(primary, route("new", *ports, models=("m2",), **options), model_routes=[FALLBACK])
+    assert ask(gateway).json["replica"] == expected
+    assert ask(gateway, "m1").headers["X-Gpulayer-On-Cpu"] == "true"
+
+
+def test_a_request_waits_for_a_cpu_after_its_fallback_has_refused_it(gateway):
+    primary = route("old", models=("m1",), may_use_cpu=True, is_behind_long_work=True, hold_seconds=0.3)
+    gateway.set_routes(primary, route("new", models=("m2",), is_behind_long_work=True), model_routes=[FALLBACK])
+    assert ask(gateway).status == 503
+    assert any(load.held for status in gateway.statuses for load in status.loads if load.job == "j-old")
 
 
 def test_a_route_leads_only_to_services_that_the_key_opens(gateway, pair):

@@ -74,6 +74,15 @@ def plan(node, source, **options):
     return node.client().plan_model(gl.model(source, **options))
 
 
+def test_a_name_of_ollama_is_planned_pulled_and_removed(node, hub):
+    hub.add("Qwen/Qwen3-32B-GGUF", {"Qwen3-32B-Q4_K_M.gguf": gguf(), "Qwen3-32B-Q8_0.gguf": gguf()})
+    planned = plan(node, "qwen3:32b")
+    assert (planned["spec"]["name"], planned["spec"]["model"]) == ("qwen3-32b", ["qwen3:32b"])
+    assert "qwen3:32b is Qwen/Qwen3-32B-GGUF:Q4_K_M on the hub" in planned["notes"]
+    pulled = node.cli_json("model", "pull", "qwen3:32b")["reference"]
+    assert node.client().remove_weights("qwen3:32b")["removed"] == [pulled]
+
+
 def test_a_model_with_a_gguf_adapter_has_only_the_adapters_name(node):
     spec = plan(node, "org/base", lora="org/sql")["spec"]
     assert (spec["name"], spec["model"]) == ("sql", ["org/sql"])

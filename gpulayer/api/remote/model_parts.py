@@ -63,6 +63,9 @@ async def part_of(
     # The address of a file names its quantization by the file's whole path.
     quantization = facts.quantization if name.quantization.endswith(".gguf") else name.quantization
     served = name.repository + (quantization and f":{quantization}")
+    if name.alias:
+        served = name.alias
+        note = f"{name.alias} is {name.repository}:{facts.quantization} on the hub" + (note and f"; {note}")
     return Found(Part(source.name or re.sub(r"\s", "-", served), reference, facts), note)
 
 

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 from gpulayer.core.views.resolve import job_of_model
 from gpulayer.files.gguf_choice import is_projector, quantization_of
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.serving.ollama_names import find_gguf
 from gpulayer.model.serving.plan_record import engine_of
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.trees.weights import Reference, parse_reference
@@ -18,7 +20,14 @@ def references_named(state: ClusterState, stored: Sequence[str], name: str, owne
         return listed
     if quantized := [text for text, found in parsed.items() if _is_quantization(found, name)]:
         return quantized
-    return [text for text in _weights_of_model(state, name, owner) if text in parsed]
+    if served := [text for text in _weights_of_model(state, name, owner) if text in parsed]:
+        return served
+    try:
+        repository, quantization = find_gguf(name, "name")
+    except InvalidRequest:
+        return []
+    pulled = references_named(state, stored, repository + (quantization and f":{quantization}"), owner)
+    return pulled if len(pulled) == 1 else []  # a name in Ollama's library means one file
 
 
 def _is_quantization(reference: Reference, name: str) -> bool:

@@ -196,7 +196,7 @@ def _job_name(source: ModelSource) -> str:
     if source.is_local:
         return name_for(local_part(source).name)
     model = parse_model_name(source.model)
-    return name_for(source.name or model.repository + (model.quantization and f":{model.quantization}"))
+    return name_for(source.name or model.alias or model.repository + (model.quantization and f":{model.quantization}"))
 
 
 async def new_plan(

@@ -2,36 +2,22 @@
 
 ORG/NAME[@REVISION][:QUANTIZATION]     also after hf://, or after hf.co/ as Ollama spells it
 https://huggingface.co/ORG/NAME[/…]    the address of the model's page, of a revision, or of a GGUF file
+NAME[:TAG][@REVISION]                  a name in Ollama's library
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from typing import NamedTuple
 
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.serving import ollama_names
 from gpulayer.model.trees.weights import Reference, parse_reference
 
 _HUB_HOSTS = ("huggingface.co", "www.huggingface.co", "hf.co")
 _OLLAMA_HOSTS = ("ollama.com", "www.ollama.com", "registry.ollama.ai")
 # The hub's pages whose address does not begin with a model's name.
 _OTHER_PAGES = ("datasets", "spaces", "collections", "papers", "docs", "blog")
-# For a name in Ollama's library: the makers' repository, and its sizes. Ollama's default size comes first.
-_OLLAMA_LIBRARY: Mapping[str, tuple[str, str]] = {
-    "qwen3": ("Qwen/Qwen3-{}", "8B 0.6B 1.7B 4B 14B 32B 30B-A3B 235B-A22B"),
-    "qwen3-coder": ("Qwen/Qwen3-Coder-{}-Instruct", "30B-A3B 480B-A35B"),
-    "qwen2.5": ("Qwen/Qwen2.5-{}-Instruct", "7B 0.5B 1.5B 3B 14B 32B 72B"),
-    "qwen2.5-coder": ("Qwen/Qwen2.5-Coder-{}-Instruct", "7B 0.5B 1.5B 3B 14B 32B"),
-    "llama3.1": ("meta-llama/Llama-3.1-{}-Instruct", "8B 70B 405B"),
-    "llama3.2": ("meta-llama/Llama-3.2-{}-Instruct", "3B 1B"),
-    "llama3.3": ("meta-llama/Llama-3.3-{}-Instruct", "70B"),
-    "gemma2": ("google/gemma-2-{}-it", "9b 2b 27b"),
-    "gemma3": ("google/gemma-3-{}-it", "4b 270m 1b 12b 27b"),
-    "gpt-oss": ("openai/gpt-oss-{}", "20b 120b"),
-    "mistral": ("mistralai/Mistral-{}-Instruct-v0.3", "7B"),
-    "smollm2": ("HuggingFaceTB/SmolLM2-{}-Instruct", "1.7B 135M 360M"),
-}
 
 
 class ModelName(NamedTuple):
@@ -40,8 +26,12 @@ class ModelName(NamedTuple):
     quantization: str = ""
     """Such as Q4_K_M, or the path of a GGUF file."""
     patterns: tuple[str, ...] = ()
+    alias: str = ""
+    """The name in Ollama's library by which it was given. Requests use it too."""
 
     def __str__(self) -> str:
+        if self.alias:
+            return self.alias + (self.revision and f"@{self.revision}")
         return str(self.reference).removeprefix("hf://") + (self.quantization and f":{self.quantization}")
 
     @property
@@ -55,7 +45,7 @@ def parse_model_name(text: str, field: str = "model") -> ModelName:
     address = re.sub("^https?://", "", given)
     host, _, path = address.partition("/")
     if host.lower() in _OLLAMA_HOSTS:
-        raise _from_ollama(path.removeprefix("library/"), field)
+        return _from_ollama(path.removeprefix("library/"), field)
     if host.lower() in _HUB_HOSTS:
         given = _name_in_address(path, field)
     elif address != given:
@@ -64,8 +54,8 @@ def parse_model_name(text: str, field: str = "model") -> ModelName:
         raise InvalidRequest(f"{field}: {host!r:.80} is not the Hugging Face hub", hint=hint, field=field)
     name, _, quantization = given.removeprefix("hf://").partition(":")
     # A few old models on the hub, such as gpt2, have no organization either.
-    if "/" not in name and (quantization or name in _OLLAMA_LIBRARY):
-        raise _from_ollama(given, field)
+    if "/" not in name and (quantization or ollama_names.is_family(name.partition("@")[0])):
+        return _from_ollama(given, field)
     try:
         reference = parse_reference(f"hf://{name}")
     except InvalidRequest:
@@ -116,14 +106,7 @@ def _unquoted(text: str) -> str:
     )
 
 
-def _from_ollama(text: str, field: str) -> InvalidRequest:
-    family, _, tag = text.lower().partition(":")
-    search = re.sub(r"[^a-z0-9.-]+", "+", family[:80])
-    hint = f"use ORG/NAME on the Hugging Face hub; see https://huggingface.co/models?search={search}"
-    if family in _OLLAMA_LIBRARY:
-        template, sizes = _OLLAMA_LIBRARY[family]
-        wanted = tag.partition("-")[0]
-        matching = [size for size in sizes.split() if wanted in ("", "latest", size.lower().partition("-")[0])]
-        if matching:
-            hint = f"use its name on the Hugging Face hub: gpulayer serve {template.format(matching[0])}"
-    return InvalidRequest(f"{text!r:.120} is a name in Ollama's library, not on the hub", hint=hint, field=field)
+def _from_ollama(text: str, field: str) -> ModelName:
+    alias, at, revision = text.partition("@")
+    repository, quantization = ollama_names.find_gguf(alias, field)
+    return parse_model_name(repository + at + revision, field)._replace(quantization=quantization, alias=alias)

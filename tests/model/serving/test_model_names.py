@@ -30,11 +30,11 @@ def test_a_name_or_an_address_is_taken(given, meant):
 @pytest.mark.parametrize(
     ("given", "advice"),
     [
-        ("qwen3:8b", "gpulayer serve Qwen/Qwen3-8B"),
-        ("qwen3:30b-a3b-q4_K_M", "gpulayer serve Qwen/Qwen3-30B-A3B"),
-        ("llama3.2", "gpulayer serve meta-llama/Llama-3.2-3B-Instruct"),
-        ("https://ollama.com/library/gemma3:27b", "gpulayer serve google/gemma-3-27b-it"),
-        ("qwen3:9000b", "search=qwen3"),
+        ("llama3.2", "library=gguf&search=llama+3.2 "),
+        ("qwen3:9000b", "one of the tags 8b, 0.6b"),
+        ("qwen3:4b-instruct", "search=qwen+3+4b+instruct"),
+        ("qwen2.5-coder:7b-base", "ORG/NAME"),
+        ("gpt-oss:120b-cloud", "ORG/NAME"),
         ("novel:7b", "search=novel"),
         ("https://mirror.example/a/b/tree/main", "such as a/b"),
         ("https://huggingface.co/datasets/a/b", "ORG/NAME"),
@@ -45,6 +45,23 @@ def test_any_other_name_is_refused_with_what_to_type(given, advice):
     with pytest.raises(InvalidRequest) as refused:
         parse_model_name(given)
     assert advice in refused.value.hint
+
+
+@pytest.mark.parametrize(
+    ("given", "repository", "revision", "quantization"),
+    [
+        ("qwen3", "Qwen/Qwen3-8B-GGUF", "", ""),
+        ("qwen3:32b@main", "Qwen/Qwen3-32B-GGUF", "main", ""),
+        ("qwen3:30b-a3b-q4_K_M", "Qwen/Qwen3-30B-A3B-GGUF", "", "Q4_K_M"),
+        ("qwen2.5:3b-instruct-q8_0", "Qwen/Qwen2.5-3B-Instruct-GGUF", "", "Q8_0"),
+        ("https://ollama.com/library/gemma3:27b", "ggml-org/gemma-3-27b-it-GGUF", "", ""),
+        ("nomic-embed-text:latest", "nomic-ai/nomic-embed-text-v1.5-GGUF", "", "F16"),
+    ],
+)
+def test_a_name_of_ollama_means_a_gguf_repository(given, repository, revision, quantization):
+    name = parse_model_name(given)
+    assert name[:3] == (repository, revision, quantization)
+    assert parse_model_name(str(name)) == name
 
 
 def test_a_served_model_is_also_found_by_its_address():
