@@ -76,7 +76,7 @@ def model(
 
     - `source` is "ORG/NAME[@REVISION][:QUANTIZATION]" on the hub, its address there, or the path of a directory or a
       GGUF file.
-    - `engine` is an engine's "NAME[:SOURCE]", or a .toml file that declares one. `arguments` are passed to it.
+    - `engine` is "NAME[==VERSION][:SOURCE]", or a .toml file that declares one. `arguments` are passed to it.
     - `families` is a .toml file that describes further families of models.
     - `lora` lists adapters, or maps the names under which they are served to them.
     - With `update`, a submit returns the job with which you already serve the model, and updates it if the request has

@@ -15,6 +15,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.to_leader import ask_leader, ask_node
 from gpulayer.core.serving.environments import ENVIRONMENTS
+from gpulayer.core.serving.llama_releases import FEATURE_LEVEL, PINS, pinned_manifest, release_in
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
 from gpulayer.model.ids import NodeId
@@ -60,6 +61,11 @@ def holders_of(node: NodeFacade, reference: str) -> list[NodeId]:
     ]
 
 
+def awaits_release(node: NodeFacade, spec: JobSpec) -> bool:
+    """Return whether a job needs a release of llama.cpp that no node has."""
+    return any(release_in(reference) and not holders_of(node, reference) for reference in spec.requirements.weights)
+
+
 async def needed_by(node: NodeFacade, asker: NodeId) -> Needed:
     """Return what a node should keep. Only the leader knows."""
     if not node.cluster.leads:
@@ -77,8 +83,11 @@ async def stored_manifest(node: NodeFacade, reference: str) -> Manifest | None:
     """Return the manifest of a pinned reference without asking the hub, if that is possible."""
     directory = node.weight_directory
     key = key_of(reference)
-    if reference.startswith("env://"):
+    release = release_in(reference)
+    if release is None and reference.startswith("env://"):
         return Manifest(reference=reference)
+    if release is not None and (pinned := pinned_manifest(release)):
+        return pinned
     if reference in directory.manifests:
         return directory.manifests[reference]
     if (stored := node.weights.store.sets.get(key)) is not None:
@@ -94,6 +103,8 @@ async def manifest_of(node: NodeFacade, reference: str, token: Token) -> Manifes
     async with node.weight_directory.finding:
         if (found := await stored_manifest(node, reference)) is not None:
             return found
+    if release := release_in(reference):
+        return node.weight_directory.remember(await node.weights.releases.manifest(release))
     if (parsed := parse_reference(reference)).scheme != "hf":
         raise not_uploaded()
     return node.weight_directory.remember((await listing_of(node, parsed, token)).manifest(parsed))
@@ -133,9 +144,14 @@ async def _pinned(node: NodeFacade, text: str, owner: str, *, is_user: bool) -> 
         case "file":
             hint = "upload it first, as the CLI and the Python client do"
             raise InvalidRequest(f"weights: {text:.200} is a client's directory", hint=hint, field="weights")
-        case "env" if is_user and reference.name not in ENVIRONMENTS:
+        case "env" if is_user and reference.name not in ENVIRONMENTS and release_in(text) not in PINS:
             text = f"weights: the role user cannot install {reference.name:.200} on the nodes"
             raise PermissionDenied(text, hint="install it with --setup, or use an image", field="weights")
+        case "env" if release_in(text):
+            if node.cluster.state.feature_level < FEATURE_LEVEL:
+                hint = "upgrade the older nodes; gpulayer node list shows their versions"
+                raise Refused(f"weights: {reference.name} needs gpulayer 0.6.0 on every node", hint=hint)
+            await manifest_of(node, text, "")
         case "upload" if is_user and unquote(reference.name.partition("/")[0]) != owner:
             raise NotFound(f"weights: {owner} has no upload {reference.name}", hint="upload the directory yourself")
         case "upload":

@@ -16,6 +16,7 @@ from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.model_parts import Found, ModelSource, code_of, local_part, part_of
+from gpulayer.api.remote.weight_sets import awaits_release
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.model_services import (
     as_owner,
@@ -28,8 +29,9 @@ from gpulayer.api.routes.model_services import (
 )
 from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.core.placement.gpu_models import with_gpu_models
+from gpulayer.core.serving import llama_releases
 from gpulayer.core.serving.addressing import names_and_rest
-from gpulayer.core.serving.builds import Source, parse_engine
+from gpulayer.core.serving.builds import NamedEngine, parse_engine
 from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.families import families_of
 from gpulayer.core.serving.model_job import TRUST_OPTION, name_for
@@ -68,9 +70,9 @@ _ADDED_KEYS = frozenset({"software", "cache"})
 
 
 class ModelPlanRequestBody(ModelSource, frozen=True):
-    engine: Annotated[str | None, doc("A built-in engine: NAME, or NAME:SOURCE with installed, image or wheels.")] = (
-        None
-    )
+    engine: Annotated[
+        str | None, doc("A built-in engine: NAME[==VERSION][:SOURCE], from installed, image, wheels or release.")
+    ] = None
     declaration: Annotated[dict[str, Any] | None, doc("Another engine, with the keys of its TOML file.")] = None
     lora: Annotated[tuple[ModelSource, ...], Meta(min_length=0, max_length=ADAPTERS_MAX), doc("LoRA adapters.")] = ()
     arguments: Annotated[
@@ -111,7 +113,9 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
     given = given_in(body, caller)
     digest = request_digest(msgspec.to_builtins(body))
     own = own_models(node.cluster.state, caller) if body.update else []
-    kept = next((plan for job in own if (plan := _kept_plan(job, body, digest))), None)
+    # Such a job is planned again, because the user may have installed llama-server instead.
+    settled = [job for job in own if not awaits_release(node, job.spec)]
+    kept = next((plan for job in settled if (plan := _kept_plan(job, body, digest))), None)
     plan = kept or await new_plan(node, caller, body, given, digest, _earlier_spec(own, body, given))
     spec = for_user(spec_from_json(plan["spec"]), caller.user)
     if not body.update:
@@ -208,7 +212,7 @@ async def new_plan(
         given = with_gpu_models(node.cluster.state, given, earlier)
         options = options | {"gpu_model": list(given.requirements.gpu_models)}
     families = families_of(body.families)
-    engine, origin = _engine_of(body)
+    engine, origin, version = _engine_of(body)
     require_pinned_node(node.cluster.state, given)
 
     async def find(source: ModelSource, *, with_code: bool = False) -> Found:
@@ -221,6 +225,8 @@ async def new_plan(
     code = [await code_of(node, caller, each, earlier) for each in repositories]
     is_sized = options.get("gpus") is not None or options.get("accelerator") == "cpu"
     order = ModelOrder(model, adapters, engine, body.arguments, given, is_sized, families, code, origin, earlier)
+    has_older_nodes = node.cluster.state.feature_level < llama_releases.FEATURE_LEVEL
+    order = order._replace(version=version, has_older_nodes=has_older_nodes)
     plan = plan_for(order, list(node.cluster.state.nodes.values()))
     record = PlanRecord(
         request=digest,
@@ -266,15 +272,15 @@ def _builds_of(plan: ModelPlan, options: dict[str, Any]) -> Builds | None:
     return replace(plan.builds, digest=digest, others=tuple(others))
 
 
-def _engine_of(body: ModelPlanRequestBody) -> tuple[Engine | None, Source | None]:
+def _engine_of(body: ModelPlanRequestBody) -> NamedEngine:
     if body.declaration is not None:
         try:
-            return msgspec.convert(body.declaration, Engine), None
+            return NamedEngine(msgspec.convert(body.declaration, Engine))
         except msgspec.ValidationError as error:
             raise InvalidRequest(
                 f"engine: {error}", hint="see docs/reference/engines.md for the keys", field="engine"
             ) from None
-    return (None, None) if body.engine is None else parse_engine(body.engine)
+    return NamedEngine() if body.engine is None else parse_engine(body.engine)
 
 
 def given_in(body: ModelPlanRequestBody, caller: Caller) -> JobSpec:

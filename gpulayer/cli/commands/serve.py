@@ -102,7 +102,7 @@ def serve(
         Further arguments of the engine, after --.
     engine
         vllm, sglang, llama.cpp, transformers, sentence-transformers, or a .toml file that declares an engine.
-        NAME:installed, NAME:image or NAME:wheels also chooses where the engine comes from.
+        NAME==VERSION chooses its version, and NAME:installed, :image, :wheels or :release its source.
     families
         A .toml file that describes further families of models, such as their tool parsers.
     lora

@@ -49,7 +49,7 @@ def schema() -> Json:
     job = {key: {"$ref": f"#/definitions/keys/properties/{key}"} for key in keys}
     model = {
         "source": _text("ORG/NAME[@REVISION] on the hub, or a path, which may be relative to this file."),
-        "engine": _text("An engine's NAME[:SOURCE], or a .toml file that declares one."),
+        "engine": _text("An engine's NAME[==VERSION][:SOURCE], or a .toml file that declares one."),
         "families": _text("A .toml file that describes further families of models."),
         "lora": {"type": ["string", "array", "object"], "description": "Adapters, or a table of them by name."},
         "arguments": _TEXTS | {"description": "Further arguments of the engine."},

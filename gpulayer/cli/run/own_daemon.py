@@ -50,7 +50,7 @@ _KEPT = frozenset(
         *("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "HF_HOME", "HF_ENDPOINT"),
         *("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "all_proxy", "no_proxy"),
         *("UV_DEFAULT_INDEX", "UV_INDEX", "UV_INDEX_URL", "UV_EXTRA_INDEX_URL", "UV_FIND_LINKS", "UV_NATIVE_TLS"),
-        *("UV_PYTHON_INSTALL_MIRROR", "UV_TORCH_BACKEND"),
+        *("UV_PYTHON_INSTALL_MIRROR", "UV_TORCH_BACKEND", "LLAMA_CPP_MIRROR"),
     )
 )
 _KEPT_PREFIXES = ("LC_", "GPULAYER_", "HF_HUB_", "PIP_")

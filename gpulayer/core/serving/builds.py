@@ -6,18 +6,38 @@ reports.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Literal, NamedTuple, TypeAlias, cast
 
 from gpulayer.core.serving import environments
 from gpulayer.core.serving.engines import BUILT_IN, INSTALLED, Engine
+from gpulayer.core.serving.llama_releases import PINNED_TAG, Release
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.nodes.node import Capabilities
-from gpulayer.model.nodes.software import COMPILER, CONTAINER_GPUS, CUDA_COMPAT, GLIBC, PYTHON_HEADERS, UV, Software
+from gpulayer.model.nodes.software import (
+    ARM64,
+    COMPILER,
+    CONTAINER_GPUS,
+    CUDA_COMPAT,
+    GLIBC,
+    OPENMP,
+    OPENSSL,
+    PYTHON_HEADERS,
+    UV,
+    VULKAN,
+    VULKAN_AMD,
+    VULKAN_NVIDIA,
+    X64,
+    Software,
+)
+from gpulayer.model.versions import accepts
 
-Source: TypeAlias = Literal["given", "installed", "image", "wheels"]
+Source: TypeAlias = Literal["given", "installed", "image", "wheels", "release"]
 """`given`: the job's own options provide the engine."""
-SELECTABLE: tuple[Source, ...] = ("installed", "image", "wheels")
+SELECTABLE: tuple[Source, ...] = ("installed", "image", "wheels", "release")
+_VERSION = re.compile(r"[0-9]{1,4}(\.[0-9]{1,4}){1,3}(rc[0-9]{1,3}|\.post[0-9]{1,3})?")
+_BUILD_NUMBER = re.compile(r"b?[1-9][0-9]{3,8}")
 
 
 class Build(NamedTuple):
@@ -37,6 +57,23 @@ class Build(NamedTuple):
     software: tuple[Software, ...] = ()
     needs_report: bool = False
     """It cannot be assumed to run on a node that reports no software, as none did before 0.4.0."""
+    backend: str = ""
+    """Of a release: `CUDA`, `Vulkan` or `CPU`."""
+    architecture: str = ""
+    """Empty if the node takes the files for its own."""
+
+    @property
+    def environment(self) -> str:
+        """The reference that the job has among its weights, or an empty string."""
+        return f"env://{self.origin}" if self.source in ("wheels", "release") else ""
+
+
+class NamedEngine(NamedTuple):
+    """What a user has chosen with --engine."""
+
+    engine: Engine | None = None
+    source: Source | None = None
+    version: str = ""
 
 
 def _cuda_image(image: str, version: str, *, cuda: str, exempt_from: str, capability: str) -> tuple[Build, Build]:
@@ -67,6 +104,28 @@ def _with_transformers(version: str) -> tuple[Build, ...]:
     )
 
 
+def _llama_releases(tag: str) -> tuple[Build, ...]:
+    def build(kind: str, variant: str, glibc: str, *libraries: str) -> Build:
+        release = Release(tag, variant)
+        architecture = variant.rpartition("-")[2]
+        software = (Software(GLIBC, glibc), *map(Software, (architecture, OPENMP, OPENSSL, *libraries)))
+        return Build(
+            "release", kind, tag, release.name, software=software, backend=release.backend, architecture=architecture
+        )
+
+    cuda_on_arm = build("cuda", "cuda-13.5-arm64", "2.38")
+    return (
+        build("cuda", "cuda-12.8-x64", "2.38")._replace(cuda="12.8", capability="5.0"),
+        cuda_on_arm._replace(cuda="13.5", capability="7.5"),
+        # It has machine code for these cards, so their driver need not compile its PTX.
+        cuda_on_arm._replace(cuda="13.0", capability="12.0"),
+        build("cuda", "vulkan-x64", "2.35", VULKAN, VULKAN_NVIDIA),
+        build("rocm", "vulkan-x64", "2.35", VULKAN, VULKAN_AMD),
+        build("cpu", X64, "2.35"),
+        build("cpu", ARM64, "2.38"),
+    )
+
+
 # The newest version first, and then the source that starts soonest.
 _PUBLISHED: Mapping[str, tuple[Build, ...]] = {
     "vllm": (
@@ -84,6 +143,7 @@ _PUBLISHED: Mapping[str, tuple[Build, ...]] = {
         *_cuda_image(f"{_LLAMA_CPP}-cuda-b12407", "b12407", cuda="12.8", exempt_from="12.2", capability="5.0"),
         Build("image", "rocm", "b12316", f"{_LLAMA_CPP}-rocm-b12316"),
         Build("image", "cpu", "b12407", f"{_LLAMA_CPP}-b12407"),
+        *_llama_releases(PINNED_TAG),
     ),
     "transformers": _with_transformers("5.27.1"),
     "sentence-transformers": _with_transformers("6.3.0"),
@@ -94,13 +154,39 @@ def is_built_in(engine: Engine) -> bool:
     return BUILT_IN.get(engine.name) is engine
 
 
-def builds_of(engine: Engine, kind: str, has: Capabilities, *, is_given: bool = False) -> list[Build]:
+def builds_of(
+    engine: Engine, kind: str, has: Capabilities, *, is_given: bool = False, version: str = ""
+) -> list[Build]:
     """Return the builds for a kind of device on a node, in the order of preference, whether or not they run there."""
     published = _PUBLISHED.get(engine.name, ()) if is_built_in(engine) else _declared(engine)
     if is_given or not (engine.program or published):
         return [Build("given", kind)]
     installed = [_installed(engine, kind, has)] if dict(has.labels).get(engine.name) == INSTALLED else []
-    return [*installed, *(each for each in published if each.kind == kind)]
+    if version:
+        installed = [build for build in installed if build.version == version]
+        published = _of_version(engine.name, version)
+    architectures = ("", *dict(has.software or ()))
+    return [*installed, *(build for build in published if build.kind == kind and build.architecture in architectures)]
+
+
+def _of_version(engine: str, version: str) -> list[Build]:
+    published = _PUBLISHED[engine]
+    known = [build for build in published if build.version == version]
+    if engine == "llama.cpp":  # only some of its builds have images
+        return list(dict.fromkeys([*known, *_llama_releases(version)]))
+    newest = [build for build in published if build.version == published[0].version]
+    return known or [_with_version(engine, build, version) for build in newest]
+
+
+def _with_version(engine: str, pinned: Build, version: str) -> Build:
+    """Assume that another version is published like the pinned one. The probe shows whether it runs."""
+    if pinned.source == "image":
+        origin = pinned.origin.removesuffix(pinned.version) + version
+    else:
+        origin = environments.name_for(engine, version)
+    is_older = accepts(f"<{pinned.version}", re.split(r"rc|\.post", version)[0])
+    cuda = "12.0" if pinned.cuda and is_older else pinned.cuda
+    return pinned._replace(version=version, origin=origin, cuda=cuda)
 
 
 def _declared(engine: Engine) -> list[Build]:
@@ -132,9 +218,10 @@ def _installed(engine: Engine, kind: str, has: Capabilities) -> Build:
     return build._replace(cuda=f"{major}.0", capability=capability, software=(Software(COMPILER),))
 
 
-def parse_engine(text: str) -> tuple[Engine, Source | None]:
-    """Parse NAME or NAME:SOURCE. Raises InvalidRequest."""
-    name, colon, source = text.partition(":")
+def parse_engine(text: str) -> NamedEngine:
+    """Parse NAME[==VERSION][:SOURCE]. Raises InvalidRequest."""
+    requirement, colon, source = text.partition(":")
+    name, equals, version = requirement.partition("==")
     if name not in BUILT_IN:
         hint = f"use one of {', '.join(BUILT_IN)}, or a .toml file that declares it"
         raise InvalidRequest(f"engine: {name!r:.80} is unknown", hint=hint, field="engine")
@@ -143,4 +230,18 @@ def parse_engine(text: str) -> tuple[Engine, Source | None]:
     if colon and source not in sources:
         hint = "use " + " or ".join(f"{name}:{each}" for each in SELECTABLE if each in sources)
         raise InvalidRequest(f"engine: {name} has no source {source!r:.80}", hint=hint, field="engine")
-    return engine, cast(Source, source) if colon else None
+    if equals:
+        version = _checked_version(name, version)
+    return NamedEngine(engine, cast(Source, source) if colon else None, version)
+
+
+def _checked_version(engine: str, text: str) -> str:
+    if engine == "llama.cpp":
+        if _BUILD_NUMBER.fullmatch(text):
+            return "b" + text.removeprefix("b")
+        hint = f"use the number of a build, as in llama.cpp=={PINNED_TAG}; a stable release has it in nightly-tag.txt"
+    elif _VERSION.fullmatch(text):
+        return text
+    else:
+        hint = f"use a plain version number, as in {engine}=={_PUBLISHED[engine][0].version}"
+    raise InvalidRequest(f"engine: {text!r:.80} is unusable as a version of {engine}", hint=hint, field="engine")

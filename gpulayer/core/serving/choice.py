@@ -50,6 +50,9 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
     """Raises Refused."""
     engines = _engines_for(asked)
     _require_nodes(asked, nodes)
+    if asked.version and asked.brings_engine:
+        text = f"--engine {engines[0].name}=={asked.version} contradicts --image and --setup, which provide the engine"
+        raise Refused(text, hint=f"use --engine {engines[0].name}", code="no_engine")
     offers = offers_for(asked, engines, nodes)
     offers.sort(key=lambda each: (each.build.source != "installed", engines.index(each.engine), each.place))
     on_gpus = [each for each in offers if each.hardware.kind != "cpu"]
@@ -181,8 +184,10 @@ def _no_offer(asked: Asked, engine: Engine, nodes: Sequence[Node]) -> Refused:
     if asked.source is not None and asked.brings_engine:
         text = f"--engine {engine.name}:{asked.source} contradicts --image and --setup, which provide the engine"
         return Refused(text, hint=f"use --engine {engine.name}", code="no_engine")
-    hint = f"install {engine.program or engine.name} on a node and restart its daemon, or name an --image that has it"
-    wanted = engine.name if asked.source is None else f"{engine.name}:{asked.source}"
+    hint = f"install {engine.program or engine.name} on the PATH of a node's daemon, or name an --image that has it"
+    wanted = f"{engine.name}=={asked.version}" if asked.version else engine.name
+    if asked.source is not None:
+        wanted += f":{asked.source}"
     return Refused(f"no node can run {wanted}, which {asked.name} needs", hint=hint, code="no_engine")
 
 

@@ -8,7 +8,7 @@ from gpulayer.model.jobs.replica import Reason
 
 # By their names in /proc/cpuinfo and in llama.cpp. Wider ones, such as AVX-512, gain much less.
 _INSTRUCTIONS = {"avx2": "AVX2", "asimddp": "DOTPROD"}
-HINT = "install one of llama.cpp's own releases, which suit every CPU, or serve with --engine llama.cpp:image"
+HINT = "use one of llama.cpp's own releases, which suit every CPU: serve with --engine llama.cpp:release"
 
 
 def slow_build(output: Iterable[str], cpuinfo: str) -> Reason | None:

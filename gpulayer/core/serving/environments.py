@@ -51,6 +51,18 @@ ENVIRONMENTS: Mapping[str, Environment] = {
 }
 
 
+def name_for(engine: str, version: str) -> str:
+    """Return the name of the reference for a version that a user has chosen. It has no lock."""
+    of_both = [package for package in TRANSFORMERS.split(",") if "transformers" not in package]
+    packages = {
+        "vllm": [f"vllm[audio]=={version}"],
+        "sglang": [f"sglang=={version}"],
+        "transformers": [f"transformers[serving]=={version}", *of_both],
+        "sentence-transformers": [f"sentence-transformers=={version}", *of_both],
+    }
+    return ",".join(packages[engine])
+
+
 def packages_of(name: str) -> tuple[str, ...]:
     """Return the requirements for the name of an env:// reference."""
     known = ENVIRONMENTS.get(name, Environment())

@@ -211,7 +211,10 @@ def _remedy_for_unknown(facts: ModelFacts) -> str:
     knowing = [version for version, release in releases().items() if not _unknown_to(release, facts)]
     if knowing:
         return f"use a node that runs vLLM {' or '.join(knowing)}"
-    return "use another engine, a GGUF version of the model, or an image of a vLLM that has it, with --image"
+    return (
+        "repeat the command with --engine vllm==VERSION, for a newer version from https://pypi.org/project/vllm; "
+        "or use a GGUF version of the model, or an --image"
+    )
 
 
 def _capability(matching: Sequence[Family], given: _Options) -> tuple[str, str]:

@@ -54,12 +54,12 @@ def job_for(
     # The job finds entry N of its weights in $GPULAYER_WEIGHTS_N: the parts, then the engine, then the code.
     weights = [each.reference for each in parts]
     script = ""
-    if build.source == "wheels":
+    if build.environment:
         script += f'export PATH="$GPULAYER_WEIGHTS_{len(weights)}"/bin:"$PATH"; '
         if engine is BUILT_IN["vllm"]:
             # vLLM would compile kernels with any nvcc that it finds, however old. This directory has none.
             script += f'export CUDA_HOME="${{CUDA_HOME:-$GPULAYER_WEIGHTS_{len(weights)}}}"; '
-        weights += [f"env://{build.origin}"]
+        weights += [build.environment]
     if engine is BUILT_IN["llama.cpp"] and size.gpus_milli:
         # This is its default, but only a given value makes it warn if it finds no GPU.
         script += 'export LLAMA_ARG_N_GPU_LAYERS="${LLAMA_ARG_N_GPU_LAYERS--1}"; '

@@ -24,6 +24,7 @@ _DRIVERS: Mapping[str, int] = {
     "12.9": 575,
     "13.0": 580,
     "13.2": 595,
+    "13.5": 620,
 }
 # No kernel for Blackwell loads on an earlier driver.
 _BLACKWELL_CAPABILITY, _BLACKWELL_CUDA = "10.0", "12.8"
@@ -61,8 +62,17 @@ def obstacles_on(build: Build, support: Support, has: Capabilities, device: Acce
     found = [Obstacle(support.lacks)] if support.lacks else []
     if device is not None and device.kind == "cuda":
         found += _gpu_obstacles(needs, build, support, has, device)
+    if device is not None and build.backend == "Vulkan":
+        found += _vulkan_obstacles(has, device)
     found += _software_obstacles(needs, build, has)
     return found
+
+
+def _vulkan_obstacles(has: Capabilities, device: Accelerator) -> Iterator[Obstacle]:
+    if device.is_instance:
+        yield Obstacle("does not run on a MIG instance")
+    if device.kind == "rocm" and sum(other.kind == "rocm" for other in has.accelerators) > 1:
+        yield Obstacle("cannot tell several AMD GPUs apart")
 
 
 def _gpu_obstacles(

@@ -36,6 +36,10 @@ class Asked(NamedTuple):
     """The user's arguments for the engine."""
     families: Sequence[Family] = ()
     """The user's additions to the table of families."""
+    version: str = ""
+    """The user's choice."""
+    has_older_nodes: bool = False
+    """Some node may not know the reference of a release."""
 
 
 class EngineOffer(NamedTuple):
@@ -54,6 +58,8 @@ class EngineOffer(NamedTuple):
 def offers_for(asked: Asked, engines: Sequence[Engine], nodes: Sequence[Node]) -> list[EngineOffer]:
     @cache
     def support_in(engine: str, version: str) -> Support:
+        if asked.version and engine == "vllm":
+            version = ""  # a version that the user names is tried, whatever our tables say about it
         return support_of(asked.facts, engine, version, asked.arguments, asked.families)
 
     offers = []
@@ -63,7 +69,7 @@ def offers_for(asked: Asked, engines: Sequence[Engine], nodes: Sequence[Node]) -
             # An engine that the user names also runs where it would not be chosen.
             suitable = [each for each in engines if asked.engine or hardware.kind in each.accelerators]
             for engine in suitable:
-                builds = builds_of(engine, hardware.kind, has, is_given=asked.brings_engine)
+                builds = builds_of(engine, hardware.kind, has, is_given=asked.brings_engine, version=asked.version)
                 published = [each for each in builds if each.source != "installed"]
                 # The first engine's reasons against a model are known best. Another is never fetched to evade them.
                 allowed = builds if engine is suitable[0] else [each for each in builds if each not in published]
@@ -72,7 +78,7 @@ def offers_for(asked: Asked, engines: Sequence[Engine], nodes: Sequence[Node]) -
                     place = published.index(build) if build in published else -1
                     if asked.source == "installed":  # its owner knows more about it than the node could detect
                         build = Build("installed", build.kind, build.version)
-                    obstacles = obstacles_on(build, support, has, device) + _account_obstacles(asked, build, node)
+                    obstacles = obstacles_on(build, support, has, device) + _cluster_obstacles(asked, build, node)
                     needs = needs_on(build, support, has, device)
                     offers.append(EngineOffer(node.name, hardware, engine, build, place, support, needs, obstacles))
     return offers
@@ -123,7 +129,9 @@ def _can_stand_in(other: Accelerator, device: Accelerator) -> bool:
     return not other.is_instance and other.memory_mib >= device.memory_mib
 
 
-def _account_obstacles(asked: Asked, build: Build, node: Node) -> list[Obstacle]:
+def _cluster_obstacles(asked: Asked, build: Build, node: Node) -> list[Obstacle]:
+    if build.source == "release" and asked.has_older_nodes:
+        return [Obstacle("needs gpulayer 0.6.0 on every node", "upgrade gpulayer, there and on all other nodes")]
     has = node.capabilities
     if build.source != "image" or asked.needs.user is None or has.accounts is None or not has.accounts.image_error:
         return []

@@ -52,6 +52,9 @@ class ModelOrder(NamedTuple):
     """Where the engine must come from."""
     earlier: JobSpec | None = None
     """The job that the plan will update."""
+    version: str = ""
+    """The engine's, if the user has named it."""
+    has_older_nodes: bool = False
 
 
 class PlannedBuild(NamedTuple):
@@ -113,7 +116,7 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
             choice.build, choice.size.hardware.compute_capability, served_cuda or ""
         )
         words = [*(backend if is_portable else ()), *choice.support.arguments, *arguments]
-        environment = f"env://{choice.build.origin}" if choice.build.source == "wheels" else ""
+        environment = choice.build.environment
         return PlannedBuild(title, environment, job_for(parts, names, choice, words, candidates, order.code))
 
     first = planned(chosen)
@@ -236,4 +239,6 @@ def _asked(order: ModelOrder, name: str, parts: Sequence[Part], arguments: Seque
         source=order.source,
         arguments=arguments,
         families=order.families,
+        version=order.version,
+        has_older_nodes=order.has_older_nodes,
     )

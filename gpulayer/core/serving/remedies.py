@@ -25,11 +25,12 @@ class Blocked(NamedTuple):
 def title_of(engine: Engine, build: Build) -> str:
     """Return a name such as `vllm 0.36.0 (from its wheels)`."""
     origins = {"given": "", "installed": "(installed)", "image": "(its image)", "wheels": "(from its wheels)"}
+    origins["release"] = f"(its {build.backend} release)"
     return " ".join(filter(None, (engine.name, build.version, origins[build.source])))
 
 
 def nearest(blocked: Sequence[Blocked]) -> list[Blocked]:
-    """Return the builds worth naming: of each source, the one that needs the fewest changes to the node.
+    """Return the builds worth naming: of each source and backend, the one that needs the fewest changes to the node.
 
     If no change helps, that is the one build with the fewest reasons. `blocked` is in the order of preference.
     """
@@ -37,9 +38,9 @@ def nearest(blocked: Sequence[Blocked]) -> list[Blocked]:
     if not fixable:
         least = min(blocked, key=lambda each: sum(not obstacle.remedy for obstacle in each.obstacles))
         return [least._replace(obstacles=[each for each in least.obstacles if not each.remedy])]
-    by_source: dict[str, Blocked] = {}
+    by_source: dict[tuple[str, str], Blocked] = {}
     for each in sorted(fixable, key=lambda each: len(each.obstacles)):
-        by_source.setdefault(each.build.source, each)
+        by_source.setdefault((each.build.source, each.build.backend), each)
     return list(by_source.values())
 
 

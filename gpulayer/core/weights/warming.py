@@ -26,6 +26,8 @@ class Memory(NamedTuple):
 
 def is_read_at_start(manifest: Manifest) -> bool:
     """Return whether a set may be a model. A data set is read little by little, and in an order of its own."""
+    if manifest.reference.startswith("env://"):
+        return False
     return bool(manifest.files) and not manifest.packs and not parse_reference(manifest.reference).is_data_set
 
 

@@ -21,6 +21,14 @@ CONTAINER_GPUS = "container-gpus"
 """The container engine can pass the node's GPUs."""
 CUDA_COMPAT = "cuda-compat"
 """All its NVIDIA GPUs can run an image whose CUDA is newer than the driver's. GeForce cards cannot."""
+X64 = "x64"
+ARM64 = "arm64"
+OPENMP = "libgomp"
+OPENSSL = "libssl3"
+VULKAN = "vulkan"
+"""The loader. Each vendor has its own driver."""
+VULKAN_NVIDIA = "vulkan-nvidia"
+VULKAN_AMD = "vulkan-amd"
 
 _CONSUMER_CARD = re.compile(r"geforce|titan|\b[gr]tx ?[1-9]0[5-9]0", re.IGNORECASE)
 _TERM = r"[a-z][a-z0-9.-]{0,39}(?:>=[0-9]{1,9}(?:\.[0-9]{1,9}){0,3})?"
@@ -33,6 +41,11 @@ _REMEDIES: Mapping[str, str] = {
     UV: "install uv",
     CONTAINER_GPUS: "install the NVIDIA Container Toolkit",
     CUDA_COMPAT: "upgrade the NVIDIA driver",
+    OPENMP: "install libgomp.so.1 (apt install libgomp1; without root, see docs/reference/engines.md)",
+    OPENSSL: "install OpenSSL 3 (apt install libssl3, or dnf install openssl-libs)",
+    VULKAN: "install Vulkan's loader (apt install libvulkan1; without root, see docs/reference/engines.md)",
+    VULKAN_NVIDIA: "install the driver's Vulkan library (libnvidia-gl-VERSION on Ubuntu, nvidia-vulkan-icd on Debian)",
+    VULKAN_AMD: "install the package mesa-vulkan-drivers",
 }
 
 

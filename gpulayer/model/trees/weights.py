@@ -5,6 +5,7 @@
     file:///DIRECTORY[#PATTERN,…]           a directory of the client, which uploads it before it submits
     upload://OWNER/NAME@DIGEST              such a directory, once the cluster has it
     env://PACKAGE==VERSION,…                a Python environment, which each node installs by itself
+    env://llama.cpp-VARIANT==BUILD          a release of llama.cpp (core/serving/llama_releases.py)
 
 A pinned reference always means the same bytes, so its hash, the *key*, identifies a set of files on the nodes.
 """
@@ -188,7 +189,7 @@ class Manifest(Struct, frozen=True, kw_only=True):
 
     @property
     def parts(self) -> tuple[File, ...]:
-        """What must be fetched. An environment has nothing."""
+        """What must be fetched. A Python environment has nothing."""
         return self.files + self.packs
 
     @property

@@ -41,6 +41,7 @@ from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.accelerators.nvml import PciGpu
 from gpulayer.runtime.accelerators.survey import cards_of_other_vendors
 from gpulayer.runtime.host.detect import Host
+from gpulayer.runtime.host.engines import installed_engines
 from gpulayer.runtime.host.load import LoadMeter, ReservableSpace, disk_free_mib
 from gpulayer.runtime.host.software import detect_software
 from gpulayer.runtime.process.node_accounts import NodeAccounts
@@ -115,6 +116,7 @@ class OwnRecord:
         self._containers_pass_gpus = containers_pass_gpus
         self._job_env = {**os.environ, **dict(config.env)}
         self._software = detect_software(self._job_env)
+        self._labels = config.all_labels
         self._load: Load | None = None
         self._meter = LoadMeter(data_dir)
         self._disks: tuple[DiskUse, ...] = ()
@@ -168,7 +170,7 @@ class OwnRecord:
             accelerators=inventory.accelerators,
             cpus_milli=self._config.cpus_milli or host.cpus_milli,
             memory_mib=self._config.memory_mib or host.memory_beside(inventory.unified_memory_mib),
-            labels=self._config.all_labels,
+            labels=self._labels,
             undetected=(
                 *host.undetected,
                 *inventory.undetected,
@@ -353,7 +355,12 @@ class OwnRecord:
             await next_tick(LOAD_SECONDS)
             # A directory on the PATH may be on a hung file system.
             found = await trio.to_thread.run_sync(detect_software, self._job_env, abandon_on_cancel=True)
-            if found != self._software:
+            path = self._job_env.get("PATH", "")
+            engines = await trio.to_thread.run_sync(installed_engines, path, abandon_on_cancel=True)
+            # An engine that is briefly missing, as during its upgrade, keeps its label.
+            labels = tuple(sorted((engines | dict(self._labels)).items()))
+            if (found, labels) != (self._software, self._labels):
+                self._labels = labels
                 self._software = found
                 self.publish()
 

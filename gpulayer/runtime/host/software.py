@@ -12,11 +12,32 @@ from functools import cache
 from pathlib import Path
 
 from gpulayer.core.serving.engines import BUILT_IN
-from gpulayer.model.nodes.software import COMPILER, GLIBC, PYTHON_HEADERS, UV
+from gpulayer.model.nodes.software import (
+    ARM64,
+    COMPILER,
+    GLIBC,
+    OPENMP,
+    OPENSSL,
+    PYTHON_HEADERS,
+    UV,
+    VULKAN,
+    VULKAN_AMD,
+    VULKAN_NVIDIA,
+    X64,
+)
 from gpulayer.runtime.host.pythons import VERSIONS, choose_python
 from gpulayer.shim import tree
 
 _VERSION = r"[0-9]{1,9}(?:\.[0-9]{1,9}){0,3}"
+ARCHITECTURE = {"x86_64": X64, "aarch64": ARM64}.get(os.uname().machine, "")
+_LIBRARIES = {
+    OPENMP: "libgomp.so.1",
+    OPENSSL: "libssl.so.3",
+    VULKAN: "libvulkan.so.1",
+    VULKAN_NVIDIA: "libGLX_nvidia.so.0",
+    VULKAN_AMD: "libvulkan_radeon.so",
+}
+_LIBRARY_DIRECTORIES = (f"/usr/lib/{os.uname().machine}-linux-gnu", "/usr/lib64", "/usr/lib", "/usr/local/lib")
 
 
 def detect_software(env: Mapping[str, str]) -> dict[str, str]:
@@ -34,7 +55,16 @@ def detect_software(env: Mapping[str, str]) -> dict[str, str]:
         found[PYTHON_HEADERS] = VERSIONS[0]  # the one that uv downloads has them
     elif python.has_headers:
         found[PYTHON_HEADERS] = python.version
-    return found | dict(_engine_versions(path))
+    if ARCHITECTURE:
+        found[ARCHITECTURE] = ""
+    return found | dict.fromkeys(_libraries(env), "") | dict(_engine_versions(path))
+
+
+def _libraries(env: Mapping[str, str]) -> Iterator[str]:
+    directories = [*filter(None, env.get("LD_LIBRARY_PATH", "").split(":")), *_LIBRARY_DIRECTORIES]
+    for name, file in _LIBRARIES.items():
+        if any(os.path.exists(f"{directory}/{file}") for directory in directories):
+            yield name
 
 
 @cache

@@ -16,16 +16,18 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.disk.items import Cost
+from gpulayer.core.serving.llama_releases import Release, release_in
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.trees.weights import File, Manifest, Pack, key_of, parse_reference
 from gpulayer.runtime.net.blob_links import BlobLink, BlobLinks, LinkBroken
 from gpulayer.runtime.storage.room import MakeRoom
-from gpulayer.runtime.weights import environments
+from gpulayer.runtime.weights import environments, release_files
 from gpulayer.runtime.weights.hub import Hub
 from gpulayer.runtime.weights.neighbours import clone_environment
 from gpulayer.runtime.weights.pack_store import SYNC_BYTES
+from gpulayer.runtime.weights.release_site import ReleaseSite
 from gpulayer.runtime.weights.store import WeightStore, hash_file
 from gpulayer.runtime.weights.warmer import WeightWarmer
 from gpulayer.wire.peer.weights import FetchOrder, FetchReport
@@ -78,6 +80,7 @@ class WeightFetcher:
     ) -> None:
         self.store = store
         self.hub = Hub(env)
+        self.releases = ReleaseSite(env)
         self.warmer = WeightWarmer(store)
         self._links = links
         self._env = env
@@ -205,7 +208,12 @@ class WeightFetcher:
                 while any(_waits_for(fetch, each) for each in earlier):  # noqa: ASYNC110
                     await trio.sleep(SOURCES_PAUSE_SECONDS)
                 if manifest.key not in self.store.sets:
-                    await (self._fetch(fetch) if manifest.parts else self._install(fetch))
+                    if release := release_in(manifest.reference):
+                        await self._fetch_release(fetch, release)
+                    elif manifest.parts:
+                        await self._fetch(fetch)
+                    else:
+                        await self._install(fetch)
                     await self.commit(manifest)
                     log.info("weights.fetched", weights=manifest.reference)
         except GpulayerError as error:
@@ -236,8 +244,15 @@ class WeightFetcher:
             with trio.move_on_after(MEASURE_SECONDS):
                 await fetch.ended.wait()
 
-    async def _fetch(self, fetch: _Fetch) -> None:
-        await self.make_room(fetch.manifest, is_required=fetch.order.is_required)
+    async def _fetch_release(self, fetch: _Fetch, release: Release) -> None:
+        """The archives stay in the set, so that peers can copy and verify them."""
+        manifest = fetch.manifest
+        await self._fetch(fetch, extra_bytes=release_files.EXPECTED_GROWTH * sum(manifest.blobs.values()))
+        archives = [self.store.blob(file.digest) for file in manifest.files]
+        await self.in_thread(release_files.unpack, archives, release.backend, self.store.unpacked(manifest.key), _check)
+
+    async def _fetch(self, fetch: _Fetch, extra_bytes: int = 0) -> None:
+        await self.make_room(fetch.manifest, is_required=fetch.order.is_required, extra_bytes=extra_bytes)
         fetch.owned = frozenset(fetch.manifest.blobs).difference(*(each.owned for each in self._running))
         # The largest first, so that the parallel transfers end together.
         for file in sorted({each.digest: each for each in fetch.manifest.parts}.values(), key=lambda each: -each.size):
@@ -255,7 +270,8 @@ class WeightFetcher:
 
     async def _download(self, fetch: _Fetch) -> None:
         reference = parse_reference(fetch.manifest.reference)
-        if reference.scheme != "hf":
+        release = release_in(fetch.manifest.reference)
+        if reference.scheme != "hf" and release is None:
             hint = "start the nodes that are down, or upload the same files again with gpulayer model pull DIRECTORY"
             raise Refused("no reachable node has the uploaded files", hint=hint)
 
@@ -264,18 +280,25 @@ class WeightFetcher:
             self._count(fetch, file, is_good=is_good, is_from_hub=True)
 
         targets = [(file, self._partial(fetch, file)) for file in fetch.missing.values()]
-        await self.hub.download(reference, fetch.order.token, targets, on_done)
+        if release is None:
+            await self.hub.download(reference, fetch.order.token, targets, on_done)
+            return
+        for file, target in targets:
+            with _storage_errors():
+                await self.releases.download(release, file, target)
+            await on_done(file)
 
     def _count(self, fetch: _Fetch, file: File, *, is_good: bool, is_from_hub: bool) -> None:
         if is_good:
             del fetch.missing[file.digest]
             return
-        source = "the hub" if is_from_hub else "another node"
+        site = "the release site" if release_in(fetch.manifest.reference) else "the hub"
+        source = site if is_from_hub else "another node"
         log.warning("weights.wrong_checksum", weights=fetch.manifest.reference, path=file.path, source=source)
         fetch.wrong_checksums += 1
         # A second download from the hub would cost as much as the first, so that waits for the leader's retry.
         if is_from_hub or fetch.wrong_checksums >= WRONG_CHECKSUMS_MAX:
-            hint = "check any mirror or proxy before the hub, and the nodes' disks"
+            hint = f"check any mirror or proxy before {site}, and the nodes' disks"
             raise Refused(
                 f"{file.path or 'a pack of files'} from {source} has the wrong checksum",
                 hint=hint,

@@ -56,7 +56,9 @@ class Stored(Struct, frozen=True, kw_only=True):
 
     @property
     def blobs(self) -> Mapping[str, int]:
-        return self.manifest.blobs or {self.manifest.key: self.environment_bytes}
+        if self.manifest.parts and not self.environment_bytes:
+            return self.manifest.blobs
+        return self.manifest.blobs | {self.manifest.key: self.environment_bytes}
 
 
 def hash_file(path: Path, digest: str, size: int, check_cancelled: Callable[[], None]) -> hashlib._Hash:
@@ -97,6 +99,10 @@ class WeightStore:
 
     def directory(self, key: str) -> Path:
         return self.root / "sets" / key
+
+    def unpacked(self, key: str) -> Path:
+        """Return where the contents of a set's archives wait for `commit`."""
+        return self.root / "sets" / f"{key}.unpacked"
 
     def blob(self, digest: str) -> Path:
         return self.root / "blobs" / digest
@@ -262,16 +268,17 @@ class WeightStore:
         self.sets = {**self.sets, key: stored}
 
     def _complete(self, manifest: Manifest) -> int:
-        """Make the read-only directory of a set without packs. Return its size if it is an environment."""
+        """Make the read-only directory of a set without packs. Return the size of what is not in blobs."""
         directory = self.directory(manifest.key)
         if manifest.files:
             remove_tree(directory)
+            with suppress(FileNotFoundError):
+                self.unpacked(manifest.key).rename(directory)
+        size = sum(os.lstat(f"{parent}/{name}").st_size for parent, _, names in os.walk(directory) for name in names)
         for file in manifest.files:
             (directory / file.path).parent.mkdir(parents=True, exist_ok=True)
             os.link(self.blob(file.digest), directory / file.path)
-        size = 0
-        for parent, _, names in os.walk(directory):
-            size += 0 if manifest.files else sum(os.lstat(f"{parent}/{name}").st_size for name in names)
+        for parent, _, _ in os.walk(directory):
             os.chmod(parent, 0o555)
             if manifest.files:
                 sync_directory(Path(parent))

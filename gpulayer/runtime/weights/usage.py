@@ -34,9 +34,11 @@ def items(store: WeightStore, needed: Needed | None, now_utc: float) -> list[Ite
         blobs = {digest: _freed_by(store, digest, links[digest]) for digest in each.manifest.blobs}
         blobs |= {pack.digest: _size_of(pack) for pack in each.manifest.packs}
         environment = Size(each.environment_bytes, each.environment_bytes // _BYTES_PER_FILE_OF_ENVIRONMENT)
+        if each.environment_bytes or not blobs:
+            blobs[key] = environment
         reference = parse_reference(each.manifest.reference)
         uploader = unquote(reference.name.partition("/")[0]) if reference.scheme == "upload" else None
-        stored.append(StoredSet(key, uploader, blobs or {key: environment}, store.used_at_utc(key)))
+        stored.append(StoredSet(key, uploader, blobs, store.used_at_utc(key)))
     return [*items_of(stored, needed, store.arriving_blobs(), now_utc), *_leftovers(store, needed)]
 
 

@@ -101,10 +101,12 @@ def plan(nodes, *arguments, engine=None, gib=15.3, format="safetensors", traits=
         patterns=(),
         traits=traits,
     )
-    chosen, source = parse_engine(engine) if engine else (None, None)
+    chosen, source, version = parse_engine(engine) if engine else (None, None, "")
     spec = spec_from_json({"kind": "service", "command": ["sh"], "gpus": 1} | options)
     model = Part("org/m", "hf://org/m@" + "a" * 40, facts)
-    return plan_for(ModelOrder(model, (), chosen, arguments, spec, "gpus" in options, source=source), nodes)
+    return plan_for(
+        ModelOrder(model, (), chosen, arguments, spec, "gpus" in options, source=source, version=version), nodes
+    )
 
 
 def verdict(job, node):
