@@ -136,6 +136,11 @@ def given_keys(options: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
+def flags_turned_off(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options given as --FLAG=false. The parser passes no option that was omitted."""
+    return {key: value for key, value in options.items() if value is False}
+
+
 def request_from_keys(keys: Mapping[str, Any]) -> JobRequest:
     """Return the request that options or a job file describe. A job file's script is looked up beside the file."""
     if not keys.get("slurm") and any(str(each).startswith("GL_SBATCH_RUNNER=") for each in keys.get("env") or ()):

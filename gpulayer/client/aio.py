@@ -176,6 +176,7 @@ class Client:
     recent_requests = _method(inference_calls.recent_requests)
     routes = _method(route_calls.routes)
     set_route = _method(route_calls.set_route)
+    update_route = _method(route_calls.update_route)
     remove_route = _method(route_calls.remove_route)
     schedule = _method(admin_calls.schedule)
     schedules = _method(admin_calls.schedules)

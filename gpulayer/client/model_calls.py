@@ -69,6 +69,8 @@ def model(
     arguments: Sequence[str] = (),
     families: _Path | None = None,
     update: bool = False,
+    merge: bool = False,
+    unset: Sequence[str] = (),
     owner: str | None = None,
     **options: Any,
 ) -> ModelRequest:
@@ -81,6 +83,8 @@ def model(
     - `lora` lists adapters, or maps the names under which they are served to them.
     - With `update`, a submit returns the job with which you already serve the model, and updates it if the request has
       changed. Otherwise that job's name is in use. An admin updates another person's job by naming its `owner`.
+    - `merge` is an `update` that changes only what you name, as `gpulayer serve --update` does. With it, `unset`
+      removes settings, such as "min-replicas", "env.DEBUG" or "engine.temp".
     - Any argument of `service(…)` overrides the plan.
     """
     from gpulayer.model.jobs.declarations import OPTIONS
@@ -90,7 +94,18 @@ def model(
         raise TypeError(f"model() got an unexpected keyword argument {key!r}")
     several = [lora] if isinstance(lora, str | os.PathLike) else lora
     adapters = list(lora.items()) if isinstance(lora, Mapping) else [(None, each) for each in several]
-    return model_request(source, engine, adapters, arguments, options, families=families, update=update, owner=owner)
+    return model_request(
+        source,
+        engine,
+        adapters,
+        arguments,
+        options,
+        families=families,
+        update=update,
+        merge=merge,
+        unset=unset,
+        owner=owner,
+    )
 
 
 def model_request(
@@ -103,6 +118,8 @@ def model_request(
     *,
     families: _Path | None = None,
     update: bool = False,
+    merge: bool = False,
+    unset: Sequence[str] = (),
     owner: str | None = None,
 ) -> ModelRequest:
     from gpulayer.client.requests import changes_of
@@ -119,8 +136,12 @@ def model_request(
     # An older daemon does not know these keys.
     if families is not None and (tables := _families(path("families", families))):
         body["families"] = tables
-    if update:
+    if update or merge:
         body["update"] = True
+    if merge:
+        body["merge"] = True
+    if unset:
+        body["unset"] = list(texts("unset", unset, "a setting", '["engine.temp"]'))
     if owner is not None:
         body["owner"] = owner
     return ModelRequest(body=body, bundle=bundle_source(options["bundle"]).directory if options.get("bundle") else None)

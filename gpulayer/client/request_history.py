@@ -210,10 +210,12 @@ HISTORY = """
 0.6.0 POST /v1/jobs/*/rerun origin.streams.stdin=pipe origin.streams.stdin=terminal origin.streams.stdout
 0.6.0 POST /v1/jobs/*/rerun origin.streams.stdout=pipe origin.streams.stdout=terminal
 0.6.0 POST /v1/jobs/*/streams attempt
+0.6.0 POST /v1/model-plans merge unset
 0.6.0 POST /v1/notifications/* events=job.files_left events=job.stalled
 0.6.0 POST /v1/origins boot_id nodes open_files uid umask variables
 0.6.0 POST /v1/origins/survey boot_id directory inode machine marker programs uid
 0.6.0 POST /v1/prune free
+0.6.0 POST /v1/routes/update ca fallbacks model name secret shared targets targets.name targets.weight timeout_seconds
 0.6.0 POST /v1/runs ?begin_utc ?dry_run checkpoint origin origin.id origin.nodes origin.streams origin.streams.columns
 0.6.0 POST /v1/runs origin.streams.rows origin.streams.stderr origin.streams.stderr=pipe origin.streams.stderr=stdout
 0.6.0 POST /v1/runs origin.streams.stderr=terminal origin.streams.stdin origin.streams.stdin=none

@@ -62,6 +62,29 @@ def set_route(
     return post("/v1/routes", body)
 
 
+def update_route(
+    self: object,
+    name: str,
+    targets: str | Mapping[str, int] | None = None,
+    *,
+    fallbacks: str | Iterable[str] | None = None,
+    shared: bool | None = None,
+    model: str | None = None,
+    secret: str | None = None,
+    ca: str | None = None,
+    timeout_seconds: float | None = None,
+) -> Call[RouteJson]:
+    """Change only the given arguments of `set_route`. `targets` and `fallbacks` each replace their whole list."""
+    given = {"shared": shared, "model": model, "secret": secret, "ca": ca, "timeout_seconds": timeout_seconds}
+    body: dict[str, object] = {key: value for key, value in given.items() if value is not None}
+    if targets is not None:
+        weights = {targets: 1} if isinstance(targets, str) else targets
+        body["targets"] = [{"name": target, "weight": weight} for target, weight in weights.items()]
+    if fallbacks is not None:
+        body["fallbacks"] = [fallbacks] if isinstance(fallbacks, str) else list(fallbacks)
+    return post("/v1/routes/update", {"name": name, **body})
+
+
 def remove_route(self: object, name: str) -> Call[None]:
     """Remove a route. Raises NotFound, or Refused while another route needs it."""
     return Call(method="DELETE", path=path_of("/v1/routes", name=name), read=lambda response: None)

@@ -79,3 +79,17 @@ def test_the_error_names_the_training_if_the_cpu_is_no_way_out(node):
         assert "batch work holds its GPUs (train), and it cannot use a CPU" in refused
         assert "try again when that work has ended" in refused
         assert node.job("train")["state"] == "running"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("node", ["fake"], indirect=True)
+@pytest.mark.parametrize("is_of_earlier_release", [False, True])
+def test_an_update_leaves_the_gpus_to_serve(node, tmp_path, is_of_earlier_release):
+    job = node.client().job("chat")
+    record = json.loads(job.spec()["env"]["SERVE_PLAN"])
+    if is_of_earlier_release:
+        job.update(env={"SERVE_PLAN": json.dumps(record | {"given": None})}, min_healthy=0)
+    done = node.cli("serve", str(tmp_path / "small.gguf"), "--update", "--", "--temp", "0.2")
+    assert done.returncode == 0, done.stderr
+    assert job.spec()["command"][-2:] == ["--temp", "0.2"]
+    assert json.loads(job.spec()["env"]["SERVE_PLAN"])["builds"]["on_cpu"] == record["builds"]["on_cpu"]

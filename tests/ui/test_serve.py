@@ -43,7 +43,7 @@ def test_a_gated_model_is_served_with_a_wrong_argument_corrected_and_used(page, 
         expect(form.get_by_role("alert")).to_contain_text("gated")
         page.get_by_label("Hugging Face token").fill(HUB_TOKEN)
         plan("--wrong")
-        expect(form.locator(".copyable code")).to_have_text("gpulayer serve org/gated --shared -- --wrong")
+        expect(form.locator(".copyable code")).to_have_text("gpulayer serve org/gated --update --shared -- --wrong")
         expect(page.get_by_label("Hugging Face token")).to_have_value("")
         page.get_by_role("button", name="Serve", exact=True).click()
         expect(region(page, "Progress")).to_contain_text("unrecognized arguments: --wrong")
@@ -51,6 +51,7 @@ def test_a_gated_model_is_served_with_a_wrong_argument_corrected_and_used(page, 
 
         follow(page, "Models")
         expect(page.get_by_label("Hugging Face token")).to_have_attribute("placeholder", "saved")
+        page.get_by_label("Settings to reset").fill("engine.wrong")
         plan("--seed '1 2'")
         page.get_by_role("button", name="Update gated").click()
         say(page, "Hello")

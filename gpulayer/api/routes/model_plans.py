@@ -18,9 +18,18 @@ from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.model_parts import Found, ModelSource, code_of, local_part, part_of
 from gpulayer.api.remote.weight_sets import awaits_release
 from gpulayer.api.routes.explain import require_pinned_node
+from gpulayer.api.routes.model_merges import (
+    completed_source,
+    given_record,
+    is_same_version,
+    job_to_merge,
+    require_known_inputs,
+    serves,
+)
 from gpulayer.api.routes.model_services import (
     as_owner,
     compared,
+    dropped_settings,
     no_model_of,
     notes_on_access,
     notes_on_copies,
@@ -32,26 +41,28 @@ from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.serving import llama_releases
 from gpulayer.core.serving.addressing import names_and_rest
 from gpulayer.core.serving.builds import NamedEngine, parse_engine
-from gpulayer.core.serving.engines import Engine
+from gpulayer.core.serving.engines import BUILT_IN, Engine
 from gpulayer.core.serving.families import families_of
 from gpulayer.core.serving.model_job import TRUST_OPTION, name_for
 from gpulayer.core.serving.plan import ModelOrder, ModelPlan, plan_for
 from gpulayer.core.serving.suggestions import suggestions_for
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.jobs.access_options import kept_access
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.scheduling.pool import measured_start
-from gpulayer.model.serving.fallback import digest_of, other_build
+from gpulayer.model.serving.fallback import builds_in, digest_of, other_build
 from gpulayer.model.serving.model_names import parse_model_name
 from gpulayer.model.serving.plan_record import VARIABLE, Builds, PlanRecord, engine_of, record_in
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.units import MILLI
 from gpulayer.wire.api.description import Owner
-from gpulayer.wire.api.fields import merged
-from gpulayer.wire.api.job_spec import spec_from_json
+from gpulayer.wire.api.fields import Json, merged
+from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
+from gpulayer.wire.api.model_settings import merge_settings, own_names, settings_of
 from gpulayer.wire.api.model_updates import (
+    AUTOSCALING_KEYS,
     SCALING_KEYS,
     commit_to_keep,
     kept_plan,
@@ -88,6 +99,12 @@ class ModelPlanRequestBody(ModelSource, frozen=True):
     )
     update: Annotated[bool, doc("If the caller already serves the model, plan the update of that job.")] = False
     owner: Annotated[Owner | None, doc("With `update`, for an admin: update this owner's job instead.")] = None
+    merge: Annotated[bool, doc("With `update`: the job keeps the settings that this request does not name.")] = False
+    unset: Annotated[
+        tuple[str, ...],
+        Meta(min_length=0, max_length=1000),
+        doc("With `merge`: the settings to remove, such as min-replicas, env.DEBUG or engine.temp."),
+    ] = ()
 
     @property
     def with_code(self) -> bool:
@@ -110,9 +127,15 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
         if not body.update:
             raise InvalidRequest("owner: only an update can name an owner", hint="also set update", field="owner")
         caller = as_owner(node.cluster.state, caller, body.owner, body.options.get("name"))
+    if body.merge and not body.update:
+        raise InvalidRequest("merge: only an update can be merged", hint="also set update", field="merge")
+    if body.unset and not body.merge:
+        raise InvalidRequest("unset: only a merge can remove a setting", hint="also set merge", field="unset")
+    own = own_models(node.cluster.state, caller) if body.update else []
+    if body.merge and (job := job_to_merge(own, body, body.options.get("name"), _usual_name(body))):
+        return await _merged_plan(node, caller, job, body)
     given = given_in(body, caller)
     digest = request_digest(msgspec.to_builtins(body))
-    own = own_models(node.cluster.state, caller) if body.update else []
     # Such a job is planned again, because the user may have installed llama-server instead.
     settled = [job for job in own if not awaits_release(node, job.spec)]
     kept = next((plan for job in settled if (plan := _kept_plan(job, body, digest))), None)
@@ -124,12 +147,17 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
         return plan
     state = node.cluster.state  # the hub may have taken long
     job = service_for(state, caller, spec, is_named=kept is not None or body.options.get("name") is not None)
+    if job is not None and body.merge:
+        return await _merged_plan(node, caller, job, body)
     if job is not None:
         access = kept_access(job.spec, job.declared_access, body.options)
         spec = replace(spec, **access)
         plan["spec"] |= access
         plan["notes"] += notes_on_access(job, access)
-        service = compared(state, job, spec, ships_bundle=bool(body.options.get("bundle")), keeps_plan=kept is not None)
+        dropped = dropped_settings(job, spec, msgspec.to_builtins(body))
+        service = compared(
+            state, job, spec, dropped, ships_bundle=bool(body.options.get("bundle")), keeps_plan=kept is not None
+        )
         plan["service"] = service
         if not service["restarts"]:
             plan["spec"] = with_record_of(job.spec, plan["spec"])
@@ -137,6 +165,8 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
         raise no_model_of(caller.name, spec.name)
     else:
         plan["notes"] += notes_on_copies(state, caller, spec)
+        if body.merge and body.options.get("name") is not None:
+            plan["notes"].append(f"you have no model's job named {spec.name}, so this is a new one")
     return plan
 
 
@@ -160,22 +190,116 @@ async def suggest_models(request: Request) -> ModelSuggestionsJson:
     }
 
 
+def _usual_name(body: ModelPlanRequestBody) -> str:
+    names = _given({"model": body.options.get("model")}).models
+    return name_for(names[0]) if names else _job_name(body)
+
+
+async def _merged_plan(node: NodeFacade, caller: Caller, job: Job, body: ModelPlanRequestBody) -> ModelPlanJson:
+    """Plan an update that changes only what the request names."""
+    record = record_in(dict(job.spec.env))
+    if record is None:
+        hint = "serve it once with all its options, and without --update"
+        raise Refused(f"{job.name} has no record of its plan", hint=hint)
+    request = msgspec.to_builtins(body)
+    source = {"model": body.model, "name": body.name, "facts": body.facts}
+    settings = settings_of(job.spec, record)
+    is_same_model = serves(job.spec, body)
+    if is_same_model:
+        source["model"] = completed_source(job.spec, record, body)
+        if "model" not in settings["options"]:
+            source["name"] = body.name or own_names(job.spec, record)[0]
+    wanted = merge_settings(settings, request)
+    wanted["options"]["name"] = job.name
+    is_same_request = request_digest(wanted) == request_digest(settings) and not (body.lora or body.name)
+    if record.given is None and body.unset:  # the settings lack what that plan has not recorded
+        is_same_request &= wanted != settings
+    is_unproven = _has_never_worked(job) or awaits_release(node, job.spec)
+    keeps_plan = is_same_model and is_same_version(record, body) and is_same_request and not is_unproven
+    if keeps_plan:
+        whole = _as_body(source | wanted)
+        uploads = [each for each in job.spec.requirements.weights if each.startswith("upload://")]
+        if body.is_local:
+            uploads[0] = whole.local_references()[0]
+        plan = _plan_of_job(job, record, uploads, whole.options)
+    else:
+        require_known_inputs(job, record, request)
+        if record.given is None and is_same_model:
+            inputs = {key: request[key] for key in ("declaration", "families", "lora") if request[key]}
+            settings = await _with_unrecorded(node, caller, job, source | settings | inputs)
+            wanted = merge_settings(settings, request)
+        whole = _as_body(source | wanted)
+        plan = await _plan_again(node, caller, job, whole)
+        if not body.lora:  # the cluster has these adapters, and this client may not
+            adapters = slice(1, 1 + len(whole.lora))
+            plan["spec"]["weights"][adapters] = job.spec.requirements.weights[adapters]
+    if "bundle" in wanted["options"]:
+        plan["spec"]["bundle"] = wanted["options"]["bundle"]
+    spec = for_user(spec_from_json(plan["spec"]), caller.user)
+    state = node.cluster.state
+    service_for(state, caller, spec, is_named=True)  # another job may have one of its new names
+    service = compared(state, job, spec, (), ships_bundle=bool(body.options.get("bundle")), keeps_plan=keeps_plan)
+    if not service["restarts"]:
+        plan["spec"] = with_record_of(job.spec, plan["spec"])
+    return {**plan, "model": spec.models[0], "service": service}
+
+
+def _as_body(request: Json) -> ModelPlanRequestBody:
+    try:
+        return msgspec.convert(request, ModelPlanRequestBody)
+    except msgspec.ValidationError as error:
+        raise InvalidRequest(f"the merged request is invalid: {error}", hint="serve it without --update") from None
+
+
+async def _plan_again(node: NodeFacade, caller: Caller, job: Job, body: ModelPlanRequestBody) -> ModelPlanJson:
+    digest = request_digest(msgspec.to_builtins(body))
+    return await new_plan(node, caller, body, given_in(body, caller), digest, job.spec)
+
+
+async def _with_unrecorded(node: NodeFacade, caller: Caller, job: Job, request: Json) -> Json:
+    """Complete the settings of a job from release 0.5.0 or before: what a plan would not choose is the user's."""
+    present = spec_to_json(job.spec)
+    engine = engine_of(job.spec)
+    if builds_in(job.spec) is not None:
+        present["image"] = None  # the plan has chosen it
+    # The memory depends on the GPUs, so it is compared in a second plan.
+    for keys in (("gpus", "nodes", "gpu_model", "image"), ("gpu_memory_mib", "memory_mib")):
+        planned: Json = {}
+        planned_engine = None
+        with suppress(Refused):
+            plan = await _plan_again(node, caller, job, _as_body(request))
+            planned = spec_to_json(spec_from_json(plan["spec"]))
+            planned_engine = plan["engine"]
+        differing = {key: present[key] for key in keys if present[key] not in (None, [], planned.get(key))}
+        request = merged(request, {"options": differing})
+        if planned_engine != engine and engine in BUILT_IN:
+            request["engine"] = engine
+    return request
+
+
+def _has_never_worked(job: Job) -> bool:
+    return job.is_parked and measured_start(job) is None
+
+
 def _kept_plan(job: Job, body: ModelPlanRequestBody, digest: str) -> ModelPlanJson | None:
     """Return the job's own plan if it was made for this request. Neither the hub nor the nodes are asked."""
     record = record_in(dict(job.spec.env))
     if record is None or record.request != digest or body.options.get("name") not in (None, job.name):
         return None
     # A plan whose start has failed is made again, because the user may have repaired a node since.
-    has_never_worked = job.is_parked and measured_start(job) is None
-    if has_never_worked or record.model not in job.spec.models:
+    if _has_never_worked(job) or record.model not in job.spec.models:
         return None
+    return _plan_of_job(job, record, body.local_references(), body.options)
+
+
+def _plan_of_job(job: Job, record: PlanRecord, local_references: Sequence[str], options: Json) -> ModelPlanJson:
     return {
         "model": record.model,
         "engine": record.engine,
         "task": record.task,
         "explanation": [f"{record.model}: {record.task} with {record.engine}, as planned for the job {job.name}"],
         "notes": [],
-        "spec": overridden(kept_plan(job.spec, body.local_references()), unplanned(body.options)),
+        "spec": overridden(kept_plan(job.spec, local_references), unplanned(options)),
         "spec_additions": {},
         "service": None,
     }
@@ -228,6 +352,8 @@ async def new_plan(
     has_older_nodes = node.cluster.state.feature_level < llama_releases.FEATURE_LEVEL
     order = order._replace(version=version, has_older_nodes=has_older_nodes)
     plan = plan_for(order, list(node.cluster.state.nodes.values()))
+    with_options = overridden(plan.job, options)
+    ungrouped = spec_from_json({key: value for key, value in with_options.items() if key != "same"})
     record = PlanRecord(
         request=digest,
         model=plan.model,
@@ -236,8 +362,9 @@ async def new_plan(
         sources=tuple(source_of(parse_model_name(each.model)) for each in (body, *body.lora) if not each.is_local),
         scaling={key: plan.job[key] for key in SCALING_KEYS if key in plan.job},
         builds=_builds_of(plan, options) if node.cluster.state.feature_level >= level_of("ReplaceEngine") else None,
+        given=given_record(msgspec.to_builtins(body), plan.job, ungrouped, [each.name for each in adapters]),
     )
-    spec = merged(overridden(plan.job, options), {"env": {VARIABLE: record.encoded()}})
+    spec = merged(with_options, {"env": {VARIABLE: record.encoded()}})
     # Upgraded nodes may report their software before the cluster can store a job that requires it.
     if node.cluster.state.feature_level < level_of("Requirements.software") and "software" not in options:
         spec.pop("software", None)
@@ -309,7 +436,9 @@ def overridden(planned: dict[str, Any], options: dict[str, Any]) -> dict[str, An
         planned.pop("spread", None)
     if "model" in planned:
         options.pop("model", None)  # the plan has these names, and those of the adapters
-    if "replicas" in options and not options.keys() & {*SCALING_KEYS, "scale_down_after_seconds", "max_wait_seconds"}:
+    if options.get("scale_down_after_seconds") is not None:
+        planned.pop("keep_warm", None)  # a warm replica would outlast the delay
+    if "replicas" in options and all(options.get(key, False) is False for key in AUTOSCALING_KEYS):
         planned = {key: value for key, value in planned.items() if key not in SCALING_KEYS}
     elif "max_replicas" in planned:
         counts = (each for key in ("replicas", "min_replicas") if isinstance(each := options.get(key), int))

@@ -30,6 +30,7 @@ from gpulayer.wire.api.description import RouteRequestBody, route_to_json
 from gpulayer.wire.api.fields import invalid
 from gpulayer.wire.api.limits import ModelName
 from gpulayer.wire.api.responses.inference import RecentTraffic, RouteJson, RoutesJson, RouteUrl
+from gpulayer.wire.api.route_updates import RouteUpdateBody, warning_of_dropped
 from gpulayer.wire.api.schema import doc
 
 
@@ -75,6 +76,23 @@ async def set_route(request: Request, body: RouteRequestBody) -> RouteJson:
     cluster = node_of(request).cluster
     await cluster.read()  # a new leader may not have applied the route's last change yet
     old = cluster.state.routes.get(body.name)
+    document = await _store(request, body)
+    if old is not None and (warning := warning_of_dropped(old, body)):
+        document["warning"] = warning
+    return document
+
+
+@operation("POST", "/v1/routes/update", role="admin", errors=(404, 409, 507))
+async def update_route(request: Request, body: RouteUpdateBody) -> RouteJson:
+    """Change only the given parts of a route. With `targets`, a route that does not exist is created."""
+    cluster = node_of(request).cluster
+    await cluster.read()
+    return await _store(request, body.applied_to(cluster.state.routes.get(body.name)))
+
+
+async def _store(request: Request, body: RouteRequestBody) -> RouteJson:
+    cluster = node_of(request).cluster
+    old = cluster.state.routes.get(body.name)
     wanted = checked_route(node_of(request), body.route(caller_of_request(request).name, old))
     if isinstance(route := bound(cluster.state, wanted), Rejected):
         raise error_of(route)
@@ -103,7 +121,7 @@ def checked_route(node: NodeFacade, route: ModelRoute) -> ModelRoute:
 def _notes(state: ClusterState, route: ModelRoute, old: ModelRoute | None) -> list[str]:
     notes = []
     if old is not None and old.is_shared and not route.is_shared:
-        notes.append(f"{route.name} is no longer shared with all users; to keep it shared, set it again with --shared")
+        notes.append(f"{route.name} is no longer shared with all users")
     jobs = (state.jobs[leaf.job] for leaf in resolver_of(state).leaves(route.name))
     if route.is_shared and (private := sorted({job.name for job in jobs if job.spec.private})):
         notes.append(

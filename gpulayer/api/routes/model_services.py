@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from gpulayer.api.http.caller import Caller
 from gpulayer.core.cluster.applied import Rejected, error_of, namesake_of
@@ -10,8 +10,11 @@ from gpulayer.core.cluster.submission import admitted
 from gpulayer.model.errors import NotFound, PermissionDenied, Refused
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.weights import Reference, parse_reference
+from gpulayer.wire.api.dropped_settings import Dropped, dropped_by, restoring_arguments
+from gpulayer.wire.api.model_settings import settings_of
 from gpulayer.wire.api.model_updates import changes_between, is_served_model
 from gpulayer.wire.api.responses.models import ServedModelJson
 
@@ -117,7 +120,21 @@ def _check_not_in_the_way(
     raise Refused(f"{shared} is already served by {whose} {other.name}", hint=hint, code="name_in_use")
 
 
-def compared(state: ClusterState, job: Job, spec: JobSpec, *, ships_bundle: bool, keeps_plan: bool) -> ServedModelJson:
+def dropped_settings(job: Job, spec: JobSpec, request: Mapping[str, object]) -> list[Dropped]:
+    """Return the settings that a replacement loses. Raises Refused if that would open the model to everyone."""
+    if (record := record_in(dict(job.spec.env))) is None:
+        return []
+    dropped = dropped_by(request, settings_of(job.spec, record), job.spec, spec)
+    key = next((each.name for each in dropped if each.is_engine_key), None)
+    if key is not None and spec.public:
+        hint = f"add --update to keep the key, or --update --unset {key} to remove it"
+        raise Refused(f"without {key}, anyone could call the public model {job.name}", hint=hint)
+    return dropped
+
+
+def compared(
+    state: ClusterState, job: Job, spec: JobSpec, dropped: Sequence[Dropped], *, ships_bundle: bool, keeps_plan: bool
+) -> ServedModelJson:
     """Describe the update of `job` to `spec`. Raises a GpulayerError if no update can do that."""
     for option, old, new in (
         ("nodes", job.spec.ranks, spec.ranks),
@@ -138,4 +155,7 @@ def compared(state: ClusterState, job: Job, spec: JobSpec, *, ships_bundle: bool
         "keeps_plan": keeps_plan,
         "changes": changes,
         "restarts": restarts,
+        "dropped": [each.name for each in dropped],
+        "restore": restoring_arguments(dropped),
+        "not_restored": [each.name for each in dropped if not each.words],
     }

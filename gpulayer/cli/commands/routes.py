@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -18,6 +18,9 @@ from gpulayer.model.units import format_latency, parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.inference import RecentTraffic, RouteJson
+
+# The default of a flag for which --FLAG=false differs from no flag.
+_OMITTED: Any = None
 
 
 @Help(examples={"List the routes.": "gpulayer route list"})
@@ -34,14 +37,15 @@ def route_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
         "Use a smaller model when the first is not ready.": "gpulayer route set chat llm --fallback llm-small",
     },
     arguments="TARGET…",
-    common_options="--fallback --shared --model --secret",
+    common_options="--fallback --shared --update --model --secret",
 )
 def route_set(
     name: str,
     /,
     *target: str,
     fallback: Annotated[tuple[str, ...], Parameter(negative=(), show_default=False)] = (),
-    shared: Annotated[bool, Parameter(negative=())] = False,
+    shared: Annotated[bool, Parameter(negative=(), show_default=False)] = _OMITTED,
+    update: Annotated[bool, Parameter(negative=())] = False,
     model: str | None = None,
     secret: str | None = None,
     ca: str | None = None,
@@ -51,7 +55,7 @@ def route_set(
 ) -> None:
     """Send the requests for a model name to other models, services or URLs. Nothing restarts.
 
-    It replaces the whole route, so repeat the fallbacks and --shared to keep them.
+    It replaces the whole route, unless you add --update.
 
     Parameters
     ----------
@@ -65,6 +69,8 @@ def route_set(
         Try this when the targets have no ready replica, or fail before their answer begins. Repeat it for more.
     shared
         Let every user's own keys use this route. It does not open a private service.
+    update
+        Keep the targets and options that this command does not name.
     model
         For a URL: the server's name for the model. Default: the route's name.
     secret
@@ -74,7 +80,7 @@ def route_set(
     timeout
         For a URL: how long the server may stay silent before the request moves on. Default: 5m.
     """
-    if not target:
+    if not target and not update:
         raise InvalidRequest(
             "the route has no target", hint="add a model or a service, as in gpulayer route set chat llm"
         )
@@ -93,21 +99,24 @@ def route_set(
         if not equals and any(map(_has_weight, target)):
             raise InvalidRequest(f"{other!r:.200} has no weight, but another target has", hint="give each target one")
         weights[other] = int(weight.rstrip("%"))
-    made = connection.client().set_route(
-        name,
-        weights,
-        fallbacks=fallback,
-        shared=shared,
-        model=model,
-        secret=secret,
-        ca=None if ca is None else certificates_in(ca),
-        timeout_seconds=None if timeout is None else parse_duration(timeout, "--timeout"),
-    )
+    of_urls: dict[str, Any] = {
+        "model": model,
+        "secret": secret,
+        "ca": None if ca is None else certificates_in(ca),
+        "timeout_seconds": None if timeout is None else parse_duration(timeout, "--timeout"),
+    }
+    client = connection.client()
+    if update:
+        made = client.update_route(name, weights or None, fallbacks=fallback or None, shared=shared, **of_urls)
+    else:
+        made = client.set_route(name, weights, fallbacks=fallback, shared=bool(shared), **of_urls)
     print_json(made) if json else print_routes([made])
     if redirected := made.get("redirected"):
         note(f"note: the target {name} of {', '.join(redirected)} now means this route")
     for text in made.get("notes", ()):
         note(f"note: {text}")
+    if warning := made.get("warning"):
+        note(f"warning: {warning}")
 
 
 @Help(examples={"Remove a route.": "gpulayer route remove chat"})

@@ -10,7 +10,7 @@ from cyclopts import Parameter
 from gpulayer.cli.check_options import check_keys
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments
+from gpulayer.cli.job_options import FLAGS, add_job_options, flags_turned_off, given_keys, python_arguments
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.serving import on_cluster, without_daemon
 from gpulayer.cli.serving.planning import planned, without_update
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 
 _FILE = Parameter(metavar="FILE")
 # The parser accepts these options, but the help omits them. Those of batches are refused with the reason. A model
-# always has a port, is exposed and is kept warm, and its engine expects no path prefix.
+# always has a port, is exposed, and its engine expects no path prefix.
 UNLISTED = frozenset(
     (
         *(key for key, flag in FLAGS.items() if flag.option.batch_only),
-        *("no_port", "expose", "keep_warm", "keep_prefix", "on_worker_loss"),
+        *("no_port", "expose", "keep_prefix", "on_worker_loss"),
     )
 )
 _CHOSEN = "chosen for the model"
@@ -44,6 +44,7 @@ DEFAULTS = {
     "replicas": "autoscaled",
     "min_replicas": "0",
     "max_replicas": "as many as fit, up to 4",
+    "keep_warm": "true, unless --scale-down-after is given",
     "spread": "any",
     "balance": "prefix",
     "drain_timeout": "5m",
@@ -58,14 +59,14 @@ DEFAULTS = {
     examples={
         "Serve a model from Hugging Face.": "gpulayer serve Qwen/Qwen3-8B",
         "Keep it loaded, and let every user call it.": "gpulayer serve Qwen/Qwen3-8B --min-replicas 1 --shared",
-        "Pass an argument to the engine.": "gpulayer serve Qwen/Qwen3-8B -- --max-model-len 8192",
+        "Change one argument of the engine.": "gpulayer serve Qwen/Qwen3-8B --update -- --max-model-len 8192",
     },
     arguments="[-- ARGUMENTS…]",
-    common_options="--gpus --engine --min-replicas --shared --secret --dry-run",
+    common_options="--gpus --engine --min-replicas --shared --secret --update --dry-run",
     sections={
         "Choose the engine": "--engine --lora --families",
         "Follow the start": "--dry-run --wait --detach --target --json",
-        GROUP_TITLES["job"]: "--file --owner",
+        GROUP_TITLES["job"]: "--update --unset --file --owner",
     },
 )
 def serve(
@@ -75,6 +76,8 @@ def serve(
     engine: str | None = None,
     families: Annotated[str | None, _FILE] = None,
     lora: tuple[str, ...] = (),
+    update: bool = False,
+    unset: tuple[str, ...] = (),
     file: str | None = None,
     owner: str | None = None,
     target: Literal["remote", "local"] | None = None,
@@ -91,7 +94,7 @@ def serve(
     is ready, it prints a request for it. The options below override the choice.
 
     The command can be repeated. If it is the same, it waits for the service and prints its URL. If it has changed, it
-    shows the difference and updates the service.
+    shows the difference and replaces all options. With --update, it changes only those that you name.
 
     Parameters
     ----------
@@ -107,6 +110,11 @@ def serve(
         A .toml file that describes further families of models, such as their tool parsers.
     lora
         A LoRA adapter to serve under its own name, or as NAME=ADAPTER. Repeatable.
+    update
+        Keep the options and the engine's arguments that this command does not name.
+    unset
+        With --update: reset an option, such as gpus, or remove one variable or argument of the engine, such as
+        env.DEBUG or engine.temp. Repeatable.
     file
         Read further options from a job file.
     owner
@@ -122,7 +130,9 @@ def serve(
     json
         Print JSON.
     """
-    keys = given_keys(options)
+    if unset and not update:
+        raise InvalidRequest("--unset needs --update", hint="add --update")
+    keys = given_keys(options) | flags_turned_off(options)
     wait_seconds = wait_seconds_of(wait, detach=detach)
     if file is not None:
         from gpulayer.cli.job_file import with_file
@@ -131,11 +141,23 @@ def serve(
     given = python_arguments(keys) | ({"check": check} if (check := check_keys(keys)) else {})
     adapters = [(name or None, adapter) for name, _, adapter in (each.rpartition("=") for each in lora)]
     request = model_request(
-        source, engine, adapters, arguments, given, "cli", families=families, update=True, owner=owner
+        source,
+        engine,
+        adapters,
+        arguments,
+        given,
+        "cli",
+        families=families,
+        update=True,
+        merge=update,
+        unset=unset,
+        owner=owner,
     )
     if is_local(target, connection, detach=detach):
         if owner is not None:
             raise InvalidRequest("--owner needs a cluster, but this model would run locally", hint="remove the option")
+        if update:
+            note("note: a model without a daemon has no earlier options for --update to keep")
         return _serve_locally(without_update(request), connection, wait_seconds, dry_run=dry_run, json=json)
     client = connection.client()
     if dry_run:
@@ -143,6 +165,7 @@ def serve(
     plan = planned(client, request, wait_seconds)
     _note_plan(plan)
     if plan.get("service"):
+        on_cluster.warn_of_dropped(plan, source, owner)
         on_cluster.serve_again(client, request.job(plan), plan, wait_seconds, detach=detach, json=json)
         return 0
     follow = partial(on_cluster.follow, plan=plan, wait_seconds=wait_seconds, json=json)
@@ -186,6 +209,8 @@ def _plan_of_dry_run(client: Client, request: ModelRequest, wait_seconds: float 
     try:
         plan = planned(client, request, 0.0)
     except Refused as error:
+        if request.body.get("merge"):
+            raise
         # If the model itself is refused, this raises the error again.
         plan = planned(client, without_update(request), wait_seconds)
         if error.code != "hub_rate_limited":
@@ -195,7 +220,9 @@ def _plan_of_dry_run(client: Client, request: ModelRequest, wait_seconds: float 
         return plan
     if service["changes"]:
         on_cluster.note_changes(service, "it would update")
-    if not service["keeps_plan"]:
+    if dropped := service.get("dropped"):
+        note(f"warning: {service['name']} would lose {', '.join(dropped)}; add --update to keep that")
+    if not service["keeps_plan"] or request.body.get("merge"):
         return plan
     for text in plan["notes"]:
         note(f"note: {text}")

@@ -10,7 +10,14 @@ from gpulayer.cli.commands.job_control import follow_change, wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.job_file import with_file
-from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
+from gpulayer.cli.job_options import (
+    FLAGS,
+    add_job_options,
+    flags_turned_off,
+    given_keys,
+    python_arguments,
+    request_from_keys,
+)
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.preflight import comma_notes, secret_notes
@@ -90,7 +97,7 @@ def job_update(
     whole_job(job, "update")
     wait_seconds = wait_limit(wait, detach)
     healthy = parse_duration(min_healthy, "min-healthy")
-    given = given_keys({**options, "command": command})
+    given = given_keys({**options, "command": command}) | flags_turned_off(options)
     # A job's secrets are one list, so removing one of them has to wait until the current list is known.
     dropped_secrets = [item.removeprefix(_ONE_SECRET) for item in unset if item.startswith(_ONE_SECRET)]
     unset_options = tuple(item for item in unset if not item.startswith(_ONE_SECRET))

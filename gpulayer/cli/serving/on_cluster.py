@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -9,7 +10,7 @@ from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.model_access import ModelAccess, access_to, access_to_own_models, access_without_key
 from gpulayer.cli.preflight import secret_notes
 from gpulayer.cli.render import note, print_json, print_line
-from gpulayer.cli.serving.report import print_access
+from gpulayer.cli.serving.report import dropped_json, print_access
 from gpulayer.cli.serving.start import ModelStart, StartFailed
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
@@ -48,7 +49,10 @@ def serve_again(
         return
     if json:
         revision = change.revision or service["revision"]
-        print_json({"id": job.id, "name": job.name, "revision": revision, "replayed": False, "warning": None})
+        print_json(
+            {"id": job.id, "name": job.name, "revision": revision, "replayed": False, "warning": None}
+            | dropped_json(plan)
+        )
     else:
         print_line(job.id)
     for line in url_lines(job, wait=True):
@@ -59,6 +63,22 @@ def note_changes(service: ServedModelJson, verb: str) -> None:
     note(f"{verb} {service['name']}{'' if service['restarts'] else ', without a restart'}:")
     for line in service["changes"]:
         note(f"  {line}")
+
+
+def warn_of_dropped(plan: ModelPlanJson, source: str, owner: str | None) -> None:
+    service = plan["service"]
+    if service is None or not service.get("dropped"):  # an older leader does not say
+        return
+    name = service["name"]
+    note(f"warning: {name} loses what this command omits: {', '.join(service['dropped'])}")
+    if service["restore"]:
+        command = ["gpulayer", "serve", source, "--update", "--name", name]
+        if owner is not None:
+            command += ["--owner", owner]
+        note(f"hint: to restore that: {shlex.join([*command, *service['restore']])}")
+    if service["not_restored"]:
+        rollback = f"gpulayer job rollback {name} --to {service['revision']}"
+        note(f"hint: give {', '.join(service['not_restored'])} again yourself, or undo the whole change: {rollback}")
 
 
 def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request: JobRequest) -> Change:

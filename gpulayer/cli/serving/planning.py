@@ -38,13 +38,14 @@ def planned(client: Client, request: ModelRequest, wait_seconds: float | None) -
 
 
 def without_update(request: ModelRequest) -> ModelRequest:
-    return replace(request, body={key: value for key, value in request.body.items() if key not in ("update", "owner")})
+    of_update = ("update", "owner", "merge", "unset")
+    return replace(request, body={key: value for key, value in request.body.items() if key not in of_update})
 
 
 def _plan(client: Client, request: ModelRequest) -> ModelPlanJson:
     try:
         return client.plan_model(request)
     except InvalidRequest as error:
-        if error.field != "update":
+        if error.field != "update" or request.body.get("merge"):
             raise
     return client.plan_model(without_update(request))  # the leader runs release 0.3.0

@@ -26,7 +26,7 @@ _EXAMPLES: Mapping[str, tuple[str, Mapping[str, object]]] = {
 def print_access(access: ModelAccess, plan: ModelPlanJson, status: JobStatusJson, headline: str, *, json: bool) -> None:
     if json:
         found = {"id": status["id"], "name": status["name"], "base_url": access.base_url, "key": access.key}
-        print_json(found | {key: plan[key] for key in ("model", "engine", "task")})
+        print_json(found | {key: plan[key] for key in ("model", "engine", "task")} | dropped_json(plan))
         return
     route, *content = example_request(plan["task"], plan["model"])
     curl = ["curl", f"$OPENAI_BASE_URL/{route}"]
@@ -40,6 +40,13 @@ def print_access(access: ModelAccess, plan: ModelPlanJson, status: JobStatusJson
     key = "" if access.problem else f" OPENAI_API_KEY={access.key or 'unused'}"
     print_line(f"export OPENAI_BASE_URL={shlex.quote(access.base_url)}{key}")
     print_line(" ".join([*curl, shlex.join(content)]).rstrip())
+
+
+def dropped_json(plan: ModelPlanJson) -> dict[str, list[str]]:
+    service = plan.get("service")
+    if service is None or not service.get("dropped"):
+        return {}
+    return {"dropped": service["dropped"], "restore": service["restore"], "not_restored": service["not_restored"]}
 
 
 def example_request(task: str, model: str) -> list[str]:

@@ -36,7 +36,9 @@ def kept_access(spec: JobSpec, declared: Collection[str], requested: Mapping[str
     kept: dict[str, object] = {name: OPTIONS[name].default for name in sorted(closed)}
     if (wanted - closed) & _AUDIENCES:
         return kept  # the request chooses an audience itself
-    for name in ("shared", "private"):
-        if name in present and name not in declared and name not in requested:
-            kept[name] = True
+    # Leaving an option out never widens access.
+    if spec.private and "private" not in requested:
+        kept["private"] = True
+    if spec.shared and "shared" not in declared and "shared" not in requested:
+        kept["shared"] = True
     return kept

@@ -62,6 +62,26 @@ class Builds(Struct, frozen=True, kw_only=True, omit_defaults=True):
     on_cpu: OnCpu | None = None
 
 
+class Given(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What tells a user's settings from the plan's choices (wire/api/model_settings.py)."""
+
+    inputs: dict[str, Any] | None = None
+    """The request's engine, families and adapters. None if they are too large."""
+    chosen: dict[str, Any] = {}
+    """The job's first values of the options that a plan chooses. Any other value is that of a later update."""
+    named: dict[str, Any] = {}
+    """The request's values of those options."""
+    adapters: tuple[str, ...] = ()
+    # The plan's own arguments, variables and health check.
+    planned_arguments: tuple[str, ...] = ()
+    env: dict[str, str] = {}
+    check: dict[str, Any] = {}
+    # Digests of the model's name or path, of a local model's description, and of the planned script.
+    source: str = ""
+    facts: str = ""
+    script: str = ""
+
+
 class PlanRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     request: str
     """The digest of everything in the request that can change the processes."""
@@ -74,6 +94,8 @@ class PlanRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The plan's own autoscaling options, which apply again once a request stops overriding them."""
     builds: Builds | None = None
     """Set for a built-in engine on GPUs, unless the user's options provide it."""
+    given: Given | None = None
+    """Since release 0.6.0."""
 
     def encoded(self) -> str:
         return msgspec.json.encode(self).decode()

@@ -14,20 +14,26 @@ const HUB_SECRET = "HF_TOKEN";
 const LOCAL_PATH = /^(?:[/~.]|file:|[a-z]:\\|[^/]*\.gguf$)/i;
 // By the name of the option that each sets.
 const AUDIENCES = {
+  "": "As before, or me and admins' keys",
   private: "Only me",
-  "": "Me and admins' keys",
+  usual: "Me and admins' keys",
   shared: "All who can sign in",
   public: "Anyone, with no key",
 };
 
 /** Plan a model, or the update of the job with which the caller already serves it. */
 async function plan(body) {
-  try {
-    return await request("POST", "/v1/model-plans", { body: { ...body, update: true } });
-  } catch (error) {
-    if (error.field !== "update") throw error;
-    return request("POST", "/v1/model-plans", { body }); // the leader runs release 0.3.0
+  // A leader before release 0.6.0 knows no `merge`, and one of 0.3.0 no `update`.
+  for (const keys of [{ update: true, merge: true }, { update: true }]) {
+    try {
+      const made = await request("POST", "/v1/model-plans", { body: { ...body, ...keys } });
+      if (made.service && !keys.merge) made.notes.push("until the leader is upgraded, this replaces all settings");
+      return made;
+    } catch (error) {
+      if (!(error.field in keys)) throw error;
+    }
   }
+  return request("POST", "/v1/model-plans", { body });
 }
 
 /** Submit or update the planned job, and return its id. */
@@ -63,26 +69,31 @@ function actionOf(plan) {
 }
 
 /** Return the request for a plan, and the equivalent command. */
-function orderOf({ model, gpus, audience, words }) {
+function orderOf({ model, gpus, audience, words, removed }) {
   if (LOCAL_PATH.test(model.trim())) {
     const hint = "serve files with `gpulayer serve PATH`, on the machine that has them";
     throw { message: "this form takes only models on Hugging Face, not a path", hint };
   }
-  const options = { ...(gpus && { gpus: +gpus }), ...(audience && { [audience]: true }) };
+  const isUsual = audience === "usual";
+  const access = isUsual ? { private: false, shared: false, public: false } : audience && { [audience]: true };
+  const options = { ...(gpus && { gpus: +gpus }), ...access };
+  const unset = removed.split(/[\s,]+/).filter(Boolean);
   const given = wordsOf(words);
   if (given === null) throw { message: "the engine's arguments have a quote that is not closed" };
   if (given[0] === "--") given.shift();
-  const command = ["gpulayer", "serve", model.trim()];
+  const command = ["gpulayer", "serve", model.trim(), "--update"];
   if (gpus) command.push("--gpus", gpus);
-  if (audience) command.push(`--${audience}`);
+  for (const [flag, isOn] of Object.entries(access)) command.push(isOn ? `--${flag}` : `--${flag}=false`);
+  for (const name of unset) command.push("--unset", name);
   if (given.length) command.push("--", ...given);
-  return { body: { model: model.trim(), options, arguments: given }, command: commandLine(command) };
+  const body = { model: model.trim(), options, arguments: given, ...(unset.length > 0 && { unset }) };
+  return { body, command: commandLine(command) };
 }
 
 export function serveForm(signal) {
   const suggestions = poll(signal, "/v1/model-suggestions", SUGGESTIONS_SECONDS);
   const secrets = poll(signal, "/v1/secrets", SUGGESTIONS_SECONDS);
-  const values = { model: "", gpus: "", audience: "", token: "", words: "" };
+  const values = { model: "", gpus: "", audience: "", token: "", words: "", removed: "" };
   let tokensSaved = 0;
   let draft = {};
 
@@ -157,6 +168,7 @@ export function serveForm(signal) {
         field("token", "Hugging Face token", token),
         field("gpus", "GPUs per replica", { type: "number", step: "any", min: 0, placeholder: "as needed" }),
         field("words", "Engine arguments", { placeholder: "--max-model-len 32768" }),
+        field("removed", "Settings to reset", { placeholder: "gpus engine.max-model-len" }),
       ),
       errorBox(draft.error),
       draft.plan && planOf(draft),

@@ -26,6 +26,7 @@ from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.job_spec import request_json, spec_to_json
 
 SCALING_KEYS = ("min_replicas", "max_replicas", "keep_warm", "target_concurrency")
+AUTOSCALING_KEYS = (*SCALING_KEYS, "scale_down_after_seconds", "max_wait_seconds")
 _IN_PLACE_KEYS = frozenset(each.json for each in OPTIONS.values() if each.in_place)
 # The plan builds on `model` and `check`, although a job can change them in place.
 _UNPLANNED_KEYS = _IN_PLACE_KEYS - {"model", "check"}
@@ -41,7 +42,7 @@ def request_digest(request: Mapping[str, Any]) -> str:
     options = {key: value for key, value in request["options"].items() if key not in (*_UNPLANNED_KEYS, "name")}
     # Without the empty values, the digest survives the addition of a key to the body.
     body = {**request, "options": options}
-    given = {key: value for key, value in body.items() if value and key not in ("update", "owner")}
+    given = {key: value for key, value in body.items() if value and key not in ("update", "owner", "merge", "unset")}
     return hashlib.sha256(json.dumps(given, sort_keys=True).encode()).hexdigest()[:32]
 
 
@@ -82,7 +83,7 @@ def kept_plan(spec: JobSpec, local_references: Sequence[str]) -> Json:
         local = dict(zip(uploads, local_references, strict=True))
         kept["weights"] = [local.get(each, each) for each in spec.requirements.weights]
     if (record := record_in(dict(spec.env))) is not None:
-        return kept | record.scaling
+        return kept | {key: value for key, value in record.scaling.items() if key in SCALING_KEYS}
     # Release 0.3.0 left no record, so the job's own values stand for the plan's.
     return kept | {key: value for key, value in short_json(spec).items() if key in SCALING_KEYS}
 

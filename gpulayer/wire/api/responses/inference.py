@@ -119,6 +119,7 @@ class RouteJson(TypedDict):
         Annotated[list[RouteUrlSettings], doc("In an admin's list: the `urls` with which to set the route again.")]
     ]
     notes: NotRequired[Annotated[list[str], doc("When it is set: consequences that may be unexpected.")]]
+    warning: NotRequired[Annotated[str, doc("The options that a replacement has dropped, and how to restore them.")]]
     redirected: NotRequired[
         Annotated[list[str], doc("When it is created: the routes with a target of its name, which now follow it.")]
     ]
