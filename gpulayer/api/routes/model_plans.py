@@ -350,7 +350,8 @@ async def new_plan(
     is_sized = options.get("gpus") is not None or options.get("accelerator") == "cpu"
     order = ModelOrder(model, adapters, engine, body.arguments, given, is_sized, families, code, origin, earlier)
     has_older_nodes = node.cluster.state.feature_level < llama_releases.FEATURE_LEVEL
-    order = order._replace(version=version, has_older_nodes=has_older_nodes)
+    disks = {peer.name: peer.load.disks for peer in node.peers.table().nodes.values() if peer.load is not None}
+    order = order._replace(version=version, has_older_nodes=has_older_nodes, disks=disks)
     plan = plan_for(order, list(node.cluster.state.nodes.values()))
     with_options = overridden(plan.job, options)
     ungrouped = spec_from_json({key: value for key, value in with_options.items() if key != "same"})

@@ -37,6 +37,10 @@ TRANSFORMERS = (
 EARLIER_VLLM = "vllm==0.36.0"
 EARLIER_TRANSFORMERS = "transformers[serving]==5.27.1,sentence-transformers==6.3.0,torch==2.13.0"
 
+# The room that a node makes for vLLM with PyTorch and CUDA's libraries, and an estimate of the least that stays.
+EXPECTED_BYTES = 12 * 2**30
+LEAST_BYTES = 8 * 2**30
+
 ENVIRONMENTS: Mapping[str, Environment] = {
     VLLM: Environment(lock="vllm.txt"),
     VLLM_CUDA_12: Environment(

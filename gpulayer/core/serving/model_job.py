@@ -11,6 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gpulayer.core.placement.fit import count_fitting, left_of
+from gpulayer.core.serving import environments
 from gpulayer.core.serving.choice import Chosen
 from gpulayer.core.serving.command import Part, concurrency_of, filled, script_of
 from gpulayer.core.serving.engines import BUILT_IN, INSTALLED
@@ -28,6 +29,8 @@ REPLICAS_MAX = 4
 TRUST_OPTION = "--trust-remote-code"
 # The engine has every file, and must neither ask the hub for others nor send usage statistics.
 _QUIET = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}
+# vLLM 0.32.0 chooses DeepGEMM for block FP8 on Hopper even without an nvcc, and DeepGEMM then dies.
+_WITHOUT_DEEP_GEMM = '[ -n "$CUDA_HOME$DG_JIT_NVCC_COMPILER" ] || export VLLM_USE_DEEP_GEMM="${VLLM_USE_DEEP_GEMM-0}"; '
 
 
 def name_for(model: str) -> str:
@@ -57,6 +60,8 @@ def job_for(
     if build.environment:
         script += f'export PATH="$GPULAYER_WEIGHTS_{len(weights)}"/bin:"$PATH"; '
         if engine is BUILT_IN["vllm"]:
+            if build.origin != environments.VLLM:  # which checks for an nvcc itself
+                script += _WITHOUT_DEEP_GEMM
             # vLLM would compile kernels with any nvcc that it finds, however old. This directory has none.
             script += f'export CUDA_HOME="${{CUDA_HOME:-$GPULAYER_WEIGHTS_{len(weights)}}}"; '
         weights += [build.environment]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
 
@@ -11,13 +11,16 @@ from msgspec.structs import replace
 from gpulayer.core.placement.fit import Choice, fit, gpus_of, left_of
 from gpulayer.core.serving.builds import Build, Source, builds_of
 from gpulayer.core.serving.engines import Engine
+from gpulayer.core.serving.environments import EXPECTED_BYTES, LEAST_BYTES
 from gpulayer.core.serving.families import Family, Support, support_of
 from gpulayer.core.serving.needs import Needs, Obstacle, needs_on, obstacles_on
 from gpulayer.core.serving.sizing import Hardware, Wishes
 from gpulayer.model.jobs.requirements import Requirements
+from gpulayer.model.nodes.disk import DiskUse
 from gpulayer.model.nodes.node import Accelerator, Node
 from gpulayer.model.serving.model_facts import ModelFacts
-from gpulayer.model.units import MILLI
+from gpulayer.model.trees.weights import key_of
+from gpulayer.model.units import MILLI, format_bytes
 
 
 class Asked(NamedTuple):
@@ -40,6 +43,9 @@ class Asked(NamedTuple):
     """The user's choice."""
     has_older_nodes: bool = False
     """Some node may not know the reference of a release."""
+    disks: Mapping[str, Sequence[DiskUse]] = {}
+    reference: str = ""
+    """Of the model's weights."""
 
 
 class EngineOffer(NamedTuple):
@@ -79,6 +85,7 @@ def offers_for(asked: Asked, engines: Sequence[Engine], nodes: Sequence[Node]) -
                     if asked.source == "installed":  # its owner knows more about it than the node could detect
                         build = Build("installed", build.kind, build.version)
                     obstacles = obstacles_on(build, support, has, device) + _cluster_obstacles(asked, build, node)
+                    obstacles += _disk_obstacles(asked, engine, build, node)
                     needs = needs_on(build, support, has, device)
                     offers.append(EngineOffer(node.name, hardware, engine, build, place, support, needs, obstacles))
     return offers
@@ -136,6 +143,23 @@ def _cluster_obstacles(asked: Asked, build: Build, node: Node) -> list[Obstacle]
     if build.source != "image" or asked.needs.user is None or has.accounts is None or not has.accounts.image_error:
         return []
     return [Obstacle(f"needs containers for the role user: {has.accounts.image_error}")]
+
+
+def _disk_obstacles(asked: Asked, engine: Engine, build: Build, node: Node) -> list[Obstacle]:
+    """Refuse an installation that cannot fit beside the model, even if the node removes all that it ever may."""
+    stored = node.capabilities.weights
+    if build.source != "wheels" or engine.name not in ("vllm", "sglang") or key_of(build.environment) in stored:
+        return []
+    disks = {disk.name: disk for disk in asked.disks.get(node.name, ())}
+    if (disk := disks.get("weights") or disks.get("data")) is None:
+        return []
+    room = (disk.total_mib - sum(part.used_mib for part in disk.parts if part.name in ("other", "kept"))) * 2**20
+    model_bytes = 0 if key_of(asked.reference) in stored else asked.facts.weight_bytes
+    needed = max(EXPECTED_BYTES, LEAST_BYTES + model_bytes)
+    if needed <= room:
+        return []
+    problem = f"needs {format_bytes(needed)} of disk with the model, and at most {format_bytes(room)} can be free"
+    return [Obstacle(problem, f"free {format_bytes(needed - room)} of disk (a GGUF version of the model needs less)")]
 
 
 def _fits(needs: Requirements, node: Node) -> bool:

@@ -20,7 +20,7 @@ def plan_on_cpu(facts: ModelFacts, engine: Engine, size: Size, wishes: Wishes) -
     """Return None if the user has chosen the GPUs, or if a CPU would be too slow."""
     if engine is not BUILT_IN["llama.cpp"] or wishes.gpus_milli is not None or size.context is None:
         return None
-    if bytes_per_token(facts) > TOKEN_BYTES_MAX:
+    if not size.gpus_milli or bytes_per_token(facts) > TOKEN_BYTES_MAX:
         return None
     load = Load(sequences=1, batch_tokens=size.batch_tokens, keeps_whole_windows=wishes.keeps_whole_windows)
     need = need_of(facts, engine, 0, element_bytes=wishes.element_bytes, load=load)

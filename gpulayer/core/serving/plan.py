@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from gpulayer.core.serving.addressing import names_and_rest, notes_on_address, refuse_key_variables
-from gpulayer.core.serving.backends import lacks_default_backend, portable_backend
+from gpulayer.core.serving.backends import lacks_default_backend, lacks_quantized_kernels, portable_backend
 from gpulayer.core.serving.builds import Source, is_built_in
 from gpulayer.core.serving.choice import Chosen, choose
 from gpulayer.core.serving.command import Part
@@ -24,9 +24,10 @@ from gpulayer.core.serving.size import Size
 from gpulayer.core.serving.wishes import wishes_of, with_context_option_of
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.nodes.disk import DiskUse
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.serving.fallback import builds_in, has_portable_backend
-from gpulayer.model.serving.model_facts import Task
+from gpulayer.model.serving.model_facts import ModelFacts, Task
 from gpulayer.model.serving.plan_record import Builds
 
 # A name is also a relative path and an argument for some engines.
@@ -55,6 +56,8 @@ class ModelOrder(NamedTuple):
     version: str = ""
     """The engine's, if the user has named it."""
     has_older_nodes: bool = False
+    disks: Mapping[str, Sequence[DiskUse]] = {}
+    """By the node's name."""
 
 
 class PlannedBuild(NamedTuple):
@@ -107,7 +110,7 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
     backend = portable_backend(chosen.engine, chosen.build, facts, arguments)
     # An update goes on with the result of earlier fallbacks.
     tried = _after_fallback(order.earlier)
-    chosen, *others = _in_order_of_trial(chosen, first=tried.title)
+    chosen, *others = _in_order_of_trial(chosen, facts, served_cuda or "", first=tried.title)
 
     def planned(choice: Chosen) -> PlannedBuild:
         title = title_of(choice.engine, choice.build)
@@ -130,7 +133,9 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         has_fallen_back=bool(tried.title),
         on_cpu=plan_on_cpu(asked.facts, chosen.engine, chosen.size, asked.wishes),
     )
-    may_fall_back = chosen.size.gpus_milli > 0 and not is_declared and not asked.brings_engine
+    # On a CPU, only llama.cpp has builds that differ.
+    has_builds = chosen.size.gpus_milli > 0 or chosen.engine.name == "llama.cpp"
+    may_fall_back = has_builds and not is_declared and not asked.brings_engine
     return ModelPlan(
         model=names[0],
         engine=chosen.engine.name,
@@ -157,9 +162,13 @@ def _after_fallback(spec: JobSpec | None) -> _Tried:
     return _Tried(builds.title, has_portable_backend(spec, builds))
 
 
-def _in_order_of_trial(chosen: Chosen, *, first: str) -> list[Chosen]:
+def _in_order_of_trial(chosen: Chosen, facts: ModelFacts, served_cuda: str, *, first: str) -> list[Chosen]:
+    def rank(choice: Chosen) -> tuple[bool, bool]:
+        will_fail = lacks_quantized_kernels(choice.build, facts, choice.size.hardware.compute_capability, served_cuda)
+        return title_of(choice.engine, choice.build) != first, will_fail
+
     others = [chosen._replace(build=each.build, support=each.support, needs=each.needs) for each in chosen.others]
-    return sorted([chosen, *others], key=lambda each: title_of(each.engine, each.build) != first)
+    return sorted([chosen, *others], key=rank)
 
 
 def _chosen_among(asked: Asked, nodes: Sequence[Node]) -> tuple[Sequence[Node], Chosen]:
@@ -240,5 +249,7 @@ def _asked(order: ModelOrder, name: str, parts: Sequence[Part], arguments: Seque
         arguments=arguments,
         families=order.families,
         version=order.version,
+        disks=order.disks,
+        reference=order.model.reference,
         has_older_nodes=order.has_older_nodes,
     )

@@ -6,7 +6,7 @@ import os
 import re
 import subprocess
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from importlib.resources import files
 from importlib.resources.abc import Traversable
@@ -17,18 +17,25 @@ import trio
 
 from gpulayer.core.serving.environments import ENVIRONMENTS, Environment, packages_of
 from gpulayer.model.errors import Refused
+from gpulayer.runtime.accelerators.host_root import host_root
 from gpulayer.runtime.host.pythons import PRIVATE_PYTHON_HINT, VERSIONS, choose_python
 from gpulayer.runtime.host.software import find_uv
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.shim.tree import printable
-from gpulayer.system.outbound import child_environment
+from gpulayer.system.outbound import child_environment, outbound
 
 log = structlog.get_logger()
 
 # Each environment gets these scripts.
 _SERVERS = ("embedding_server.py", "speech_server.py")
-# Room for vLLM with PyTorch and CUDA's libraries, before their real size is known.
-EXPECTED_BYTES = 12 * 2**30
+CPU_TORCH = {"UV_TORCH_BACKEND": "cpu"}
+CPU_TORCH_INDEX = "https://download.pytorch.org/whl/cpu/torch/"
+EXPECTED_BYTES_WITH_CPU_TORCH = 3 * 2**30
+INDEX_SECONDS_MAX = 5.0
+# With one of these, an administrator has chosen where packages come from.
+_CHOOSES_SOURCE = re.compile(r"(UV|PIP)_(.*INDEX(_URL)?|FIND_LINKS|OFFLINE|TORCH_BACKEND)")
+# Of NVIDIA's driver, on Linux and in WSL.
+_DRIVER_FILES = ("proc/driver/nvidia", "dev/nvidiactl", "dev/dxg")
 INSTALL_SECONDS_MAX = 3600.0
 _NO_PYTHON_HINT = (
     "let the node reach uv's Python downloads or a mirror (UV_PYTHON_INSTALL_MIRROR under [env]), "
@@ -36,6 +43,23 @@ _NO_PYTHON_HINT = (
 )
 # A host that is set up for pip needs no second set-up.
 _PIP_SETTINGS = {"PIP_INDEX_URL": "UV_DEFAULT_INDEX", "PIP_FIND_LINKS": "UV_FIND_LINKS"}
+
+
+async def suits_cpu_torch(name: str, env: Mapping[str, str]) -> bool:
+    """Return whether to try PyTorch's build for CPUs, which saves 3 GiB of CUDA, but has an index of its own."""
+    import httpx
+
+    if not name.startswith(("transformers[serving]==", "sentence-transformers==")):
+        return False
+    if any(value and _CHOOSES_SOURCE.fullmatch(variable) for variable, value in env.items()):
+        return False
+    if any((host_root() / path).exists() for path in _DRIVER_FILES):
+        return False
+    with trio.move_on_after(INDEX_SECONDS_MAX), suppress(httpx.HTTPError, Refused):
+        route = await trio.to_thread.run_sync(outbound, CPU_TORCH_INDEX, env)
+        async with httpx.AsyncClient(**route.httpx_options()) as client:
+            return not (await client.head(CPU_TORCH_INDEX)).is_error
+    return False
 
 
 async def install(name: str, directory: Path, env: Mapping[str, str]) -> None:

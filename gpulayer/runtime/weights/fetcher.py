@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.disk.items import Cost
+from gpulayer.core.serving.environments import EXPECTED_BYTES
 from gpulayer.core.serving.llama_releases import Release, release_in
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed, Unreachable
 from gpulayer.model.ids import NodeId
@@ -228,12 +229,19 @@ class WeightFetcher:
         await self.make_room(fetch.manifest, is_required=fetch.order.is_required)
         if await self.in_thread(clone_environment, self.store.root, fetch.manifest.key, _check):
             return
-        extra_bytes = environments.EXPECTED_BYTES
-        await self.make_room(fetch.manifest, is_required=fetch.order.is_required, extra_bytes=extra_bytes)
         self.start_soon(self._measure, fetch)
+        if await environments.suits_cpu_torch(parse_reference(fetch.manifest.reference).name, self._env):
+            # A firewall may allow the index, but not the host of its files.
+            with suppress(Refused):
+                await self._install_with(fetch, environments.CPU_TORCH, environments.EXPECTED_BYTES_WITH_CPU_TORCH)
+                return
+        await self._install_with(fetch, {}, EXPECTED_BYTES)
+
+    async def _install_with(self, fetch: _Fetch, settings: Mapping[str, str], expected_bytes: int) -> None:
+        await self.make_room(fetch.manifest, is_required=fetch.order.is_required, extra_bytes=expected_bytes)
         with _storage_errors():
             packages = parse_reference(fetch.manifest.reference).name
-            await environments.install(packages, self.store.directory(fetch.manifest.key), self._env)
+            await environments.install(packages, self.store.directory(fetch.manifest.key), {**self._env, **settings})
 
     async def _measure(self, fetch: _Fetch) -> None:
         """Keep the size of an installation current, for its progress."""
