@@ -47,22 +47,25 @@ class Host:
         (self._packages / "torch.py").write_text(TORCH)
         (home / "own/bin/vllm").write_text(f"#!{home}/own/bin/python3\nimport vllm\nvllm.main()\n")
         (home / "own/bin/vllm").chmod(0o755)
-        with zipfile.ZipFile(home / "vllm-0.36.0-py3-none-any.whl", "w") as wheel:
-            wheel.writestr("vllm.py", engine())
-            wheel.writestr("torch.py", TORCH)
-            for name, content in {
-                "METADATA": "Metadata-Version: 2.1\nName: vllm\nVersion: 0.36.0\nProvides-Extra: audio\n",
-                "WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
-                "entry_points.txt": "[console_scripts]\nvllm = vllm:main\n",
-                "RECORD": "",
-            }.items():
-                wheel.writestr(f"vllm-0.36.0.dist-info/{name}", content)
+        self.publish("0.36.0")
         self.nvml = FakeNvml(home, gpus=1)
         self.nvml.cuda = 13000
         self.nvml.write()
         path = f"{home}/own/bin:{os.path.dirname(sys.executable)}:/usr/bin:/bin"
         env = self.nvml.env() | hub.env(home / "hf") | offline_index(home) | {"PATH": path}
         self.node = Daemon(home / "node", env=env)
+
+    def publish(self, version, **faults):
+        with zipfile.ZipFile(self._home / f"vllm-{version}-py3-none-any.whl", "w") as wheel:
+            wheel.writestr("vllm.py", engine(**faults))
+            wheel.writestr("torch.py", TORCH)
+            for name, content in {
+                "METADATA": f"Metadata-Version: 2.1\nName: vllm\nVersion: {version}\nProvides-Extra: audio\n",
+                "WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+                "entry_points.txt": "[console_scripts]\nvllm = vllm:main\n",
+                "RECORD": "",
+            }.items():
+                wheel.writestr(f"vllm-{version}.dist-info/{name}", content)
 
     def install(self, **faults):
         (self._packages / "vllm.py").write_text(engine(**faults))
@@ -246,3 +249,36 @@ def test_an_edited_plan_does_not_crash_the_leader(host, parts):
     node.cancel(other)
     node.call("POST", "/v1/jobs", spec)
     node.wait_replica("edited", lambda replica: replica["restarts"] >= 2)
+
+
+@pytest.mark.full
+def test_an_unknown_error_gets_the_next_build_and_is_still_shown(host):
+    served = host.start(on_start="raise RuntimeError('never seen before')").cli("serve", "org/m")
+    assert served.returncode == 0, served.stderr
+    assert "never seen before" in served.stderr
+    assert host.spec()["weights"][-1].startswith("env://vllm")
+
+
+@pytest.mark.full
+def test_a_model_that_has_been_ready_keeps_its_build_after_a_restart(host):
+    node = host.start()
+    assert node.cli("serve", "org/m", "--replicas", "1").returncode == 0
+    assert node.cli("job", "scale", "m", "0").returncode == 0
+    host.install(on_import=NO_LIBRARY)
+    node.restart9()
+    node.client().job("m").scale(1)
+    wait_for(lambda: host.spec()["revision"] > 1 or any(each["restarts"] >= 2 for each in node.job("m")["replicas"]))
+    assert host.spec()["revision"] == 1
+
+
+@pytest.mark.full
+def test_a_named_version_is_probed_and_never_replaced(host):
+    host.publish("0.99.0")
+    host.publish("0.99.1", on_start="raise RuntimeError('never seen before')")
+    node = host.start()
+    assert node.cli("serve", "org/other", "--engine", "vllm==0.99.1").returncode == 1
+    assert host.spec("other")["weights"][-1] == "env://vllm[audio]==0.99.1"
+    served = node.cli("serve", "org/m", "--engine", "vllm==0.99.0")
+    assert served.returncode == 0, served.stderr
+    assert host.spec()["weights"][-1] == "env://vllm[audio]==0.99.0"
+    assert {each["state"] for each in host.probes()} == {"succeeded"}

@@ -114,3 +114,21 @@ def test_a_named_version_is_copied_from_a_peer_and_is_not_for_the_role_user(mirr
         assert list(cluster.all[1].data_dir.glob("weights/sets/*/lib/llama-server"))
     finally:
         cluster.end()
+
+
+@pytest.mark.full
+def test_an_installed_server_that_crashes_is_replaced(make_daemon, mirror, bare, model, tmp_path):
+    (tmp_path / "bin/llama-server").write_text("#!/bin/sh\nkill -ILL $$\n")
+    (tmp_path / "bin/llama-server").chmod(0o755)
+    assert "France" in answer(start_with_pins(make_daemon(env=bare), mirror), model)
+
+
+@pytest.mark.full
+def test_an_image_that_cannot_be_pulled_is_replaced(make_daemon, mirror, bare, model, tmp_path):
+    (engine := tmp_path / "podman").write_text(
+        '#!/bin/sh\ncase "$*" in *pull*|*inspect*) echo no route to host >&2; exit 125;; *ersion*) echo 5.0.0;; esac\n'
+    )
+    engine.chmod(0o755)
+    node = start_with_pins(make_daemon(env=bare | {"GPULAYER_CONTAINER_ENGINE": str(engine)}), mirror)
+    wait_for(lambda: "(its image)" in str(node.cli("serve", model, "--dry-run")))
+    assert "France" in answer(node, model)

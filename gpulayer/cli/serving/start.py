@@ -14,9 +14,10 @@ from gpulayer.cli.serving.steps import Step, Steps
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
-from gpulayer.core.replica.start_errors import start_error
+from gpulayer.core.replica.start_errors import build_fault, start_error
 from gpulayer.model.errors import GpulayerError, JobEnded, WaitTimeout
 from gpulayer.model.jobs.image import IMAGE_FAILURES
+from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.serving.fallback import BUILD_REPLACED, fallback_for
 from gpulayer.model.units import format_duration
 from gpulayer.wire.api.job_spec import spec_from_json
@@ -49,12 +50,13 @@ class StartFailed(GpulayerError):
         output: Sequence[str] = (),
         is_of_request: bool = False,
         is_undone: bool = False,
+        end_code: str = "",
     ) -> None:
         error = start_error(output)
         super().__init__(message, hint=error.cause.step if error.cause else hint)
         self.output = output
         self.error_lines = error.lines
-        self.fault = error.cause.fault if error.cause else None
+        self.fault = build_fault(error.cause, Reason(code=end_code, text=message))
         self.is_of_request = is_of_request or bool(error.cause and error.cause.is_of_request)
         """Another node would fail too."""
         self.is_undone = is_undone
@@ -66,6 +68,7 @@ class ModelStart:
         """`revision` is the one that an update must reach, and `before` the status before this command changed it."""
         self._client = client
         self._job = job
+        self._replaced_errors: list[str] = []
         self._revision = revision
         # The update may be that of an earlier command, which has not waited for it.
         if not revision and before and before["rollout"] and before["rollout"]["back_to"] is not None:
@@ -109,7 +112,7 @@ class ModelStart:
             reasons.append(pending[1]["reason"])
         # While all GPUs are in use, an update waits for the room of its own old replica.
         skipped = (*_ROUTINE, "no_capacity") if status["rollout"] else _ROUTINE
-        lines = []
+        lines, self._replaced_errors = self._replaced_errors, []
         for reason in reasons:
             if reason is None or not reason["hint"] or reason["code"] in skipped:
                 continue
@@ -147,6 +150,7 @@ class ModelStart:
             except StartFailed as failure:
                 if not self._is_replaced(failure, status["revision"]):
                     raise
+                self._replaced_errors = failure.error_lines
 
     def _is_replaced(self, failure: StartFailed, revision: int) -> bool:
         """Return whether the cluster tries another build or backend, and wait for that if it is about to."""
@@ -179,7 +183,7 @@ class ModelStart:
         if replica["state"] == "ready" or replica["surplus"] or reason_code(reason) in _PASSING:
             return
         if replica["state"] == "waiting" and reason and reason["code"] in IMAGE_FAILURES:
-            raise StartFailed(reason["text"], hint=reason["hint"])
+            raise StartFailed(reason["text"], hint=reason["hint"], end_code=reason["code"])
         # A group, or a replica that is moved, is placed again instead of being restarted.
         if replica["state"] == "waiting" and (reason_code(reason) == "retrying" or status["crash_looping"]):
             raise self._failed_run(replica, reason, self._lines(previous=True))
@@ -196,7 +200,7 @@ class ModelStart:
         is_plain = reason_code(reason) in ("exit_nonzero", "exit_zero", "signal", "retrying", "crash_loop")
         hint = reason["hint"] if reason and not is_plain else ""
         message = f"{self._job.name} failed to start{where}: {reason_sentence(reason)}"
-        return StartFailed(message, hint=hint, output=_output(lines))
+        return StartFailed(message, hint=hint, output=_output(lines), end_code=reason_code(reason) or "")
 
     def _rolled_back(self, back: RolledBack) -> StartFailed:
         lines = [line for line in self._lines(previous=True) if line.revision == back["revision"]]

@@ -175,6 +175,7 @@ HANDLERS = dict(
         _handles(cmd.UpdateJob, updates.update_job),
         _handles(cmd.ReplaceReplicas, updates.replace_replicas),
         _handles(cmd.ReplaceEngine, updates.replace_engine),
+        _handles(cmd.KeepEngine, updates.keep_engine),
         _handles(cmd.StartStandIn, stand_ins.start_stand_in),
         _handles(cmd.EndStandIn, stand_ins.end_stand_in),
         _handles(cmd.EndRollout, updates.end_rollout),

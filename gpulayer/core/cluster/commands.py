@@ -287,6 +287,12 @@ class ReplaceEngine(Struct, frozen=True, kw_only=True):
     spec: JobSpec | None = None
 
 
+class KeepEngine(Struct, frozen=True, kw_only=True):
+    """Record that a model has been ready, so that no later failure replaces its engine."""
+
+    job: JobId
+
+
 class StartStandIn(Struct, frozen=True, kw_only=True):
     """Submit the job that answers for a model on a CPU, or record the `problem` if there is no `spec`."""
 
@@ -1026,6 +1032,7 @@ Command: TypeAlias = (
     | RemoveRoute
     | CountTokens
     | ReplaceEngine
+    | KeepEngine
     | StartStandIn
     | EndStandIn
     | RewindTime

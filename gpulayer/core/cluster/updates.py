@@ -14,7 +14,14 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.claims import inheriting
-from gpulayer.core.cluster.commands import EndRollout, ReplaceEngine, ReplaceReplicas, ReplicaEnded, UpdateJob
+from gpulayer.core.cluster.commands import (
+    EndRollout,
+    KeepEngine,
+    ReplaceEngine,
+    ReplaceReplicas,
+    ReplicaEnded,
+    UpdateJob,
+)
 from gpulayer.core.cluster.eviction import judged
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.instances import (
@@ -23,6 +30,7 @@ from gpulayer.core.cluster.instances import (
     reset_replica,
     stopped,
     stopped_there,
+    with_job,
     with_replica,
     withdraw_all,
     without_instance,
@@ -198,6 +206,13 @@ def end_rollout(state: ClusterState, command: EndRollout) -> Applied:
         data=(("revision", str(job.revision)),),
     )
     return finish(state, judged(replace(job, rollout=None), state.nodes), (event,))
+
+
+def keep_engine(state: ClusterState, command: KeepEngine) -> Applied:
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    return Applied(state=with_job(state, replace(job, keeps_engine=True)), result=Accepted(job=job.id, name=job.name))
 
 
 def replace_engine(state: ClusterState, command: ReplaceEngine) -> Applied:

@@ -31,14 +31,14 @@ class Cause(NamedTuple):
     job_step: str | None = None
     """For a job that is no served model, if it differs from `step`. Empty if there is no advice for it."""
     fault: BuildFault | None = None
-    """Set if another build of the engine may start."""
+    """Set if the engine's build is known to be at fault."""
 
     def step_for(self, *, is_model: bool) -> str:
         return self.step if is_model or self.job_step is None else self.job_step
 
 
-# The first match wins, so a cause comes before the errors that it leads to.
-CAUSES = (
+# Another build of an engine would fail in the same way.
+OF_ANY_BUILD = (
     # The request.
     Cause(
         r"unrecognized arguments|error: argument |ambiguous option|error: invalid argument:|while handling argument"
@@ -85,6 +85,10 @@ CAUSES = (
         job_step="use smaller batches, or request a larger GPU with --gpu-memory",
     ),
     Cause(r"No space left on device|Disk quota exceeded", "free space on the node, or reserve it with --disk"),
+)
+# The first match wins, so a cause comes before the errors that it leads to.
+CAUSES = (
+    *OF_ANY_BUILD,
     # The build.
     Cause(
         r"driver on your system is too old|driver version is insufficient",

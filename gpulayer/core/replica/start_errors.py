@@ -11,7 +11,10 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from gpulayer.core.replica.causes import CAUSES, DRIVER_ERROR, NO_GPU, Cause
+from gpulayer.core.replica.causes import CAUSES, DRIVER_ERROR, NO_GPU, OF_ANY_BUILD, Cause
+from gpulayer.model.jobs.image import IMAGE_FAILURES
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.serving.fallback import BuildFault
 
 # Eight workers may each print a traceback after the error.
 SEARCHED_LINES = 1000
@@ -51,6 +54,10 @@ _CONSEQUENCE = re.compile(
 )
 # vLLM logs the tracebacks of optional imports, and goes on.
 _HARMLESS = re.compile(r"\b(?:WARNING|INFO|DEBUG)\S* \S*\d\d-\d\d [0-9:.]+")
+# The ends of a run that the program has brought about, unlike a limit, a taken port or a lost device.
+_OWN_FAILURES = ("exit_nonzero", "exit_zero", "signal", "never_ready")
+# The kernel kills for lack of memory, and a shutdown or a person terminates.
+_FROM_OUTSIDE = re.compile(r"SIG(?:KILL|TERM|INT|HUP)\b|code (?:137|143)\b")
 
 
 class StartError(NamedTuple):
@@ -68,6 +75,20 @@ def start_error(output: Sequence[str]) -> StartError:
     lines = [plain for each in output if (plain := plain_line(each)).strip()]
     # The first errors cause the later ones.
     return StartError(errors[:LINES_MAX] or lines[-LAST_LINES:], None)
+
+
+def build_fault(cause: Cause | None, end: Reason) -> BuildFault | None:
+    """Return why a model should try its next build after a failed first start, or None if that would not help."""
+    if cause in OF_ANY_BUILD or end.code in ("disk_full", "sandbox_full", "out_of_memory"):
+        return None
+    if end.code in IMAGE_FAILURES:
+        is_disk_full = any(re.search(known.pattern, end.text, re.IGNORECASE) for known in OF_ANY_BUILD)
+        return None if is_disk_full else BuildFault("the node cannot pull or run it")
+    if cause is not None and cause.fault is not None:
+        return cause.fault
+    if end.code in _OWN_FAILURES and not _FROM_OUTSIDE.search(end.text):
+        return BuildFault("it did not start")
+    return None
 
 
 def _errors_in(output: Sequence[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Choose what a served model runs next, after its engine has failed for a known cause. Pure.
+"""Choose what a served model runs next, after its engine has failed its first start. Pure.
 
 A plan records the other builds that suit its GPU, so a fallback needs neither the request nor the hub. Each step uses
 up the portable backend or one of those builds, which bounds their number.

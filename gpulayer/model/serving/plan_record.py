@@ -93,7 +93,7 @@ class PlanRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     scaling: dict[str, Any]
     """The plan's own autoscaling options, which apply again once a request stops overriding them."""
     builds: Builds | None = None
-    """Set for a built-in engine on GPUs, unless the user's options provide it."""
+    """Set for a built-in engine on GPUs and for llama.cpp, unless the user's options provide it."""
     given: Given | None = None
     """Since release 0.6.0."""
 

@@ -354,6 +354,8 @@ class Job(Struct, frozen=True, kw_only=True):
     stand_in: StandIn | None = None
     stands_in_for: JobId | None = None
     """The model for which it answers on a CPU."""
+    keeps_engine: bool = False
+    """It is a model that has been ready."""
 
     @property
     def stand_in_job(self) -> JobId | None:

@@ -1,4 +1,4 @@
-"""Probe a new model's engine before its download, and replace an engine that fails for a known cause.
+"""Probe a new model's engine before its download, and replace an engine that fails its first start.
 
 core/serving/probe.py and model/serving/fallback.py have the rules. Whatever goes wrong here lets the start go on.
 """
@@ -16,8 +16,9 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import ViewFactory
 from gpulayer.api.remote.weight_sets import with_pinned_weights
 from gpulayer.api.routes.jobs import new_job_id
-from gpulayer.core.cluster.commands import ReplaceEngine, StopJob, SubmitJob
-from gpulayer.core.replica.start_errors import StartError, start_error
+from gpulayer.core.cluster.commands import KeepEngine, ReplaceEngine, StopJob, SubmitJob
+from gpulayer.core.replica.reasons import describe_exit
+from gpulayer.core.replica.start_errors import StartError, build_fault, start_error
 from gpulayer.core.serving.probe import Probe, probe_for, probes_like
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
@@ -36,7 +37,8 @@ PROBE_SECONDS_MAX = 3600.0
 # The room was free a moment ago, so a probe that waits longer has lost it.
 QUEUE_SECONDS_MAX = 10.0
 POLL_SECONDS = 0.2
-_NO_IMAGE = BuildFault("the node cannot pull or run it")
+RETRY_SECONDS = 5.0
+_UNKNOWN_END = Reason(code="")
 
 
 @dataclass
@@ -68,8 +70,23 @@ class EngineTrials:
         for job in filter(_is_unproven, self._directory.jobs.values()):
             key = job.id, job.revision
             trial = self._trials[key] = earlier[key] if key in earlier else self._begin(nursery, job)
-            if trial is not None and not (trial.is_busy or trial.has_been_ready):
+            if trial is None or trial.is_busy:
+                continue
+            if not trial.has_been_ready:
                 self._check_runs(nursery, trial, job)
+            if trial.has_been_ready and self._records_readiness:
+                self._start(nursery, trial, partial(self._keep, job))
+
+    @property
+    def _records_readiness(self) -> bool:
+        return self._node.cluster.state.feature_level >= level_of("KeepEngine")
+
+    async def _keep(self, job: Job) -> None:
+        try:
+            await self._node.cluster.propose(KeepEngine(job=job.id))
+        except GpulayerError:
+            await trio.sleep(RETRY_SECONDS)
+            raise
 
     def _begin(self, nursery: trio.Nursery, job: Job) -> _Trial | None:
         if (builds := builds_in(job.spec)) is None:
@@ -88,20 +105,25 @@ class EngineTrials:
 
     def _check_runs(self, nursery: trio.Nursery, trial: _Trial, job: Job) -> None:
         statuses = self._node.peers.statuses()
-        failed: list[tuple[AttemptId, NodeId, int]] = []
+        failed: list[tuple[AttemptId, NodeId, int, Reason]] = []
         for replica in job.wanted_ranks:
             own = replica.assignment
             if own is not None and (status := statuses.get(own.id)) is not None:
                 trial.has_been_ready |= status.state == "ready" and status.endpoint is not None
                 if status.start_failed and status.last_exit is not None:
-                    failed.append((own.id, own.node, status.last_exit.run))
+                    text = describe_exit(status.last_exit, Reason(code=status.start_failed))
+                    end = Reason(code=status.start_failed, text=text)
+                    failed.append((own.id, own.node, status.last_exit.run, end))
             elif own is None and replica.last_failure is not None and replica.last_node is not None:
                 # A group is placed again instead of being restarted. Run 0 stands for all runs.
-                failed.append((AttemptId(ReplicaId(job.id, replica.index), replica.attempts), replica.last_node, 0))
-        for attempt, node, run in failed:
+                attempt = AttemptId(ReplicaId(job.id, replica.index), replica.attempts)
+                # A rank also ends when another runs out of memory, so only its output can blame the build.
+                is_of_image = job.spec.image is not None and replica.last_failure.code in IMAGE_FAILURES
+                failed.append((attempt, replica.last_node, 0, replica.last_failure if is_of_image else _UNKNOWN_END))
+        for attempt, node, run, end in failed:
             if not trial.has_been_ready and trial.read.get(attempt.replica.index) != (attempt.attempt, run):
                 trial.read[attempt.replica.index] = attempt.attempt, run
-                self._start(nursery, trial, partial(self._examine, trial, attempt, node, run))
+                self._start(nursery, trial, partial(self._examine, trial, attempt, node, run, end))
                 return
 
     def _start(self, nursery: trio.Nursery, trial: _Trial, step: Callable[[], Awaitable[None]]) -> None:
@@ -121,13 +143,20 @@ class EngineTrials:
         trial.is_busy = True
         nursery.start_soon(run)
 
-    async def _examine(self, trial: _Trial, attempt: AttemptId, node: NodeId, run: int) -> None:
-        kept, _ = await self._views.owners.kept({node: [attempt]})
-        if attempt not in kept or kept[attempt].revision != trial.job.revision:
-            return
-        cause = (await self._error_of(attempt, node, run)).cause
-        if cause is not None and cause.fault is not None:
-            await self._fall_back(trial, self._views.now().node_names.get(node, node), cause.fault)
+    async def _examine(self, trial: _Trial, attempt: AttemptId, node: NodeId, run: int, end: Reason) -> None:
+        if end.code in IMAGE_FAILURES:  # nothing has run
+            cause = None
+            earlier = {replica.index: replica.attempts for replica in trial.job.replicas if not replica.assignment}
+            if attempt.attempt <= earlier.get(attempt.replica.index, 0):
+                return  # the host may have been repaired since
+        else:
+            kept, _ = await self._views.owners.kept({node: [attempt]})
+            if attempt not in kept or kept[attempt].revision != trial.job.revision:
+                return
+            cause = (await self._error_of(attempt, node, run)).cause
+        # Without the record, this may not be the first start, so only a known fault of the build counts.
+        if fault := build_fault(cause, end if self._records_readiness else _UNKNOWN_END):
+            await self._fall_back(trial, self._views.now().node_names.get(node, node), fault)
 
     async def _probe(self, trial: _Trial, probe: Probe) -> None:
         ended = await self._run_probe(trial, probe)
@@ -135,7 +164,8 @@ class EngineTrials:
             return
         last_failure = ended.replicas[0].last_failure or ended.outcome.reason
         if last_failure.code in IMAGE_FAILURES:
-            await self._fall_back(trial, probe.node.name, _NO_IMAGE)
+            if fault := build_fault(None, last_failure):
+                await self._fall_back(trial, probe.node.name, fault)
             return
         if ended.outcome.reason.code != "exit_nonzero":
             return
@@ -201,4 +231,5 @@ class EngineTrials:
 def _is_unproven(job: Job) -> bool:
     """A model that has worked keeps its engine, and a failed update is rolled back instead."""
     is_wanted = job.spec.kind == "service" and job.stopping is None and not job.is_parked
-    return is_wanted and bool(job.spec.requirements.weights) and job.rollout is None and measured_start(job) is None
+    has_worked = job.keeps_engine or measured_start(job) is not None
+    return is_wanted and bool(job.spec.requirements.weights) and job.rollout is None and not has_worked

@@ -91,7 +91,7 @@ def runs(job, host):
     return host.containers == "toolkit" and host.driver >= least[is_geforce]
 
 
-def plan(nodes, *arguments, engine=None, gib=15.3, format="safetensors", traits=(), **options):
+def plan(nodes, *arguments, engine=None, gib=15.3, format="safetensors", traits=(), disks=(), described=(), **options):
     facts = ModelFacts(
         format=format,
         task="chat",
@@ -103,9 +103,12 @@ def plan(nodes, *arguments, engine=None, gib=15.3, format="safetensors", traits=
     )
     chosen, source, version = parse_engine(engine) if engine else (None, None, "")
     spec = spec_from_json({"kind": "service", "command": ["sh"], "gpus": 1} | options)
-    model = Part("org/m", "hf://org/m@" + "a" * 40, facts)
+    model = Part("org/m", "hf://org/m@" + "a" * 40, replace(facts, **dict(described)))
     return plan_for(
-        ModelOrder(model, (), chosen, arguments, spec, "gpus" in options, source=source, version=version), nodes
+        ModelOrder(
+            model, (), chosen, arguments, spec, "gpus" in options, source=source, version=version, disks={"n": disks}
+        ),
+        nodes,
     )
 
 
