@@ -212,7 +212,7 @@ def _remedy_for_unknown(facts: ModelFacts) -> str:
     if knowing:
         return f"use a node that runs vLLM {' or '.join(knowing)}"
     return (
-        "repeat the command with --engine vllm==VERSION, for a newer version from https://pypi.org/project/vllm; "
+        "repeat the command with --engine vllm==VERSION, for a newer version that `pip index versions vllm` lists; "
         "or use a GGUF version of the model, or an --image"
     )
 

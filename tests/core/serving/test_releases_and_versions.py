@@ -11,7 +11,7 @@ from gpulayer.core.serving.llama_releases import PINS, release_in
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.disk import DiskPart, DiskUse
-from tests.core.serving.test_builds import Host, plan
+from tests.core.serving.hosts import Host, plan
 
 USUAL = "x64 libgomp libssl3 vulkan vulkan-nvidia"
 
