@@ -1,6 +1,7 @@
 """Measure the parts of a wake beside the latest release: `python -m tests.bench.bench_switch MODE`.
 
 - models: two GGUF models take turns on a host with room for one, also under Ollama. Needs llama-server and ollama.
+- training: a model answers on the CPU beside a training that has the only GPU and a core. Needs llama-server.
 - weights: a stand-in imports for 10 s, and then reads weights that are not in the page cache.
 - programs: the CPU time of a daemon's start, and of `gpulayer status`.
 """
@@ -17,6 +18,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import gpulayer as gl
@@ -26,6 +28,8 @@ from tests.integration.daemon import SECONDS_MAX, Daemon, wait_for
 from tests.integration.traffic import gateway_port
 from tests.own_ports import free_port
 from tests.serving import smollm2
+from tests.serving.ollama import ollama_in
+from tests.serving.serve_command import in_background
 
 CONTEXT, THREADS = 2048, 2
 # Between two switches. A model that has only just answered counts as busy, and does not yield at once.
@@ -78,6 +82,19 @@ def first_token(port, model):
     return seconds
 
 
+def tokens_per_second(port, model):
+    """Return the rate after the first token. Raises ConnectionError if the request is refused."""
+    body = {"model": model, "prompt": "1, 2, 3, 4, 5, 6,", "max_tokens": 128, "temperature": 0, "stream": True}
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS_MAX)) as connection:
+        connection.request("POST", "/v1/completions", json.dumps(body), {"Content-Type": "application/json"})
+        response = connection.getresponse()
+        if response.status != 200:
+            raise ConnectionError(response.status, response.read())
+        events = (json.loads(line[5:]) for line in response if line.startswith(b"data: {"))
+        times = [time.perf_counter() for event in events if event["choices"][0]["text"]]
+    return (len(times) - 1) / (times[-1] - times[0])
+
+
 def two_models(directory):
     """Ollama would take two equal files for one model, so the last weight differs."""
     content = smollm2.model_path().read_bytes()
@@ -87,21 +104,15 @@ def two_models(directory):
 
 
 def by_ollama(stack, directory, files):
-    port, nowhere = free_port(), f"http://127.0.0.1:{free_port()}"
-    env = os.environ | {"HOME": str(directory), "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_MAX_LOADED_MODELS": "1"}
-    env |= {"OLLAMA_NO_CLOUD": "1", "HTTP_PROXY": nowhere, "HTTPS_PROXY": nowhere}
-    quiet = {"env": env, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    stack.callback(stack.enter_context(subprocess.Popen(["ollama", "serve"], **quiet)).terminate)
-    wait_for(lambda: subprocess.run(["ollama", "list"], **quiet).returncode == 0)
+    ollama = stack.enter_context(ollama_in(directory, OLLAMA_MAX_LOADED_MODELS="1"))
     for name, path in files.items():
-        settings = f"FROM {path}\nPARAMETER num_ctx {CONTEXT}\nPARAMETER num_thread {THREADS}\n"
-        (directory / "Modelfile").write_text(settings + 'TEMPLATE "{{ .Prompt }}"\n')
-        subprocess.run(["ollama", "create", name, "--file", directory / "Modelfile"], check=True, **quiet)
-    return lambda model: first_token(port, model)
+        settings = f"PARAMETER num_ctx {CONTEXT}", f"PARAMETER num_thread {THREADS}", 'TEMPLATE "{{ .Prompt }}"'
+        ollama.create(name, path, *settings)
+    return ollama.port
 
 
 def by_gpulayer(stack, source, files):
-    """Return the switch through a daemon, and the same switch by hand with the daemon's command."""
+    """Return a daemon's gateway port, and a switch by hand with the daemon's command."""
     daemon = stack.enter_context(daemon_of(source, config='[resources]\nmemory = "3GiB"\n'))
     for path in files.values():
         as_in_ollama = "--ctx-size", str(CONTEXT), "--parallel", "1", "--threads", str(THREADS)
@@ -125,27 +136,64 @@ def by_gpulayer(stack, source, files):
             time.sleep(0.005)
         raise RuntimeError(f"llama-server exited with {running[0].returncode}")
 
-    return lambda model: first_token(port, model), by_hand
+    return port, by_hand
 
 
 def models(given):
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         files = two_models(directory := Path(name))
-        switches = {"Ollama": by_ollama(stack, directory, files)} if shutil.which("ollama") else {}
+        ports = {"Ollama": by_ollama(stack, directory, files)} if shutil.which("ollama") else {}
+        switches = {}
         sources = stack.enter_context(beside.sources(given.only))
         for source in sources:
-            switches[source.label], switches[f"{source.label}, by hand"] = by_gpulayer(stack, source, files)
+            ports[source.label], switches[f"{source.label}, by hand"] = by_gpulayer(stack, source, files)
+        switches |= {label: partial(first_token, port) for label, port in ports.items()}
         taken = {label: [] for label in switches}
         for sample in range(-2, given.samples):
             for label, switch in switches.items():
                 time.sleep(PAUSE_SECONDS / len(switches))
                 seconds = switch("ab"[sample % 2])
                 taken[label] += [seconds] if sample >= 0 else []
+        rounds = [{label: tokens_per_second(port, "a") for label, port in ports.items()} for _ in range(given.samples)]
+    for label in ports:
+        print(f"{label}: {statistics.median(rates[label] for rates in rounds):.1f} tokens per second")
     for label, seconds in taken.items():
         print(f"{label}: {spread(seconds)}")
     for source in sources:
         pairs = zip(taken[source.label], taken[f"{source.label}, by hand"], strict=True)
         print(f"{source.label}, beyond the exit and the start: {spread([ours - own for ours, own in pairs])}")
+
+
+# --- training ---
+
+ONE_GPU = '[[accelerators]]\nkind = "cuda"\nmodel = "NVIDIA L4"\nmemory = "24GiB"\n'
+TRAINING = "while True: sum(range(10**6)); print('step', flush=True)"
+
+
+def training(given):
+    with beside.sources("now") as (source,), daemon_of(source, config=ONE_GPU) as daemon:
+        for name, options in (("chat", ()), ("alone", ("--gpus", "0"))):
+            done = daemon.cli("serve", str(smollm2.model_path()), "--model", name, "--public", *options)
+            assert done.returncode == 0, done.stderr
+        port = gateway_port(daemon)
+        alone = statistics.median(tokens_per_second(port, "alone") for _ in range(given.samples))
+        began = time.perf_counter()
+        with in_background(daemon, "run", "--", sys.executable, "-c", TRAINING) as screen:
+            screen.wait_for("step\n")
+            print(f"the training's first step: {time.perf_counter() - began:.1f} s")
+            print(f"the first token on the CPU: {first_token(port, 'chat'):.1f} s")
+
+            def steps_per_second(meanwhile):
+                steps, began = screen.text.count("step"), time.perf_counter()
+                meanwhile()
+                return (screen.text.count("step") - steps) / (time.perf_counter() - began)
+
+            rates, ratios = [], []
+            for _ in range(given.samples):
+                undisturbed = steps_per_second(lambda: time.sleep(2))
+                ratios.append(steps_per_second(lambda: rates.append(tokens_per_second(port, "chat"))) / undisturbed)
+    print(f"tokens per second: {statistics.median(rates):.1f} beside the training, {alone:.1f} alone")
+    print(f"the training keeps {statistics.median(ratios):.0%} of its speed")
 
 
 # --- weights ---
@@ -201,7 +249,7 @@ def programs(given):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    modes = {mode.__name__: mode for mode in (models, weights, programs)}
+    modes = {mode.__name__: mode for mode in (models, training, weights, programs)}
     parser.add_argument("mode", choices=modes)
     parser.add_argument("--samples", type=int, default=10)
     parser.add_argument("--gib", type=int, default=4, help="weights: their size")
