@@ -214,6 +214,7 @@ HISTORY = """
 0.6.0 POST /v1/notifications/* events=job.files_left events=job.stalled
 0.6.0 POST /v1/origins boot_id nodes open_files uid umask variables
 0.6.0 POST /v1/origins/survey boot_id directory inode machine marker programs uid
+0.6.0 POST /v1/policy gateway_only
 0.6.0 POST /v1/prune free
 0.6.0 POST /v1/routes/update ca fallbacks model name secret shared targets targets.name targets.weight timeout_seconds
 0.6.0 POST /v1/runs ?begin_utc ?dry_run checkpoint origin origin.id origin.nodes origin.streams origin.streams.columns

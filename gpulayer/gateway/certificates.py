@@ -28,6 +28,7 @@ class Certificates:
             if versions != self._versions:
                 if trust is not None:
                     self.as_chooser = _peer_context(ssl.PROTOCOL_TLS_SERVER, *trust)
+                    self.as_chooser.num_tickets = 0  # no peer resumes a session
                     self.to_chooser = _peer_context(ssl.PROTOCOL_TLS_CLIENT, *trust)
                 if certificate is not None:
                     self.for_clients = context_for_clients(*certificate)
@@ -52,6 +53,7 @@ def _peer_context(protocol: int, certificate_path: str, key_path: str, authority
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
+    context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # some Pythons set it, and hide a cut tunnel
     context.load_verify_locations(authority_path)
     context.load_cert_chain(certificate_path, key_path)
     return context

@@ -1,6 +1,7 @@
 """Choose replicas for other gateways, so that one balancer sees all requests of a service.
 
-Only a node's first worker does this. Peers must present a certificate of the cluster's CA.
+Only a node's first worker does this. A peer must have the certificate of a member of the cluster. It may also turn its
+connection into a tunnel (tunnel_server.py).
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ import msgspec
 from gpulayer.core.gateway.balancer import Balancer, Lease
 from gpulayer.gateway.chooser_link import SILENCE_SECONDS, BatchingConnection
 from gpulayer.gateway.loop import Loop
+from gpulayer.gateway.tunnel import node_of_peer
+from gpulayer.gateway.tunnel_server import Tunnels
 from gpulayer.model.ids import JobId
 from gpulayer.wire import gateway as wire
 
@@ -28,7 +31,14 @@ class Chooser:
         self.context: ssl.SSLContext | None = None
         self.links: set[_Link] = set()
         self.balancer_of = balancer_of
+        self.members: frozenset[str] = frozenset()
+        self.tunnels = Tunnels(loop)
         self._loop = loop
+
+    def update(self, routes: wire.Routes) -> None:
+        # Routes without services name no members, but the last service may still be finishing its requests.
+        self.members = routes.members or self.members
+        self.tunnels.update(routes.own_runs, self.members)
 
     def accept(self, sock: socket.socket, _address: Any) -> None:
         try:
@@ -44,7 +54,7 @@ class Chooser:
 class _Link(BatchingConnection):
     """One gateway worker's requests for one service. Closing it releases them all."""
 
-    __slots__ = ("_balancer", "_chooser", "_job", "_leases", "_reader")
+    __slots__ = ("_balancer", "_chooser", "_job", "_leases", "_node", "_reader")
 
     def __init__(self, loop: Loop, sock: socket.socket, chooser: Chooser) -> None:
         super().__init__(loop, sock)
@@ -54,11 +64,19 @@ class _Link(BatchingConnection):
         self._job: JobId | None = None
         self._balancer: Balancer | None = None
         self._leases: dict[int, Lease] = {}
+        self._node = ""
+
+    def opened(self) -> None:
+        self._node = node_of_peer(self.sock)
 
     def received(self, data: bytes) -> None:
+        if self._node not in self._chooser.members:
+            return self.close()
         self.deadline = self.loop.now + SILENCE_SECONDS
         try:
             for message in self._reader.feed(data):
+                if isinstance(message, wire.Connect) and self._job is None:
+                    return self._chooser.tunnels.accept(self.detach(), self._node, message.run)
                 if isinstance(message, wire.Open) and self._job is None:
                     self._job, self._balancer = message.job, self._chooser.balancer_of(message.job)
                 balancer = self._balancer

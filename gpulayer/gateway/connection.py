@@ -43,18 +43,25 @@ class Connection:
     )
     EVENTS_WHILE_PAUSED = 0
 
-    def __init__(self, loop: Loop, sock: socket.socket, *, is_connecting: bool = False) -> None:
+    def __init__(
+        self, loop: Loop, sock: socket.socket, *, is_connecting: bool = False, has_handshake: bool = True
+    ) -> None:
         self.loop = loop
         self.sock = sock
         self._fd = sock.fileno()
         self.unsent = bytearray()
         self.deadline = loop.now + CONNECT_SECONDS if is_connecting else math.inf
         self.is_closed = self._is_paused = self._is_finishing = self._is_broken = False
-        self._opening = is_connecting or isinstance(sock, ssl.SSLSocket)
+        self._opening = is_connecting or (has_handshake and isinstance(sock, ssl.SSLSocket))
         self._mask = EPOLLOUT if is_connecting else EPOLLIN
         loop.add(self._fd, self, self._mask)
 
     # --- callbacks ---
+
+    def handshake(self) -> None:
+        """Continue to open the connection. Raises OSError, including the errors with which TLS waits."""
+        if isinstance(self.sock, ssl.SSLSocket):
+            self.sock.do_handshake()
 
     def opened(self) -> None:
         """The connection, including any TLS handshake, is established."""
@@ -152,6 +159,14 @@ class Connection:
             self.unsent.clear()
             self.closed()
 
+    def detach(self) -> socket.socket:
+        """Give up the socket without closing it. Nothing may be unsent."""
+        self.is_closed, self.deadline = True, math.inf
+        self.loop.poll.unregister(self._fd)
+        self.loop.remove(self._fd)
+        self.closed()
+        return self.sock
+
     # --- events ---
 
     def handle(self, events: int) -> None:
@@ -187,8 +202,7 @@ class Connection:
         try:
             if error := self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 raise OSError(error, os.strerror(error))
-            if isinstance(self.sock, ssl.SSLSocket):
-                self.sock.do_handshake()
+            self.handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as blocked:
             self._set_mask(EPOLLIN if isinstance(blocked, ssl.SSLWantReadError) else EPOLLOUT)
         except OSError as error:

@@ -5,16 +5,17 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
 
-from gpulayer.gateway.connection import Connection, dial
 from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.replies import Reply, json_reply
 from gpulayer.gateway.service import Service
+from gpulayer.gateway.tunnel import ToReplica, dial_target
+from gpulayer.gateway.upstream import Pool
 from gpulayer.model.ids import JobId
-from gpulayer.model.serving.gateway import Target
 
 ANSWER_SECONDS = 1.0
 ANSWER_BYTES_MAX = 2**20
@@ -63,14 +64,14 @@ class ContextLengths:
     def _ask(self, service: Service) -> bool:
         job = service.spec.job
         now = self._loop.now
-        target = max((pool.target for pool in service.pools.values()), key=lambda each: each.revision, default=None)
-        if target is None or self._known.get(job, (None,))[0] == target.revision:
+        pool = max(service.pools.values(), key=lambda each: each.target.revision, default=None)
+        if pool is None or self._known.get(job, (None,))[0] == pool.target.revision:
             return False
         if job in self._asked_at and now - self._asked_at[job] < RETRY_SECONDS:
             return False
         self._asked_at[job] = now
         try:
-            _Question(self._loop, target, lambda response: self._take(job, target.revision, response))
+            _Question(self._loop, pool, partial(self._take, job, pool.target.revision))
         except OSError:
             return False
         self._waiting[job] = []
@@ -129,11 +130,11 @@ def _readiness(services: Sequence[Service]) -> dict[str, Any]:
     return found | ({"leaves_cluster": True} if any(each.is_url for each in services) else {})
 
 
-class _Question(Connection):
+class _Question(ToReplica):
     __slots__ = ("_report", "_response")
 
-    def __init__(self, loop: Loop, target: Target, report: Callable[[bytes], None]) -> None:
-        super().__init__(loop, dial(target.endpoint.address, target.endpoint.port), is_connecting=True)
+    def __init__(self, loop: Loop, pool: Pool, report: Callable[[bytes], None]) -> None:
+        super().__init__(loop, dial_target(pool.target), pool.target.tunnel, pool.peer_tls)
         self._report = report
         self._response = b""
         self.deadline = loop.now + ANSWER_SECONDS

@@ -220,8 +220,9 @@ class Service:
         before = self.pools
         self.pools = {}
         for target in route.targets:
-            pool = before.pop(target.key) if target.key in before else Pool(self._loop, target, self.spec.name)
-            pool.target, self.pools[target.key] = target, pool
+            pool = before.pop(target.key, None) or Pool(self._loop, target, self.spec.name, self._context.dialer)
+            pool.retarget(target)
+            self.pools[target.key] = pool
         for pool in before.values():
             pool.unlist()
         self.balancer.set_targets(route.targets)
@@ -249,11 +250,12 @@ class Service:
         """Probe ejected replicas, and refuse the calls that cannot be held any longer."""
         now = self._loop.now
         for key in self._ejection.due(now):
-            probe(self._loop, self.pools[key].target.endpoint, partial(self._probed, key))
+            probe(self._loop, self.pools[key], partial(self._probed, key))
         if not self._context.has_daemon and now - self._verified_at >= VERIFY_SECONDS:
             self._verified_at = now
             for key, pool in self.pools.items():
-                probe(self._loop, pool.target.endpoint, partial(self._verified, key))
+                if pool.target.tunnel is None:  # a tunnel leads to a run, whatever has its port
+                    probe(self._loop, pool, partial(self._verified, key))
         if now - self._checked_at >= BLOCKED_SECONDS:
             self._checked_at = now
             self._check_deliveries()
@@ -307,7 +309,7 @@ class Service:
         limit = REFUSING_SECONDS if isinstance(error, ConnectionRefusedError) else BLOCKED_SECONDS
         if self._loop.now - pool.failing_since >= limit:
             name = f"{self.spec.name}.{pool.target.replica}"
-            address = Address(pool.target.endpoint.address, pool.target.endpoint.port)
+            address = Address(*pool.target.first_hop)
             pool.problem = f"cannot connect to {name} at {address} ({error.strerror or 'timed out'})"
 
     def _is_busy(self, pool: Pool) -> bool:

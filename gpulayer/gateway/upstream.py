@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import math
 import socket
+import ssl
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from gpulayer.core.gateway.request_body import Parts
-from gpulayer.gateway.connection import Connection, dial
+from gpulayer.gateway.chooser_link import Dialer
 from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.messages import Memo
-from gpulayer.model.jobs.replica import Endpoint
+from gpulayer.gateway.tunnel import ToReplica, dial_target
 from gpulayer.model.serving.gateway import Target
 
 # Below the 5 s after which uvicorn and llama.cpp close an idle connection.
@@ -39,7 +42,7 @@ class Pool:
     is_url = False
     idle_seconds = IDLE_SECONDS
 
-    def __init__(self, loop: Loop, target: Target, service: str) -> None:
+    def __init__(self, loop: Loop, target: Target, service: str, dialer: Dialer | None = None) -> None:
         self.target = target
         self.key = target.key
         self.header = b"X-Gpulayer-Replica: %b.%d\r\n" % (service.encode(), target.replica)
@@ -54,11 +57,25 @@ class Pool:
         self.problem = ""
         """Why this worker cannot connect, once that has lasted although the replica's host is up."""
         self._loop = loop
+        self._dialer = dialer
         self._is_listed = True
+
+    @property
+    def peer_tls(self) -> ssl.SSLContext | None:
+        return None if self._dialer is None else self._dialer.context
+
+    def retarget(self, target: Target) -> None:
+        """Follow a change of the tunnel, as after an upgrade of the gateway there. Its old worker can then exit."""
+        if target.tunnel == self.target.tunnel:
+            self.target = replace(target, tunnel=self.target.tunnel)
+            return
+        self.target = target
+        for upstream in list(self.idle):
+            upstream.close()
 
     def connect(self, user: User) -> Upstream:
         """Open a new connection. Raises OSError."""
-        return Upstream(self._loop, dial(self.target.endpoint.address, self.target.endpoint.port), self, user)
+        return Upstream(self._loop, dial_target(self.target), self, user)
 
     def reuse(self, user: User) -> Upstream | None:
         if not self.idle:
@@ -69,7 +86,7 @@ class Pool:
 
     def put_back(self, upstream: Upstream) -> None:
         upstream.user = None
-        if self._is_listed and len(self.idle) < IDLE_MAX:
+        if self._is_listed and len(self.idle) < IDLE_MAX and upstream.tunnel is self.target.tunnel:
             upstream.deadline = self._loop.now + self.idle_seconds
             upstream.resume()
             self.idle.append(upstream)
@@ -83,11 +100,11 @@ class Pool:
             upstream.close()
 
 
-class Upstream(Connection):
+class Upstream(ToReplica):
     __slots__ = ("has_expired", "pool", "queued", "user")
 
     def __init__(self, loop: Loop, sock: socket.socket, pool: Pool, user: User) -> None:
-        super().__init__(loop, sock, is_connecting=True)
+        super().__init__(loop, sock, pool.target.tunnel, pool.peer_tls)
         self.pool = pool
         self.has_expired = False
         self.user: User | None = user
@@ -147,19 +164,19 @@ class Upstream(Connection):
             self.pool.idle.remove(self)
 
 
-def probe(loop: Loop, endpoint: Endpoint, report: Callable[[OSError | None], None]) -> None:
+def probe(loop: Loop, pool: Pool, report: Callable[[OSError | None], None]) -> None:
     """Test whether a replica accepts a connection. `report` is called later, with the error if it does not."""
     try:
-        _Probe(loop, dial(endpoint.address, endpoint.port), report)
+        _Probe(loop, pool, report)
     except OSError as error:
         loop.deferred.append(partial(report, error))
 
 
-class _Probe(Connection):
+class _Probe(ToReplica):
     __slots__ = ("_error", "_report")
 
-    def __init__(self, loop: Loop, sock: socket.socket, report: Callable[[OSError | None], None]) -> None:
-        super().__init__(loop, sock, is_connecting=True)
+    def __init__(self, loop: Loop, pool: Pool, report: Callable[[OSError | None], None]) -> None:
+        super().__init__(loop, dial_target(pool.target), pool.target.tunnel, pool.peer_tls)
         self._report = report
         self._error: OSError | None = TimeoutError()
 

@@ -2,7 +2,7 @@
 
 A worker outlives its daemon, and then serves with the routes that it received last. It retires when its control socket
 is deleted or on SIGTERM: it stops listening, finishes its requests and exits. The first worker of a node also chooses
-replicas for other gateways and relays the plain TCP ports.
+replicas for other gateways, and relays their tunnels and the plain TCP ports.
 """
 
 from __future__ import annotations
@@ -138,6 +138,7 @@ class Worker:
         self._set_contact(has_daemon=True, has_leader=routes.has_leader)
         self._context.env = routes.outbound.env
         self.router.update(routes)
+        self._chooser.update(routes)
         self._inherited_ports = routes.inherited_ports
         access = (
             routes.keys,
@@ -225,7 +226,7 @@ class Worker:
         if self._exit_at is None:
             if self.is_retiring_on_request or is_needless or self._is_abandoned():
                 self._retire()
-        elif not self.clients.open or self.loop.now >= self._exit_at:
+        elif not (self.clients.open or self._chooser.tunnels.open) or self.loop.now >= self._exit_at:
             self._idle_since = min(self._idle_since, self.loop.now)
             is_awaited = self._daemon is not None and self._limiter.has_counts
             if not is_awaited or self.loop.now - self._idle_since >= LAST_COUNTS_SECONDS:

@@ -186,7 +186,7 @@ async def stop_services_not_at(address: str, context: NodeContext, host: Replica
         order = context.orders.get(id)
         if order is None or order.spec.restart == "never" or status.port is None:
             continue
-        if not await any_responds([(address, status.port)], PROBE_SECONDS, refusals_count=False):
+        if not await any_responds([(order.assignment.host(address), status.port)], PROBE_SECONDS, refusals_count=False):
             host.agent_loop.put_nowait(AttemptEvent(attempt=id, event=HostStopping()))
             stopping[id] = order.spec.stop_seconds
     with trio.move_on_after(MARGIN_SECONDS + max(stopping.values(), default=0.0)):

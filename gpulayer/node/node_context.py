@@ -137,7 +137,8 @@ class NodeContext:
         if self.mesh is None:
             return False
         places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
-        listed = [reported.status.endpoint for reported in self.mesh.peers.record(node).replicas.values()]
+        records = self.mesh.peers.record(node).replicas.values()
+        listed = [record.status.endpoint for record in records if not record.is_on_loopback]
         places += [(endpoint.address, endpoint.port) for endpoint in listed if endpoint is not None][:ENDPOINTS_TRIED]
         return await any_responds(places, TRY_SECONDS)
 

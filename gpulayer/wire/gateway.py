@@ -16,6 +16,7 @@ from msgspec import Struct
 from gpulayer.core.gateway.balancer import RoutingHints
 from gpulayer.model.access.keys import UseReport, UseUpdate
 from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.replica import Endpoint
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.serving.gateway import GatewayKey, Route, ServiceLoad
 from gpulayer.model.serving.model_route import ModelRoute
@@ -81,6 +82,10 @@ class Routes(Struct, frozen=True, kw_only=True, tag=True):
     """By `UrlTarget.id`."""
     outbound: OutboundSettings = OutboundSettings()
     sign_in_url: str = ""
+    members: frozenset[str] = frozenset()
+    """The nodes whose gateways may connect."""
+    own_runs: dict[str, Endpoint] = {}
+    """What they may ask for."""
 
 
 class UseGiven(Struct, frozen=True, tag=True):
@@ -173,7 +178,15 @@ class Ping(_LinkMessage, frozen=True, tag=6):
     """Sent by the gateway every second, and echoed."""
 
 
-ToChooser: TypeAlias = Open | Choose | Placed | Responding | Released | Ping
+class Connect(_LinkMessage, frozen=True, tag=7):
+    """Instead of Open: make this connection a tunnel. The reply is CONNECTED and the replica's bytes, or a close."""
+
+    run: str
+
+
+CONNECTED = b"+"
+
+ToChooser: TypeAlias = Connect | Open | Choose | Placed | Responding | Released | Ping
 FromChooser: TypeAlias = Chosen | Ping
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -21,6 +21,7 @@ from gpulayer.runtime.pki import x509
 from gpulayer.wire import gateway as wire
 from tests.integration.daemon import SECONDS_MAX, wait_for
 
+NODE = "n-0123456789abcdef"
 KEY = "gpl_for-every-service"
 AUTHORIZED = {"Authorization": f"Bearer {KEY}"}
 
@@ -44,9 +45,7 @@ def route(name, *ports, chooser=None, is_starting=False, **options):
 def make_trust(directory: Path, names=("127.0.0.1",)):
     """Create a CA and a node's certificate, and return their paths for WorkerSettings.trust."""
     authority, keys = x509.new_authority("c-0123456789abcdef"), x509.new_key_pair()
-    pem = x509.issue(
-        authority, "n-0123456789abcdef", "c-0123456789abcdef", keys.public_pem, names, member_as_of=BEFORE_ALL
-    )
+    pem = x509.issue(authority, NODE, "c-0123456789abcdef", keys.public_pem, names, member_as_of=BEFORE_ALL)
     files = {"node.pem": pem, "node.key": keys.private_pem, "ca.pem": authority.certificate_pem}
     for name, text in files.items():
         (directory / name).write_text(text)
@@ -132,6 +131,7 @@ class Gateway:
     def set_routes(self, *routes, keys=(), **others):
         """Replace the routes, and wait until the worker uses them. KEY is always valid."""
         before = self.statuses[-1].updates if self.statuses else 0
+        others.setdefault("members", frozenset([NODE]))
         self._send(wire.Routes(routes=routes, keys=(self.default_key, *keys), **others))
         wait_for(lambda: self.statuses and self.statuses[-1].updates > before, what=self.stderr)
 

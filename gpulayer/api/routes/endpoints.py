@@ -62,6 +62,12 @@ class ReadyReplica(Struct, frozen=True, kw_only=True):
     ready_since_utc: float | None
 
     @property
+    def is_on_loopback(self) -> bool:
+        """Whether its endpoint means nothing on another host."""
+        records = self.node.replicas.values()
+        return any(record.is_on_loopback and record.status.endpoint == self.endpoint for record in records)
+
+    @property
     def claim(self) -> Claim:
         return Claim(node=self.node.id, endpoint=self.endpoint, ready_since_utc=self.ready_since_utc)
 
@@ -201,7 +207,9 @@ async def _documents(views: ViewFactory, current: ClusterView, job: JobId) -> En
     listed = _listed(current, job)
     unconfirmed = frozenset(seen.id for seen in current.table.nodes.values() if not seen.is_up_to_date)
     views.prober.forget_but(unconfirmed)
-    reached = await views.prober.reached(each.claim for each in listed if each.node.id in unconfirmed)
+    reached = await views.prober.reached(
+        each.claim for each in listed if each.node.id in unconfirmed and not each.is_on_loopback
+    )
     return [_document(current, each) for each in listed if each.node.id not in unconfirmed or each.claim in reached]
 
 

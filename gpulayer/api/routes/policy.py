@@ -7,7 +7,7 @@ from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
-from gpulayer.core.cluster.commands import SetPolicy
+from gpulayer.core.cluster.commands import SetGatewayOnly, SetPolicy
 from gpulayer.core.cluster.owner_limits import commands_to_change
 from gpulayer.model.access.keys import UseLimits
 from gpulayer.model.errors import InvalidRequest
@@ -33,6 +33,7 @@ class PolicyRequestBody(Struct, frozen=True):
         dict[str, Any] | None, doc(f'Of {", ".join(LIMITS)}. Null removes a limit, and "unlimited" exempts the owner.')
     ] = None
     owner: Annotated[Owner | None, doc("Whose `limits` to change. Default: those of everyone.")] = None
+    gateway_only: Annotated[bool | None, doc("Close models and private services to direct connections.")] = None
 
 
 @operation("GET", "/v1/policy", role="read", users="all")
@@ -48,6 +49,10 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     is_global = (body.half_life_seconds, body.idle_timeout_seconds) != (None, None)
     if is_global and body.owner is not None:
         raise InvalidRequest("the half-life and the idle timeout are the same for all owners", hint="remove the owner")
+    if body.gateway_only is not None:
+        if body.owner is not None:
+            raise InvalidRequest("gateway-only is the same for all owners", hint="remove the owner")
+        await cluster.propose(SetGatewayOnly(is_on=body.gateway_only))
     if changes := limits_from_json(body.limits or {}):
         for command in commands_to_change(cluster.state, body.owner or EVERYONE, changes):
             await cluster.propose(command)
@@ -66,6 +71,7 @@ def _document(state: ClusterState) -> PolicyJson:
     return {
         "half_life_seconds": state.policy.half_life_seconds,
         "idle_timeout_seconds": state.policy.idle_timeout_seconds,
+        "gateway_only": state.is_gateway_only,
         "limits": owners.pop(EVERYONE, {}),
         "owners": owners,
         "more_limits": apart,

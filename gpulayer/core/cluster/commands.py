@@ -766,6 +766,12 @@ class SetPolicy(Struct, frozen=True, kw_only=True):
     idle_timeout_seconds: float | None = None
 
 
+class SetGatewayOnly(Struct, frozen=True, kw_only=True):
+    """Close models and private services to direct connections, or open them."""
+
+    is_on: bool
+
+
 class SetOwnerLimits(Struct, frozen=True, kw_only=True):
     """Change some limits of an owner, or of everyone. None removes one."""
 
@@ -1012,6 +1018,7 @@ Command: TypeAlias = (
     | EndMoves
     | ReportIdleGpus
     | SetPolicy
+    | SetGatewayOnly
     | SetOwnerLimits
     | BeginJob
     | SetSchedule

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
-from gpulayer.core.cluster.commands import SetPolicy
+from gpulayer.core.cluster.commands import SetGatewayOnly, SetPolicy
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.policy import UNITS_PER_MILLI, PastUse, faded
 from gpulayer.model.scheduling.quota import milli_of
@@ -35,6 +35,11 @@ def set_policy(state: ClusterState, command: SetPolicy) -> Applied:
     ]
     event = event_of(state, "policy.set", f"policy set: half-life {shown[0]}, idle timeout {shown[1]}")
     return Applied(state=replace(state, policy=policy), result=Accepted(), events=(event,))
+
+
+def set_gateway_only(state: ClusterState, command: SetGatewayOnly) -> Applied:
+    event = event_of(state, "policy.set", f"policy set: gateway-only {'on' if command.is_on else 'off'}")
+    return Applied(state=replace(state, is_gateway_only=command.is_on), result=Accepted(), events=(event,))
 
 
 def charged(before: ClusterState, after: ClusterState) -> ClusterState:

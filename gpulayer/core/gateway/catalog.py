@@ -10,8 +10,10 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from gpulayer.core.gateway.gpu_holders import describe_holders
+from gpulayer.core.gateway.tunnels import with_way
 from gpulayer.core.serving.engines import BUILT_IN
-from gpulayer.core.views.gossiped_jobs import KnownJob, known_jobs
+from gpulayer.core.views.gossiped_jobs import KnownJob, KnownReplica, known_jobs
+from gpulayer.model.access.closed_services import is_closed
 from gpulayer.model.access.keys import KeyRules, UseLimits
 from gpulayer.model.access.token_counts import HOUR_SECONDS
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
@@ -144,6 +146,7 @@ def _exposed(state: ClusterState, job: Job, is_shared: bool) -> ExposedService:
         gpu_holders=_shortened(describe_holders(state, job)) if failed is None else "",
         may_use_cpu=_may_use_cpu(state, job),
         stand_in=job.stand_in_job,
+        is_closed=is_closed(state, job),
     )
 
 
@@ -243,18 +246,8 @@ def _route(
         and (index, replica.attempt) not in service.awaited
         and replica.reported.status.attempt not in withdrawn
     ]
-    targets = {
-        endpoint: Target(
-            endpoint=endpoint,
-            replica=index,
-            revision=replica.reported.revision,
-            gpu_percent=replica.reported.gpu_percent,
-            is_suspect=replica.node.state in ("suspect", "silent"),
-            attempt=replica.attempt,
-        )
-        for index, replica in replicas
-        if replica.reported.status.state == "ready" and (endpoint := replica.reported.status.endpoint) is not None
-    }
+    listed = (_target(service, index, replica) for index, replica in replicas)
+    targets = {target.endpoint: target for target in listed if target is not None}
     is_starting = any(
         replica.node.is_verified and replica.reported.status.state in ("starting", "unready", "backing_off")
         for _, replica in replicas
@@ -268,6 +261,21 @@ def _route(
         expects_more=any(status.state == "starting" and not status.restarts for status in statuses),
         lost=lost,
     )
+
+
+def _target(service: ExposedService, index: int, replica: KnownReplica) -> Target | None:
+    status = replica.reported.status
+    if status.state != "ready" or status.endpoint is None:
+        return None
+    target = Target(
+        endpoint=status.endpoint,
+        replica=index,
+        revision=replica.reported.revision,
+        gpu_percent=replica.reported.gpu_percent,
+        is_suspect=replica.node.state in ("suspect", "silent"),
+        attempt=replica.attempt,
+    )
+    return with_way(target, replica, is_closed=service.is_closed)
 
 
 def _chooser(job: JobId, choosers: dict[NodeId, Address]) -> Address | None:

@@ -218,7 +218,7 @@ RELEASED = Reason(code="restart_requested", text="released from a hold")
 def endpoint_of(life: Lifecycle) -> Endpoint | None:
     match life.phase:
         case Ready(process=Process(port=int(port))) if life.has_port:
-            return Endpoint(address=life.advertise, port=port)
+            return Endpoint(address=life.order.assignment.host(life.advertise), port=port)
         case _:
             return None
 

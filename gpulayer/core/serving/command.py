@@ -15,6 +15,8 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.serving.model_facts import ModelFacts
 from gpulayer.model.units import MILLI
 
+# An engine that serves on loopback still needs the node's address for its other ranks.
+_ADDRESS_OF_RANK = "${GPULAYER_ADDRESS:-$GPULAYER_HOST}"
 _LORA_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
 _FRACTION_OF_TOTAL = "--gpu-memory-utilization {fraction}"
 
@@ -43,7 +45,7 @@ def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size:
     # An engine refuses a step that is shorter than the context, unless it may divide a prompt among steps.
     divides_prompts = facts.task in ("chat", "completion") and divides_prompts_with(arguments)
     pieces = (
-        (in_group and engine.address_variable, f'export {engine.address_variable}="$GPULAYER_HOST";'),
+        (in_group and engine.address_variable, f'export {engine.address_variable}="{_ADDRESS_OF_RANK}";'),
         (in_group and engine.worker_arguments, f'[ "$NODE_RANK" = 0 ] || set -- {engine.worker_arguments} "$@";'),
         (True, engine.command),
         (True, engine.tasks.get(facts.task, "")),

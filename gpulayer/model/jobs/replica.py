@@ -124,6 +124,7 @@ HOST_FAULT_REASONS = ("spawn_failed", "disk_full")
 CRASH_LOOP_RUNS = 3
 STEADY_SECONDS = 60.0
 BY_SHUTDOWN = "stop:shutdown"
+LOOPBACK = "127.0.0.1"
 
 
 class Reason(Struct, frozen=True, kw_only=True):
@@ -300,6 +301,12 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """The sandboxes whose working directories it starts with, each with its replica. A later one's files win."""
     own_files: Literal["", "asked", "none", "from_start", "from_use"] = ""
     """Set while it competes with another instance (core/cluster/returned_copies.py)."""
+    is_on_loopback: bool = False
+    """Its node's gateway is the only way to it (model/access/closed_services.py)."""
+
+    def host(self, advertise: str) -> str:
+        """Return the address on which it must listen."""
+        return LOOPBACK if self.is_on_loopback else advertise
 
     @property
     def id(self) -> AttemptId:

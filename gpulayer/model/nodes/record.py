@@ -99,6 +99,7 @@ class ReplicaRecord(Struct, frozen=True, kw_only=True):
     """Where it serves its own Prometheus metrics."""
     ranks: int = 1
     """The size of its service's groups."""
+    is_on_loopback: bool = False
 
     @property
     def is_task(self) -> bool:

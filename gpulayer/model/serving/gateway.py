@@ -11,8 +11,8 @@ from zlib import crc32
 from msgspec import Struct
 
 from gpulayer.model.access.keys import NO_USE_LIMITS, KeyRules, UseLimits
-from gpulayer.model.ids import JobId
-from gpulayer.model.jobs.replica import Endpoint
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.jobs.replica import LOOPBACK, Endpoint
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.serving.model_route import ModelRoute
 
@@ -88,6 +88,8 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     """A request that is held for lack of a GPU starts a stand-in."""
     stand_in: JobId | None = None
     """The job that takes its requests while it has no ready replica."""
+    is_closed: bool = False
+    """Its replicas on other nodes are reached through the gateways there."""
 
     @property
     def has_models(self) -> bool:
@@ -136,6 +138,14 @@ class Catalog(Struct, frozen=True, kw_only=True):
         return {service.job: service.name for service in self.services} | urls
 
 
+class Tunnel(Struct, frozen=True, kw_only=True):
+    """The way to a closed replica on another node."""
+
+    node: NodeId
+    gateway: Address
+    run: str
+
+
 class Target(Struct, frozen=True, kw_only=True):
     """A listed replica."""
 
@@ -149,6 +159,15 @@ class Target(Struct, frozen=True, kw_only=True):
     attempt: int = 0
     is_on_cpu: bool = False
     """It is the service's stand-in."""
+    is_on_loopback: bool = False
+    """It is on this node, and listens on loopback instead of the endpoint's address."""
+    tunnel: Tunnel | None = None
+
+    @property
+    def first_hop(self) -> tuple[str, int]:
+        if self.tunnel is not None:
+            return self.tunnel.gateway.host, self.tunnel.gateway.port
+        return LOOPBACK if self.is_on_loopback else self.endpoint.address, self.endpoint.port
 
     @property
     def key(self) -> str:
@@ -206,7 +225,7 @@ class GatewayFacts(Struct, frozen=True, kw_only=True):
     """Such as https://10.0.0.5:7452. Empty while the gateway is not listening."""
     domain: str = ""
     chooser: Address | None = None
-    """Where other gateways ask this one to choose a replica."""
+    """Where other gateways ask this one to choose a replica, or for a tunnel."""
     problems: tuple[str, ...] = ()
     """Such as a port that is taken."""
     has_cluster_certificate: bool = False

@@ -311,6 +311,17 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=4, name="reporting tasks to the leader", formats=("TaskStates",)),
     Feature(level=5, name="keys for an owner's models", formats=("KeyRules.scope",)),
     Feature(level=5, name="jobs from gpulayer run", formats=("JobSpec.origin",)),
+    Feature(
+        level=5,
+        name="closing models to direct connections",
+        formats=(
+            "SetGatewayOnly",
+            "ClusterState.is_gateway_only",
+            "Assignment.is_on_loopback",
+            "ReplicaRecord.is_on_loopback",
+            "ExposedService.is_closed",
+        ),
+    ),
     Feature(level=5, name="waiting for a reboot", formats=("NoteShutdown", "Node.shutdown")),
     # Not gated: older nodes ignore these fields.
     Feature(

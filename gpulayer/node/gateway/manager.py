@@ -24,6 +24,7 @@ from gpulayer.api.routes.sign_in import origin_of_api
 from gpulayer.core.gateway.catalog import routes_of, withdrawn_instances
 from gpulayer.core.gateway.recent_requests import worth_logging
 from gpulayer.core.gateway.traffic import TrafficTotals
+from gpulayer.core.gateway.tunnels import members_of, own_runs
 from gpulayer.gateway.listeners import listen
 from gpulayer.model.access.keys import UseUpdate
 from gpulayer.model.access.trust import KeyRing
@@ -31,7 +32,7 @@ from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.limits import PORTS_MAX
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import Table
-from gpulayer.model.serving.gateway import Catalog, GatewayFacts, Route
+from gpulayer.model.serving.gateway import Catalog, GatewayFacts
 from gpulayer.model.serving.request_record import RequestRecord
 from gpulayer.model.state.features import level_of
 from gpulayer.node.config import Config
@@ -144,7 +145,6 @@ class Gateway:
             seen = self._changes.version
             catalog = self._store.catalog.value
             routes = wire.Routes(
-                routes=self._routes_of(catalog),
                 keys=catalog.keys,
                 has_leader=self._context.session.is_current,
                 model_routes=catalog.routes,
@@ -153,6 +153,8 @@ class Gateway:
                 outbound=self._outbound,
                 sign_in_url=catalog.sign_in_url or self._own_page_url(),
             )
+            if catalog.services:
+                routes = self._with_replicas(routes, catalog)
             if routes != self._routes.value:
                 self._routes.set(routes)
                 self._traffic.forget_others(frozenset(catalog.target_names()))
@@ -164,12 +166,15 @@ class Gateway:
         facts = self._context.record(self._context.own).facts
         return origin_of_api(facts.api) if facts is not None and facts.api else ""
 
-    def _routes_of(self, catalog: Catalog) -> tuple[Route, ...]:
-        if not catalog.services:
-            return ()
+    def _with_replicas(self, routes: wire.Routes, catalog: Catalog) -> wire.Routes:
         table = self._table()
         self._withdrawn = withdrawn_instances(catalog, table, self._withdrawn)
-        return routes_of(catalog, table, self._withdrawn)
+        return msgspec.structs.replace(
+            routes,
+            routes=routes_of(catalog, table, self._withdrawn),
+            members=members_of(table),
+            own_runs=own_runs(catalog, table.nodes[self._context.own]),
+        )
 
     def _url_keys_of(self, catalog: Catalog) -> dict[JobId, wire.UrlKey]:
         ring = KeyRing() if self._context.mesh is None else self._context.mesh.keys.ring

@@ -293,6 +293,7 @@ class OwnRecord:
                 gpu_percent=self._gpu_load.percents.get(attempt),
                 metrics=None if attempt.replica.index % order.spec.ranks else valid_metrics_path(order.spec),
                 ranks=order.spec.ranks,
+                is_on_loopback=order.assignment.is_on_loopback,
             )
         return NodeRecord(facts=self.facts(), load=self._load, replicas=replicas)
 

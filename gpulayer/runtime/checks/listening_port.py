@@ -2,7 +2,7 @@
 
 A replica is listed only while a socket of its own process tree accepts on its port (P5 in
 docs/contributing/architecture.md). A new socket is traced to its owner once and probed with one connection to the
-advertise address. After that, its inode in the table is sufficient proof, so one dump of the table checks any number of
+run's address. After that, its inode in the table is sufficient proof, so one dump of the table checks any number of
 runs. Events are emitted only on changes.
 """
 
@@ -246,6 +246,7 @@ def _ended(listener: ProcessStat | None) -> str:
 class _Watched:
     attempt: AttemptId
     run: int
+    host: str
     port: int
     tree: Callable[[], Iterable[int]]
     first_checks: list[float]
@@ -291,6 +292,7 @@ class ListenerChecks:
         pids: Callable[[], Iterable[int]],
         fresh: bool = True,
         is_awaited: bool = False,
+        host: str | None = None,
     ) -> None:
         """Check the run until `forget`. `pids` lists its processes, and is called only when a new socket appears."""
         now = trio.current_time()
@@ -300,6 +302,7 @@ class ListenerChecks:
         self._watched[attempt] = _Watched(
             attempt=attempt,
             run=run,
+            host=host or self._advertise,
             port=port,
             tree=pids,
             first_checks=checks,
@@ -363,7 +366,7 @@ class ListenerChecks:
         # A socket that is known to be another program's waits for the round, because naming its owner is costly.
         due += (each for each in awaited if any(s.inode not in each.lookups for s in by_port.get(each.port, ())))
         for watched in due:
-            candidates = accepting(by_port.get(watched.port, ()), self._advertise)
+            candidates = accepting(by_port.get(watched.port, ()), watched.host)
             # The same inode is the same socket, and any holder inherited it from the tree.
             is_known = watched.found_inode and any(each.inode == watched.found_inode for each in candidates)
             if not is_known and not watched.is_settling:
@@ -390,7 +393,7 @@ class ListenerChecks:
         }
         ours = [each for each in candidates if each.inode in owned]
         if ours:
-            refused = await refusal(self._advertise, watched.port)
+            refused = await refusal(watched.host, watched.port)
             if not refused:
                 watched.found_inode = ours[0].inode
                 watched.listener = tree.process_stat(owned[ours[0].inode])
@@ -432,7 +435,7 @@ class ListenerChecks:
         if on_port:
             where = ", ".join(sorted({each.address for each in on_port}))
             host = variable(owned[on_port[0].inode], b"HOST=")
-            if host == where != self._advertise:
+            if host == where != watched.host:
                 return Reason(
                     code="listens_elsewhere",
                     text=(
@@ -444,7 +447,7 @@ class ListenerChecks:
             return Reason(
                 code="listens_elsewhere",
                 text=f"listens only on {where}, not on {self._endpoint(watched)}",
-                hint=f"make the service listen on $HOST ({self._advertise}) or 0.0.0.0",
+                hint=f"make the service listen on $HOST ({watched.host}) or 0.0.0.0",
             )
         if others:
             where = ", ".join(sorted({str(each) for each in others})[:4])
@@ -486,7 +489,7 @@ class ListenerChecks:
         )
 
     def _endpoint(self, watched: _Watched) -> Endpoint:
-        return Endpoint(address=self._advertise, port=watched.port)
+        return Endpoint(address=watched.host, port=watched.port)
 
     def _report(self, watched: _Watched, reason: Reason | None) -> None:
         outcome: object = True if reason is None else reason

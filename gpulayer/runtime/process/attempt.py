@@ -122,7 +122,8 @@ class AttemptShell:
         emit = self._context.emit
         if check is None or order is None or run is None or run.number != effect.run:
             return
-        endpoint = None if run.port is None else Endpoint(address=self._services.advertise, port=run.port)
+        host = order.assignment.host(self._services.advertise)
+        endpoint = None if run.port is None else Endpoint(address=host, port=run.port)
         is_plain = self._context.runs_as.is_decided(order.spec.requirements.user) and not self._switch()
         self._checker = Checker(
             check,

@@ -90,14 +90,16 @@ def run_environment(
 
     # The node and the job may override these.
     convenient = selecting_gpus | _launcher_variables(order, host, interface)
-    convenient |= _program_defaults(order, work, host, port)
+    convenient |= _program_defaults(order, work, order.assignment.host(host), port)
 
     # Nothing overrides these.
     fixed = naming_gpus | _identity_variables(order, node_name, run_id, sandbox)
     fixed |= _job_variables(order, work)
     fixed |= _data_variables(order, work, volumes, weights)
     if port is not None:
-        fixed |= _port_variables(host, port, spec.ports)
+        fixed |= _port_variables(order.assignment.host(host), port, spec.ports)
+    if order.assignment.is_on_loopback:
+        fixed["GPULAYER_ADDRESS"] = host  # for the other ranks of its group
 
     of_node = dict(node_env)
     if account is not None:

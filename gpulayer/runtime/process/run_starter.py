@@ -20,7 +20,7 @@ from gpulayer.core.replica.messages import Order, StartRefused, StartRun
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.image import IMAGE_FAILURES
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.jobs.replica import LOOPBACK, Reason
 from gpulayer.model.nodes.accounts import reuse_key
 from gpulayer.model.nodes.inventory import DeviceReading
 from gpulayer.model.trees.weights import key_of, parse_reference
@@ -357,6 +357,7 @@ class RunStarter:
             "cgroup": context.cgroup,
             **({"limits": limits} if limits else {}),
             "ports": spec.ports,
+            **({"host": LOOPBACK} if order.assignment.is_on_loopback else {}),
             **({"slurm": True} if spec.slurm else {}),
             **({} if spec.image is None else {"image": spec.image}),
             "nofile": list(services.nofile) if services.nofile is not None else None,

@@ -150,7 +150,13 @@ class RunTracker:
             attempt = self._context.id
             is_awaited = self._services.is_exposed(attempt)
             self._services.checks.watch(
-                attempt, run=run.number, port=run.port, pids=self._pids, fresh=fresh, is_awaited=is_awaited
+                attempt,
+                run=run.number,
+                port=run.port,
+                pids=self._pids,
+                fresh=fresh,
+                is_awaited=is_awaited,
+                host=self._context.content.get("host"),
             )
 
     def _pids(self) -> list[int]:

@@ -79,6 +79,7 @@ class QuotasJson(TypedDict):
 class PolicyJson(TypedDict):
     half_life_seconds: Annotated[float, doc("After this long, past GPU time counts half. At 0 it does not count.")]
     idle_timeout_seconds: Annotated[float, doc("The default idle timeout of jobs. 0 means never.")]
+    gateway_only: NotRequired[Annotated[bool, doc("Models and private services are closed to direct connections.")]]
     limits: Annotated[dict[str, Any], doc("The limits of every owner, such as max_priority.")]
     owners: Annotated[dict[str, dict[str, Any]], doc('The limits of single owners. "unlimited" lifts one.')]
     more_limits: NotRequired[

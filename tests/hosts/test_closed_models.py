@@ -1,0 +1,76 @@
+"""A model on a cluster with gateway-only, seen from another node, from the network, and from a stranger's machine."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.fakes.hub import chat_model
+from tests.hosts.hosts import Cluster
+from tests.hosts.network import missing
+from tests.serving.serve_command import chatty_engine
+
+pytestmark = pytest.mark.root
+PROMPT = "a confidential question"
+
+
+@pytest.fixture
+def lab(tmp_path):
+    if reason := missing() or (not shutil.which("tcpdump") and "needs tcpdump"):
+        pytest.skip(reason)
+    cluster = Cluster(tmp_path, 3)
+    try:
+        yield cluster.start(2)
+    finally:
+        cluster.close()
+
+
+def accepts(host, address, port):
+    program = f"import socket; socket.create_connection(({address!r}, {port}), 5)"
+    return subprocess.run(host.inside(sys.executable, "-c", program), capture_output=True).returncode == 0
+
+
+def chat(node, key):
+    done = node.cli("chat", "tiny", PROMPT, env={"GPULAYER_KEY": key})
+    assert PROMPT in done.stdout, done.stderr
+
+
+def captured_during_chat(node, key):
+    command = node.host.inside("tcpdump", "-i", "eth0", "-Z", "root", "--immediate-mode", "-U", "-w", "-", "tcp")
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as capture:
+        try:
+            assert b"listening" in capture.stderr.readline()
+            chat(node, key)
+        finally:
+            capture.terminate()
+        return capture.stdout.read()
+
+
+def test_a_key_is_the_only_way_and_no_prompt_is_in_clear_text(lab, tmp_path):
+    near, far, stranger = lab.nodes
+    (model := tmp_path / "tiny").mkdir()
+    for name, content in chat_model().items():
+        (model / name).write_bytes(content)
+    near.cli_json("serve", str(model), *chatty_engine(tmp_path), "--node", far.name, "--gpus", "0")
+    key = near.cli_json("token", "create", "--role", "invoke")["token"]
+
+    def is_open():
+        return accepts(stranger.host, far.host.address, near.wait_ready("tiny")[0].rpartition(":")[2])
+
+    assert is_open()
+    assert PROMPT.encode() in captured_during_chat(near, key)
+
+    near.call("POST", "/v1/policy", {"gateway_only": True})
+    assert near.cli("job", "update", "tiny", "--renew", "--min-healthy", "0").returncode == 0
+    assert not is_open()
+    assert PROMPT.encode() not in captured_during_chat(near, key)
+    chat(far, key)
+
+    pid = near.replica("tiny")["pid"]
+    far.kill9()
+    chat(near, key)
+    far.up()
+    chat(far.wait_until_ready(), key)
+    chat(near, key)
+    assert near.replica("tiny")["pid"] == pid
