@@ -414,13 +414,16 @@ def set_policy(
     idle_timeout_seconds: float | None = None,
     limits: Mapping[str, float | str | None] | None = None,
     owner: str | None = None,
+    gateway_only: bool | None = None,
 ) -> Call[PolicyJson]:
     """Change the settings that are given, and return the policy. 0 turns a setting off.
 
     `limits`, such as {"max_gpus": 4}, are for `owner` or for everyone. None removes one, and
-    "unlimited" exempts `owner`.
+    "unlimited" exempts `owner`. `gateway_only` closes models and private services to direct connections.
     """
     settings = {"half_life_seconds": half_life_seconds, "idle_timeout_seconds": idle_timeout_seconds}
+    if gateway_only is not None:  # an older daemon does not know the key
+        settings["gateway_only"] = gateway_only
     return Call(method="POST", path="/v1/policy", body={**settings, "limits": limits, "owner": owner}, read=_policy)
 
 

@@ -169,6 +169,7 @@ class Daemon:
         self._trust = TrustFiles(data.path)
         self._certificates = Certificates(node=self._node, config=config, files=self._trust, context=context)
         self._catalogs = CatalogStore(data.path)
+        host.supervisor.catalog = lambda: self._catalogs.catalog.value
         self._traffic = TrafficTotals()
         self._make_gateway()
         self._monitor = ActivityMonitor(context, host, self._traffic)
@@ -424,6 +425,7 @@ class Daemon:
         nursery.start_soon(watch_supervision, mesh, self._host.agent_loop, self._host.supervisor)
         nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib, self._disk)
         nursery.start_soon(self._gateway.run)
+        nursery.start_soon(self._host.filter_ports, self._catalogs.catalog)
         nursery.start_soon(self._use.run)
         nursery.start_soon(restore_copies, self.facade)
         nursery.start_soon(remove_needless_origins, self.facade)

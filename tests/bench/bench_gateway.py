@@ -6,7 +6,7 @@
     streams   lost streams and peak memory of one worker, with 1,500 streams of 5 events a second
 
 The gateway checks a key with all four limits, routes by model, balances two replicas by prefix, and counts tokens.
-Release 0.4.0 does the same. Every prompt is different. The proxies run in a shuffled order in each round; a line has
+Release 0.5.0 does the same. Every prompt is different. The proxies run in a shuffled order in each round; a line has
 the median and the range of the rounds. A starved proxy merges events and so looks cheap: rounds with merged or late
 events are not counted. This needs wrk and nginx.
 """
@@ -31,12 +31,14 @@ from random import Random
 from typing import TypeVar
 
 import pytest
+from msgspec import structs
 
 from gpulayer.model.access.keys import Limits
 from gpulayer.model.nodes.address import Address
+from gpulayer.model.serving.gateway import Tunnel
 from tests.bench.proxies import PATH, TOKEN_STREAM, Processes, Proxy, program
 from tests.compat.release import extract
-from tests.gateway.harness import KEY, Gateway, key_of, make_trust, route
+from tests.gateway.harness import KEY, NODE, Gateway, key_of, make_trust, route
 from tests.own_ports import free_port
 
 T = TypeVar("T")
@@ -119,26 +121,40 @@ def report(title: str, values: dict[str, list[float]], digits: int = 1) -> None:
 
 
 def gateway(
-    bench: Bench, processes: Processes, replicas: list[int], chooser: Address | None = None
+    bench: Bench, processes: Processes, replicas: list[int], chooser: Address | None = None, *, is_remote: bool = False
 ) -> tuple[Proxy, Address]:
     """Start a worker as its daemon would. Return it, and the address at which it chooses for others."""
     directory = Path(tempfile.mkdtemp(dir=bench.directory))
     worker = Gateway(directory, trust=bench.trust)
     processes.callback(worker.end)
     worker.default_key = key_of(KEY, **dict.fromkeys(Limits.__struct_fields__[:4], 10**12))
-    worker.set_routes(route("llm", *replicas, chooser=chooser, models=("m",), policy="prefix"))
+    served = route("llm", *replicas, chooser=chooser, models=("m",), policy="prefix")
+    if is_remote:
+        far = Gateway(Path(tempfile.mkdtemp(dir=bench.directory)), trust=bench.trust)
+        processes.callback(far.end)
+        far.set_routes(own_runs={target.key: target.endpoint for target in served.targets})
+        tunnelled = (
+            structs.replace(target, tunnel=Tunnel(node=NODE, gateway=far.address, run=target.key))
+            for target in served.targets
+        )
+        worker.set_routes(structs.replace(served, targets=tuple(tunnelled)))
+        return Proxy(
+            "gpulayer, both ends of a tunnel", worker.port, worker.process.pid, KEY, (far.process.pid,)
+        ), worker.address
+    worker.set_routes(served)
     name = "gpulayer" if chooser is None else "gpulayer, another chooses"
     return Proxy(name, worker.port, worker.process.pid, KEY), worker.address
 
 
 def contenders(bench: Bench, processes: Processes, replicas: list[int]) -> list[Proxy]:
-    python = bench.directory / "python-0.4.0"
-    python.write_text(f'#!/bin/sh\nexec {shlex.join(extract("0.4.0", bench.directory).python)} "$@"\n')
+    python = bench.directory / "python-0.5.0"
+    python.write_text(f'#!/bin/sh\nexec {shlex.join(extract("0.5.0", bench.directory).python)} "$@"\n')
     python.chmod(0o755)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "executable", str(python))
-        released = replace(gateway(bench, processes, replicas)[0], name="gpulayer 0.4.0")
-    return [gateway(bench, processes, replicas)[0], released, *processes.peers(replicas, bench.sglang_python)]
+        released = replace(gateway(bench, processes, replicas)[0], name="gpulayer 0.5.0")
+    remote = gateway(bench, processes, replicas, is_remote=True)[0]
+    return [gateway(bench, processes, replicas)[0], remote, released, *processes.peers(replicas, bench.sglang_python)]
 
 
 def request_row(bench: Bench) -> None:
@@ -147,7 +163,7 @@ def request_row(bench: Bench) -> None:
         proxies = contenders(bench, processes, replicas)
         proxies += processes.litellm(replicas, bench.sglang_python)
         results = bench.in_turns(proxies, lambda proxy: bench.post(proxy, 32)[0])
-    report("CPU µs per request. Target: below sglang-router's, and at most 1.1 times 0.4.0's.", results)
+    report("CPU µs per request", results)
 
 
 def chunk_row(bench: Bench) -> None:
@@ -165,7 +181,7 @@ def chunk_row(bench: Bench) -> None:
                 valid[name].append(run["cpu_micros"])
             else:
                 print(f"not counted: {name}: " + ", ".join(f"{key} {value:.6g}" for key, value in run.items()))
-    report("CPU µs per SSE event. Target: below sglang-router's, and at most 1.1 times 0.4.0's.", valid)
+    report("CPU µs per SSE event", valid)
 
 
 def latency_row(bench: Bench) -> None:
@@ -180,7 +196,7 @@ def latency_row(bench: Bench) -> None:
             raise SystemExit("the gateway that should choose was idle, so the other one chose by itself")
     baseline = results.pop(direct.name)
     added = {name: [ms - base for ms, base in zip(runs, baseline, strict=True)] for name, runs in results.items()}
-    report("Added median latency in ms. Target: at most 0.5, or 1.5 when another gateway chooses.", added, 3)
+    report("Added median latency in ms", added, 3)
 
 
 def streams_row(bench: Bench) -> None:
@@ -188,10 +204,8 @@ def streams_row(bench: Bench) -> None:
         processes.streaming_replicas(replicas := [free_port(), free_port()], 5)
         proxies = contenders(bench, processes, replicas)
         results = bench.in_turns(proxies, lambda proxy: (bench.stream(proxy, 1500)["lost"], proxy.peak_mib()))
-    report(
-        "Lost of 1,500 streams. Target: none.", {name: [run[0] for run in runs] for name, runs in results.items()}, 0
-    )
-    report("Peak RSS in MiB. Target: at most 80.", {name: [run[1] for run in runs] for name, runs in results.items()})
+    report("Lost of 1,500 streams", {name: [run[0] for run in runs] for name, runs in results.items()}, 0)
+    report("Peak RSS in MiB", {name: [run[1] for run in runs] for name, runs in results.items()})
 
 
 ROWS = {"request": request_row, "chunk": chunk_row, "latency": latency_row, "streams": streams_row}

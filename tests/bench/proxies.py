@@ -35,10 +35,14 @@ class Proxy:
     port: int
     pid: int
     key: str = "unused"
+    other_pids: tuple[int, ...] = ()
+    """Further processes whose CPU time counts."""
 
     def cpu_seconds(self) -> float:
         """Return the time that the process's threads have run."""
-        threads = Path(f"/proc/{self.pid}/task").glob("*/schedstat")
+        threads = [
+            path for pid in (self.pid, *self.other_pids) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")
+        ]
         return sum(int(path.read_text().split()[0]) for path in threads) / 1e9
 
     def peak_mib(self) -> float:

@@ -6,14 +6,14 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import node_of
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.core.cluster.commands import SetGatewayOnly, SetPolicy
 from gpulayer.core.cluster.owner_limits import commands_to_change
+from gpulayer.core.views.open_replicas import needs_closing, open_replicas
 from gpulayer.model.access.keys import UseLimits
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.scheduling.owner_limits import EVERYONE, GPUS, LIMITS, OUTSIDE_BUDGET
 from gpulayer.model.scheduling.quota import limits_set_for, owners_with_limits
-from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.description import Owner, limits_from_json, limits_to_json
 from gpulayer.wire.api.responses.access import PolicyJson
@@ -39,7 +39,7 @@ class PolicyRequestBody(Struct, frozen=True):
 @operation("GET", "/v1/policy", role="read", users="all")
 async def policy(request: Request) -> PolicyJson:
     """Return the cluster's policy."""
-    return _document(node_of(request).cluster.state)
+    return _document(request)
 
 
 @operation("POST", "/v1/policy", role="admin", errors=(409, 507))
@@ -59,10 +59,13 @@ async def set_policy(request: Request, body: PolicyRequestBody) -> PolicyJson:
     if is_global:
         change = SetPolicy(half_life_seconds=body.half_life_seconds, idle_timeout_seconds=body.idle_timeout_seconds)
         await cluster.propose(change)
-    return _document(cluster.state)
+    return _document(request)
 
 
-def _document(state: ClusterState) -> PolicyJson:
+def _document(request: Request) -> PolicyJson:
+    node = node_of(request)
+    state = node.cluster.state
+    user = caller_of_request(request).user
     owners: dict[str, dict[str, Any]] = {}
     apart: dict[str, dict[str, Any]] = {}
     for owner in sorted(owners_with_limits(state)):
@@ -72,6 +75,12 @@ def _document(state: ClusterState) -> PolicyJson:
         "half_life_seconds": state.policy.half_life_seconds,
         "idle_timeout_seconds": state.policy.idle_timeout_seconds,
         "gateway_only": state.is_gateway_only,
+        "needs_closing": needs_closing(state),
+        "open_replicas": [
+            {"replica": found.name, "node": found.node, "open_to": found.open_to, "hint": found.hint}
+            for found in open_replicas(state, node.peers.table())
+            if user in (None, found.owner)
+        ],
         "limits": owners.pop(EVERYONE, {}),
         "owners": owners,
         "more_limits": apart,

@@ -31,7 +31,7 @@ from gpulayer.api.sessions.attach import attach
 from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
 from gpulayer.api.sessions.streams import relay_streams
 from gpulayer.core.views.resolve import check_replica, resolve_job
-from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
+from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, program_name
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
 from gpulayer.model.jobs.limits import STRING_BYTES_MAX
@@ -231,6 +231,9 @@ async def forward_port(request: Request, body: ForwardBody) -> Response:
         where = await _surroundings(request, place)
         if (port := body.port or where.port) is None:
             raise Refused(f"{place.name} has no port of its own", hint="name one, as in 8888:6006")
+        if not node_of(request).replicas.supervisor.may_forward(place.attempt, port):
+            message = f"port {port} belongs to a closed service of another account"
+            raise PermissionDenied(message, hint="use that service through the gateway, with a key")
         _announce(request, place, "replica.port_forwarded", f"forwarded port {port}", is_frequent=True)
         hosts = dict.fromkeys((where.env.get("GPULAYER_HOST") or node_of(request).advertise, "127.0.0.1", "::1"))
         return partial(work.forward, list(hosts), port)

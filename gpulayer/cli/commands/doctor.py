@@ -6,6 +6,7 @@ import gc
 import os
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
 from gpulayer import __version__
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from gpulayer.node.config import Config
     from gpulayer.runtime.accelerators.survey import DriverQuery, Survey
     from gpulayer.wire.api.node_types import DiskJson, NodeJson
+    from gpulayer.wire.api.responses.access import PolicyJson
     from gpulayer.wire.api.responses.cluster import StatusJson
     from gpulayer.wire.api.responses.diagnosis import ConnectivityJson
 
@@ -145,6 +147,7 @@ class _Daemon:
         self.pid: int | None = None
         self.connectivity: ConnectivityJson | None = None
         self.status: StatusJson | None = None
+        self.policy: PolicyJson | None = None
         self.nodes: list[NodeJson] = []
         self.own_node: NodeJson | None = None
         self.disks: list[DiskJson] = []
@@ -152,13 +155,15 @@ class _Daemon:
 
 def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[Finding]:
     """Yield the findings of all checks, in the order in which they are shown."""
-    from gpulayer.cli.doctor.cluster import check_cluster
+    from gpulayer.cli.doctor.cluster import check_access, check_cluster
     from gpulayer.model.nodes.finding import Finding
     from gpulayer.runtime.accelerators.survey import survey
     from gpulayer.runtime.host import diagnosis
 
     if daemon.connectivity and daemon.status:
         yield from check_cluster(daemon.connectivity, daemon.status)
+    if daemon.policy:
+        yield from check_access(daemon.policy, has_accounts=bool(config.accounts.run_as))
     for warning in config.warnings:
         yield Finding("config", "warning", warning)
     found = survey(
@@ -200,6 +205,9 @@ def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:
         daemon.own_node = next((each for each in daemon.nodes if each["is_self"]), None)
         if daemon.own_node:
             daemon.disks = client.node(daemon.own_node["id"]).get("disks", [])  # absent before 0.4.0
+        if daemon.connectivity.get("leader") and not daemon.connectivity.get("outages"):
+            with suppress(GpulayerError):  # the cluster's findings explain a lost leader
+                daemon.policy = client.policy()
     except GpulayerError as error:
         if error.code == "not_found":  # it lacks one of these routes
             return daemon, Finding("daemon", "warning", "it runs an older version", "restart it to upgrade it")

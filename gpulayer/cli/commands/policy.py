@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,8 @@ from gpulayer.model.units import format_duration, parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.access import PolicyJson
+
+_FILTER_SECONDS_MAX = 3.0
 
 
 @Help(examples={"Show the policy.": "gpulayer policy show"})
@@ -42,6 +45,7 @@ def policy_show(*, json: Json = False, connection: Connection = LOCAL) -> None:
         ),
         "Limit an owner's use of models": "--rpm --tpm --concurrency --daily-budget --monthly-budget --outside-budget",
         "Set the rules of the queue": "--half-life --idle-timeout",
+        "Close ports": "--gateway-only",
     },
 )
 def policy_set(
@@ -64,10 +68,11 @@ def policy_set(
     monthly_budget: str | None = None,
     outside_budget: str | None = None,
     owner: str | None = None,
+    gateway_only: bool | None = None,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Change the limits of every owner or of one, the fair share's half-life, or the default idle timeout.
+    """Change the limits of every owner or of one, the rules of the queue, or the access to models.
 
     A limit also takes the value unlimited. With --owner, the value default returns to the limit of everyone.
 
@@ -110,6 +115,9 @@ def policy_set(
         Tokens per UTC month at the routes' URLs. Once they are spent, the cluster's own models still answer.
     owner
         Set the limits of this user only.
+    gateway_only
+        Close served models and private services to direct connections, so that a key is the only way to them.
+        --gateway-only=false opens them again.
     """
     given = {
         "max-gpus": max_gpus,
@@ -129,7 +137,7 @@ def policy_set(
         "outside-budget": outside_budget,
     }
     limits = {KEY_OF_OPTION[option]: limit_of(option, value) for option, value in given.items() if value is not None}
-    if half_life is None and idle_timeout is None and not limits:
+    if half_life is None and idle_timeout is None and gateway_only is None and not limits:
         raise InvalidRequest("nothing to set", hint="add --half-life, --idle-timeout or a limit such as --max-gpus")
     client = connection.client()
     changed = client.set_policy(
@@ -137,10 +145,22 @@ def policy_set(
         idle_timeout_seconds=None if idle_timeout is None else parse_duration(idle_timeout, "--idle-timeout"),
         limits=limits or None,
         owner=owner,
+        gateway_only=gateway_only,
     )
+    if gateway_only:
+        changed = _wait_for_filters(client, changed)
     _print(changed, json=json)
     if owner is not None:
         _note_likely_person(client, owner)
+
+
+def _wait_for_filters(client: Client, policy: PolicyJson) -> PolicyJson:
+    """Give the nodes time to close what they can, so that only the other replicas are named."""
+    deadline = time.monotonic() + _FILTER_SECONDS_MAX
+    while policy.get("open_replicas") and time.monotonic() < deadline:
+        time.sleep(0.2)
+        policy = client.policy()
+    return policy
 
 
 def _note_likely_person(client: Client, owner: str) -> None:
@@ -166,6 +186,10 @@ def _print(policy: PolicyJson, *, json: bool) -> None:
         if limits:
             shown = (_shown(key, value) for key, value in limits.items())
             print_line(f"limits of {owner}: {', '.join(shown)}")
+    if policy.get("gateway_only"):
+        print_line("gateway-only: on")
+        for each in policy["open_replicas"]:
+            print_line(f"  {each['replica']} on {each['node']} is open to {each['open_to']}; {each['hint']}")
 
 
 def _shown(key: str, value: float | str) -> str:

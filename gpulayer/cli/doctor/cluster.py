@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from gpulayer.core.views.open_replicas import CLOSING_COMMAND
 from gpulayer.model.nodes.finding import Finding
 from gpulayer.runtime.storage.last_failure import last_failure
 from gpulayer.runtime.storage.mounts import missing_disk
 from gpulayer.wire.api.node_types import NodeJson
+from gpulayer.wire.api.responses.access import PolicyJson
 from gpulayer.wire.api.responses.cluster import StatusJson
 from gpulayer.wire.api.responses.diagnosis import ConnectivityJson, Health
 
@@ -47,6 +49,18 @@ def check_cluster(report: ConnectivityJson, status: StatusJson) -> Iterator[Find
             yield from (finding for finding in _check_node(node, health) if finding.text not in listed)
         elif node["state"] != "left" and "problems" not in status:  # the daemon is older than 0.6.0
             yield Finding("cluster", "warning", f"{node['name']} is {node['state']}", "run gpulayer doctor there")
+
+
+def check_access(policy: PolicyJson, *, has_accounts: bool) -> Iterator[Finding]:
+    """Name what needs no key. Without accounts, every job controls its node anyway."""
+    if policy.get("needs_closing"):
+        text = "other machines can use the models and private services at their own ports, without a key"
+        yield Finding("access", "warning", text, f"run {CLOSING_COMMAND}")
+        return
+    for each in policy.get("open_replicas", []):
+        if has_accounts or each["open_to"] == "other machines":
+            text = f"{each['replica']} on {each['node']} is open to {each['open_to']}, without a key"
+            yield Finding("access", "warning", text, each["hint"])
 
 
 def _check_node(node: NodeJson, health: Health) -> Iterator[Finding]:

@@ -6,15 +6,16 @@ loopback. Any other service chooses its own address, so only a packet filter can
 
 from __future__ import annotations
 
+from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.serving.gateway import Catalog
 from gpulayer.model.serving.plan_record import engine_of
 from gpulayer.model.state.cluster import ClusterState, Job
 
 
 def needs_key(state: ClusterState, job: Job) -> bool:
     """Return whether the setting covers a job, whether or not it is on."""
-    spec = _spec_of_service(state, job)
-    return spec.private or (_is_served_model(spec) and not spec.public)
+    return _needs_key(_spec_of_service(state, job))
 
 
 def is_closed(state: ClusterState, job: Job) -> bool:
@@ -28,6 +29,21 @@ def starts_on_loopback(state: ClusterState, job: Job) -> bool:
         return False
     # The ranks of a group that an earlier release has planned find each other at the address on which they listen.
     return not spec.has_groups or any("GPULAYER_ADDRESS" in word for word in spec.argv)
+
+
+def is_closed_on_node(catalog: Catalog, job: JobId, spec: JobSpec | None, *, is_on_loopback: bool) -> bool:
+    """Return whether a node filters a job's ports. It must agree with the gateways, which follow the catalog."""
+    if not catalog.is_gateway_only:
+        return False
+    for service in catalog.services:
+        if job in (service.job, service.stand_in):
+            return service.is_closed
+    # An assignment may arrive before the catalog has its service, and outlasts that entry.
+    return is_on_loopback or (spec is not None and _needs_key(spec))
+
+
+def _needs_key(spec: JobSpec) -> bool:
+    return spec.private or (_is_served_model(spec) and not spec.public)
 
 
 def _is_served_model(spec: JobSpec) -> bool:

@@ -382,6 +382,8 @@ class ReplicaStatus(Struct, frozen=True, kw_only=True):
         return self.state == "unready" and self.check is not None and self.check.restart_due
 
 
+Filtered: TypeAlias = Literal["nothing", "machines", "machines and accounts"]
+"""What a node's packet filter keeps away from a replica's ports."""
 SandboxState: TypeAlias = Literal["fresh", "reused"]
 ReplicaState: TypeAlias = Literal[
     "waiting", "assigned", "starting", "ready", "unready", "backing_off", "stopping", "ended"

@@ -13,7 +13,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.model.jobs.replica import DeviceShare, ReplicaStatus
+from gpulayer.model.jobs.replica import DeviceShare, Filtered, ReplicaStatus
 from gpulayer.model.jobs.scraping import MetricsPath
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.disk import DiskUse
@@ -100,6 +100,7 @@ class ReplicaRecord(Struct, frozen=True, kw_only=True):
     ranks: int = 1
     """The size of its service's groups."""
     is_on_loopback: bool = False
+    filtered: Filtered = "nothing"
 
     @property
     def is_task(self) -> bool:

@@ -131,6 +131,7 @@ class Catalog(Struct, frozen=True, kw_only=True):
     routes: tuple[ModelRoute, ...] = ()
     sign_in_url: str = ""
     """Where people sign in, if an admin has set the page's address."""
+    is_gateway_only: bool = False
 
     def target_names(self) -> dict[JobId, str]:
         """Return the name of each service and each URL, by the id under which its traffic is counted."""

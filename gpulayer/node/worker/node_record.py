@@ -24,7 +24,7 @@ from gpulayer.core.views.lost_address import address_lost, at_lost_address
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.image import Containers
-from gpulayer.model.jobs.replica import ReplicaStatus
+from gpulayer.model.jobs.replica import Filtered, ReplicaStatus
 from gpulayer.model.jobs.scraping import valid_metrics_path
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.disk import FULL_OF_KEPT, DiskUse
@@ -88,6 +88,7 @@ class OwnRecord:
         containers_pass_gpus: Callable[[list[str]], bool],
         weights: Callable[[], Iterable[str]],
         accounts: NodeAccounts,
+        filtered: Callable[[AttemptId], Filtered],
         unenforced: tuple[tuple[str, str], ...],
         context: NodeContext,
         on_published: Callable[[], None],
@@ -111,6 +112,7 @@ class OwnRecord:
         self._reuse_keys = reuse_keys
         self._containers = containers
         self._accounts = accounts
+        self._filtered = filtered
         self._unenforced = unenforced
         self._weights = weights
         self._containers_pass_gpus = containers_pass_gpus
@@ -293,6 +295,7 @@ class OwnRecord:
                 gpu_percent=self._gpu_load.percents.get(attempt),
                 metrics=None if attempt.replica.index % order.spec.ranks else valid_metrics_path(order.spec),
                 ranks=order.spec.ranks,
+                filtered=self._filtered(attempt),
                 is_on_loopback=order.assignment.is_on_loopback,
             )
         return NodeRecord(facts=self.facts(), load=self._load, replicas=replicas)

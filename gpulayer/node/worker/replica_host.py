@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import operator
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -33,6 +35,7 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import DeviceShare
 from gpulayer.model.jobs.resource_use import ResourceUse
+from gpulayer.model.serving.gateway import Catalog
 from gpulayer.node.config import Config, DeviceOwner
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.worker.agent_loop import AgentLoop
@@ -57,6 +60,7 @@ from gpulayer.runtime.process.environment import PATH_DEFAULT
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.data_dir import DataDir
 from gpulayer.runtime.storage.known_devices import KnownDevices
+from gpulayer.runtime.watch import Watch
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 
 log = structlog.get_logger()
@@ -120,6 +124,7 @@ class ReplicaHost:
             containers_pass_gpus=self.supervisor.images.can_pass,
             weights=lambda: weights.store.sets,
             accounts=self.supervisor.accounts,
+            filtered=self.supervisor.port_filter.state_of,
             unenforced=self.supervisor.limit_groups.unenforced,
             context=context,
             on_published=on_change,
@@ -190,6 +195,16 @@ class ReplicaHost:
             report=self._report,
             count_check=self.service_counts.checked,
         )
+
+    async def filter_ports(self, catalog: Watch[Catalog]) -> None:
+        """Close and open the running services' ports as the catalog changes, until cancelled."""
+        await self._attempts_found.wait()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.supervisor.port_filter.run)
+            while True:
+                seen = catalog.value
+                await self.supervisor.port_filter.update()
+                await catalog.wait_for(partial(operator.is_not, seen))
 
     async def start_detection(self, nursery: trio.Nursery) -> None:
         """Start polling the devices and the container engine, and check the volumes."""

@@ -39,6 +39,7 @@ from gpulayer.runtime.process.shim_link import Json, ShimGone, ShimProcess, Shim
 from gpulayer.runtime.storage.own_files import note_first_ready
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim import tree
+from gpulayer.shim.account import Account
 from gpulayer.shim.containers import name_of_run
 
 # A run has a handful of effects, so the mailbox fills only if the shim hangs. Log notes are then dropped.
@@ -141,6 +142,11 @@ class AttemptShell:
             is_awaited=order.spec.min_replicas == 0,
         )
         self._context.start_soon(self._checker.run)
+
+    @property
+    def account(self) -> Account | None:
+        """None stands for the daemon's own."""
+        return self._context.runs_as.account
 
     @property
     def is_running(self) -> bool:

@@ -28,6 +28,7 @@ from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.cgroups import CgroupBase
 from gpulayer.runtime.process.limit_groups import LimitGroups
 from gpulayer.runtime.process.node_accounts import NodeAccounts
+from gpulayer.runtime.process.port_filter import PortFilter
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.run_account import RunAccount
 from gpulayer.runtime.process.sandboxes import Sandboxes
@@ -76,6 +77,7 @@ class Services:
     sandboxes: Sandboxes
     spawner: Spawner
     ports: Ports
+    port_filter: PortFilter
     checks: ListenerChecks
     emit: Callable[[AttemptId, ReplicaEvent], None]
     node_id: NodeId

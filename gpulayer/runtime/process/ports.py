@@ -100,6 +100,12 @@ class Ports:
         self._held |= dict.fromkeys(range(port, port + count), attempt)
         self.remember(attempt.replica, port)
 
+    def by_attempt(self) -> dict[AttemptId, list[int]]:
+        found: dict[AttemptId, list[int]] = {}
+        for port, attempt in sorted(self._held.items()):
+            found.setdefault(attempt, []).append(port)
+        return found
+
     def is_held(self, port: int) -> bool:
         return port in self._held
 

@@ -103,6 +103,8 @@ class RunStarter:
             await self._connection.locks.share(link)
             await self._give_first_lease(effect, order, link)
             port = None if effect.is_setup else choose_port(self._services.ports, self._context.id, order)
+            if port is not None:
+                await self._services.port_filter.update()  # before anything listens there
         except NoPort as error:
             return Reason(code=error.reason.code, text=f"{error.reason.text} (on {node})", hint=error.reason.hint)
         except (SpawnFailed, ShimGone, ShimSilent) as error:

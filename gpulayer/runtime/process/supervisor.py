@@ -36,10 +36,12 @@ from gpulayer.core.replica.messages import (
     StopRun,
     WatchConnections,
 )
+from gpulayer.model.access.closed_services import is_closed_on_node
 from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
 from gpulayer.model.jobs.check import CheckStatus
 from gpulayer.model.jobs.declarations import GpuIds
 from gpulayer.model.jobs.replica import SandboxState
+from gpulayer.model.serving.gateway import Catalog
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.checks.listening_port import ListenerChecks
@@ -64,6 +66,7 @@ from gpulayer.runtime.process.attempt_context import (
 )
 from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.process.node_accounts import NodeAccounts
+from gpulayer.runtime.process.port_filter import ClosedPorts, PortFilter
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.run_terminal import RunTerminal
 from gpulayer.runtime.process.sandboxes import Sandboxes
@@ -145,7 +148,7 @@ class Supervisor:
         - `is_withdrawn`: returns whether an assignment was withdrawn after its effect was queued.
         - `tethered`: shims and replicas exit with this process, however it ends.
         - `engine_changed`: called when `images.state` has changed. The caller runs `images`.
-        - `accounts_changed`: called when `accounts.state` has changed.
+        - `accounts_changed`: called when `accounts.state` or the state of `port_filter` has changed.
         - `report`: sends a report to the leader, which may be lost.
         """
         self._emit = emit
@@ -170,11 +173,16 @@ class Supervisor:
         self.limit_groups = limit_groups.detect(f"gpulayer-{self._place}-limited", mode=cgroups)
         checks = ListenerChecks(advertise=advertise, emit=self._publish)
         self.ports = Ports(address=advertise, rng=rng or Random(), ports=range(ports[0], ports[1] + 1))
+        self.catalog: Callable[[], Catalog] = Catalog
+        """Returns the gateways' catalog, which says whose ports are closed."""
+        self._fallback_account = accounts.fallback_account
+        self.port_filter = PortFilter(data_dir, self._place, self._closed_ports, accounts_changed)
         self._services = Services(
             sandboxes=Sandboxes(data_dir.absolute()),
             spawner=Spawner(nofile, tethered=tethered),
             is_local_run=tethered,
             ports=self.ports,
+            port_filter=self.port_filter,
             checks=checks,
             emit=lambda attempt, event: self._publish(AttemptEvent(attempt=attempt, event=event)),
             node_id=node_id,
@@ -256,6 +264,31 @@ class Supervisor:
     def note_ready(self, attempt: AttemptId, order: Order | None) -> None:
         if order is not None and attempt in self._attempts:
             self._attempts[attempt].note_ready(order.spec)
+
+    def may_forward(self, attempt: AttemptId, port: int) -> bool:
+        """Return whether the attempt's own processes may connect to a local port."""
+        if attempt not in self._attempts:
+            return False
+        account = self._attempts[attempt].account
+        return self.port_filter.allows(os.geteuid() if account is None else account.uid, port)
+
+    def _closed_ports(self) -> dict[AttemptId, ClosedPorts]:
+        catalog = self.catalog()
+        if not catalog.is_gateway_only:
+            return {}
+        closed = {}
+        for id, ports in self.ports.by_attempt().items():
+            order = self._wanted().get(id)
+            spec = None if order is None else order.spec
+            is_on_loopback = order is not None and order.assignment.is_on_loopback
+            if not is_closed_on_node(catalog, id.replica.job, spec, is_on_loopback=is_on_loopback):
+                continue
+            if spec is not None and spec.has_groups:
+                del ports[1:]  # its ranks use the others
+            account = self._attempts[id].account if id in self._attempts else None
+            is_shared = account is not None and account.name == self._fallback_account
+            closed[id] = ClosedPorts(tuple(ports), os.geteuid() if account is None else account.uid, is_shared)
+        return closed
 
     def has_account(self, attempt: AttemptId) -> bool:
         """Return False only if the attempt is known to run as the daemon."""

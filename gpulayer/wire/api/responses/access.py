@@ -1,6 +1,6 @@
 """The responses about tokens, callers, quotas and secrets."""
 
-from typing import Annotated, Any, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from gpulayer.model.state.cluster import ROLES, Role
 from gpulayer.wire.api.jobs import Named
@@ -76,10 +76,21 @@ class QuotasJson(TypedDict):
     quotas: list[QuotaJson]
 
 
+class OpenReplicaJson(TypedDict):
+    replica: str
+    node: str
+    open_to: Literal["other machines", "other accounts"]
+    hint: str
+
+
 class PolicyJson(TypedDict):
     half_life_seconds: Annotated[float, doc("After this long, past GPU time counts half. At 0 it does not count.")]
     idle_timeout_seconds: Annotated[float, doc("The default idle timeout of jobs. 0 means never.")]
     gateway_only: NotRequired[Annotated[bool, doc("Models and private services are closed to direct connections.")]]
+    needs_closing: NotRequired[Annotated[bool, doc("It is off, and other machines can reach such a service.")]]
+    open_replicas: NotRequired[
+        Annotated[list[OpenReplicaJson], doc("Those of such services that need no key. A user sees only their own.")]
+    ]
     limits: Annotated[dict[str, Any], doc("The limits of every owner, such as max_priority.")]
     owners: Annotated[dict[str, dict[str, Any]], doc('The limits of single owners. "unlimited" lifts one.')]
     more_limits: NotRequired[

@@ -1,0 +1,133 @@
+"""Keep other machines and other accounts away from the ports of closed services, with nftables.
+
+The daemon owns one table, and replaces it in one transaction. The table only rejects, so it opens nothing that the
+host's own firewall has closed. It stays while the daemon is down, as the replicas do.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import structlog
+import trio
+
+from gpulayer.model.ids import AttemptId
+from gpulayer.model.jobs.replica import Filtered
+from gpulayer.runtime.ticks import next_tick
+
+log = structlog.get_logger()
+
+FILE_NAME = "ports.nft"
+COMMAND_SECONDS_MAX = 10.0
+# A reload of the host's firewall may flush every table.
+VERIFY_SECONDS = 5.0
+_SYSTEM_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
+# Open connections may finish when a running service is closed.
+_NEW = "tcp flags & (syn | ack) == syn"
+
+
+class ClosedPorts(NamedTuple):
+    ports: tuple[int, ...]
+    uid: int
+    """The account of the replica, which may still connect."""
+    is_account_shared: bool
+
+
+def ruleset(table: str, closed: Mapping[AttemptId, ClosedPorts], own_uids: frozenset[int]) -> str:
+    """Return the script that replaces the table, or removes it if no port is closed."""
+    lines = [f"add table inet {table}", f"delete table inet {table}"]
+    if closed:
+        lines.append(f"add table inet {table}")
+        lines += [
+            f"add chain inet {table} {hook} {{ type filter hook {hook} priority 0; }}" for hook in ("input", "output")
+        ]
+    for ports, uid, _ in sorted(closed.values()):
+        match = f"{_NEW} tcp dport {{ {', '.join(map(str, ports))} }}"
+        uids = ", ".join(map(str, sorted({uid, *own_uids})))
+        lines.append(f"add rule inet {table} input iif != lo {match} reject with tcp reset")
+        lines.append(f"add rule inet {table} output oif lo {match} meta skuid != {{ {uids} }} reject with tcp reset")
+    return "".join(f"{line}\n" for line in lines)
+
+
+class PortFilter:
+    def __init__(
+        self,
+        data_dir: Path,
+        name: str,
+        closed: Callable[[], Mapping[AttemptId, ClosedPorts]],
+        changed: Callable[[], None],
+    ) -> None:
+        """`name` differs for each daemon of a host. `changed` is called when `state_of` may have changed."""
+        self.own_uids = frozenset([0])
+        """The accounts of the daemon and of its gateway."""
+        self._path = data_dir / FILE_NAME
+        self._table = "gpulayer_" + name.replace("-", "_")
+        self._closed = closed
+        self._changed = changed
+        self._lock = trio.Lock()
+        self._applied: Mapping[AttemptId, ClosedPorts] = {}
+        self._may_have_table = self._path.exists()
+        self._error = ""
+
+    def state_of(self, attempt: AttemptId) -> Filtered:
+        if (applied := self._applied.get(attempt)) is None:
+            return "nothing"
+        return "machines" if applied.is_account_shared else "machines and accounts"
+
+    def allows(self, uid: int, port: int) -> bool:
+        """Return whether the daemon may connect to a local port on behalf of an account. This needs no table."""
+        return all(uid in (0, closed.uid) for closed in self._closed().values() if port in closed.ports)
+
+    async def update(self) -> None:
+        """Bring the table up to date. A failure leaves the ports open, which `state_of` shows."""
+        if os.geteuid() != 0:
+            return
+        async with self._lock:
+            closed = self._closed()
+            if closed == self._applied and self._may_have_table == bool(closed):
+                return
+            script = ruleset(self._table, closed, self.own_uids)
+            with suppress(OSError):  # a full disk must not leave a port open
+                self._path.write_text(script)
+            error = await _nft(script)
+            if error and error != self._error:
+                log.warning("ports.not_filtered", reason=error)
+            self._error = error
+            self._may_have_table = bool(closed)
+            self._applied = {} if error else closed
+            if not closed:
+                with suppress(OSError):
+                    self._path.unlink()
+            self._changed()
+
+    async def run(self) -> None:
+        """Restore a table that was deleted, and drop the ports of ended runs, until cancelled."""
+        try:
+            while True:
+                await next_tick(VERIFY_SECONDS)
+                if self._applied and await _nft(f"list chain inet {self._table} input\n"):
+                    self._applied = {}
+                await self.update()
+        finally:
+            with trio.CancelScope(shield=True):
+                if not self._closed():
+                    await self.update()
+
+
+async def _nft(script: str) -> str:
+    """Run a script, and return its error, if any."""
+    if (program := shutil.which("nft") or shutil.which("nft", path=_SYSTEM_PATH)) is None:
+        return "nft is not installed"
+    try:
+        with trio.fail_after(COMMAND_SECONDS_MAX):
+            done = await trio.run_process(
+                [program, "-f", "-"], stdin=script.encode(), capture_stdout=True, capture_stderr=True, check=False
+            )
+    except (OSError, trio.TooSlowError) as error:
+        return f"cannot run nft: {error or 'it does not finish'}"
+    return "" if done.returncode == 0 else f"nft has failed: {done.stderr.decode(errors='replace'):.300}"

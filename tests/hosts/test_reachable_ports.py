@@ -1,0 +1,135 @@
+"""Who gets an answer from which service, on every TCP port of a team's nodes. docs/concepts/trust.md lists the same."""
+
+import json
+import re
+import shlex
+from types import SimpleNamespace
+
+import pytest
+
+from gpulayer.runtime.pki.keystore import TrustFiles
+from tests.accounts import Accounts, open_directory
+from tests.fakes.hub import chat_model
+from tests.hosts.hosts import CONFIG, Cluster, Node
+from tests.hosts.network import missing
+from tests.integration.daemon import GPULAYER, wait_for
+
+pytestmark = pytest.mark.root
+NAMES = ("model", "board", "plain")
+# busybox is a server that every account can run. Without an address, it listens on all.
+SERVER = "echo I-am-{} | tee health > index.html; exec busybox httpd -f -p {}$PORT"
+
+
+@pytest.fixture(scope="module")
+def team():
+    if reason := missing():
+        pytest.skip(reason)
+    with open_directory() as home:
+        accounts = Accounts(home / "accounts")
+        for name in ("alice", "bob", "jobs"):
+            accounts.add(name)
+        files = {f"/etc/{name}": home / "accounts" / name for name in ("passwd", "group")}
+        cluster = Cluster(home, 3)
+        cluster.nodes = [
+            Node(
+                each.host, each.home, command=each.host.inside_with(files, *GPULAYER), config=CONFIG + 'run_as = "jobs"'
+            )
+            for each in cluster.nodes
+        ]
+        try:
+            yield set_up(home, *cluster.start(2).nodes)
+        finally:
+            cluster.close()
+
+
+def set_up(home, near, far, stranger):
+    def token(role, user):
+        return near.call("POST", "/v1/tokens", {"role": role, "user": user})["token"]
+
+    tokens = {"alice": token("user", "alice"), "bob": token("user", "bob"), "carol": token("consumer", "carol")}
+    tokens["dave"] = token("user", "dave")
+
+    def cli(user, *arguments):
+        env = {
+            "GPULAYER_URL": f"https://{near.address}:7450",
+            "GPULAYER_CA_FILE": str(TrustFiles(near.data_dir).ca_path),
+        }
+        return near.cli(*arguments, env=env | {"GPULAYER_TOKEN": tokens[user]})
+
+    def run(user, *arguments):
+        done = cli(user, *arguments)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    service = "submit", "--service", "--node", far.name
+    run("alice", *service, "--name", "board", "--expose", "--private", "--", "sh", "-c", SERVER.format("board", ""))
+    run("bob", *service, "--name", "plain", "--", "sh", "-c", SERVER.format("plain", ""))
+    team = SimpleNamespace(near=near, far=far, stranger=stranger, cli=cli, run=run)
+    assert answers(team, "machine") == {"board", "plain"}
+    assert near.call("GET", "/v1/policy")["needs_closing"]
+
+    assert near.cli("policy", "set", "--gateway-only").returncode == 0
+    (model := home / "model").mkdir()
+    for name, content in chat_model().items():
+        (model / name).write_bytes(content)
+    (home / "engine.toml").write_text(f"command = {json.dumps(SERVER.format('model', '$HOST:'))}")
+    near.cli_json(
+        "serve", str(model), "--engine", str(home / "engine.toml"), "--node", far.name, "--gpus", "0", "--shared"
+    )
+    team.keys = {
+        user: json.loads(run(user, "token", "create", "--role", "invoke", "--json"))["token"] for user in tokens
+    }
+    near.call("DELETE", "/v1/people/dave")
+    return team
+
+
+def answers(team, caller, key="none"):
+    """Return the services that answer a stranger's machine, or a user's job beside them."""
+    urls = []
+    for node in (team.near, team.far):
+        table = node.host.run("cat", "/proc/net/tcp", "/proc/net/tcp6")
+        ports = ",".join(str(int(port, 16)) for port in set(re.findall(r":(\w{4}) 0+:0000 0A", table)))
+        paths = ",".join(f"s/{name}/" for name in NAMES)
+        urls.append(f"http{{,s}}://{{{node.address},127.0.0.1}}:{{{ports}}}/{{,{paths}}}")
+    curl = ["curl", "-skZ", "--parallel-immediate", "--noproxy", "*", "-m", "5", "-H", f"Authorization: Bearer {key}"]
+    script = f"{shlex.join([*curl, *urls])} | tr -cd '[:print:]\\n'"
+    if caller == "machine":
+        output = team.stranger.host.run("sh", "-c", script)
+    else:
+        output = team.run(caller, "submit", "--node", team.far.name, "--", "sh", "-c", script)
+    return set(re.findall(r"I-am-(\w+)", output))
+
+
+@pytest.mark.parametrize(
+    ("caller", "key", "expected"),
+    [
+        ("machine", None, {"plain"}),
+        ("machine", "alice", {"plain", "model", "board"}),
+        ("machine", "carol", {"plain", "model"}),
+        ("machine", "dave", {"plain"}),
+        ("bob", None, {"plain"}),
+        ("alice", None, {"plain", "board"}),
+    ],
+)
+def test_only_a_key_or_the_own_account_reaches_a_closed_service(team, caller, key, expected):
+    assert answers(team, caller, team.keys.get(key)) == expected
+
+
+def test_a_port_forward_reaches_only_what_its_job_could(team):
+    port = team.near.wait_ready("board")[0].rpartition(":")[2]
+    status, body = team.near.request("POST", "/v1/jobs/plain/forward", {"port": int(port)})[:2]
+    assert (status, "closed service" in str(body)) == (403, True)
+
+
+def test_the_rules_outlast_the_daemon_and_a_flush_and_leave_others_alone(team):
+    host = team.far.host
+    assert team.near.call("GET", "/v1/policy")["open_replicas"] == []
+    rules = host.run("nft", "list", "ruleset")
+    team.far.stop()
+    assert host.run("nft", "list", "ruleset") == rules
+    team.far.up()
+    team.far.wait_until_ready()
+    host.run("nft", "flush ruleset; add table inet theirs")
+    wait_for(lambda: rules in host.run("nft", "list", "ruleset"))
+    assert team.near.cli("policy", "set", "--gateway-only=false").returncode == 0
+    wait_for(lambda: host.run("nft", "list", "tables").split() == ["table", "inet", "theirs"])
