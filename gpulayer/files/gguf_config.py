@@ -25,7 +25,7 @@ _NAMES = {
     "kv_lora_rank": "attention.kv_lora_rank",
     "qk_rope_head_dim": "rope.dimension_count",
     "num_experts": "expert_count",
-    "num_experts_per_tok": "expert_used_count",
+    "expert_used_count": "expert_used_count",
     "full_attention_interval": "full_attention_interval",
     "mamba_d_ssm": "ssm.inner_size",
     "mamba_d_state": "ssm.state_size",

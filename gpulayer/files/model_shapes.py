@@ -52,7 +52,7 @@ def _dimensions(keys: Keys) -> dict[str, Any]:
     if not {"full", "sliding"} & set(kinds):
         raise ValueError("no layer has attention")
     experts = keys.number("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
-    active = keys.get("num_experts_per_tok")
+    active = keys.get("expert_used_count")
     latent_rank = keys.number("kv_lora_rank")
     return {
         "layers": len(kinds),

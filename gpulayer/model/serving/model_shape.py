@@ -53,4 +53,4 @@ class Shape(Struct, frozen=True, kw_only=True):
     pools_last_token: bool = False
     """An embedding is that of the last token, so the input can be read in several batches."""
     active_experts_part: Annotated[float, Meta(gt=0, le=1)] = 1.0
-    """The part of its experts that one token uses."""
+    """The part of its experts that one token uses. It is read only from GGUF."""
