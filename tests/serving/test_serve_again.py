@@ -2,62 +2,18 @@
 
 import json
 import shutil
-from contextlib import closing
 
 import pytest
 
 import gpulayer as gl
-from tests.fakes.hub import NO_RIGHT_TO_GATED, OUTAGE, FakeHub, chat_model, rate_limit
-from tests.integration.conftest import cancel_live_jobs
+from tests.fakes.hub import NO_RIGHT_TO_GATED, OUTAGE, chat_model, rate_limit
 from tests.integration.daemon import SECONDS_MAX, Daemon, wait_for
 from tests.integration.local_cluster import SLEEP, Hosts
+from tests.serving import tiny_model
 from tests.serving.serve_command import chatty_engine, engine_in_wheel, in_background, offline_index
+from tests.serving.tiny_model import GPU, pid_of, serve, spec_of
 
-GPU = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "24GiB"\ncount = 1\n'
-
-
-@pytest.fixture(scope="module")
-def shared_hub():
-    with closing(FakeHub()) as hub:
-        yield hub
-
-
-@pytest.fixture
-def hub(shared_hub):
-    shared_hub.refusal, shared_hub.refuses_only_files, shared_hub.refused = None, False, []
-    shared_hub.add("org/Tiny-1.5", chat_model())
-    return shared_hub
-
-
-@pytest.fixture(scope="module")
-def shared_node(shared_hub, tmp_path_factory):
-    home = tmp_path_factory.mktemp("again")
-    daemon = Daemon(home, config=GPU, env=shared_hub.env(home / "hf") | offline_index(home))
-    try:
-        yield daemon.start()
-    finally:
-        daemon.end()
-
-
-@pytest.fixture
-def node(shared_node, hub):
-    yield shared_node
-    cancel_live_jobs(shared_node)
-
-
-def serve(node, *arguments, model="org/Tiny-1.5", code=0):
-    done = node.cli("serve", model, *chatty_engine(node.home), *arguments)
-    assert done.returncode == code, done.stderr
-    return done
-
-
-def spec_of(node, job="tiny-1-5"):
-    return node.call("GET", f"/v1/jobs/{job}/spec")
-
-
-def pid_of(node, job="tiny-1-5"):
-    [pid] = [each["pid"] for each in node.job(job)["replicas"] if each["state"] == "ready"]
-    return pid
+hub, node, shared_hub, shared_node = tiny_model.hub, tiny_model.node, tiny_model.shared_hub, tiny_model.shared_node
 
 
 def test_the_same_command_keeps_the_service_and_a_changed_one_updates_it(node, hub):

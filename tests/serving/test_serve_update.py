@@ -7,11 +7,11 @@ import pytest
 
 import gpulayer as gl
 from tests.fakes.hub import chat_model, gguf
-from tests.serving import test_serve_again as again
+from tests.serving import tiny_model
 from tests.serving.serve_command import chatty_engine
-from tests.serving.test_serve_again import pid_of, serve, spec_of
+from tests.serving.tiny_model import pid_of, serve, spec_of
 
-hub, node, shared_hub, shared_node = again.hub, again.node, again.shared_hub, again.shared_node
+hub, node, shared_hub, shared_node = tiny_model.hub, tiny_model.node, tiny_model.shared_hub, tiny_model.shared_node
 TEAM = ("--name", "llm", "--model", "m", "--min-replicas", "1", "--shared")
 
 
@@ -141,3 +141,18 @@ def test_a_quantization_is_kept_and_another_one_is_another_model(node, hub):
         update(node, "--detach", "--", "--temp", temperature, model="org/G")
     update(node, *options, model="org/G:Q4_K_M")
     assert (settings(node, "weights"), spec_of(node, "llm")["command"][-1]) == (before, "2")
+
+
+@pytest.mark.full
+def test_an_idle_model_answers_while_its_update_waits_for_a_gpu(node):
+    serve(node, "--name", "llm", "--gpus", "0.5", "--scale-down-after", "1s", "--shared")
+    node.wait_job("llm", lambda job: job["state"] == "idle")
+    training = node.batch(["sleep", "600"], gpus=0.5)
+    node.wait_job(training, lambda job: job["state"] == "running")
+    update(node, "--gpus", "1", "--private", "--detach")
+    answer = node.cli("chat", "llm", "Hello")
+    assert (answer.returncode, spec_of(node, "llm")["private"]) == (0, True), answer.stderr
+    update(node, "--scale-down-after", "1h", "--wait", "1s", code=124)
+    node.client().job(training).cancel()
+    update(node)
+    assert (spec_of(node, "llm")["gpus"], node.job("llm")["rollout"]) == (1, None)

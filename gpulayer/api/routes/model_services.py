@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
+
 from gpulayer.api.http.caller import Caller
 from gpulayer.core.cluster.applied import Rejected, error_of, namesake_of
 from gpulayer.core.cluster.submission import admitted
@@ -21,7 +23,8 @@ from gpulayer.wire.api.responses.models import ServedModelJson
 
 def own_models(state: ClusterState, caller: Caller) -> list[Job]:
     """Return the served models that the caller's `serve` may update. For other people's, see `as_owner`."""
-    return [job for job in state.live_jobs() if _is_own(job, caller) and not job.stopping and is_served_model(job.spec)]
+    own = (job for job in state.live_jobs() if _is_own(job, caller) and not job.stopping)
+    return [replace(job, spec=job.intended_spec) for job in own if is_served_model(job.spec)]
 
 
 def as_owner(state: ClusterState, caller: Caller, owner: str, name: str | None) -> Caller:
@@ -69,8 +72,8 @@ def service_for(state: ClusterState, caller: Caller, spec: JobSpec, *, is_named:
         hint = f"to serve both, choose another --name; to replace that model, add --name {service.name}"
         raise Refused(message, hint=hint, code="name_in_use")
     for other in state.live_jobs():
-        if other is not service:
-            _check_not_in_the_way(state, caller, spec, other, is_own_model=other in own)
+        if service is None or other.id != service.id:
+            _check_not_in_the_way(state, caller, spec, other, is_own_model=any(job.id == other.id for job in own))
     return service
 
 

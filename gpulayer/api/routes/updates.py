@@ -51,7 +51,7 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
         scales = body.spec.get("replicas") is not None
     else:
         assert body.changes is not None
-        document = merged(spec_to_json(job.spec), body.changes)
+        document = merged(spec_to_json(job.intended_spec), body.changes)
         scales = "replicas" in body.changes
     if job.spec.kind == "batch" and body.changes and body.changes.keys() <= set(BATCH_UPDATES) and not body.renew:
         return await _updated_batch(
@@ -103,6 +103,8 @@ def _earlier(job: Job, number: int | None) -> PastRevision:
             is_now = "the current revision" if number == job.revision else "unknown or no longer retained"
             raise NotFound(f"revision {number} of {job.name} is {is_now}", hint=hint)
         return found
+    if job.postponed_revision is not None:  # it runs as it did before that update
+        return PastRevision(number=job.revision, spec=job.spec, since_utc=0.0)
     failed = job.past[-1].failed if job.past else None
     if failed is not None and failed.code != BUILD_REPLACED:
         raise Refused(

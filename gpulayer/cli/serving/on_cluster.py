@@ -34,7 +34,7 @@ class Change(NamedTuple):
     revision: int = 0
     """The new revision, if it has made one."""
     is_started: bool = False
-    """It has started a service that had no replicas, so the cluster has nothing to roll back."""
+    """It has started a service that had no replicas."""
 
 
 def serve_again(
@@ -90,7 +90,7 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
         note_changes(service, "updating")
         for text in secret_notes(dict(request.spec.env)):
             note(f"note: {text}")
-    if service["restarts"] and not before["ready"] and not is_stopped:
+    if service["restarts"] and not before["ready"] and not is_stopped and not _is_waking(before):
         # A rolling update would wait for replicas that serve nothing, and might roll back to them.
         job.scale(0)
         is_stopped = True
@@ -114,6 +114,21 @@ def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request
         return Change(before, revision)
     job.scale(max(1, request.spec.min_replicas or 0) if request.spec.is_autoscaled else request.spec.replicas)
     return Change(before, revision, is_started=True)
+
+
+def _is_waking(status: JobStatusJson) -> bool:
+    """Return whether a model that has worked is only waiting for room, or loading."""
+    is_on_its_way = all(replica["last_exit"] is None for replica in status["replicas"])
+    return _has_been_ready(status) and is_on_its_way and not status["crash_looping"]
+
+
+def _has_narrowed_access(before: JobStatusJson, after: JobStatusJson) -> bool:
+    old = before["gateway"]
+    new = after["gateway"]
+    if not old or not new:
+        return False
+    is_closed = any(old.get(key) and not new.get(key) for key in ("public", "shared"))
+    return is_closed or bool(new.get("private") and not old.get("private"))
 
 
 def _least_replicas(status: JobStatusJson) -> int:
@@ -168,6 +183,8 @@ def _after_failure(client: Client, job: Job, failure: StartFailed, change: Chang
             return "the previous revision is restored"
         has_worked = change is not None and _has_been_ready(change.before)
         if change is not None and change.revision and has_worked and change.before["state"] != "parked":
+            if _has_narrowed_access(change.before, status):
+                return f"{job.name} keeps trying, because gpulayer job rollback {job.name} would also reopen it"
             job.rollback(change.before["revision"], min_healthy=0.0)
             return "the previous revision is restored"
         # The cluster moves a replica that keeps failing on one node.

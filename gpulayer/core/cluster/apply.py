@@ -179,6 +179,7 @@ HANDLERS = dict(
         _handles(cmd.StartStandIn, stand_ins.start_stand_in),
         _handles(cmd.EndStandIn, stand_ins.end_stand_in),
         _handles(cmd.EndRollout, updates.end_rollout),
+        _handles(cmd.PostponeRollout, updates.postpone_rollout),
         _handles(cmd.PermitRestart, relocation.permit_restart),
         _handles(cmd.MoveReplica, relocation.move_replica),
         _handles(cmd.StopGroup, groups.stop_group),

@@ -278,6 +278,13 @@ class EndRollout(Struct, frozen=True, kw_only=True):
     failed: Reason | None = None
 
 
+class PostponeRollout(Struct, frozen=True, kw_only=True):
+    """Start the old revision of a service that has no instance, because the new one finds no room."""
+
+    job: JobId
+    revision: int
+
+
 class ReplaceEngine(Struct, frozen=True, kw_only=True):
     """Give a model whose engine cannot start another revision, or end it as failed if there is no `spec`."""
 
@@ -973,6 +980,7 @@ Command: TypeAlias = (
     | UpdateJob
     | ReplaceReplicas
     | EndRollout
+    | PostponeRollout
     | CommitPlan
     | ReplicaEnded
     | ReplicaReleased

@@ -74,6 +74,8 @@ def _check_size(job: Job) -> None:
         assert can_wake, f"{job.id} is idle, but cannot wake"
     if job.rollout is not None:
         assert job.size, f"{job.id} is updating without replicas"
+    if job.paused_rollout is not None:
+        assert not job.size, f"{job.id} has replicas, but its update is paused"
 
 
 def _check_phase(job: Job) -> None:

@@ -3,7 +3,8 @@
 A replica removed by a scale-down is `retired`: it keeps its index and attempt count, and its instances hold their
 resources until released. A scale-up reuses the lowest free index.
 
-A service without replicas stays live. It is either parked by a user or idle (autoscaling.py), and has no rollout.
+A service without replicas stays live. It is either parked by a user or idle (autoscaling.py), and its rollout
+ends or pauses (updates.py).
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.limits import REPLICAS_MAX, TOGETHER_MAX
 from gpulayer.model.jobs.replica import Outcome, Reason
 from gpulayer.model.scheduling.autoscaling import replica_range
+from gpulayer.model.scheduling.pool import keeps_proven_revision
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.units import counted
 
@@ -183,6 +185,8 @@ def without_replicas(state: ClusterState, job: Job, indexes: Collection[int], wh
     why = why or Reason(code="scaled_down", text=f"{job.name} was scaled down to {counted(most, 'replica')}")
     replicas = [_retired(each, why) if job.head_of(each.index) in indexes else each for each in job.replicas]
     if not most:
+        if job.rollout is not None and job.rollout.other_revisions and keeps_proven_revision(state, job):
+            job = replace(job, paused_rollout=replace(job.rollout, moving=(), failed_pulls=()))
         return _scaled(state, job, replace(job, replicas=tuple(replicas), is_idle=True, rollout=None), indexes)
     scaled = replace(job, spec=replace(job.spec, replicas=most), replicas=tuple(replicas))
     if all(replica.outcome is not None for replica in scaled.wanted):
@@ -211,6 +215,8 @@ def _with_more(state: ClusterState, job: Job, number: int) -> Applied:
             replicas.append(Replica(index=index))
     spec = replace(job.spec, replicas=job.size + number)
     scaled = replace(job, spec=spec, replicas=tuple(replicas), is_parked=False, is_idle=False)
+    if job.paused_rollout is not None:
+        scaled = replace(scaled, rollout=replace(job.paused_rollout, since_utc=state.time_utc), paused_rollout=None)
     return _scaled(state, job, scaled, indexes[::ranks])
 
 

@@ -99,8 +99,8 @@ def uses(state: ClusterState, owner: str) -> dict[str, list[tuple[Job, int]]]:
             job.revision,
             *(instance.revision for each in job.replicas for instance in (*each.instances, *each.lost)),
         }
-        if job.rollout is not None and job.rollout.back_to is not None:
-            revisions.add(job.rollout.back_to)
+        if job.open_rollout is not None:
+            revisions.update(job.open_rollout.other_revisions)
         pins = sorted({pin for revision in revisions for pin in job.spec_of(revision).secret_pins}, reverse=True)
         for name, index in dict(pins).items():
             found.setdefault(name, []).append((job, index))

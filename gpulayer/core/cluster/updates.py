@@ -4,6 +4,12 @@ A new revision does not stop anything by itself. The leader picks the replicas t
 Their instances become `leaving`, as on a drained node (eviction.py), and each new instance takes over once it is ready
 (KeepInstance). Instances that would run unchanged are adopted, so a rollback does not interrupt what is left of the old
 revision.
+
+A service without replicas has no old instance to keep serving, so it gets one when it needs it:
+
+    paused --wake--> updating --no room--> postponed --old revision placed--> updating, beside the old instance
+
+The planner places only a job's current revision, so postponing and resuming each add a revision.
 """
 
 from __future__ import annotations
@@ -17,6 +23,7 @@ from gpulayer.core.cluster.claims import inheriting
 from gpulayer.core.cluster.commands import (
     EndRollout,
     KeepEngine,
+    PostponeRollout,
     ReplaceEngine,
     ReplaceReplicas,
     ReplicaEnded,
@@ -44,6 +51,7 @@ from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
 from gpulayer.model.scheduling.autoscaling import within_range
+from gpulayer.model.scheduling.pool import keeps_proven_revision, may_postpone
 from gpulayer.model.state.cluster import ClusterState, Job, PastRevision, Replica, Rollout
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -89,10 +97,12 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
         job = scaled.state.jobs[job.id]
     # Rolling back a --renew in progress keeps the same spec, but must stop the rollout.
     takes_back = job.rollout is not None and command.back_to != 0 and job.rollout.back_to == command.back_to
+    takes_back |= job.postponed_revision is not None
     if spec == job.spec and not command.renews and not takes_back:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name), events=events)
     # A revision that is still rolling out may never have worked, so keep the earlier rollback target.
-    back_to = job.rollout.back_to if job.rollout is not None and job.rollout.back_to is not None else job.revision
+    unfinished = job.open_rollout
+    back_to = unfinished.back_to if unfinished is not None and unfinished.back_to is not None else job.revision
     rollout = Rollout(
         since_utc=state.time_utc,
         max_unavailable=command.max_unavailable,
@@ -187,6 +197,8 @@ def end_rollout(state: ClusterState, command: EndRollout) -> Applied:
         if job.rollout.back_to is None:
             return rejected(state, "refused", f"revision {command.revision} of {job.name} is itself a rollback")
         return finish(state, *rolled_back(state, job, command.failed))
+    if job.rollout.postponed is not None:
+        return _resume_rollout(state, job, job.rollout)
     text = f"{job.name} updated: all replicas are at revision {job.revision}"
     old = sum(
         each.assignment is not None and not _has_revision(each, job.revision)
@@ -213,6 +225,43 @@ def keep_engine(state: ClusterState, command: KeepEngine) -> Applied:
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
     return Applied(state=with_job(state, replace(job, keeps_engine=True)), result=Accepted(job=job.id, name=job.name))
+
+
+def postpone_rollout(state: ClusterState, command: PostponeRollout) -> Applied:
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    if job.rollout is None or job.revision != command.revision or not may_postpone(state, job):
+        return rejected(state, "refused", f"revision {command.revision} of {job.name} is not waiting for room")
+    rollout = replace(job.rollout, back_to=None, postponed=job.revision, moving=(), failed_pulls=())
+    why = f"it runs as revision {job.rollout.back_to} did, until revision {job.revision} has room"
+    return _switch_revision(state, job, interim_spec(job), rollout, why)
+
+
+def interim_spec(job: Job) -> JobSpec:
+    """Return the processes from before an update, with the options that need no restart, such as those of access."""
+    assert job.rollout is not None
+    assert job.rollout.back_to is not None
+    current = {name: getattr(job.spec, name) for name in _CHANGED_IN_PLACE if name != "check"}
+    return replace(job.spec_of(job.rollout.back_to), **current)
+
+
+def _resume_rollout(state: ClusterState, job: Job, rollout: Rollout) -> Applied:
+    resumed = replace(rollout, back_to=job.revision, postponed=None)
+    why = f"it continues the update to revision {rollout.postponed}"
+    return _switch_revision(state, replace(job, rollout=None), job.intended_spec, resumed, why)
+
+
+def _switch_revision(state: ClusterState, job: Job, spec: JobSpec, rollout: Rollout, why: str) -> Applied:
+    event = event_of(
+        state,
+        "job.updated",
+        f"updating {job.name} to revision {job.revision + 1}: {why}",
+        job=job.id,
+        data=(("revision", str(job.revision + 1)), ("was", str(job.revision))),
+    )
+    job = replace(job, reservation=None)  # it was made for the other revision
+    return finish(state, _revised(state, job, spec, rollout, None), (event,))
 
 
 def replace_engine(state: ClusterState, command: ReplaceEngine) -> Applied:
@@ -311,7 +360,7 @@ def _revised(
     """Add a revision. `failed` is why the current one failed; `adopts` keeps instances that are unchanged."""
     since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
     before = PastRevision(
-        number=job.revision, spec=job.spec, since_utc=since_utc, failed=failed, was_complete=job.rollout is None
+        number=job.revision, spec=job.spec, since_utc=since_utc, failed=failed, was_complete=job.open_rollout is None
     )
     revised = replace(
         job, revision=job.revision + 1, spec=spec, revised_at_utc=state.time_utc, past=(*job.past, before)
@@ -323,8 +372,16 @@ def _revised(
     replicas = tuple(_with_revision(replica, revised, alike, proven_up_to) for replica in job.replicas)
     revised = replace(revised, replicas=replicas, rollout=rollout)
     if not _needs_rollout(state, job, revised, alike, proven_up_to):
-        revised = replace(revised, rollout=None)
+        revised = replace(revised, rollout=None, paused_rollout=_rollout_to_pause(state, job, rollout, alike))
     return replace(judged(revised, state.nodes), past=_remembered(revised))
+
+
+def _rollout_to_pause(state: ClusterState, job: Job, rollout: Rollout | None, alike: set[int]) -> Rollout | None:
+    """Return the rollout that waits for the next replica, if there is a working revision to return to."""
+    if job.size or rollout is None or rollout.back_to in alike or not keeps_proven_revision(state, job):
+        return None
+    has_worked = job.is_idle and job.failed_start is None
+    return rollout if has_worked or job.paused_rollout is not None else None
 
 
 def _revisions_that_run_alike(job: Job) -> set[int]:
@@ -390,7 +447,7 @@ def _with_revision(replica: Replica, job: Job, alike: Collection[int], proven_up
 
 def _remembered(job: Job) -> tuple[PastRevision, ...]:
     used = {instance.revision for replica in job.replicas for instance in (*replica.instances, *replica.lost)}
-    if job.rollout is not None and job.rollout.back_to is not None:
-        used.add(job.rollout.back_to)
+    if job.open_rollout is not None:
+        used.update(job.open_rollout.other_revisions)
     newest = {past.number for past in job.past[-REVISIONS_KEPT:]}
     return tuple(past for past in job.past if past.number in used | newest)

@@ -20,7 +20,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Endpoint
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import Table
-from gpulayer.model.scheduling.pool import lacks_room, measured_start, ready_at_utc
+from gpulayer.model.scheduling.pool import lacks_room, may_postpone, measured_start, ready_at_utc
 from gpulayer.model.serving.gateway import (
     AWAITED_MAX,
     TEXT_BYTES_MAX,
@@ -143,7 +143,7 @@ def _exposed(state: ClusterState, job: Job, is_shared: bool) -> ExposedService:
         # llama.cpp moves its `timings` to the usage event, which the gateway would hide if it had asked for it.
         reports_usage=bool(spec.models) and any("llama-server" in word for word in spec.argv),
         has_built_in_engine=bool(spec.models) and engine_of(spec) in BUILT_IN,
-        is_behind_long_work=job.is_waking and job.reservation is not None and job.reservation.outlasts_hold,
+        is_behind_long_work=_is_behind_long_work(state, job),
         gpu_holders=_shortened(describe_holders(state, job)) if failed is None else "",
         may_use_cpu=_may_use_cpu(state, job),
         stand_in=job.stand_in_job,
@@ -283,3 +283,10 @@ def _chooser(job: JobId, choosers: dict[NodeId, Address]) -> Address | None:
     """Pick by rendezvous hashing: nodes agree without a leader, and a lost node moves only its own services."""
     node = max(choosers, key=lambda node: blake2b(f"{job} {node}".encode(), digest_size=8).digest(), default=None)
     return None if node is None else choosers[node]
+
+
+def _is_behind_long_work(state: ClusterState, job: Job) -> bool:
+    if not job.is_waking or job.reservation is None:
+        return False
+    # The old revision may answer within seconds.
+    return job.reservation.outlasts_hold and not may_postpone(state, job)

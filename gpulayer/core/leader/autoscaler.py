@@ -364,7 +364,7 @@ class Autoscaler:
         """Return whether a woken service without room would start for nobody."""
         assert self._state is not None
         job = service.job
-        if now < service.wanted_until or job.stand_in_job is not None:
+        if now < service.wanted_until or job.stand_in_job is not None or job.postponed_revision is not None:
             return False
         if job.reservation is None or now >= service.wanted_until + RESERVED_SECONDS:
             return True

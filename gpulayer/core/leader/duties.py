@@ -58,7 +58,7 @@ class Duties:
         self._passing = Readiness()
         self._node_changes = node_changes = NodeChanges(observed_interval)
         self._rollouts = rollouts = Rollouts(
-            self._ready, fits_instead=self._fits_instead, fits_beside=self._fits_beside
+            self._ready, fits_instead=self._fits_instead, fits_beside=self._fits_beside, may_ever_fit=self._may_ever_fit
         )
         levels = LevelRaiser()
         device_faults = DeviceFaults()
@@ -157,6 +157,9 @@ class Duties:
 
     def _fits_instead(self, job: Job, replicas: Sequence[int]) -> bool:
         return self._what_if.fits_instead(self._state, job, replicas, self._planning.closed_nodes())
+
+    def _may_ever_fit(self, job: Job) -> bool:
+        return self._what_if.may_ever_fit(self._state, job)
 
     def _fits_elsewhere(self, job: Job, instance: Assignment) -> bool:
         return self._what_if.fits_elsewhere(self._state, job, instance, self._planning.closed_nodes())

@@ -12,6 +12,8 @@
 An instance of the new revision that exits, cannot be started or fails its health check causes a rollback. So does a
 changed check that fails on an instance which was adopted without a restart.
 
+If a service has no instance and its new revision finds no room, the update is postponed until the old one is placed.
+
 A rollback cannot fail. If its revision keeps crashing, the rollback ends early and stops no instance that serves. Those
 instances remain outdated, so each is replaced if a new instance gets ready beside it (cluster/eviction.py).
 """
@@ -25,11 +27,13 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas
+from gpulayer.core.cluster.commands import EndRollout, PostponeRollout, ReplaceReplicas
+from gpulayer.core.cluster.updates import interim_spec
 from gpulayer.core.leader.readiness import Readiness
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.check import CheckStatus
 from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.scheduling.pool import may_postpone, measured_start
 from gpulayer.model.scheduling.quota import amount_of, limits_of
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.units import NEVER, Duration, Instant
@@ -46,6 +50,7 @@ UNREADY_SECONDS = Duration(30.0)
 CRASH_LOOP_SECONDS = Duration(60.0)
 
 
+_Command: TypeAlias = ReplaceReplicas | EndRollout | PostponeRollout
 _Key: TypeAlias = tuple[JobId, int, int]
 """A job, its revision and a replica's index."""
 
@@ -90,11 +95,13 @@ class Rollouts:
         *,
         fits_instead: Callable[[Job, Sequence[int]], bool],
         fits_beside: Callable[[Job, int], bool],
+        may_ever_fit: Callable[[Job], bool] = lambda job: True,
     ) -> None:
-        """Both callbacks are the methods of placement/what_if.py, applied to the latest state."""
+        """The callbacks are the methods of placement/what_if.py, applied to the latest state."""
         self._readiness = readiness
         self._fits_instead = fits_instead
         self._fits_beside = fits_beside
+        self._may_ever_fit = may_ever_fit
         self._updated: frozenset[JobId] = frozenset()
         self._busy: dict[NodeId, frozenset[AttemptId]] = {}
         self._idle: dict[NodeId, dict[AttemptId, Instant]] = {}
@@ -148,10 +155,10 @@ class Rollouts:
         for known in (self._busy, self._idle, self._failed, self._checks, self._backing_off):
             known.pop(node, None)
 
-    def due(self, state: ClusterState, now: Instant) -> list[ReplaceReplicas | EndRollout]:
+    def due(self, state: ClusterState, now: Instant) -> list[_Command]:
         """Return the commands to propose now."""
         self._due_at = NEVER
-        found: list[ReplaceReplicas | EndRollout] = []
+        found: list[_Command] = []
         if not self._updated:
             self._without_place = {}
             self._trials = {}
@@ -162,7 +169,13 @@ class Rollouts:
             job = state.jobs[id]
             if job.stopping is not None:
                 continue
-            command = self._next(_within_quota(state, job), self._pulling(state, job, now), now)
+            command: _Command | None
+            if job.postponed_revision is not None:
+                command = self._resumption(job)
+            elif self._must_postpone(state, job, now):
+                command = PostponeRollout(job=job.id, revision=job.revision)
+            else:
+                command = self._next(_within_quota(state, job), self._pulling(state, job, now), now)
             if command is None:
                 # Capacity can change without an event here, so poll.
                 self._due_at = min(self._due_at, Instant(now + RETRY_SECONDS))
@@ -180,6 +193,23 @@ class Rollouts:
         revisions = {(id, state.jobs[id].revision) for id in self._updated}
         self._trials = {key: trial for key, trial in self._trials.items() if key[:2] in revisions}
         return found
+
+    def _must_postpone(self, state: ClusterState, job: Job, now: Instant) -> bool:
+        if not may_postpone(state, job):
+            return False
+        index = job.wanted[0].index
+        key = job.id, job.revision, index
+        self._still_without_place.add(key)
+        if now < self._without_place.setdefault(key, now) + ROOM_SECONDS:
+            return False
+        return not self._fits_instead(job, [index]) and self._may_ever_fit(replace(job, spec=interim_spec(job)))
+
+    def _resumption(self, job: Job) -> EndRollout | None:
+        """End a postponement once the old revision is placed or never will be, or once the new one has room."""
+        command = EndRollout(job=job.id, revision=job.revision)
+        if any(replica.assignment is not None for replica in job.wanted) or not self._may_ever_fit(job):
+            return command
+        return command if self._fits_instead(replace(job, spec=job.intended_spec), [job.wanted[0].index]) else None
 
     def _next(self, job: Job, pulling: set[int], now: Instant) -> ReplaceReplicas | EndRollout | None:
         """Return the next step of an update or a rollback, or None if it has to wait. The first rule that applies wins.
@@ -422,7 +452,9 @@ class Rollouts:
         key = job.id, job.revision, replica.index
         self._still_without_place.add(key)
         # New weights may reach a node with room a little later than this one.
-        if _frees_room_soon(job) or (job.spec.requirements.weights and not self._fits_instead(job, [replica.index])):
+        # Room that has just become free may go to a queued job, and the stopped revision would only be started again.
+        needs_lasting_room = bool(job.spec.requirements.weights) or measured_start(job) is not None
+        if _frees_room_soon(job) or (needs_lasting_room and not self._fits_instead(job, [replica.index])):
             self._without_place.pop(key, None)
         since = self._without_place.setdefault(key, now)
         if now < since + ROOM_SECONDS:

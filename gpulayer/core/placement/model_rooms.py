@@ -98,7 +98,7 @@ class ModelRooms:
             others = (each for each in self._state.nodes if self._has_room(model, each, placed.get(each, ())))
             if len(list(islice(others, model.spec.ranks))) < model.spec.ranks:
                 found.append(model.id)
-        return tuple(found[-KINDS_MAX:])
+        return tuple(dict.fromkeys(found))[-KINDS_MAX:]
 
     # --- where the room is ----------------------------------------------------------------------------------------
 
@@ -217,8 +217,18 @@ def _in_use(index: Index, now_utc: float) -> list[Job]:
     if index.state.feature_level < MODEL_ROOMS_LEVEL:
         return []
     models = (job for job in index.queue.models.values() if pool.in_use_until_utc(job) > now_utc)
-    allowed = (job for job in models if _is_within_limits(index, job))
+    allowed = (job for model in models for job in _revisions_that_may_wake(model) if _is_within_limits(index, job))
     return sorted(allowed, key=lambda job: (pool.in_use_until_utc(job), job.id))
+
+
+def _revisions_that_may_wake(model: Job) -> Iterator[Job]:
+    """Until an update has ended, the old revision keeps its room too."""
+    yield model
+    rollout = model.open_rollout
+    if rollout is not None and rollout.back_to is not None:
+        old = model.spec_of(rollout.back_to)
+        if old.requirements != model.spec.requirements:
+            yield replace(model, spec=old)
 
 
 def _is_within_limits(index: Index, model: Job) -> bool:

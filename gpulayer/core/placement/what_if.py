@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from gpulayer.core.placement.choosing import own_replicas
 from gpulayer.core.placement.draft import Draft
 from gpulayer.core.placement.fit import without_weights
+from gpulayer.core.placement.permanence import permanent_obstacles
 from gpulayer.core.placement.plan import Planner
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Assignment
@@ -35,6 +36,11 @@ class WhatIf:
             draft.add(without)
         self._index.follow(state)
         return {placed.replica for placed in draft.placements}.issuperset(replicas)
+
+    def may_ever_fit(self, state: ClusterState, job: Job) -> bool:
+        """Return whether the job's next replica would fit once the work that can end has ended."""
+        self._index.follow(state)
+        return permanent_obstacles(self._index, job) is None
 
     def fits_beside(self, state: ClusterState, job: Job, replica: int) -> bool:
         """Return whether the replica's new instance would fit beside the old one if every node were available."""

@@ -13,6 +13,7 @@ from gpulayer.model.scheduling.autoscaling import START_SECONDS, Use, replica_ra
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.scheduling.policy import ClusterPolicy
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.model.state.features import level_of
 
 # A request after this much silence begins a session.
 SESSION_GAP_SECONDS = 120.0
@@ -42,6 +43,26 @@ _NOTEBOOK = re.compile(r"\b(jupyter|jupyterlab|code-server|marimo|rserver|rstudi
 
 def measured_start(job: Job) -> float | None:
     return None if job.autoscaling is None else job.autoscaling.measured.start_seconds
+
+
+def keeps_proven_revision(state: ClusterState, job: Job) -> bool:
+    """Return whether a service can return to its old revision when an update finds it without a replica."""
+    return measured_start(job) is not None and state.feature_level >= level_of("Job.paused_rollout")
+
+
+def may_postpone(state: ClusterState, job: Job) -> bool:
+    """Return whether an update leaves a service without an instance, although its old revision might find room."""
+    if job.rollout is None or job.rollout.back_to is None or not keeps_proven_revision(state, job):
+        return False
+    if job.claims or any(replica.instances for replica in job.replicas):
+        return False
+    old = job.spec_of(job.rollout.back_to)
+    new = job.spec
+    if new.requirements.gpus_milli < old.requirements.gpus_milli:
+        return False
+    return any(
+        getattr(old, name) != getattr(new, name) for name in ("requirements", "node", "on_nodes", "exclude_node")
+    )
 
 
 def start_seconds(job: Job) -> float:

@@ -10,7 +10,7 @@ from typing import ClassVar, Literal
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
 from gpulayer.model import ranges
 from gpulayer.model.access.keys import KeyRules
@@ -224,6 +224,13 @@ class Rollout(Struct, frozen=True, kw_only=True):
     """The sorted indexes of the replicas that are being replaced."""
     failed_pulls: tuple[tuple[NodeId, Reason], ...] = ()
     """The nodes that could not pull the new image ahead, although another node has it."""
+    postponed: int | None = None
+    """The revision that found no room. The update to it resumes once the current one is placed."""
+
+    @property
+    def other_revisions(self) -> list[int]:
+        """The past revisions that the job may return to."""
+        return [number for number in (self.back_to, self.postponed) if number is not None]
 
 
 class Claim(Struct, frozen=True, kw_only=True):
@@ -356,6 +363,8 @@ class Job(Struct, frozen=True, kw_only=True):
     """The model for which it answers on a CPU."""
     keeps_engine: bool = False
     """It is a model that has been ready."""
+    paused_rollout: Rollout | None = None
+    """The update of a service without replicas. It goes on with the next replica."""
 
     @property
     def stand_in_job(self) -> JobId | None:
@@ -421,10 +430,27 @@ class Job(Struct, frozen=True, kw_only=True):
         )
 
     @property
+    def open_rollout(self) -> Rollout | None:
+        return self.rollout or self.paused_rollout
+
+    @property
+    def postponed_revision(self) -> int | None:
+        rollout = self.open_rollout
+        return None if rollout is None else rollout.postponed
+
+    @property
+    def intended_spec(self) -> JobSpec:
+        """The specification on which a further change builds: that of a postponed update, or else the current one."""
+        if self.postponed_revision is None:
+            return self.spec
+        return replace(self.spec_of(self.postponed_revision), replicas=self.spec.replicas)
+
+    @property
     def is_waking(self) -> bool:
-        """Whether a request has scaled it up from zero, and its replica is not placed."""
+        """Whether it has no placed replica, and needs one for a request or in place of a postponed update."""
         decision = None if self.autoscaling is None else self.autoscaling.decision
-        is_woken = decision is not None and decision.cause == "request" and self.spec.min_replicas == 0
+        is_woken = decision is not None and decision.cause == "request"
+        is_woken = self.spec.min_replicas == 0 and (is_woken or self.postponed_revision is not None)
         return is_woken and self.size == 1 and all(replica.assignment is None for replica in self.replicas)
 
     @property

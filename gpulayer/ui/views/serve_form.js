@@ -45,8 +45,10 @@ async function carryOut({ spec, service }, key) {
   }
   const path = `/v1/jobs/${service.id}`;
   const before = await request("GET", path);
+  const hasFailed = before.crash_looping || before.replicas.some((replica) => replica.last_exit);
+  const isWaking = before.autoscaling?.start_seconds != null && !hasFailed;
   // A rolling update would wait for replicas that serve nothing, and might roll back to them.
-  const mustStop = service.restarts && !before.ready && !["idle", "parked"].includes(before.state);
+  const mustStop = service.restarts && !before.ready && !isWaking && !["idle", "parked"].includes(before.state);
   const scale = (replicas) => request("POST", `${path}/scale`, { body: { replicas } });
   if (mustStop) await scale(0);
   try {
