@@ -1,6 +1,7 @@
 """Test the one GPU that this process was given. Run as `gpu.py cuda|rocm SECONDS`.
 
-`gpu.py peers SECONDS` instead tests the copies between all of its NVIDIA GPUs.
+`gpu.py peers SECONDS` instead tests the copies between all of its NVIDIA GPUs. `gpu.py cuda|rocm SECONDS init` only
+initializes the driver, which creates no context.
 
 Each output line is a JSON object of facts, which core/diagnosis/gpu.py interprets. `step` is printed before each step,
 so that a crash or a hang can be attributed. A failure is a fact too, and the exit code is then still 0.
@@ -153,7 +154,7 @@ class Hip(Cuda):
         return [0x5A5A1234] * WORDS
 
 
-def test(kind: type[Cuda]) -> None:
+def test(kind: type[Cuda], only_init: bool) -> None:
     report(assigned=os.environ.get("GPULAYER_GPU_UUIDS", ""))
     report(step="load", closed_files={path: why for path in kind.shared_files if (why := _why_closed(path))})
     api = kind()
@@ -165,6 +166,9 @@ def test(kind: type[Cuda]) -> None:
     api.call("DriverGetVersion", byref(version))
     api.call("DeviceGetCount" if kind is Cuda else "GetDeviceCount", byref(count))
     report(version=version.value, visible=count.value)
+    if only_init:
+        report(step="done")
+        return
     api.call("DeviceGet", byref(device), 0)
     report(step="context", uuid=api.uuid(device))
     api.create_context(device)
@@ -279,7 +283,7 @@ def _give_up(seconds: float) -> None:
     os._exit(0)
 
 
-def main(kind: str, seconds: float) -> None:
+def main(kind: str, seconds: float, only_init: bool) -> None:
     watchdog = threading.Timer(seconds, _give_up, [seconds])
     watchdog.daemon = True
     watchdog.start()
@@ -287,9 +291,9 @@ def main(kind: str, seconds: float) -> None:
         if kind == "peers":
             test_peers()
         else:
-            test(Cuda if kind == "cuda" else Hip)
+            test(Cuda if kind == "cuda" else Hip, only_init)
     os._exit(0)  # a broken driver may hang in its exit handlers
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], float(sys.argv[2]))
+    main(sys.argv[1], float(sys.argv[2]), sys.argv[3:] == ["init"])

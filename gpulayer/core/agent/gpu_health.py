@@ -134,7 +134,7 @@ class _Device:
             foreign = ""
             milli = 0
         unhealthy = self.unhealthy or self.lock_trouble or (tests.obstacle(self.facts.uuid) if tests else "")
-        fault: Fault = self.fault or ("errors" if tests and tests.has_failed(self.facts.uuid) else "")
+        fault: Fault = self.fault or ("errors" if tests and tests.has_fault(self.facts.uuid) else "")
         return replace(
             self.facts,
             unhealthy=unhealthy,

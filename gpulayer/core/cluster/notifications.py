@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.interruptions import is_interruption
-from gpulayer.core.cluster.troubles import gpu_trouble, recoveries, subject_gone, trouble_begun
+from gpulayer.core.cluster.troubles import gpu_trouble, notified_fault, recoveries, subject_gone, trouble_begun
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.nodes.node import SELF_TEST_FAILED, Accelerator
 from gpulayer.model.state.cluster import ClusterState
@@ -156,9 +156,10 @@ def _news(before: ClusterState, after: ClusterState, event: Event) -> Iterator[_
     trouble = trouble_begun(after, event)
     if kind == "node.changed":
         node = NodeId(data["id"])
-        faults = {each.uuid: each.fault for each in before.nodes[node].capabilities.accelerators}
+        faults = {each.uuid: notified_fault(before, each) for each in before.nodes[node].capabilities.accelerators}
         for number, gpu in enumerate(after.nodes[node].capabilities.accelerators):
-            if gpu.fault and gpu.fault != faults.get(gpu.uuid):
+            fault = notified_fault(after, gpu)
+            if fault and fault != faults.get(gpu.uuid):
                 text = f"{gpu.label} on {event.node} {_fault_text(after, gpu)}"
                 failed = replace(notice, id=f"{notice.id}-{number}", kind="gpu.failed", text=text)
                 yield _News(failed, trouble=gpu_trouble(node, gpu.uuid))

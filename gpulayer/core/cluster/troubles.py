@@ -11,8 +11,10 @@ from msgspec import Struct
 
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.schedule import Schedule
+from gpulayer.model.nodes.node import SELF_TEST_FAILED, Accelerator, Fault
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
+from gpulayer.model.state.features import level_of
 from gpulayer.model.state.notification import Trouble
 
 BACKUP_TROUBLE = Trouble(kind="backup.failed")
@@ -30,6 +32,13 @@ def crash_loop_of(job: str) -> Trouble:
 
 def standstill_of(job: str) -> Trouble:
     return Trouble(kind="job.stalled", subject=job)
+
+
+def notified_fault(state: ClusterState, gpu: Accelerator) -> Fault:
+    """Return the GPU's fault for notifications, to which a failed driver check counts too."""
+    if gpu.unhealthy.startswith(SELF_TEST_FAILED) and state.feature_level >= level_of("Node.shutdown"):
+        return gpu.fault or "errors"
+    return gpu.fault
 
 
 def gpu_trouble(node: str, uuid: str) -> Trouble:
@@ -76,7 +85,7 @@ def recoveries(state: ClusterState, event: Event) -> Iterator[Recovery]:
             yield Recovery(ends=Trouble(kind="node.lost", subject=data["id"]), kind=event.kind, text=event.text)
         case "node.changed":
             for gpu in state.nodes[NodeId(data["id"])].capabilities.accelerators:
-                if not gpu.fault:
+                if not notified_fault(state, gpu):
                     text = f"{gpu.label} on {event.node} works again"
                     yield Recovery(ends=gpu_trouble(data["id"], gpu.uuid), kind="gpu.recovered", text=text)
         case "job.submitted":

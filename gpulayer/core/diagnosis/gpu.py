@@ -35,7 +35,9 @@ _NO_JIT = "the driver's PTX compiler is missing or does not match it: reinstall 
 CAUSES = {
     "CUDA_ERROR_OUT_OF_MEMORY": "a process that this node cannot see holds the GPU's memory: check `nvidia-smi`",
     "CUDA_ERROR_STUB_LIBRARY": "the CUDA toolkit's stub hides the driver: remove its stubs/ from LD_LIBRARY_PATH",
-    "CUDA_ERROR_DEVICE_UNAVAILABLE": "the GPU is in exclusive mode and in use: run `nvidia-smi -c DEFAULT`",
+    "CUDA_ERROR_DEVICE_UNAVAILABLE": (
+        "look for an Xid in `dmesg`, and reset the GPU; if it is in exclusive mode, run `nvidia-smi -c DEFAULT`"
+    ),
     "CUDA_ERROR_NO_DEVICE": "the job cannot open the GPU: check the mode of /dev/nvidia* and the groups of its account",
     "CUDA_ERROR_DEVICE_NOT_LICENSED": "the vGPU has no licence: check `nvidia-smi -q` and nvidia-gridd",
     "CUDA_ERROR_ECC_UNCORRECTABLE": "its memory has an uncorrectable error: reset the GPU; replace it if this recurs",

@@ -49,6 +49,8 @@ class DeviceReading(Struct, frozen=True, kw_only=True):
     """For a MIG instance, the ids of its GPU instance and its compute instance."""
     parent: str = ""
     """For a MIG instance, the UUID of its GPU."""
+    is_exclusive: bool = False
+    """Its compute mode admits only one process."""
     is_split: bool = False
     """MIG mode is on, so only the GPU's instances can run work."""
     processes: tuple[DeviceProcess, ...] | None = None

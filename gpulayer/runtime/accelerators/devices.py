@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import os
 import subprocess
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TypeAlias
@@ -522,6 +523,12 @@ class Devices:
             *locked,
             *(share.uuid for attempt in (*self._awaited, *self._unlocked) for share in self.assigned(attempt)),
         }
+
+    def unused(self) -> set[str]:
+        """Return the devices on which an attempt that holds them has no process."""
+        holders = Counter(hold.uuid for holds in self._holds.values() for hold in holds)
+        users = {(process.device.uuid, process.shim_pid) for process in self.inventory.processes if process.shim_pid}
+        return set(holders - Counter(uuid for uuid, _ in users))
 
     def is_occupied(self, share: DeviceShare) -> bool:
         """Return whether a process may be using the device, although the holder of this share has exited."""

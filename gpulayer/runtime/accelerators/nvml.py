@@ -525,6 +525,7 @@ def _device(value: object) -> DeviceReading:
         minor=None if (minor := entry.get("minor")) is None else _number(minor),
         mig_ids=None if (ids := entry.get("mig_ids")) is None else _pair(ids),
         parent=_uuid(entry.get("parent", "")),
+        is_exclusive=_boolean(entry.get("is_exclusive", False)),
         is_split=_boolean(entry.get("is_split", False)),
         processes=None if processes is None else tuple(_process(each) for each in _list(processes)),
         process_count=_number(entry["process_count"]),

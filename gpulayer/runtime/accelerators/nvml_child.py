@@ -344,9 +344,11 @@ class Driver:
         if not facts.model and not query.problems:
             self._note(f"the driver reports no valid name for GPU {index}; declare its model under [[accelerators]]")
         instances = self._mig_instances(index, uuid, facts, query)
+        mode = query.ask("compute mode", pynvml.nvmlDeviceGetComputeMode)
+        is_exclusive = mode == pynvml.NVML_COMPUTEMODE_EXCLUSIVE_PROCESS
         processes = self._processes(query, memory_mib)
         _check_health(query)
-        _check_readiness(query, uses_fabric=instances is None)
+        _check_readiness(query, mode, uses_fabric=instances is None)
         if (xid := self._xids.get(uuid)) and not query.is_gone:
             query.problem(f"Xid {xid} ({_HARDWARE_XIDS[xid]}): stop the daemon and reset the GPU, or reboot")
         if query.is_gone:
@@ -370,6 +372,7 @@ class Driver:
             "numa_node": facts.numa_node,
             "minor": facts.minor,
             "nvlink_peers": self._peers.get(uuid, []),
+            "is_exclusive": is_exclusive,
             "is_split": instances is not None,
             **processes,
             "busy_percent": _busy_percent(query) if instances is None else None,
@@ -380,6 +383,7 @@ class Driver:
         parts = [
             {
                 **each,
+                "is_exclusive": is_exclusive,
                 "problems": [*each["problems"], *query.problems][:PROBLEMS_MAX],
                 "is_lost": each["is_lost"] or query.is_gone,
             }
@@ -571,12 +575,12 @@ def _check_health(query: _DeviceQuery) -> None:
             query.problem("memory rows are pending remapping: reset the GPU")
 
 
-def _check_readiness(query: _DeviceQuery, *, uses_fabric: bool) -> None:
+def _check_readiness(query: _DeviceQuery, compute_mode: int | None, *, uses_fabric: bool) -> None:
     """Check the states in which a GPU responds to queries, but CUDA programs cannot start on it."""
     fields = query.ask("recovery action", pynvml.nvmlDeviceGetFieldValues, [_RECOVERY_ACTION_FIELD])
     if fields is not None and fields[0].nvmlReturn == pynvml.NVML_SUCCESS and (action := fields[0].value.uiVal):
         query.problem(f"the driver requests {_RECOVERY_ACTIONS.get(action, f'recovery action {action}')}")
-    if query.ask("compute mode", pynvml.nvmlDeviceGetComputeMode) == pynvml.NVML_COMPUTEMODE_PROHIBITED:
+    if compute_mode == pynvml.NVML_COMPUTEMODE_PROHIBITED:
         query.problem("its compute mode is Prohibited: run nvidia-smi -c DEFAULT")
     fabric = pynvml.c_nvmlGpuFabricInfo_t()
     if uses_fabric:

@@ -5,11 +5,12 @@ from contextlib import closing
 
 import pytest
 
+from gpulayer.core.agent.self_tests import CHECK_SECONDS
 from gpulayer.runtime.storage.known_devices import KnownDevices
 from tests.fakes.nvml import FakeNvml
 from tests.fakes.webhook import Receiver
 from tests.integration.daemon import wait_for
-from tests.integration.gpus import devices, wait_device
+from tests.integration.gpus import SLEEP, devices, held, ready, wait_device
 
 FAILS_AS_TORCHRUN = """
 echo '[rank0]: torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB'
@@ -102,3 +103,50 @@ def test_the_admin_is_notified_of_a_failed_self_test_with_its_cause_and_the_next
     assert event["text"].startswith(f"GPU 1 ({nvml.uuids[1][:12]}) on n1 takes no work, because its self-test failed")
     assert "CUDA_ERROR_ECC_UNCORRECTABLE" in event["text"]
     assert "reset the GPU; replace it if this recurs" in event["text"]
+
+
+@pytest.mark.parametrize("is_computing", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_a_gpu_takes_no_work_after_an_error_that_its_sibling_does_not_have(make_daemon, nvml, is_computing):
+    daemon = make_daemon(env=nvml.env()).start()
+    training = ready(daemon, gpus=1)
+    good = nvml.uuids.index(held(daemon, training))
+    if is_computing:
+        nvml.processes(good, {daemon.replica(training)["pid"]: 80000})
+    nvml.on("cuDevicePrimaryCtxRetain", "error", 46, gpu=1 - good)
+
+    [replica] = daemon.wait_ended(daemon.batch(["false"], gpus=1))["replicas"]
+    assert replica["reason"]["code"] == "gpu_broken"
+    wait_device(daemon, nvml.uuids[1 - good], "unhealthy", text="DEVICE_UNAVAILABLE (46); look for an Xid")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("excuse", ["exclusive mode", "no GPU passes"])
+def test_an_error_with_an_excuse_blocks_nothing(make_daemon, nvml, excuse):
+    nvml.gpus[1].compute_mode = 3 if excuse == "exclusive mode" else 0
+    nvml.on("cuDevicePrimaryCtxRetain", "error", 46, gpu=-1 if excuse == "no GPU passes" else 1)
+    daemon = make_daemon(env=nvml.env()).start()
+    [replica] = daemon.wait_ended(daemon.batch(["false"], gpus=2))["replicas"]
+    assert replica["reason"]["code"] == "exit_nonzero"
+
+
+@pytest.mark.full
+def test_a_fallback_to_the_cpu_is_reported_and_stops_nothing(make_daemon, nvml):
+    daemon = make_daemon(env=nvml.env()).start()
+    with closing(Receiver()) as receiver:
+        daemon.client().set_secret("KEY", "key")
+        daemon.client().set_destination("ops", webhook=receiver.url, signing_secret="KEY")
+        nvml.on("cuInit", "error", 803)
+        jobs = [daemon.batch(SLEEP, gpus=1), ready(daemon, gpus=1)]
+        events = wait_for(lambda: receiver.events("gpu.failed"))
+        assert "reboot after a driver upgrade" in events[0]["text"]
+        for job in jobs:
+            daemon.wait_replica(job, lambda replica: "DRIVER_MISMATCH" in str(replica["warning"]))
+        pids = [daemon.replica(job)["pid"] for job in jobs]
+        assert not receiver.events("gpu.recovered")
+
+        nvml.relent()
+        time.sleep(CHECK_SECONDS - 10)
+        for job in jobs:
+            daemon.wait_replica(job, lambda replica: replica["warning"] is None)
+        wait_for(lambda: receiver.events("gpu.recovered"))
+    assert [daemon.replica(job)["pid"] for job in jobs] == pids
