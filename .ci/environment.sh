@@ -49,6 +49,10 @@ locked_uv() {
 write_lock() {
   locked_uv pip compile pyproject.toml --extra dev --universal --python "$BASE_PYTHON" --python-version 3.11 \
     --no-annotate --custom-compile-command ".ci/run lock" --output-file "$LOCK" "$@"
+  # The executable has the versions that the gate tests.
+  locked_uv pip compile pyproject.toml executable/requirements.in --constraint "$LOCK" --python "$BASE_PYTHON" \
+    --python-version 3.13 --python-platform linux \
+    --no-annotate --custom-compile-command ".ci/run lock" --output-file executable/requirements.txt "$@"
 }
 
 # Set VENV and PYTHON to the environment in DIRECTORY, and create it if it is missing or out of date.

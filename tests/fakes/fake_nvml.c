@@ -569,6 +569,11 @@ int nvmlDeviceGetGpuFabricInfo(void *handle, Fabric *fabric)
     return SUCCESS;
 }
 
+int nvmlDeviceGetGpuFabricInfoV(void *handle, unsigned *version)
+{
+    return *version == 0x02000024 ? nvmlDeviceGetGpuFabricInfo(handle, (Fabric *)(version + 1)) : 25;
+}
+
 /* One event set. As with the real library, it receives only the events that occur after registration. */
 static struct {
     int is_registered;

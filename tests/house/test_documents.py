@@ -236,6 +236,16 @@ def test_nothing_of_one_machine_is_committed() -> None:
     assert not found, "\n".join(found)
 
 
+def test_the_executable_has_the_versions_that_the_gate_tests() -> None:
+    tested, built = (
+        dict(re.findall(r"^(\S+)==(\S+)", (ROOT / directory / "requirements.txt").read_text(), re.MULTILINE))
+        for directory in (".ci", "executable")
+    )
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    for name in (Requirement(line).name for line in project["dependencies"]):
+        assert built.get(name) == tested[name], "run .ci/run lock"
+
+
 def test_the_lock_pins_every_package_that_the_gate_installs() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     pins = dict(re.findall(r"^(\S+)==(\S+)", (ROOT / ".ci/requirements.txt").read_text(), re.MULTILINE))

@@ -7,6 +7,9 @@ input, and dies with the thread that started it.
 A device error becomes a problem of that device, a library error fails the reading, and unsupported values are omitted.
 NVML stays initialized between readings, because that takes a second or two per GPU without the persistence daemon. The
 file imports nothing from gpulayer, so it starts in 0.1 s.
+
+Releases of nvidia-ml-py remove names. Only enumeration depends on them: other functions are found through `_optional`,
+and the constants and records, which are part of the driver's ABI, are defined here.
 """
 
 from __future__ import annotations
@@ -62,31 +65,60 @@ _UUID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/-]{0,127}")
 _VERSION = re.compile(r"[0-9][0-9A-Za-z._-]{0,63}")
 _PCI_BUS_ID = re.compile(r"([0-9A-Fa-f]{4,8}):([0-9A-Fa-f]{2}):([0-9A-Fa-f]{2})\.([0-7])")
 
+# From nvml.h.
+NVML_COMPUTEMODE_PROHIBITED = 2
+NVML_COMPUTEMODE_EXCLUSIVE_PROCESS = 3
+NVML_DEVICE_MIG_ENABLE = 1
+NVML_ERROR_INVALID_ARGUMENT = 2
+NVML_ERROR_NOT_SUPPORTED = 3
+NVML_ERROR_NO_PERMISSION = 4
+NVML_ERROR_NOT_FOUND = 6
+NVML_ERROR_INSUFFICIENT_SIZE = 7
+NVML_ERROR_DRIVER_NOT_LOADED = 9
+NVML_ERROR_LIBRARY_NOT_FOUND = 12
+NVML_ERROR_FUNCTION_NOT_FOUND = 13
+NVML_ERROR_GPU_IS_LOST = 15
+NVML_ERROR_RESET_REQUIRED = 16
+NVML_ERROR_LIB_RM_VERSION_MISMATCH = 18
+NVML_ERROR_NO_DATA = 21
+NVML_ERROR_ARGUMENT_VERSION_MISMATCH = 25
+NVML_ERROR_DEPRECATED = 26
+NVML_FEATURE_ENABLED = 1
+NVML_GPU_FABRIC_STATE_NOT_STARTED = 1
+NVML_GPU_FABRIC_STATE_IN_PROGRESS = 2
+NVML_GPU_FABRIC_STATE_COMPLETED = 3
+NVML_MEMORY_ERROR_TYPE_UNCORRECTED = 1
+NVML_NVLINK_DEVICE_TYPE_SWITCH = 2
+NVML_NVLINK_MAX_LINKS = 36
+NVML_SUCCESS = 0
+NVML_VOLATILE_ECC = 0
+_XID_EVENTS = 8
+
 # These errors mean that a value is unavailable, not that the device is faulty.
 _UNAVAILABLE = frozenset(
     {
-        pynvml.NVML_ERROR_INVALID_ARGUMENT,
-        pynvml.NVML_ERROR_NOT_SUPPORTED,
-        pynvml.NVML_ERROR_NO_PERMISSION,
-        pynvml.NVML_ERROR_NOT_FOUND,
-        pynvml.NVML_ERROR_FUNCTION_NOT_FOUND,
-        pynvml.NVML_ERROR_NO_DATA,
-        pynvml.NVML_ERROR_ARGUMENT_VERSION_MISMATCH,
-        pynvml.NVML_ERROR_DEPRECATED,
+        NVML_ERROR_INVALID_ARGUMENT,
+        NVML_ERROR_NOT_SUPPORTED,
+        NVML_ERROR_NO_PERMISSION,
+        NVML_ERROR_NOT_FOUND,
+        NVML_ERROR_FUNCTION_NOT_FOUND,
+        NVML_ERROR_NO_DATA,
+        NVML_ERROR_ARGUMENT_VERSION_MISMATCH,
+        NVML_ERROR_DEPRECATED,
     }
 )
 # After these errors the device is not queried further: every call would fail, taking a second on some drivers.
 _GONE = {
-    pynvml.NVML_ERROR_GPU_IS_LOST: "the GPU is lost: it fell off the bus or was disabled (see the Xid in dmesg)",
-    pynvml.NVML_ERROR_RESET_REQUIRED: "the GPU needs a reset (nvidia-smi --gpu-reset)",
+    NVML_ERROR_GPU_IS_LOST: "the GPU is lost: it fell off the bus or was disabled (see the Xid in dmesg)",
+    NVML_ERROR_RESET_REQUIRED: "the GPU needs a reset (nvidia-smi --gpu-reset)",
 }
 _INIT_HINTS = {
-    pynvml.NVML_ERROR_DRIVER_NOT_LOADED: "load the kernel module with modprobe nvidia, and check dmesg if that fails",
-    pynvml.NVML_ERROR_LIB_RM_VERSION_MISMATCH: (
+    NVML_ERROR_DRIVER_NOT_LOADED: "load the kernel module with modprobe nvidia, and check dmesg if that fails",
+    NVML_ERROR_LIB_RM_VERSION_MISMATCH: (
         "reboot or reload the nvidia modules: the driver was upgraded, but its old kernel module is still loaded"
     ),
-    pynvml.NVML_ERROR_NO_PERMISSION: "give the daemon's user access to /dev/nvidiactl and /dev/nvidia*",
-    pynvml.NVML_ERROR_FUNCTION_NOT_FOUND: "install a driver from 2018 or later",
+    NVML_ERROR_NO_PERMISSION: "give the daemon's user access to /dev/nvidiactl and /dev/nvidia*",
+    NVML_ERROR_FUNCTION_NOT_FOUND: "install a driver from 2018 or later",
 }
 _FAILED_HINT = "check that nvidia-smi works, and check dmesg for NVRM errors"
 # The Xids that mean a hardware or firmware failure. Most others, such as 13, 31, 43 and 45, come from faulty programs.
@@ -115,6 +147,23 @@ class _ProcessV1(ctypes.Structure):
     _fields_ = (("pid", ctypes.c_uint), ("usedGpuMemory", ctypes.c_ulonglong))
 
 
+class _ProcessV2(ctypes.Structure):
+    _fields_ = (*_ProcessV1._fields_, ("instances", ctypes.c_uint * 2))
+
+
+class _FabricV1(ctypes.Structure):
+    _fields_ = (
+        ("clusterUuid", ctypes.c_ubyte * 16),
+        ("status", ctypes.c_uint),
+        ("cliqueId", ctypes.c_uint),
+        ("state", ctypes.c_ubyte),
+    )
+
+
+class _FabricV2(ctypes.Structure):
+    _fields_ = (("version", ctypes.c_uint), *_FabricV1._fields_, ("healthMask", ctypes.c_uint))
+
+
 class _WideProcess(ctypes.Structure):
     """The 32-byte process record that early 535 drivers return from the functions that otherwise use 24 bytes."""
 
@@ -122,7 +171,7 @@ class _WideProcess(ctypes.Structure):
 
 
 # Function name suffixes and their record types, newest first.
-_PROCESS_LAYOUTS = (("_v3", pynvml.c_nvmlProcessInfo_v2_t), ("_v2", pynvml.c_nvmlProcessInfo_v2_t), ("", _ProcessV1))
+_PROCESS_LAYOUTS = (("_v3", _ProcessV2), ("_v2", _ProcessV2), ("", _ProcessV1))
 
 
 class _Facts(NamedTuple):
@@ -206,9 +255,9 @@ class Driver:
         try:
             self._initialise()
             return self._reading()
-        except pynvml.NVMLError_LibraryNotFound:
-            return _no_library()
         except pynvml.NVMLError as error:
+            if error.value == NVML_ERROR_LIBRARY_NOT_FOUND:
+                return _no_library()
             self._forget()
             return _failed(
                 "failed", f"NVIDIA driver error: {_error_text(error)}", _INIT_HINTS.get(error.value, _FAILED_HINT)
@@ -262,7 +311,7 @@ class Driver:
 
     def _driver_version(self) -> str:
         try:
-            version = str(pynvml.nvmlSystemGetDriverVersion())
+            version = str(_optional("nvmlSystemGetDriverVersion")())
         except UnicodeDecodeError:
             version = "?"
         except pynvml.NVMLError as error:
@@ -275,7 +324,7 @@ class Driver:
 
     def _cuda_version(self) -> str:
         try:
-            version = int(pynvml.nvmlSystemGetCudaDriverVersion_v2())
+            version = int(_optional("nvmlSystemGetCudaDriverVersion_v2")())
         except pynvml.NVMLError as error:
             _raise_unless_unavailable(error)
             return ""
@@ -292,9 +341,10 @@ class Driver:
         for index in range(count):
             try:
                 handles[index] = _DeviceQuery(pynvml.nvmlDeviceGetHandleByIndex(index))
-            except pynvml.NVMLError_NoPermission:
-                self._note(f"GPU {index}: this user or container has no permission to access it")
             except pynvml.NVMLError as error:
+                if error.value == NVML_ERROR_NO_PERMISSION:
+                    self._note(f"GPU {index}: this user or container has no permission to access it")
+                    continue
                 handles[index] = query = _DeviceQuery(None)
                 query.is_gone = True
                 problem = _GONE.get(error.value, f"the driver cannot open the GPU: {_error_text(error)}")
@@ -321,13 +371,13 @@ class Driver:
         uuids = {_address(handle): uuid for uuid, handle in present.items() if uuid}
         try:
             if self._events is None:
-                self._events = pynvml.nvmlEventSetCreate()
+                self._events = _optional("nvmlEventSetCreate")()
             for uuid in set(uuids.values()) - self._watched:
                 self._watched.add(uuid)
-                subscription = pynvml.nvmlEventTypeXidCriticalError, self._events
-                _DeviceQuery(present[uuid]).ask("events", pynvml.nvmlDeviceRegisterEvents, *subscription)
+                subscription = _XID_EVENTS, self._events
+                _DeviceQuery(present[uuid]).ask("events", _optional("nvmlDeviceRegisterEvents"), *subscription)
             for _ in range(EVENTS_MAX):
-                event = pynvml.nvmlEventSetWait_v2(self._events, 0)
+                event = _optional("nvmlEventSetWait_v2")(self._events, 0)
                 if event.eventData in _HARDWARE_XIDS and _address(event.device) in uuids:
                     self._xids.setdefault(uuids[_address(event.device)], event.eventData)
         except pynvml.NVMLError:
@@ -344,8 +394,8 @@ class Driver:
         if not facts.model and not query.problems:
             self._note(f"the driver reports no valid name for GPU {index}; declare its model under [[accelerators]]")
         instances = self._mig_instances(index, uuid, facts, query)
-        mode = query.ask("compute mode", pynvml.nvmlDeviceGetComputeMode)
-        is_exclusive = mode == pynvml.NVML_COMPUTEMODE_EXCLUSIVE_PROCESS
+        mode = query.ask("compute mode", _optional("nvmlDeviceGetComputeMode"))
+        is_exclusive = mode == NVML_COMPUTEMODE_EXCLUSIVE_PROCESS
         processes = self._processes(query, memory_mib)
         _check_health(query)
         _check_readiness(query, mode, uses_fabric=instances is None)
@@ -401,7 +451,7 @@ class Driver:
             pci_bus_id=pci_bus_id,
             compute_capability=_compute_capability(query),
             numa_node=self._numa_node(pci_bus_id),
-            minor=query.ask("minor number", pynvml.nvmlDeviceGetMinorNumber),
+            minor=query.ask("minor number", _optional("nvmlDeviceGetMinorNumber")),
         )
         if uuid and not query.problems:
             self._facts[uuid] = facts
@@ -409,7 +459,7 @@ class Driver:
 
     def _memory_mib(self, query: _DeviceQuery, name: str) -> tuple[int, int | None]:
         """Return the device's total memory (0 if unknown) and its used memory."""
-        memory = query.ask("memory", pynvml.nvmlDeviceGetMemoryInfo)
+        memory = query.ask("memory", _optional("nvmlDeviceGetMemoryInfo"))
         if memory is None:
             if not query.problems:
                 self._note(f"the driver does not report the memory size of {name}")
@@ -431,13 +481,13 @@ class Driver:
 
     def _mig_instances(self, index: int, parent: str, facts: _Facts, query: _DeviceQuery) -> list[Json] | None:
         """Return the GPU's MIG instances, or None if MIG is disabled."""
-        mode = query.ask("MIG mode", pynvml.nvmlDeviceGetMigMode)
-        if mode is None or mode[0] != pynvml.NVML_DEVICE_MIG_ENABLE:
+        mode = query.ask("MIG mode", _optional("nvmlDeviceGetMigMode"))
+        if mode is None or mode[0] != NVML_DEVICE_MIG_ENABLE:
             return None
-        slots = query.ask("number of MIG instances", pynvml.nvmlDeviceGetMaxMigDeviceCount) or 0
+        slots = query.ask("number of MIG instances", _optional("nvmlDeviceGetMaxMigDeviceCount")) or 0
         found = []
         for slot in range(min(slots, INSTANCES_MAX)):
-            handle = query.ask("MIG instances", pynvml.nvmlDeviceGetMigDeviceHandleByIndex, slot)
+            handle = query.ask("MIG instances", _optional("nvmlDeviceGetMigDeviceHandleByIndex"), slot)
             if handle is not None:
                 found.append(self._instance(index, parent, facts, _DeviceQuery(handle)))
         return [_with_own_memory(each, found) for each in found]
@@ -516,21 +566,30 @@ class Driver:
 # --- queries ---
 
 
+def _optional(name: str) -> Callable[..., Any]:
+    """Return a function of pynvml. One that pynvml lacks fails like one that the driver lacks."""
+    return getattr(pynvml, name, _missing_function)
+
+
+def _missing_function(*_: object) -> Any:
+    raise pynvml.NVMLError(NVML_ERROR_FUNCTION_NOT_FOUND)
+
+
 def _links(query: _DeviceQuery) -> tuple[set[str], bool]:
     """Return the bus ids at the far ends of the active links, and whether any link leads to a switch."""
     bus_ids: set[str] = set()
     is_on_switch = False
-    for link in range(pynvml.NVML_NVLINK_MAX_LINKS):
-        state = query.ask("NVLinks", pynvml.nvmlDeviceGetNvLinkState, link)
+    for link in range(NVML_NVLINK_MAX_LINKS):
+        state = query.ask("NVLinks", _optional("nvmlDeviceGetNvLinkState"), link)
         if state is None:
             break  # no more links
-        if state != pynvml.NVML_FEATURE_ENABLED:
+        if state != NVML_FEATURE_ENABLED:
             continue
-        kind = query.ask("NVLinks", pynvml.nvmlDeviceGetNvLinkRemoteDeviceType, link)
-        if kind == pynvml.NVML_NVLINK_DEVICE_TYPE_SWITCH:
+        kind = query.ask("NVLinks", _optional("nvmlDeviceGetNvLinkRemoteDeviceType"), link)
+        if kind == NVML_NVLINK_DEVICE_TYPE_SWITCH:
             is_on_switch = True
             continue
-        pci = query.ask("NVLinks", pynvml.nvmlDeviceGetNvLinkRemotePciInfo, link)
+        pci = query.ask("NVLinks", _optional("nvmlDeviceGetNvLinkRemotePciInfo"), link)
         if pci is not None:
             bus_ids.add(_bus_id(pci))
     return bus_ids, is_on_switch
@@ -551,22 +610,22 @@ def _busy_percent(query: _DeviceQuery) -> int | None:
     """Return the GPU's utilization. Placement does not use it, so an error is not a problem of the device."""
     if query.is_gone:
         return None
-    rates = _DeviceQuery(query.handle).ask("utilization", pynvml.nvmlDeviceGetUtilizationRates)
+    rates = _DeviceQuery(query.handle).ask("utilization", _optional("nvmlDeviceGetUtilizationRates"))
     return int(rates.gpu) if rates is not None and rates.gpu <= 100 else None
 
 
 def _check_health(query: _DeviceQuery) -> None:
     errors = query.ask(
         "ECC errors",
-        pynvml.nvmlDeviceGetTotalEccErrors,
-        pynvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED,
-        pynvml.NVML_VOLATILE_ECC,
+        _optional("nvmlDeviceGetTotalEccErrors"),
+        NVML_MEMORY_ERROR_TYPE_UNCORRECTED,
+        NVML_VOLATILE_ECC,
     )
     if errors:
         query.problem(f"{errors} uncorrected ECC errors since the driver was loaded")
-    if query.ask("retired pages", pynvml.nvmlDeviceGetRetiredPagesPendingStatus):
+    if query.ask("retired pages", _optional("nvmlDeviceGetRetiredPagesPendingStatus")):
         query.problem("memory pages are pending retirement: reset the GPU")
-    rows = query.ask("remapped rows", pynvml.nvmlDeviceGetRemappedRows)
+    rows = query.ask("remapped rows", _optional("nvmlDeviceGetRemappedRows"))
     if rows is not None:
         _, _, is_pending, has_failed = rows
         if has_failed:
@@ -577,18 +636,29 @@ def _check_health(query: _DeviceQuery) -> None:
 
 def _check_readiness(query: _DeviceQuery, compute_mode: int | None, *, uses_fabric: bool) -> None:
     """Check the states in which a GPU responds to queries, but CUDA programs cannot start on it."""
-    fields = query.ask("recovery action", pynvml.nvmlDeviceGetFieldValues, [_RECOVERY_ACTION_FIELD])
-    if fields is not None and fields[0].nvmlReturn == pynvml.NVML_SUCCESS and (action := fields[0].value.uiVal):
+    fields = query.ask("recovery action", _optional("nvmlDeviceGetFieldValues"), [_RECOVERY_ACTION_FIELD])
+    if fields is not None and fields[0].nvmlReturn == NVML_SUCCESS and (action := fields[0].value.uiVal):
         query.problem(f"the driver requests {_RECOVERY_ACTIONS.get(action, f'recovery action {action}')}")
-    if compute_mode == pynvml.NVML_COMPUTEMODE_PROHIBITED:
+    if compute_mode == NVML_COMPUTEMODE_PROHIBITED:
         query.problem("its compute mode is Prohibited: run nvidia-smi -c DEFAULT")
-    fabric = pynvml.c_nvmlGpuFabricInfo_t()
-    if uses_fabric:
-        query.ask("fabric state", pynvml.nvmlDeviceGetGpuFabricInfo, ctypes.byref(fabric))
-    if fabric.state in (pynvml.NVML_GPU_FABRIC_STATE_NOT_STARTED, pynvml.NVML_GPU_FABRIC_STATE_IN_PROGRESS):
+    fabric = _fabric(query) if uses_fabric else None
+    if fabric is None:
+        return
+    if fabric.state in (NVML_GPU_FABRIC_STATE_NOT_STARTED, NVML_GPU_FABRIC_STATE_IN_PROGRESS):
         query.problem("it has not joined the NVLink fabric: start nvidia-fabricmanager")
-    elif fabric.state == pynvml.NVML_GPU_FABRIC_STATE_COMPLETED and fabric.status and fabric.status not in _UNAVAILABLE:
+    elif fabric.state == NVML_GPU_FABRIC_STATE_COMPLETED and fabric.status and fabric.status not in _UNAVAILABLE:
         query.problem(f"it failed to join the NVLink fabric (NVML error {fabric.status}): check nvidia-fabricmanager")
+
+
+def _fabric(query: _DeviceQuery) -> ctypes.Structure | None:
+    """Return the NVLink fabric's record. Old drivers have only the first function, and CUDA 14 removes that."""
+    for name, record in (
+        ("nvmlDeviceGetGpuFabricInfo", _FabricV1()),
+        ("nvmlDeviceGetGpuFabricInfoV", _FabricV2(version=2 << 24 | ctypes.sizeof(_FabricV2))),
+    ):
+        if query.ask("fabric state", _optional(name), ctypes.byref(record)) is not None:
+            return record
+    return None
 
 
 def _address(handle: Any) -> int | None:
@@ -599,9 +669,9 @@ def _shared_memory_mib(query: _DeviceQuery) -> int:
     """Return the GPU's part of the host's memory if it has no memory of its own (GB10, Jetson), otherwise 0."""
     if not query.is_gone:
         try:
-            pynvml.nvmlDeviceGetMemoryInfo(query.handle)
+            _optional("nvmlDeviceGetMemoryInfo")(query.handle)
         except pynvml.NVMLError as error:
-            if error.value == pynvml.NVML_ERROR_NOT_SUPPORTED:
+            if error.value == NVML_ERROR_NOT_SUPPORTED:
                 return int(_host_memory_mib() * UNIFIED_SHARE)
     return 0
 
@@ -651,7 +721,7 @@ def _model(query: _DeviceQuery) -> str:
 
 def _name(handle: Any) -> str:
     try:
-        return str(pynvml.nvmlDeviceGetName(handle))
+        return str(_optional("nvmlDeviceGetName")(handle))
     except UnicodeDecodeError:
         return ""
 
@@ -661,26 +731,26 @@ def _instance_model(query: _DeviceQuery, gpu_model: str, memory_mib: int) -> str
     model = _model(query)
     if "MIG" in model:
         return model
-    attributes = query.ask("slices", pynvml.nvmlDeviceGetAttributes_v2)
+    attributes = query.ask("slices", _optional("nvmlDeviceGetAttributes_v2"))
     slices = f"{attributes.gpuInstanceSliceCount}g." if attributes is not None else ""
     return f"{model or gpu_model} MIG {slices}{round(memory_mib / 1024)}gb".strip()
 
 
 def _mig_ids(query: _DeviceQuery) -> list[int] | None:
-    functions = pynvml.nvmlDeviceGetGpuInstanceId, pynvml.nvmlDeviceGetComputeInstanceId
+    functions = _optional("nvmlDeviceGetGpuInstanceId"), _optional("nvmlDeviceGetComputeInstanceId")
     ids = [query.ask("instance id", function) for function in functions]
     return None if None in ids else ids
 
 
 def _compute_capability(query: _DeviceQuery) -> str:
-    capability = query.ask("compute capability", pynvml.nvmlDeviceGetCudaComputeCapability)
+    capability = query.ask("compute capability", _optional("nvmlDeviceGetCudaComputeCapability"))
     if capability is None or not (0 < capability[0] < 1000 and 0 <= capability[1] < 1000):
         return ""
     return f"{capability[0]}.{capability[1]}"
 
 
 def _pci_bus_id(query: _DeviceQuery) -> str:
-    pci = query.ask("PCI address", pynvml.nvmlDeviceGetPciInfo_v3)
+    pci = query.ask("PCI address", _optional("nvmlDeviceGetPciInfo_v3"))
     return _bus_id(pci) if pci is not None else ""
 
 
@@ -702,7 +772,7 @@ def _running(handle: Any, kind: str) -> _Processes:
         function = getattr(pynvml.nvmlLib, f"nvmlDeviceGet{kind}RunningProcesses{suffix}", None)
         if function is not None:
             return _fetch(function, handle, layout)
-    raise pynvml.NVMLError(pynvml.NVML_ERROR_FUNCTION_NOT_FOUND)
+    raise pynvml.NVMLError(NVML_ERROR_FUNCTION_NOT_FOUND)
 
 
 def _fetch(function: Any, handle: Any, layout: Any) -> _Processes:
@@ -711,9 +781,9 @@ def _fetch(function: Any, handle: Any, layout: Any) -> _Processes:
         entries = (_WideProcess * room)()
         count = ctypes.c_uint(room)
         status = function(handle, ctypes.byref(count), entries)
-        if status == pynvml.NVML_SUCCESS or (status == pynvml.NVML_ERROR_INSUFFICIENT_SIZE and room == PROCESSES_MAX):
+        if status == NVML_SUCCESS or (status == NVML_ERROR_INSUFFICIENT_SIZE and room == PROCESSES_MAX):
             break
-        if status != pynvml.NVML_ERROR_INSUFFICIENT_SIZE:
+        if status != NVML_ERROR_INSUFFICIENT_SIZE:
             raise pynvml.NVMLError(status)
         room = min(max(count.value, room) * 2, PROCESSES_MAX)
     # With too small a buffer, the driver fills in what fits or nothing; unfilled entries are zero.

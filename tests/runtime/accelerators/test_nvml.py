@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import pynvml
 import pytest
 import trio
 import trio.testing
@@ -623,6 +625,36 @@ async def test_a_library_that_crashes_takes_only_the_child_along(
     assert child.pid is None
     fake.relent()
     await reading_at_last(child)
+
+
+def read_without(fake: FakeNvml, directory: Path, names: str) -> Reading:
+    """Read the driver through a pynvml that does not export the names that match a pattern."""
+    (directory / "whole_pynvml.py").symlink_to(pynvml.__file__)
+    (directory / "pynvml.py").write_text(
+        "import re, whole_pynvml\n"
+        "def __getattr__(name):\n"
+        f"    return getattr(None if re.fullmatch({names!r}, name) else whole_pynvml, name)\n"
+    )
+    path = f"{directory}{os.pathsep}{Path(gpulayer.__file__).parent.parent}"
+    result = read_once(WAIT_SECONDS_MAX, environment={**environment(fake), "PYTHONPATH": path})
+    assert isinstance(result, Reading), result
+    return result
+
+
+def test_gpus_are_found_with_nothing_of_pynvml_but_enumeration(fake: FakeNvml, tmp_path: Path) -> None:
+    needed = "(NVMLError|nvml(Init|Shutdown|Lib|DeviceGet(Count|HandleByIndex|UUID)))"
+    devices = read_without(fake, tmp_path, f"(?!{needed}$).*").devices
+    assert [(device.uuid, device.problems) for device in devices] == [(uuid, ()) for uuid in fake.uuids]
+    # MIG and NVLink need no other name either.
+    assert not re.findall(rf"pynvml\.(?!{needed}\b)\w", Path(nvml_child.__file__).read_text())
+
+
+def test_the_fabric_is_read_without_its_deprecated_function(fake: FakeNvml, tmp_path: Path) -> None:
+    fake.gpus[1].fabric = (1, 0)
+    fake.write()
+    joined, waiting = read_without(fake, tmp_path, "nvmlDeviceGetGpuFabricInfo").devices
+    assert not joined.problems
+    assert "nvidia-fabricmanager" in waiting.problems[0]
 
 
 def test_the_last_words_of_a_child_are_told(fake: FakeNvml, tmp_path: Path) -> None:
