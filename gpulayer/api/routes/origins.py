@@ -205,7 +205,7 @@ def with_callers_origin(spec: JobSpec, given: OriginBody | None, caller: Caller)
 
 
 def _with_origin(spec: JobSpec, given: OriginBody, checkpoint: str | None) -> JobSpec:
-    spec = replace(spec, origin=given.origin(checkpoint))
+    spec = replace(spec, origin=given.origin(checkpoint), requirements=replace(spec.requirements, is_from_shell=True))
     validate_spec(spec)  # older versions of msgspec skip it in `replace`
     return spec
 

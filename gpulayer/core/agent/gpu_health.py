@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.agent.gpu_mask import Masks, hidden_by
+from gpulayer.core.agent.notebooks import NotebookWatch
 from gpulayer.core.agent.self_tests import SelfTests
 from gpulayer.core.agent.shared_memory import DesktopReserve
 from gpulayer.model.nodes.inventory import CONFIRM_SECONDS, DeviceProcess, DeviceReading, Reading, ReadingFailed
@@ -50,6 +51,8 @@ class SeenProcess(Struct, frozen=True, kw_only=True):
     """For display: `python of user anna`."""
     shim_pid: int | None = None
     """The nearest shim above a managed process."""
+    is_own: bool = False
+    """It belongs to the daemon's user, and works for nobody else."""
 
 
 class GpuProcess(Struct, frozen=True, kw_only=True):
@@ -122,6 +125,7 @@ class _Device:
     elsewhere: Elsewhere | None = None
     lock_trouble: str = ""
     desktop: DesktopReserve = field(default_factory=DesktopReserve)
+    notebook: NotebookWatch = field(default_factory=NotebookWatch)
 
     def accelerator(self, tests: SelfTests | None = None) -> Accelerator:
         if self.foreign:
@@ -142,6 +146,7 @@ class _Device:
             foreign=foreign,
             foreign_milli=milli,
             desktop_mib=self.desktop.mib,
+            notebook_mib=self.notebook.idle_mib if self.elsewhere is None else 0,
         )
 
 
@@ -376,6 +381,9 @@ class Inventory:
 
     def readings(self, uuids: Iterable[str]) -> list[DeviceReading]:
         return [self._seen[uuid] for uuid in uuids if uuid in self._seen]
+
+    def readings_with_notebooks(self, uuids: Iterable[str]) -> list[DeviceReading]:
+        return [replace(seen, notebook_mib=self._found[seen.uuid].notebook.idle_mib) for seen in self.readings(uuids)]
 
     def users_of(self, uuid: str) -> str:
         """Describe the foreign processes on a device, or return an empty string."""
@@ -615,11 +623,14 @@ class Inventory:
             # Omit the exact count, which would change the text every second.
             device.foreign = f"more than {len(seen.processes)} processes"
             device.reported_mib = {}
+            device.notebook = NotebookWatch()
             return
         others = [process for process in listed if _kind_of(processes, process.pid) == "foreign"]
         if seen.uuid not in event.held:  # otherwise dead pids belong to a replica that has just ended
             others += gone
         now_mib = {process.pid: process.memory_mib for process in others}
+        are_own = all(pid in processes and processes[pid].is_own for pid in now_mib)
+        device.notebook.observe(seen, now_mib if are_own else {}, now, is_held=seen.uuid in event.held)
         if not now_mib:
             is_filled = not listed and seen.uuid not in event.held and _is_filled(seen)
             device.foreign = _FILLED if is_filled else ""
@@ -792,7 +803,7 @@ def _listed(device: DeviceReading) -> list[DeviceProcess]:
 
 
 def _bare(device: Accelerator) -> Accelerator:
-    return replace(device, unhealthy="", fault="", foreign="", foreign_milli=0, desktop_mib=0)
+    return replace(device, unhealthy="", fault="", foreign="", foreign_milli=0, desktop_mib=0, notebook_mib=0)
 
 
 def _kind_of(processes: Mapping[int, SeenProcess], pid: int) -> str:

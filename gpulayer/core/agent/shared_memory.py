@@ -47,10 +47,12 @@ def sharing_notes(devices: Iterable[DeviceReading]) -> list[str]:
 
 
 def _left_mib(device: DeviceReading) -> int:
-    return max(0, device.memory_mib - device.desktop_mib)
+    return max(0, device.memory_mib - device.desktop_mib - device.notebook_mib)
 
 
 def _neighbour(device: DeviceReading) -> str:
+    if device.notebook_mib:
+        return "an idle process of yours"
     if device.visible_mib:
         return "the host" if device.shares_host_memory else "another MIG instance"
     return "a desktop" if device.desktop_mib and device.memory_mib else ""

@@ -404,6 +404,7 @@ def _what_changed_in_facts(was: Accelerator, now: Accelerator) -> str:
         ("NVLink to", ", ".join(was.nvlink_peers), ", ".join(now.nvlink_peers)),
         ("parent", was.parent, now.parent),
         ("memory for a desktop", format_size(was.desktop_mib), format_size(now.desktop_mib)),
+        ("memory of idle processes", format_size(was.notebook_mib), format_size(now.notebook_mib)),
         ("external use", format_gpus(was.foreign_milli), format_gpus(now.foreign_milli)),
     ]
     none = (None, "")

@@ -106,6 +106,7 @@ def node_capacity(
     rooms = tuple(rooms)
     free = left_of(node, (holder.assignment for holder in holders))
     idle = idle_milli_of(node, free)
+    idle |= {device.uuid: 0 for device in node.capabilities.accelerators if device.notebook_mib}
     is_open = seen.state == "alive" and not node.shown_marks and not seen.troubles
     if not is_open:
         idle = dict.fromkeys(idle, 0)

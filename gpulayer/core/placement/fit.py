@@ -170,7 +170,7 @@ def free_of(state: ClusterState) -> dict[NodeId, Free]:
 
 def left_of(node: Node, assignments: Iterable[Assignment] = ()) -> Free:
     """Return what the assignments leave free on a node."""
-    gpu_milli = {device.uuid: MILLI - device.foreign_milli for device in gpus_of(node)}
+    gpu_milli = {device.uuid: MILLI - device.taken_milli for device in gpus_of(node)}
     has = node.capabilities
     cpus_milli = has.cpus_milli
     memory_mib = has.memory_mib
@@ -204,7 +204,7 @@ def idle_milli_of(node: Node, free: Free) -> dict[str, int]:
     """
     devices = node.capabilities.accelerators
     left = {device.uuid: max(0, free.gpu_milli.get(device.uuid, 0)) for device in devices}
-    held = {device.uuid for device in devices if left[device.uuid] < MILLI - device.foreign_milli}
+    held = {device.uuid for device in devices if left[device.uuid] < MILLI - device.taken_milli}
     split = {device.parent for device in devices if device.parent and device.uuid in held}
     shut = split | {device.uuid for device in devices if device.unhealthy or device.parent in held}
     if node.blocks:
@@ -265,7 +265,7 @@ def count_fitting(needs: Requirements, node: Node, free: Free, most: int) -> int
             return most
         # Shares fill one GPU before they use the next, so each round fills its devices.
         times = min(free.gpu_milli[share.uuid] // share.milli for share in found.devices)
-        if any(device.desktop_mib for device in node.capabilities.accelerators):
+        if any(device.desktop_mib or device.notebook_mib for device in node.capabilities.accelerators):
             times = 1  # the last shares may not fit beside it
         left = {share.uuid: free.gpu_milli[share.uuid] - times * share.milli for share in found.devices}
         free = replace(free, gpu_milli={**free.gpu_milli, **left})
@@ -430,13 +430,14 @@ def gpu_memory_needed(needs: Requirements) -> int:
 
 
 def _fits_beside_desktop(needs: Requirements, device: Accelerator, free: Free) -> bool:
-    if device.desktop_mib * 100 <= device.memory_mib * _DESKTOP_PERCENT_IGNORED:
+    others_mib = device.desktop_mib + device.notebook_mib
+    if others_mib * 100 <= device.memory_mib * _DESKTOP_PERCENT_IGNORED:
         return True
     # A share keeps its whole size while the desktop fits in the part that no job holds.
     unassigned_mib = device.memory_mib * free.gpu_milli[device.uuid] // MILLI
-    if unassigned_mib - device.desktop_mib >= needs.gpu_memory_mib:
+    if unassigned_mib - others_mib >= needs.gpu_memory_mib:
         return True
-    return _has_memory(needs, max(0, device.memory_mib - device.desktop_mib))
+    return _has_memory(needs, max(0, device.memory_mib - others_mib))
 
 
 def _other_users(device: Accelerator) -> str:
@@ -581,6 +582,8 @@ def _of_one_kind(
         undivided = [device for device in unblocked if _is_undivided(device, node, free)]
     # Select by free share, so that a shared GPU is never assigned whole, nor a whole one shared.
     with_room = [device for device in undivided if free.gpu_milli.get(device.uuid, 0) >= milli]
+    if not needs.may_join_notebook:
+        with_room = [device for device in with_room if not device.notebook_mib]
     if needs.gpu_memory_mib:
         with_room = [device for device in with_room if _fits_beside_desktop(needs, device, free)]
     available = _side_by_side(with_room) if number > 1 else with_room
@@ -648,7 +651,7 @@ def _is_undivided(device: Accelerator, node: Node, free: Free) -> bool:
         return True
     by_uuid = {each.uuid: each for each in node.capabilities.accelerators}
     return all(
-        free.gpu_milli.get(uuid, 0) >= MILLI - by_uuid[uuid].foreign_milli
+        free.gpu_milli.get(uuid, 0) >= MILLI - by_uuid[uuid].taken_milli
         for uuid in excluded_by(device.uuid, node.capabilities.accelerators)
     )
 
@@ -664,11 +667,11 @@ def _side_by_side(devices: Sequence[Accelerator]) -> list[Accelerator]:
 
 def _without_others(device: Accelerator, free: Free) -> int:
     """Return the device's free share, ignoring use by unmanaged processes."""
-    return free.gpu_milli.get(device.uuid, 0) + device.foreign_milli
+    return free.gpu_milli.get(device.uuid, 0) + device.taken_milli
 
 
 # Sorts devices of one kind, smallest first.
-_in_order = attrgetter("memory_mib", "model", "vendor", "compute_capability", "desktop_mib", "uuid")
+_in_order = attrgetter("memory_mib", "model", "vendor", "compute_capability", "notebook_mib", "desktop_mib", "uuid")
 
 
 def _smallest(devices: Sequence[Accelerator], number: int) -> list[Accelerator]:

@@ -289,6 +289,7 @@ class Index:
                 kind,
                 places.get(device.parent),
                 device.foreign_milli,
+                device.notebook_mib,
                 (device.label, device.desktop_mib) if device.desktop_mib else None,
                 (device.label, device.unhealthy, device.foreign) if device.unhealthy or device.foreign else None,
                 node.blocked(device),

@@ -109,7 +109,7 @@ def _make_of(device: Accelerator) -> tuple[str, str, int]:
 
 
 def _is_allowed(device: Accelerator, node: Node, needs: Requirements) -> bool:
-    idle = replace(device, foreign="", foreign_milli=0, desktop_mib=0)
+    idle = replace(device, foreign="", foreign_milli=0, desktop_mib=0, notebook_mib=0)
     alone = replace(node, capabilities=replace(node.capabilities, accelerators=(idle,)), blocks=())
     return _fits(replace(needs, gpus_milli=MILLI), alone)
 

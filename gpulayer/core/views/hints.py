@@ -76,6 +76,7 @@ HINTS: dict[str, str] = {
     ),
     "no_gpu_index": "use --gpu-ids uuid if the program accepts UUIDs",
     "gpu_uuid_rejected": "the program needs numeric GPU ids: use --gpu-ids index",
+    "gpu_shared": "the job has only the memory that is left; if it needs more, have that process ended",
     "gpu_not_held": "remove whatever overrides CUDA_VISIBLE_DEVICES; `gpulayer audit` lists the processes",
     "device_lost": (
         "run `gpulayer resources detect` on the node to diagnose the GPU; use --retry-max-attempts to reschedule a "

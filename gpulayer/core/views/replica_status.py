@@ -39,7 +39,7 @@ from gpulayer.model.nodes.node_view import NodeState, NodeView
 from gpulayer.model.scheduling.pool import backoff_ends_utc
 from gpulayer.model.serving.fallback import BUILD_REPLACED
 from gpulayer.model.state.cluster import Job, Replica
-from gpulayer.model.units import format_duration, format_size, format_time
+from gpulayer.model.units import MILLI, format_duration, format_size, format_time
 
 _CODE_BY_NODE_STATE: Mapping[NodeState, str] = {
     "suspect": "node_suspect",
@@ -195,14 +195,17 @@ def _with_run_warnings(
     nodes: Mapping[NodeId, Node],
     now_utc: float,
 ) -> ReplicaView:
-    """Choose the one warning that a view has: an unhealthy GPU, else the node's own warning, else a crash loop."""
+    """Choose the one warning that a view has: an unhealthy GPU, the node's own, a crash loop, or a shared GPU."""
     node = nodes.get(assignment.node)
     if node is not None and (unhealthy := _unhealthy_device(job.spec, view, node)) is not None:
         view = replace(view, warning=unhealthy)
     if status is None:
         return view
     was_moved = assignment.carried_restarts > 0
-    return _with_crash_loop(view, _crash_loop(job, was_moved, status, now_utc))
+    view = _with_crash_loop(view, _crash_loop(job, was_moved, status, now_utc))
+    if node is not None and view.warning is None and (shared := _shared_device(view, node)) is not None:
+        return replace(view, warning=shared)
+    return view
 
 
 def _with_crash_loop(view: ReplicaView, crash_loop: Reason | None) -> ReplicaView:
@@ -395,6 +398,19 @@ def _unhealthy_device(spec: JobSpec, view: ReplicaView, node: Node) -> Reason | 
         + ("; the replica stays (--on-gpu-fault keep)" if stays else ""),
         hint=f"{remedy}; run `gpulayer resources detect` on {node.name} to diagnose the GPU",
     )
+
+
+def _shared_device(view: ReplicaView, node: Node) -> Reason | None:
+    """Return a warning if a foreign process uses one of a running replica's GPUs."""
+    if view.pid is None:
+        return None
+    held = {share.uuid for share in view.devices}
+    for device in node.capabilities.accelerators:
+        # A smaller foreign share is one that another daemon has properly locked.
+        if device.uuid in held and device.foreign_milli == MILLI:
+            text = f"{device.label} is shared with a process outside this job: {device.foreign}"
+            return Reason(code="gpu_shared", text=text)
+    return None
 
 
 def _started_at_utc(exit: Exit | None) -> float | None:

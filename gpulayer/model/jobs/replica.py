@@ -105,6 +105,7 @@ REASON_CODES: tuple[str, ...] = (
     "not_synced",
     "gpu_broken",
     "gpu_unused",
+    "gpu_shared",
     "slow_cpu_build",
     "build_failed",
     "build_replaced",

@@ -216,6 +216,13 @@ class Requirements(Struct, frozen=True, kw_only=True):
     ] = False
     user: str | None = None
     """Not an option. The owner of a job that was submitted with the role `user`, whose account it runs as."""
+    is_from_shell: bool = False
+    """Not an option. The job is from `gpulayer run`."""
+
+    @property
+    def may_join_notebook(self) -> bool:
+        """Whether the daemon's own user has started it, as they could have without gpulayer."""
+        return self.is_from_shell and self.user is None and not self.exclusive
 
     def __post_init__(self) -> None:
         validate_declared(self, _BOUNDED)

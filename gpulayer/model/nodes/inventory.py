@@ -33,6 +33,8 @@ class DeviceReading(Struct, frozen=True, kw_only=True):
     """The total that CUDA reports, if `memory_mib` is only a part of it: unified memory, or a shared MIG instance."""
     desktop_mib: int = 0
     """The memory that a desktop session holds."""
+    notebook_mib: int = 0
+    """See `Accelerator.notebook_mib`. The inventory adds it, because a single reading cannot tell."""
     shares_host_memory: bool = False
     """The GPU uses the host's memory, so a declared size overrides `memory_mib`."""
     needs_declaration: bool = False

@@ -59,6 +59,8 @@ class Accelerator(Struct, frozen=True, kw_only=True):
     """The share that they use; 1000 if it is unknown."""
     desktop_mib: int = 0
     """The memory that is set aside for a desktop session (core/agent/shared_memory.py)."""
+    notebook_mib: int = 0
+    """If all of `foreign` are idle processes of the daemon's own user, their memory (core/agent/notebooks.py)."""
 
     def __post_init__(self) -> None:
         if self.kind not in ACCELERATOR_KINDS:
@@ -95,14 +97,19 @@ class Accelerator(Struct, frozen=True, kw_only=True):
         return self.model.partition(" MIG ")[2]
 
     @property
+    def taken_milli(self) -> int:
+        """The share that no job can get, because others use it. Some jobs may run beside an idle notebook."""
+        return 0 if self.notebook_mib else self.foreign_milli
+
+    @property
     def usable_milli(self) -> int:
         """The share that gpulayer may assign, including what is already assigned."""
-        return 0 if self.unhealthy else MILLI - self.foreign_milli
+        return 0 if self.unhealthy else MILLI - self.taken_milli
 
 
 def without_desktops(devices: Iterable[Accelerator]) -> tuple[Accelerator, ...]:
     """Return the devices for a command that must be valid at every feature level."""
-    return tuple(replace(device, desktop_mib=0) for device in devices)
+    return tuple(replace(device, desktop_mib=0, notebook_mib=0) for device in devices)
 
 
 def _beginning_of(uuid: str) -> str:

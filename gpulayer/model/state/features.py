@@ -350,6 +350,9 @@ _ROWS: tuple[Feature, ...] = (
     Feature(
         level=5, name="updating an idle service", formats=("PostponeRollout", "Rollout.postponed", "Job.paused_rollout")
     ),
+    Feature(
+        level=5, name="GPUs with an idle notebook", formats=("Accelerator.notebook_mib", "Requirements.is_from_shell")
+    ),
     # Add new features above this line.
 )
 

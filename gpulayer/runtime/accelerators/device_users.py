@@ -73,7 +73,8 @@ class DeviceUsers:
                     now[pid] = before
                 continue
             if before is None or before.start_time != stat.start_time:
-                before = _Known(stat.start_time, SeenProcess(kind="managed", name=self._described(stat)))
+                seen = SeenProcess(kind="managed", name=self._described(stat), is_own=_is_own(stat))
+                before = _Known(stat.start_time, seen)
             # A managed process can lose its shim, but a foreign process never gains one.
             if before.seen.kind == "managed":
                 shim_pid = _shim_above(stat) or _shim_of_container(pid)
@@ -101,6 +102,16 @@ class DeviceUsers:
             except KeyError:
                 self._users[uid] = str(uid)
         return f"{command} of user {self._users[uid]}"
+
+
+def _is_own(stat: tree.ProcessStat) -> bool:
+    """Anybody's container may run under this user's id, and an MPS server holds the memory of its clients."""
+    try:
+        is_same_user = os.stat(f"/proc/{stat.pid}").st_uid == os.geteuid()
+        is_in_container = os.readlink(f"/proc/{stat.pid}/ns/pid") != os.readlink("/proc/self/ns/pid")
+    except OSError:
+        return False
+    return is_same_user and not is_in_container and stat.comm != "nvidia-cuda-mps"
 
 
 def _without_stat(pid: int) -> SeenProcess:

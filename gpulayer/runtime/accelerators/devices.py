@@ -384,7 +384,9 @@ class Devices:
         gone = [f"cannot lock the devices of {attempt}: another process holds them" for attempt in self._unlocked]
         return (*sorted(removed), *sorted(gone), *sorted(self._misuse)[:MISUSE_WARNINGS_MAX])
 
-    async def take(self, attempt: AttemptId, shares: Sequence[DeviceShare]) -> AcquireFailure | None:
+    async def take(
+        self, attempt: AttemptId, shares: Sequence[DeviceShare], may_join_notebook: bool = False
+    ) -> AcquireFailure | None:
         """Lock the devices for the attempt, and return None on success.
 
         The node has the final say (P3): it refuses a device that is unhealthy or used by others, whatever the
@@ -406,23 +408,23 @@ class Devices:
                 return self._failure(shares, self._obstacle(gone))
             return self._failure(shares, f"{unhealthy[0].label} is unhealthy: {unhealthy[0].unhealthy}")
         with trio.move_on_after(ACQUIRE_SECONDS_MAX):
-            return await self._take(attempt, shares, missing)
+            return await self._take(attempt, shares, missing, may_join_notebook)
         self.release(attempt)
         return self._failure(shares, f"timed out after {ACQUIRE_SECONDS_MAX:g} s")
 
     async def _take(
-        self, attempt: AttemptId, shares: Sequence[DeviceShare], missing: Sequence[DeviceShare]
+        self, attempt: AttemptId, shares: Sequence[DeviceShare], missing: Sequence[DeviceShare], may_join_notebook: bool
     ) -> AcquireFailure | None:
         if not await self.wait_for_first_poll():
             return self._failure(shares, "the driver has not responded yet")
-        if obstacle := self._obstacle(missing):
+        if obstacle := self._obstacle(missing, may_join_notebook):
             return self._failure(shares, obstacle)
         failure = await self._lock(attempt, missing)
         if failure is not None or not self.lists_processes(missing):
             return failure
         # Poll again under the locks: the last reading may be a second old, and a process may outlive its lock.
         await self.poll_now()
-        if obstacle := self._obstacle(missing) or self._leftover(missing):
+        if obstacle := self._obstacle(missing, may_join_notebook) or self._leftover(missing):
             self.release(attempt)
             return self._failure(shares, obstacle)
         return None
@@ -493,7 +495,7 @@ class Devices:
             taken.append(found)
         return taken
 
-    def _obstacle(self, shares: Iterable[DeviceShare]) -> str:
+    def _obstacle(self, shares: Iterable[DeviceShare], may_join_notebook: bool = False) -> str:
         for share in shares:
             device = self.inventory.device(share.uuid)
             if device is None:
@@ -501,7 +503,7 @@ class Devices:
             if device.unhealthy:
                 return f"{device.label} is unhealthy: {device.unhealthy}"
             users = self.inventory.users_of(share.uuid)
-            if users:
+            if users and not (may_join_notebook and device.notebook_mib):
                 return f"{device.label} is used by other processes: {users}"
         return ""
 

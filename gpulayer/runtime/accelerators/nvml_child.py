@@ -48,6 +48,9 @@ DESKTOP_SHARE = 1 / 3
 DESKTOP_MIB_MAX = 4096
 # A compositor may be listed as computing too. A training that also renders holds more than this.
 COMPOSITOR_MIB_MAX = 256
+# So is a remote desktop or a browser that encodes video. At this size, the process's name tells it from a training.
+ENCODER_MIB_MAX = 1024
+_TRAINING_NAMES = (b"python", b"ipython", b"pt_", b"ray::")
 # An idle MPS server holds about 30 MiB. Its clients are listed separately, or before Volta as part of its memory.
 MPS_SERVER_MIB_IGNORED = 128
 # A GPU with unified memory is listed with this share of the host's, and --memory reserves from the rest.
@@ -396,7 +399,7 @@ class Driver:
         instances = self._mig_instances(index, uuid, facts, query)
         mode = query.ask("compute mode", _optional("nvmlDeviceGetComputeMode"))
         is_exclusive = mode == NVML_COMPUTEMODE_EXCLUSIVE_PROCESS
-        processes = self._processes(query, memory_mib)
+        processes = self._processes(query, memory_mib, is_exclusive=is_exclusive)
         _check_health(query)
         _check_readiness(query, mode, uses_fabric=instances is None)
         if (xid := self._xids.get(uuid)) and not query.is_gone:
@@ -513,15 +516,21 @@ class Driver:
 
     # --- processes ---
 
-    def _processes(self, query: _DeviceQuery, total_mib: int) -> Json:
+    def _processes(self, query: _DeviceQuery, total_mib: int, *, is_exclusive: bool = False) -> Json:
         """List each pid once. `processes` is None if unsupported, and shorter than `process_count` if truncated."""
         compute, graphics, mps = (
             query.ask("processes", _running, kind) for kind in ("Compute", "Graphics", "MPSCompute")
         )
         if compute is None:
             return {"processes": None, "process_count": 0}
-        computing = compute.memory_mib.keys() | (mps.memory_mib.keys() if mps is not None else set())
-        desktop = _desktop(graphics.memory_mib, computing, total_mib) if graphics is not None else set()
+        computing = compute.memory_mib | (mps.memory_mib if mps is not None else {})
+        drawing = graphics.memory_mib if graphics is not None else {}
+        working = {
+            pid
+            for pid in computing.keys() & drawing.keys()
+            if _is_compute_work(pid, max(computing[pid] or 0, drawing[pid] or 0), is_exclusive)
+        }
+        desktop = _desktop(drawing, working, total_mib)
         memory_mib: dict[int, int | None] = {}
         unlisted = 0
         for kind in (compute, mps, graphics):
@@ -529,12 +538,11 @@ class Driver:
                 continue
             unlisted += kind.claimed - len(kind.memory_mib)
             for pid, mib in kind.memory_mib.items():
-                is_desktop = pid in desktop and (kind is graphics or (mib or 0) <= COMPOSITOR_MIB_MAX)
-                if not is_desktop and not _is_idle_mps_server(pid, mib):
+                if pid not in desktop and not _is_idle_mps_server(pid, mib):
                     memory_mib[pid] = max(mib or 0, memory_mib.get(pid) or 0) or mib
         listed = list(memory_mib.items())[: min(PROCESSES_MAX, self._room)]
         self._room -= len(listed)
-        desktop_mib = sum(graphics.memory_mib[pid] for pid in desktop - memory_mib.keys())
+        desktop_mib = sum(drawing[pid] for pid in desktop)
         return {
             "processes": listed,
             "process_count": len(memory_mib) + unlisted,
@@ -695,10 +703,20 @@ def _with_own_memory(instance: Json, instances: list[Json]) -> Json:
     }
 
 
-def _desktop(drawing_mib: dict[int, int | None], computing: set[int], total_mib: int) -> set[int]:
+def _is_compute_work(pid: int, memory_mib: int, is_exclusive: bool) -> bool:
+    """Return whether a process that both computes and draws is more than a part of a desktop."""
+    if memory_mib <= COMPOSITOR_MIB_MAX:
+        return False
+    if memory_mib > ENCODER_MIB_MAX or is_exclusive:
+        return True
+    name = _process_name(pid)
+    return not name or name.startswith(_TRAINING_NAMES)
+
+
+def _desktop(drawing_mib: dict[int, int | None], working: set[int], total_mib: int) -> set[int]:
     """Return the graphics processes that leave the GPU usable."""
     known = {pid: mib for pid, mib in drawing_mib.items() if mib is not None}
-    session = {pid: mib for pid, mib in known.items() if pid not in computing or mib <= COMPOSITOR_MIB_MAX}
+    session = {pid: mib for pid, mib in known.items() if pid not in working}
     if sum(session.values()) <= min(DESKTOP_SHARE * total_mib, DESKTOP_MIB_MAX):
         return set(session)
     return {pid for pid, mib in session.items() if mib <= DRAWING_MIB_IGNORED}
@@ -707,10 +725,15 @@ def _desktop(drawing_mib: dict[int, int | None], computing: set[int], total_mib:
 def _is_idle_mps_server(pid: int, memory_mib: int | None) -> bool:
     if (memory_mib or 0) > MPS_SERVER_MIB_IGNORED:
         return False
+    return _process_name(pid) == b"nvidia-cuda-mps"
+
+
+def _process_name(pid: int) -> bytes:
+    """Return the 15 characters that the kernel keeps, or nothing if the process is hidden or gone."""
     try:
-        return Path(f"/proc/{pid}/comm").read_bytes() == b"nvidia-cuda-mps\n"  # the kernel keeps 15 characters
+        return Path(f"/proc/{pid}/comm").read_bytes().removesuffix(b"\n")
     except OSError:
-        return False
+        return b""
 
 
 def _model(query: _DeviceQuery) -> str:

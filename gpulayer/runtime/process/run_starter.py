@@ -154,7 +154,7 @@ class RunStarter:
         devices = self._services.devices
         context.shares = order.assignment.devices
         fds_before = devices.shared_fds(context.id)
-        refused = await devices.take(context.id, context.shares)
+        refused = await devices.take(context.id, context.shares, order.spec.requirements.may_join_notebook)
         if devices.shared_fds(context.id) != fds_before:
             self._connection.locks.holder = None
         if refused is not None:
@@ -502,7 +502,7 @@ class RunStarter:
         return with_cache_variables(self._context, order, with_setup(self._context, order, env))
 
     def _gpu_readings(self) -> list[DeviceReading]:
-        return self._services.devices.inventory.readings(share.uuid for share in self._context.shares)
+        return self._services.devices.inventory.readings_with_notebooks(share.uuid for share in self._context.shares)
 
     def _gpu_names(self, order: Order) -> GpuNames:
         services = self._services

@@ -64,7 +64,7 @@ class KnownDevices:
 
 def _without_foreign_use(device: Accelerator) -> Accelerator:
     """Return the device without its foreign usage, which is detected again after a restart."""
-    return replace(device, foreign="", foreign_milli=0, desktop_mib=0)
+    return replace(device, foreign="", foreign_milli=0, desktop_mib=0, notebook_mib=0)
 
 
 def _read(path: Path) -> _Kept:

@@ -1,6 +1,7 @@
 """Which GPUs of a workstation take work with default options."""
 
 import os
+import subprocess
 
 import pytest
 
@@ -80,3 +81,43 @@ def test_a_job_is_told_what_it_shares_its_gpu_with(make_daemon, tmp_path, neighb
     logs = daemon.cli("job", "logs", job)
     assert f"left={percent}" in logs.stdout
     assert f"GPU 0 shares its memory with {neighbour}, which leaves" in logs.stdout + logs.stderr
+
+
+@pytest.fixture
+def other_pid():
+    with subprocess.Popen(SLEEP) as process:
+        yield process.pid
+        process.kill()
+
+
+def test_a_job_starts_beside_a_remote_desktop(make_daemon, tmp_path, other_pid):
+    nvml = FakeNvml(tmp_path, gpus=1)
+    nvml.processes(0, {other_pid: 504}, graphics={other_pid: 504})
+    daemon = make_daemon(env=nvml.env()).start()
+    assert wait_for(lambda: devices(daemon))[nvml.uuids[0]]["foreign"] is None
+    logs = daemon.cli("job", "logs", ready(daemon, gpus=1))
+    assert "shares its memory with a desktop" in logs.stdout + logs.stderr
+
+
+def test_the_status_of_a_job_names_a_foreign_process_on_its_gpu(make_daemon, tmp_path, other_pid):
+    nvml = FakeNvml(tmp_path, gpus=2)
+    daemon = make_daemon(env=nvml.env()).start()
+    job, neighbour = daemon.batch(SLEEP, gpus=1), ready(daemon, gpus=1)
+    nvml.processes(nvml.uuids.index(held(daemon, job)), {other_pid: 15 * 1024})
+    daemon.wait_replica(job, lambda replica: replica["warning"])
+    assert f"pid {other_pid} (sleep of user" in daemon.cli("job", "status", job).stdout
+    assert daemon.replica(neighbour)["warning"] is None
+
+
+@pytest.mark.full
+def test_only_run_starts_beside_my_idle_notebook(make_daemon, tmp_path, other_pid):
+    nvml = FakeNvml(tmp_path, gpus=0)
+    nvml.add(memory_mib=10240)
+    nvml.processes(0, {other_pid: 400})
+    daemon = make_daemon(env=nvml.env()).start()
+    submitted = daemon.batch(["true"], gpus=1)
+    for _ in range(2):
+        done = daemon.cli("run", "--", "sh", "-c", "echo left=$GPULAYER_GPU_MEMORY_PERCENT; sleep 2")
+        assert done.stdout == "left=96\n"
+        assert f"is shared with a process outside this job: pid {other_pid}" in done.stderr
+    assert f"in use: pid {other_pid}" in daemon.job(submitted)["reason"]["text"]

@@ -178,10 +178,31 @@ def test_gpus_on_a_switch_are_peers_of_one_another(tmp_path: Path) -> None:
 
 def test_a_process_that_computes_and_draws_is_told_once(fake: FakeNvml) -> None:
     fake.gpus[0].mps = {11: 300}
-    fake.processes(0, {10: 400, 11: 200}, graphics={10: 450})
+    fake.processes(0, {10: 1400, 11: 200}, graphics={10: 1450})
     device = once(fake).devices[0]
-    assert device.processes == (DeviceProcess(pid=10, memory_mib=450), DeviceProcess(pid=11, memory_mib=300))
+    assert device.processes == (DeviceProcess(pid=10, memory_mib=1450), DeviceProcess(pid=11, memory_mib=300))
     assert device.process_count == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "mib", "draws", "mode", "is_desktop"),
+    [
+        ("gnome-remote-desktop", 1024, True, 0, True),
+        ("gnome-remote-desktop", 1025, True, 0, False),
+        ("gnome-remote-desktop", 504, True, 3, False),
+        ("llama-server", 504, False, 0, False),
+        ("python3", 504, True, 0, False),
+    ],
+)
+def test_which_computing_process_is_part_of_a_desktop(
+    fake: FakeNvml, tmp_path: Path, name: str, mib: int, draws: bool, mode: int, is_desktop: bool
+) -> None:
+    (tmp_path / name).symlink_to("/bin/sh")
+    with subprocess.Popen([tmp_path / name], stdin=subprocess.PIPE) as process:
+        fake.gpus[0].compute_mode = mode
+        fake.processes(0, {process.pid: mib}, graphics={process.pid: mib} if draws else {})
+        device = once(fake).devices[0]
+    assert (device.desktop_mib, device.process_count) == ((mib, 0) if is_desktop else (0, 1))
 
 
 def test_an_idle_display_is_no_process_and_a_busy_one_is(fake: FakeNvml) -> None:
