@@ -30,7 +30,7 @@ BUSY = {"processes": (DeviceProcess(pid=7),)}
         ({"closed_files": {"/dev/nvidiactl": "EACCES"}}, {}, False),
     ],
 )
-def test_excuses(error, gpu, counts):
+def test_an_error_with_an_excuse_does_not_count(error, gpu, counts):
     assert comparison.is_unexcused_error(replace(ERROR, **error), replace(GPU, **gpu)) == counts
 
 
@@ -49,7 +49,7 @@ def test_the_same_error_must_repeat(second, repeats):
         ({"kind": "rocm"}, {"kind": "rocm", "compute_capability": "gfx942"}, False),
     ],
 )
-def test_siblings(gpu, other, compares):
+def test_only_a_similar_gpu_is_a_sibling(gpu, other, compares):
     assert comparison.is_comparable(replace(GPU, **gpu), replace(GPU, **other)) == compares
 
 
