@@ -203,6 +203,7 @@ HISTORY = """
 0.5.0 POST /v1/resources/fits movable
 0.5.0 POST /v1/start-services
 0.6.0 GET /v1/jobs/*/new-files
+0.6.0 GET /v1/replica-metrics ?instance
 0.6.0 POST /v1/jobs/*/files path replica
 0.6.0 POST /v1/jobs/*/rerun origin origin.id origin.nodes origin.streams origin.streams.columns origin.streams.rows
 0.6.0 POST /v1/jobs/*/rerun origin.streams.stderr origin.streams.stderr=pipe origin.streams.stderr=stdout

@@ -177,6 +177,7 @@ def test_an_upgrade_under_load_restarts_no_replica_and_fails_no_request(fleet, t
     (backup,) = set(leader.path("/var/backups/gpulayer").glob("*")) - backups
     assert backup.stat().st_mode & 0o077 == 0
     assert tarfile.is_tarfile(backup)
+    assert not leader.ask("policy", "show")["gateway_only"]
 
 
 def test_a_downgrade_is_refused(fleet, three, released):
@@ -227,6 +228,13 @@ def test_a_new_first_host_joins_although_a_member_is_dead(fleet, three, executab
     played.failed_with("This host was left out")
     assert new.ask("cluster", "status")["cluster_id"] == leader.ask("cluster", "status")["cluster_id"]
     assert daemons([leader, other]) == before
+
+
+def test_a_new_cluster_has_closed_ports(executable, tmp_path):
+    with ExitStack() as cleanup:
+        fleet = Fleet(1, tmp_path, cleanup)
+        fleet.play(fleet.machines, executable).succeeded()
+        assert fleet.machines[0].ask("policy", "show")["gateway_only"]
 
 
 def test_a_host_that_was_installed_by_hand_is_taken_over_and_a_killed_run_is_finished(executable, released, tmp_path):

@@ -52,7 +52,9 @@ def test_a_key_is_the_only_way_and_no_prompt_is_in_clear_text(lab, tmp_path):
     (model := tmp_path / "tiny").mkdir()
     for name, content in chat_model().items():
         (model / name).write_bytes(content)
-    near.cli_json("serve", str(model), *chatty_engine(tmp_path), "--node", far.name, "--gpus", "0")
+    served = near.cli("serve", str(model), *chatty_engine(tmp_path), "--node", far.name, "--gpus", "0")
+    assert "gpulayer policy set --gateway-only" in served.stderr
+    assert "gpulayer policy set --gateway-only" in near.cli("doctor").stdout
     key = near.cli_json("token", "create", "--role", "invoke")["token"]
 
     def is_open():

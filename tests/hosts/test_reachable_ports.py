@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -74,7 +75,17 @@ def set_up(home, near, far, stranger):
         (model / name).write_bytes(content)
     (home / "engine.toml").write_text(f"command = {json.dumps(SERVER.format('model', '$HOST:'))}")
     near.cli_json(
-        "serve", str(model), "--engine", str(home / "engine.toml"), "--node", far.name, "--gpus", "0", "--shared"
+        "serve",
+        str(model),
+        "--engine",
+        str(home / "engine.toml"),
+        "--node",
+        far.name,
+        "--gpus",
+        "0",
+        "--shared",
+        "--env",
+        "PROMETHEUS_PATH=/health",
     )
     team.keys = {
         user: json.loads(run(user, "token", "create", "--role", "invoke", "--json"))["token"] for user in tokens
@@ -119,6 +130,19 @@ def test_a_port_forward_reaches_only_what_its_job_could(team):
     port = team.near.wait_ready("board")[0].rpartition(":")[2]
     status, body = team.near.request("POST", "/v1/jobs/plain/forward", {"port": int(port)})[:2]
     assert (status, "closed service" in str(body)) == (403, True)
+
+
+def test_the_metrics_of_a_closed_model_come_through_its_nodes_api(team):
+    assert team.far.call("GET", "/v1/discovery/prometheus?targets=replicas") == []
+    (group,) = [each for each in team.far.call("GET", "/v1/discovery/prometheus") if "job_name" in each["labels"]]
+    url = "{__scheme__}://{0}{__metrics_path__}?instance={__param_instance}".format(
+        *group["targets"], **group["labels"]
+    )
+    for role, more in (("read", {}), ("user", {"user": "bob"})):
+        header = "Authorization: Bearer " + team.near.call("POST", "/v1/tokens", {"role": role} | more)["token"]
+        scrape = partial(team.stranger.host.run, "curl", "-sk", "--noproxy", "*", "-H", header, url)
+        expected = "I-am-model" if role == "read" else "permission_denied"
+        wait_for(lambda scrape=scrape, expected=expected: expected in scrape(), what=scrape)
 
 
 def test_the_rules_outlast_the_daemon_and_a_flush_and_leave_others_alone(team):

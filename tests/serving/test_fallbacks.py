@@ -13,8 +13,10 @@ import gpulayer as gl
 from gpulayer.runtime.host.software import detect_software
 from tests.fakes.hub import FakeHub, chat_model
 from tests.fakes.nvml import FakeNvml
+from tests.gateway.harness import request
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.local_cluster import Hosts
+from tests.integration.traffic import gateway_port
 from tests.serving.serve_command import in_background, offline_index
 
 STAND_IN = Path(__file__).with_name("stand_in_engine.py")
@@ -210,6 +212,20 @@ def test_a_group_falls_back_if_only_its_second_rank_fails(pair):
     served = first.node.cli("serve", "org/m", "--nodes", "2", "--gpus", "1")
     assert served.returncode == 0, served.stderr
     assert "(installed) failed on n2" in served.stderr
+
+
+@pytest.mark.full
+def test_a_closed_group_answers_at_the_gateway_of_each_node(pair):
+    for host in pair:
+        host.install()
+    node = pair[0].node
+    node.call("POST", "/v1/policy", {"gateway_only": True})
+    served = node.cli("serve", "org/m", "--nodes", "2", "--gpus", "1", "--name", "m")
+    assert served.returncode == 0, served.stderr
+    assert "only through the gateway" in node.cli("job", "endpoints", "m").stderr
+    key = {"Authorization": "Bearer " + node.cli_json("token", "create", "--role", "invoke")["token"]}
+    for port in (gateway_port(host.node) for host in pair):
+        wait_for(lambda port=port: request(port, "GET", "/s/m/health", None, key).status == 200)
 
 
 @pytest.mark.full

@@ -18,8 +18,10 @@ from tests.accounts import Accounts, open_directory
 from tests.containers.conftest import site  # noqa: F401
 from tests.fakes.hub import FakeHub, chat_model, gguf
 from tests.fakes.nvml import FakeNvml, locks_of_fakes  # noqa: F401
+from tests.gateway.harness import request
 from tests.house import engine_locks
 from tests.integration.daemon import Daemon, wait_for
+from tests.integration.traffic import gateway_port
 
 
 @pytest.fixture
@@ -130,6 +132,13 @@ def test_a_gguf_vision_model_starts_in_the_image_of_llama_cpp_without_any_instal
     image = node.client().plan_model(gl.model("org/g"))["spec"]["image"]
     node.engine.build(image, files={"app/llama-server": server, "www/health": b"ok"})
     node.wait_ready(node.client().submit(gl.model("org/g", min_replicas=1)).id)
+
+    node.cancel("g")
+    node.wait_ended("g")
+    node.call("POST", "/v1/policy", {"gateway_only": True})
+    node.wait_ready(node.client().submit(gl.model("org/g", name="closed", min_replicas=1)).id)
+    key = {"Authorization": "Bearer " + node.cli_json("token", "create", "--role", "invoke")["token"]}
+    wait_for(lambda: request(gateway_port(node), "GET", "/s/closed/health", None, key).body == b"ok")
 
 
 def test_a_lock_has_only_versions():

@@ -73,6 +73,7 @@ from gpulayer.api.routes import (
     quotas,
     recent_requests,
     recovery,
+    replica_metrics,
     results,
     resumption,
     retention,
@@ -153,6 +154,7 @@ OPERATIONS = operations_in(
     metrics,
     series,
     prometheus_discovery,
+    replica_metrics,
     internal,
 )
 _PUBLIC_PATHS = frozenset(each.path for each in OPERATIONS if each.role == "public")

@@ -69,6 +69,7 @@ def _json_of(value: Value | None) -> Any:
                 {"half_life_seconds": value.half_life_seconds} if value.half_life_seconds != HALF_LIFE_SECONDS else {}
             )
             settings |= {"idle_timeout_seconds": value.idle_timeout_seconds} if value.idle_timeout_seconds else {}
+            settings |= {"gateway_only": True} if value.is_gateway_only else {}
             return {**settings, **limits_to_json(value.limits.get(EVERYONE, {}))}
         case Destination():
             events = {} if value.events == TROUBLE else {"events": list(value.events)}

@@ -102,7 +102,7 @@ class DescriptionReader:
         found = []
         if fields.given("policy"):
             with at_path("policy"):
-                found.append(_policy(fields.mapping("policy")))
+                found.append(_policy(fields.mapping("policy"), self._node.cluster.state.policy))
         paths: dict[tuple[str, str], str] = {}
         for section in filter(fields.given, SECTIONS):
             for label, entry in fields.mapping(section).items():
@@ -278,10 +278,13 @@ class DescriptionReader:
         return await pinned_reference(self._node, text, owner, is_user=is_user)
 
 
-def _policy(entry: Json) -> Wanted:
-    fields = Fields(entry, (*_SETTINGS, *LIMITS), "policy")
+def _policy(entry: Json, current: ClusterPolicy) -> Wanted:
+    fields = Fields(entry, (*_SETTINGS, *LIMITS, "gateway_only"), "policy")
     given = limits_from_json({key: value for key, value in entry.items() if key in LIMITS})
     limits = {key: value for key, value in given.items() if value is not None and value != LIFTED}
     settings = {key: float(fields.number(key, 0, DURATION_MAX)) for key in _SETTINGS if fields.given(key)}
-    policy = ClusterPolicy(**settings, limits={EVERYONE: limits} if limits else {})
-    return Wanted("policy", "", "", None if policy == ClusterPolicy() else policy)
+    # A file from before the setting must not open the cluster.
+    is_gateway_only = fields.flag("gateway_only") if fields.given("gateway_only") else current.is_gateway_only
+    policy = ClusterPolicy(**settings, limits={EVERYONE: limits} if limits else {}, is_gateway_only=is_gateway_only)
+    is_empty = policy == ClusterPolicy() and not current.is_gateway_only
+    return Wanted("policy", "", "", None if is_empty else policy)

@@ -62,10 +62,10 @@ class ReadyReplica(Struct, frozen=True, kw_only=True):
     ready_since_utc: float | None
 
     @property
-    def is_on_loopback(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether its endpoint means nothing on another host."""
         records = self.node.replicas.values()
-        return any(record.is_on_loopback and record.status.endpoint == self.endpoint for record in records)
+        return any(record.is_closed and record.status.endpoint == self.endpoint for record in records)
 
     @property
     def claim(self) -> Claim:
@@ -208,7 +208,7 @@ async def _documents(views: ViewFactory, current: ClusterView, job: JobId) -> En
     unconfirmed = frozenset(seen.id for seen in current.table.nodes.values() if not seen.is_up_to_date)
     views.prober.forget_but(unconfirmed)
     reached = await views.prober.reached(
-        each.claim for each in listed if each.node.id in unconfirmed and not each.is_on_loopback
+        each.claim for each in listed if each.node.id in unconfirmed and not each.is_closed
     )
     return [_document(current, each) for each in listed if each.node.id not in unconfirmed or each.claim in reached]
 
@@ -246,6 +246,8 @@ def _document(current: ClusterView, listed: ReadyReplica) -> ReadyEndpoint:
         "verified": age <= VERIFIED_SECONDS_MAX if seen.is_self else seen.is_verified,
         "age_seconds": round(age, 3),
     }
+    if listed.is_closed:
+        document["closed"] = True
     for record in seen.replicas.values():
         if record.gpu_percent is not None and record.status.endpoint == listed.endpoint:
             document["gpu_percent"] = record.gpu_percent

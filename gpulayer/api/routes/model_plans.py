@@ -46,6 +46,7 @@ from gpulayer.core.serving.families import families_of
 from gpulayer.core.serving.model_job import TRUST_OPTION, name_for
 from gpulayer.core.serving.plan import ModelOrder, ModelPlan, plan_for
 from gpulayer.core.serving.suggestions import suggestions_for
+from gpulayer.core.views.open_replicas import notes_on_open_port
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.jobs.access_options import kept_access
 from gpulayer.model.jobs.job import JobSpec
@@ -165,6 +166,7 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
         raise no_model_of(caller.name, spec.name)
     else:
         plan["notes"] += notes_on_copies(state, caller, spec)
+        plan["notes"] += notes_on_open_port(state, spec)
         if body.merge and body.options.get("name") is not None:
             plan["notes"].append(f"you have no model's job named {spec.name}, so this is a new one")
     return plan

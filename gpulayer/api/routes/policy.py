@@ -74,7 +74,7 @@ def _document(request: Request) -> PolicyJson:
     return {
         "half_life_seconds": state.policy.half_life_seconds,
         "idle_timeout_seconds": state.policy.idle_timeout_seconds,
-        "gateway_only": state.is_gateway_only,
+        "gateway_only": state.policy.is_gateway_only,
         "needs_closing": needs_closing(state),
         "open_replicas": [
             {"replica": found.name, "node": found.node, "open_to": found.open_to, "hint": found.hint}

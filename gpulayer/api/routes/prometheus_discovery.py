@@ -4,6 +4,7 @@ Nodes and replicas are separate lists: a scrape job sends its token to all of it
 """
 
 import re
+from collections.abc import Iterator
 from ipaddress import ip_address
 from typing import Annotated, Literal, TypeAlias
 
@@ -12,7 +13,9 @@ from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import views_of
+from gpulayer.api.routes import replica_metrics
 from gpulayer.api.routes.endpoints import wait_for_first_records
+from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import Endpoint
 from gpulayer.model.nodes.node_view import NodeView
 from gpulayer.wire.api.responses.endpoints import TargetGroup
@@ -53,25 +56,43 @@ def _node(seen: NodeView, labels: dict[str, str], own_bind: str) -> TargetGroups
     scheme = "http" if _is_loopback(own_bind) and _is_loopback(api.host) else "https"
     labels |= {"__scheme__": scheme, f"{_META}node_id": seen.id}
     labels |= {f"{_META}label_{re.sub(r'[^A-Za-z0-9]', '_', k)}": v for k, v in seen.facts.capabilities.labels}
-    return [{"targets": [str(api)], "labels": labels}]
+    node: TargetGroup = {"targets": [str(api)], "labels": labels}
+    return [node, *_closed_replicas(seen, node)]
 
 
 def _replicas(seen: NodeView, labels: dict[str, str]) -> TargetGroups:
     return [
-        {
-            "targets": [str(Endpoint(address=endpoint.address, port=endpoint.port + record.metrics.port_offset))],
-            "labels": {
-                **labels,
+        {"targets": [str(source)], "labels": labels | own_labels}
+        for attempt, source, own_labels in _with_metrics(seen)
+        if not seen.replicas[attempt].is_closed
+    ]
+
+
+def _closed_replicas(seen: NodeView, node: TargetGroup) -> TargetGroups:
+    """Their node's API relays their metrics, so they are in the list whose scrape job has the token."""
+    groups: TargetGroups = []
+    for attempt, source, own_labels in _with_metrics(seen):
+        if seen.replicas[attempt].is_closed:
+            relay = {"__metrics_path__": replica_metrics.PATH, "__param_instance": str(attempt)}
+            # The alerts take every target of the daemons' job for a daemon.
+            names = {"job": "gpulayer-replicas", "instance": f"{seen.name}:{source.port}"}
+            groups.append({"targets": node["targets"], "labels": node["labels"] | own_labels | relay | names})
+    return groups
+
+
+def _with_metrics(seen: NodeView) -> Iterator[tuple[AttemptId, Endpoint, dict[str, str]]]:
+    """Yield each ready replica that declares metrics, with their address and its labels."""
+    for attempt, record in sorted(seen.replicas.items(), key=lambda item: str(item[0])):
+        endpoint = record.status.endpoint
+        if seen.is_verified and record.metrics is not None and endpoint is not None:
+            labels = {
                 "job_name": record.job_name,
                 "replica": str(attempt.replica.index),
                 "__metrics_path__": record.metrics.path,
                 f"{_META}job_id": attempt.replica.job,
                 f"{_META}revision": str(record.revision),
-            },
-        }
-        for attempt, record in sorted(seen.replicas.items(), key=lambda item: str(item[0]))
-        if seen.is_verified and record.metrics is not None and (endpoint := record.status.endpoint) is not None
-    ]
+            }
+            yield attempt, Endpoint(address=endpoint.address, port=endpoint.port + record.metrics.port_offset), labels
 
 
 def _is_loopback(host: str) -> bool:

@@ -348,6 +348,8 @@ def job_endpoints(
         return
     for item in listed:
         print_line(item["endpoint"])
+    if any(item.get("closed") for item in listed):
+        note(f"note: other machines reach it only through the gateway; see gpulayer job url {job}")
     _note_unverified(listed)
 
 

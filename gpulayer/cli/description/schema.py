@@ -81,11 +81,12 @@ def schema() -> Json:
         "half_life": _text("After this long, past GPU time counts half."),
         "idle_timeout": _text("The default idle timeout of jobs."),
     }
+    access = {"gateway_only": {"type": "boolean", "description": "Close the ports of models and private services."}}
     top = {
         "set": _text("The name under which the cluster remembers what these files have created."),
         "owner": _text("Whose set this is, and whose quota and secrets its new objects use. Default: who applies it."),
         "user": _text("The set's owner, under whose account its new jobs also run."),
-        "policy": _table(durations | limits),
+        "policy": _table(access | durations | limits),
         "quotas": {"type": "object", "additionalProperties": {"type": "number", "minimum": 0}},
         **{key: _named(key) for key in ("limits", "notifications", "services", "models", "schedules", "routes")},
     }

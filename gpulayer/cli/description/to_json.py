@@ -90,10 +90,12 @@ class Converter:
     def _document(self, entry: DescribedObject) -> object:
         match entry.keys[0]:
             case "policy" | "limits" as section:
-                keys = _known(entry.value, (*(DURATIONS if section == "policy" else ()), *KEY_OF_OPTION))
+                of_policy = (*DURATIONS, "gateway-only") if section == "policy" else ()
+                keys = dict(_known(entry.value, (*of_policy, *KEY_OF_OPTION)))
+                access = {"gateway_only": _plain(keys.pop("gateway-only"))} if "gateway-only" in keys else {}
                 texts = {key: scalar_text(value, key) for key, value in keys.items()}
                 settings = {DURATIONS[key]: parse_duration(texts.pop(key), key) for key in DURATIONS if key in texts}
-                return settings | {KEY_OF_OPTION[key]: limit_of(key, text) for key, text in texts.items()}
+                return access | settings | {KEY_OF_OPTION[key]: limit_of(key, text) for key, text in texts.items()}
             case "quotas":
                 return _plain(entry.value)
             case "notifications":

@@ -42,7 +42,8 @@ def _inline(value: object) -> str:
 def _tables(description: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Mapping[str, Any]]]:
     if policy := description["policy"]:
         durations = {option: format_exact_duration(policy[key]) for option, key in DURATIONS.items() if key in policy}
-        yield ("policy",), durations | _limits(policy)
+        access = {"gateway-only": True} if policy.get("gateway_only") else {}
+        yield ("policy",), access | durations | _limits(policy)
     for owner, limits in description["limits"].items():
         yield ("limits", owner), _limits(limits)
     if description["quotas"]:

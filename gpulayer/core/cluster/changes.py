@@ -98,7 +98,7 @@ def _settings(state: ClusterState, command: cmd.Command, event: Event) -> _Setti
         case "policy.set" if isinstance(command, cmd.SetOwnerLimits):
             return _limits(state, command.owner)
         case "policy.set" if isinstance(command, cmd.SetGatewayOnly):
-            return {"gateway_only": state.is_gateway_only}
+            return {"gateway_only": state.policy.is_gateway_only}
         case "policy.set":
             return {key: getattr(state.policy, key) for key in ("half_life_seconds", "idle_timeout_seconds")}
         case "quota.set" | "quota.removed":

@@ -39,7 +39,8 @@ def set_policy(state: ClusterState, command: SetPolicy) -> Applied:
 
 def set_gateway_only(state: ClusterState, command: SetGatewayOnly) -> Applied:
     event = event_of(state, "policy.set", f"policy set: gateway-only {'on' if command.is_on else 'off'}")
-    return Applied(state=replace(state, is_gateway_only=command.is_on), result=Accepted(), events=(event,))
+    policy = replace(state.policy, is_gateway_only=command.is_on)
+    return Applied(state=replace(state, policy=policy), result=Accepted(), events=(event,))
 
 
 def charged(before: ClusterState, after: ClusterState) -> ClusterState:

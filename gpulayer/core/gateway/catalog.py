@@ -49,7 +49,7 @@ def catalog_of(state: ClusterState) -> Catalog:
         keys=keys_of(state),
         routes=model_routes_of(state),
         sign_in_url=sign_in_url_of(state),
-        is_gateway_only=state.is_gateway_only,
+        is_gateway_only=state.policy.is_gateway_only,
     )
 
 

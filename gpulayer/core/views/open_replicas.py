@@ -7,6 +7,7 @@ from ipaddress import ip_address
 from typing import Literal, NamedTuple
 
 from gpulayer.model.access.closed_services import needs_key, starts_on_loopback
+from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment, Filtered
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import Table
@@ -25,12 +26,18 @@ class OpenReplica(NamedTuple):
 
 def is_open_to_machines(state: ClusterState) -> bool:
     """Return whether a new model could be reached from another machine without a key."""
-    return not state.is_gateway_only and any(map(_is_on_network, state.nodes.values()))
+    return not state.policy.is_gateway_only and any(map(_is_on_network, state.nodes.values()))
 
 
 def needs_closing(state: ClusterState) -> bool:
     """Return whether that is so, and the cluster has a model or a private service, running or not."""
     return is_open_to_machines(state) and any(needs_key(state, job) for job in state.job_table.active.values())
+
+
+def notes_on_open_port(state: ClusterState, model: JobSpec) -> list[str]:
+    if model.public or not is_open_to_machines(state):
+        return []
+    return [f"other machines can use the model at its own port, without a key; an admin closes it: {CLOSING_COMMAND}"]
 
 
 def open_replicas(state: ClusterState, table: Table) -> Iterator[OpenReplica]:
@@ -51,7 +58,7 @@ def _describe(state: ClusterState, job: Job, instance: Assignment, filtered: Fil
     names_own_address = any(word.startswith("--host") or "0.0.0.0" in word for word in argv)
     is_local = (instance.is_on_loopback or not _is_on_network(node)) and not names_own_address
     is_open_to_all = filtered == "nothing" and not is_local
-    if not state.is_gateway_only:
+    if not state.policy.is_gateway_only:
         hint = f"run {CLOSING_COMMAND}"
     elif is_open_to_all and starts_on_loopback(state, job) and not names_own_address:
         hint = f"restart it with gpulayer job update {job.name} --renew"

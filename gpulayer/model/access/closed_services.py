@@ -19,7 +19,7 @@ def needs_key(state: ClusterState, job: Job) -> bool:
 
 
 def is_closed(state: ClusterState, job: Job) -> bool:
-    return state.is_gateway_only and needs_key(state, job)
+    return state.policy.is_gateway_only and needs_key(state, job)
 
 
 def starts_on_loopback(state: ClusterState, job: Job) -> bool:

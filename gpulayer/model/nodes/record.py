@@ -103,6 +103,11 @@ class ReplicaRecord(Struct, frozen=True, kw_only=True):
     filtered: Filtered = "nothing"
 
     @property
+    def is_closed(self) -> bool:
+        """Whether other machines cannot connect to its endpoint."""
+        return self.is_on_loopback or self.filtered != "nothing"
+
+    @property
     def is_task(self) -> bool:
         """Batch work has no endpoint, so no gateway or client needs to find it."""
         return self.kind == "batch"

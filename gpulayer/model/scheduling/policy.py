@@ -26,6 +26,8 @@ class ClusterPolicy(Struct, frozen=True, kw_only=True):
     """The default of the job option. 0 means never."""
     limits: Mapping[str, Mapping[str, float]] = {}
     """By owner, then by a key of owner_limits.LIMITS. An owner's own number of GPUs is not here (quota.py)."""
+    is_gateway_only: bool = False
+    """Models and private services are closed to direct connections (model/access/closed_services.py)."""
 
     def limit(self, owner: str, key: str) -> float | None:
         """Return the limit that applies to an owner, if any."""

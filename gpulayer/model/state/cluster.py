@@ -734,8 +734,6 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """Once the numbers have wrapped around: the end of the unused ones that begin at `next_job_number`."""
     longest_jump_seconds: float = 0.0
     """The longest time between two entries, if over a day. The cluster was idle or off, or a clock was wrong."""
-    is_gateway_only: bool = False
-    """Models and private services are closed to direct connections (model/access/closed_services.py)."""
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

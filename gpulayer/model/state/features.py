@@ -316,7 +316,7 @@ _ROWS: tuple[Feature, ...] = (
         name="closing models to direct connections",
         formats=(
             "SetGatewayOnly",
-            "ClusterState.is_gateway_only",
+            "ClusterPolicy.is_gateway_only",
             "Assignment.is_on_loopback",
             "ReplicaRecord.is_on_loopback",
             "ReplicaRecord.filtered",

@@ -42,7 +42,7 @@ class CatalogPublisher:
             keys=self._keys,
             routes=model_routes_of(state),
             sign_in_url=sign_in_url_of(state),
-            is_gateway_only=state.is_gateway_only,
+            is_gateway_only=state.policy.is_gateway_only,
         )
         before = self._given
         given = CatalogGiven(stamp=OrderStamp.of(state), catalog=catalog, key_shards=tuple(self._shards))

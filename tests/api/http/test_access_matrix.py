@@ -54,6 +54,7 @@ EXPECTED = {
     **dict.fromkeys(("status", "resources", "nodes", "node", "node_series", "drained", "overview"), Row(CLUSTER)),
     **dict.fromkeys(("cluster", "events", "usage", "quotas", "whoami", "metrics", "prometheus_targets"), Row(CLUSTER)),
     "openapi": Row(CLUSTER),
+    "replica_metrics": Row(READERS, 404),
     "watch": Row(CLUSTER, before="cancel"),
     "resources_fits": Row(CLUSTER, body=SERVICE),
     "submit": change(SUBMITTERS, 201, SERVICE),

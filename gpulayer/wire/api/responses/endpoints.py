@@ -12,6 +12,7 @@ class ReadyEndpoint(TypedDict):
     node: str
     verified: bool
     age_seconds: float
+    closed: NotRequired[Annotated[bool, doc("Other machines reach it only through the gateway.")]]
     gpu_percent: NotRequired[Annotated[Count, doc("The utilization of its GPUs, if the service balances on it.")]]
 
 
