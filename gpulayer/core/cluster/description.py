@@ -266,7 +266,7 @@ def _commands(state: ClusterState, wanted: Wanted) -> list[cmd.Command]:
             change = cmd.SetPolicy(
                 half_life_seconds=policy.half_life_seconds, idle_timeout_seconds=policy.idle_timeout_seconds
             )
-            commands = [change, _limits(state, EVERYONE, policy.limits.get(EVERYONE, {}))]
+            commands: list[cmd.Command] = [change, _limits(state, EVERYONE, policy.limits.get(EVERYONE, {}))]
             # Removing the table opens nothing.
             if value is not None and policy.is_gateway_only != state.policy.is_gateway_only:
                 commands.append(cmd.SetGatewayOnly(is_on=policy.is_gateway_only))
