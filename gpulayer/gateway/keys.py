@@ -29,7 +29,17 @@ _KEY = re.compile(PREFIX + rb"[\w-]{16}")
 class Grant:
     """What the keys of one request allow."""
 
-    __slots__ = ("former_key", "in_cookies", "is_explicit", "keys", "open_job", "problem", "remedy", "secrets")
+    __slots__ = (
+        "former_key",
+        "in_cookies",
+        "is_explicit",
+        "keys",
+        "open_job",
+        "problem",
+        "remedy",
+        "secrets",
+        "unknown_digest",
+    )
 
     def __init__(self) -> None:
         self.keys: list[GatewayKey] = []
@@ -41,6 +51,8 @@ class Grant:
         """What to do about the problem, unless that is to create a key."""
         self.former_key: GatewayKey | None = None
         """A key that has expired, or was revoked during the request. Its owner may still see the record."""
+        self.unknown_digest = ""
+        """Of a key that this worker does not have. The daemon may remember its owner."""
         self.is_explicit = False
         """A valid key is in a header, which a browser never adds by itself."""
         self.in_cookies: Sequence[bytes] = ()
@@ -152,7 +164,9 @@ class Keys:
         """Add a key to the grant if it is valid."""
         key = self._verified.get(secret)
         if key is None:
-            if (key := self._by_digest.get(sha256(secret).hexdigest())) is None:
+            digest = sha256(secret).hexdigest()
+            if (key := self._by_digest.get(digest)) is None:
+                grant.unknown_digest = digest
                 grant.problem = "is unknown, expired, revoked or not of the invoke role"
                 return False
             self._verified[secret] = key
