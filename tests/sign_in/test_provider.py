@@ -78,6 +78,19 @@ def test_a_public_client_needs_no_secret_and_a_wrong_secret_is_named(daemon, pro
     assert provider.sign_in(daemon, "public")["role"] == "consumer"
 
 
+@pytest.mark.full
+def test_only_the_log_has_the_providers_reason_for_refusing_the_secret(daemon, provider):
+    provider.serve(daemon, client_secret="authentication")  # a word that the provider's description has
+
+    def is_logged():
+        refused = provider.attempt(daemon, provider.account("expired")).json()
+        assert refused["message"].endswith("(invalid_client)")
+        assert "sign_in.failed" in refused["hint"]
+        return "client [hidden] failed" in daemon.log_path.read_text()
+
+    wait_for(is_logged)
+
+
 def test_a_private_ca_is_trusted_only_once_it_is_given(daemon, tmp_path):
     authority, keys = x509.new_authority("c-sso"), x509.new_key_pair()
     certificate = x509.issue(authority, "n-1", "c-sso", keys.public_pem, names=("127.0.0.1",))

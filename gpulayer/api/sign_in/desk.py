@@ -14,6 +14,7 @@ import trio
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.sign_in import flow
+from gpulayer.api.sign_in.provider import ProviderFailed
 from gpulayer.api.sign_in.turns import Turns
 from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.wire.api.responses.people import SignedInJson
@@ -80,7 +81,10 @@ class Desk:
         if trio.current_time() - self._logged_at < LOG_PAUSE_SECONDS:
             self._unlogged += 1
             return
-        log.warning("sign_in.failed", code=error.code, reason=error.message, unlogged_before=self._unlogged)
+        reason = error.message
+        if isinstance(error, ProviderFailed) and error.description:
+            reason += f": {error.description}"
+        log.warning("sign_in.failed", code=error.code, reason=reason, unlogged_before=self._unlogged)
         self._logged_at = trio.current_time()
         self._unlogged = 0
 

@@ -12,7 +12,7 @@ import json
 import logging
 import re
 import ssl
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 SECONDS_MAX = 10.0
 REPLY_BYTES_MAX = 2**20
 SIGNING_KEYS_MAX = 100
+DESCRIPTION_CHARACTERS_MAX = 300
 # Neither `none` nor an HMAC, whose key would be the client secret or, in a known attack, the public key.
 ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "Ed25519", "EdDSA")
 _URL = re.compile(r"https?://[!$-~]{1,2000}")
@@ -42,6 +43,8 @@ _ADMIN_HINT = "an admin can check the settings with gpulayer cluster sign-in"
 
 class ProviderFailed(Unreachable):
     default_code = "provider_failed"
+    description = ""
+    """The provider's own text. It is only for the log, because anyone can attempt a sign-in."""
 
 
 class ProviderClient:
@@ -69,7 +72,8 @@ class ProviderClient:
             data |= {"client_id": settings.client_id, "client_secret": secret}
         status, reply = await self._request("token endpoint", settings.provider.token_endpoint, headers, data)
         if status != 200:
-            raise _exchange_error(status, reply)
+            basic = headers.get("Authorization", "").removeprefix("Basic ")
+            raise _exchange_error(status, reply, secrets=(basic, secret or "", *form.values()))
         id_token = (reply or {}).get("id_token")
         access_token = (reply or {}).get("access_token")
         if not isinstance(id_token, str):
@@ -150,16 +154,25 @@ def _request_error(what: str, url: str, error: Exception) -> ProviderFailed:
     return ProviderFailed(f"cannot get the provider's {what} from {url} ({type(error).__name__})", hint=hint)
 
 
-def _exchange_error(status: int, reply: Json | None) -> GpulayerError:
-    """The provider's description is left out, because it may quote the request."""
+def _exchange_error(status: int, reply: Json | None, secrets: Iterable[str]) -> GpulayerError:
+    """The message leaves out the provider's description, because it may quote the request."""
     code = (reply or {}).get("error")
     if code == "invalid_grant":
         problem = "the provider refused the code: it was already used, has expired, or belongs to another sign-in"
         return PermissionDenied(problem, hint="sign in again", code="wrong_code")
+    problem = f"the provider's token endpoint responded with status {status}"
     if status == 401 or code in ("invalid_client", "unauthorized_client"):
-        return ProviderFailed("the provider refused this cluster's client id or client secret", hint=_ADMIN_HINT)
+        problem = "the provider refused this cluster's client id or client secret"
     named = f" ({code})" if isinstance(code, str) and re.fullmatch(r"[a-z_]{1,40}", code) else ""
-    return ProviderFailed(f"the provider's token endpoint responded with status {status}{named}", hint=_ADMIN_HINT)
+    description = (reply or {}).get("error_description")
+    if not isinstance(description, str):
+        return ProviderFailed(problem + named, hint=_ADMIN_HINT)
+    for secret in filter(None, secrets):
+        description = description.replace(secret, "[hidden]").replace(quote_plus(secret), "[hidden]")
+    hint = f"the leader's log has the provider's reason, under sign_in.failed; {_ADMIN_HINT}"
+    error = ProviderFailed(problem + named, hint=hint)
+    error.description = re.sub(r"[^ -~]+", " ", description[:DESCRIPTION_CHARACTERS_MAX])
+    return error
 
 
 def _object_in(content: bytes) -> Json | None:
