@@ -10,7 +10,7 @@ from gpulayer.model.units import format_latency
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.inference import RecentRequest, RecentRequestsJson
 
-_HEADERS = ("ID", "ENDED", "OWNER", "KEY", "MODEL", "TARGET", "HELD", "FIRST TOKEN", "TOKENS", "STATUS")
+_HEADERS = ("ID", "ENDED", "OWNER", "KEY", "FROM", "MODEL", "TARGET", "HELD", "FIRST TOKEN", "TOKENS", "STATUS")
 
 
 def print_requests(report: RecentRequestsJson, *, json: bool) -> None:
@@ -21,7 +21,7 @@ def print_requests(report: RecentRequestsJson, *, json: bool) -> None:
             _HEADERS,
             [_row(each) for each in reversed(report["requests"])],
             names=("OWNER", "MODEL", "TARGET"),
-            optional=("KEY", "MODEL", "TOKENS", "FIRST TOKEN"),
+            optional=("KEY", "FROM", "TOKENS", "FIRST TOKEN", "MODEL"),
             is_whole_elsewhere=True,
         )
     else:
@@ -41,6 +41,7 @@ def _row(request: RecentRequest) -> Row:
         ago(request["ended_at_utc"]),
         request["owner"] or "-",
         request["key"] or "-",
+        " via ".join(filter(None, (request.get("forwarded_for"), request.get("address")))) or "-",
         request["model"] or "-",
         target,
         format_latency(request["held_seconds"]),

@@ -73,6 +73,6 @@ def recent_requests(
 ) -> Call[RecentRequestsJson]:
     """Return the gateways' newest `requests`, and the nodes that are `missing`. Only an admin gets those of others.
 
-    `match` is a whole id, owner, key id, model or target, or an outcome such as `failed`.
+    `match` is a whole id, owner, key id, address, model or target, or an outcome such as `failed`.
     """
     return get(path_of("/v1/usage/requests", match=match, since_utc=since_utc, until_utc=until_utc, limit=limit))

@@ -48,3 +48,13 @@ class Alternatives:
             self._is_return = any(each is found for each in self._skipped)
             self.keep_only(lambda each: each is not found)
         return found
+
+    def take_for_long_prompt(self) -> Destination | None:
+        """Return a ready target, or else the main one if it is worth waiting for. The request then stays there."""
+        if self.ready() is not None:
+            return self.take(None)
+        for each in (*self._skipped, *self._untried):
+            if each.is_main and not each.service.is_failing:
+                self.keep_only(lambda _: False)
+                return each
+        return None

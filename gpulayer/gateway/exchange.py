@@ -20,8 +20,8 @@ from contextlib import suppress
 from functools import partial
 
 from gpulayer.core.gateway.engine_paths import why_engines_misread
-from gpulayer.core.gateway.provider_errors import with_cause
-from gpulayer.core.gateway.recent_requests import outcome_of
+from gpulayer.core.gateway.provider_errors import FLAGGED, with_cause
+from gpulayer.core.gateway.recent_requests import forwarded_address, outcome_of, recordable_model
 from gpulayer.core.gateway.request_body import SMALL_BODY_BYTES
 from gpulayer.core.gateway.tally import COUNT_MARK, ERROR_MARK, Tally
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
@@ -40,6 +40,7 @@ from gpulayer.gateway.messages import (
     ResponseHead,
     chunk,
 )
+from gpulayer.gateway.models import model_in_query
 from gpulayer.gateway.plan import BodyFilter, RequestPlan
 from gpulayer.gateway.replies import Refusal, Reply
 from gpulayer.gateway.upstream import Pool, Upstream
@@ -50,6 +51,8 @@ from gpulayer.model.serving.request_record import MOVES_MAX, REASON_CHARACTERS_M
 CROSSED_CLOSE_SECONDS = 1.0
 # Such as 102 Processing, which a server may repeat while it works.
 INTERIM_HEADS_MAX = 1000
+# More than any IP address has.
+FORWARDED_BYTES_MAX = 64
 
 
 class Exchange(Intake):
@@ -385,6 +388,7 @@ class Exchange(Intake):
         self._upstream = None
         self._response = None
         self._held = None
+        self._error = None
         self._was_sent = False
         return self.service.repeat(self)
 
@@ -397,14 +401,13 @@ class Exchange(Intake):
         assert self._plan is not None
         if self._held is None:
             rest = self._read_response_head(data, upstream.pool) if self._error is None else data
-            if rest is not None and upstream.pool.is_url:
-                rest = self._check_url_response(rest, upstream)
             if rest is None:
                 return None
             assert self._response is not None
-            if self._response.status >= 400 and self._is_passed_over(upstream):
-                self._start_again()
-                return None
+            if self._response.status >= 400 or upstream.pool.is_url:
+                rest = self._check_response(rest, upstream)
+                if rest is None:
+                    return None
             if not self._plan.others or self._response.status != 200 or not self._response.length:
                 return rest
             self._held = HeldResponse(self._response)
@@ -412,7 +415,7 @@ class Exchange(Intake):
         verdict = self._held.feed(data)
         if verdict == "undecided":
             return None
-        if verdict == "error" and self._plan.move_on(self._grant):
+        if verdict == "error" and self._plan.after_error_event(self._held.cause, self._grant):
             self._reason = with_cause("sent an error", self._plan.without_key(self._held.cause))
             # This ejects no replica, because engines also report a client's own mistakes in this way.
             self._status = 500
@@ -444,24 +447,26 @@ class Exchange(Intake):
             if self._interim_heads > INTERIM_HEADS_MAX:
                 raise Malformed(f"it sent more than {INTERIM_HEADS_MAX} interim responses")
 
-    def _check_url_response(self, data: bytes, upstream: Upstream) -> bytes | None:
-        """Return the data after the head, or None while an error is being read or if the response is unusable."""
-        assert isinstance(self.service, UrlService)
+    def _check_response(self, data: bytes, upstream: Upstream) -> bytes | None:
+        """Return the data after the head, or None while an error is being read or if the client does not get it."""
         assert self._response is not None
         assert self._plan is not None
         status = self._response.status
-        if self._plan.tries_another_key_header(status):
-            self._start_again()
-            return None
         cause = ""
-        if status >= 400:
+        if status >= 400 and (upstream.pool.is_url or self._plan.inference is not None):
             if (error := self._read_error(self._response, data)) is None:
                 return None
             data = bytes(error.received)
             cause = self._plan.without_key(error.cause)
-            self._reason = with_cause(f"answered {status}", cause)
-        if problem := self.service.why_unusable(self._response, cause):
-            self._fail(upstream.pool, 502, problem)
+        if isinstance(self.service, UrlService):
+            if cause != FLAGGED and self._plan.tries_another_key_header(status):
+                self._start_again()
+                return None
+            if problem := self.service.why_unusable(self._response, cause):
+                self._fail(upstream.pool, 502, problem)
+                return None
+        if status >= 400 and self._is_passed_over(upstream, cause):
+            self._start_again()
             return None
         return data
 
@@ -482,11 +487,11 @@ class Exchange(Intake):
             error.is_over = True
             self.from_replica(b"")
 
-    def _is_passed_over(self, upstream: Upstream) -> bool:
+    def _is_passed_over(self, upstream: Upstream, cause: str) -> bool:
         assert self._response is not None
         status = self._response.status
-        self._reason = self._reason or f"answered {status}"
-        if self._plan is None or not self._plan.after_response(status, self._grant):
+        self._reason = with_cause(f"answered {status}", cause)
+        if self._plan is None or not self._plan.after_response(status, cause, self._grant):
             return False
         self._status = status
         if status >= 500 and status != 501 and self.service is not None:
@@ -562,6 +567,8 @@ class Exchange(Intake):
 
     def refuse(self, refusal: Refusal) -> None:
         self._reason = refusal.reason[:REASON_CHARACTERS_MAX]
+        if refusal.code == "invalid_api_key" and not self._grant.unknown_digest:
+            self._reason = with_cause(refusal.code, refusal.message)
         if self._is_responding:
             if refusal.status >= 500 and not self.is_socket:
                 self._failure = self._failure or "cut"
@@ -654,6 +661,9 @@ class Exchange(Intake):
             model = (destination.model or "") if destination.route is None else destination.route.name
             if len(keys) > 1:
                 key = self._grant.key_for(destination.access) or key
+        elif keys or self._named_model:
+            model = recordable_model(self._named_model or model_in_query(self._request.target) or "")
+        forwarded_for = self._request.fields.get(b"x-forwarded-for")
         status = self._response.status if self._is_responding and self._response is not None else self._status
         seconds = self._client.loop.now - self._began_at
         first_token_seconds = seconds if is_complete else None
@@ -677,6 +687,9 @@ class Exchange(Intake):
             tokens,
             self._reason,
             self._moves,
+            self._client.address.decode(),
+            forwarded_address(forwarded_for[-FORWARDED_BYTES_MAX:]) if forwarded_for else "",
+            self._grant.unknown_digest if self._reason == "invalid_api_key" else "",
         )
         self._client.clients.recent.add(record)
 

@@ -45,7 +45,7 @@ class HeldResponse:
 
 
 class HeldError:
-    """An error of a server outside the cluster. Only its body tells a spent account from a caller's mistake."""
+    """An error of a model's server. Only its body tells the cause, such as a spent account or a long prompt."""
 
     __slots__ = ("_chunks", "_content", "_length", "is_over", "received")
 

@@ -61,6 +61,7 @@ class Intake(Call):
     __slots__ = (
         *("_body", "_buffered", "_chunks", "_client", "_destination", "_form", "_form_model", "_frames", "_grant"),
         *("_is_reusable", "_left", "_parts", "_plan", "_reading", "_received", "_request", "_upstream", "awaits_body"),
+        "_named_model",
     )
 
     def __init__(self, client: Client, request: RequestHead) -> None:
@@ -87,6 +88,7 @@ class Intake(Call):
         self._reading: Steps[Body] | None = None
         self._form: Form | None = None
         self._form_model: slice | None = None
+        self._named_model = ""
         self._parts: Parts | None = None
         """The whole body for the current destination."""
 
@@ -305,6 +307,7 @@ class Intake(Call):
         if model is None:
             model = self._model_of_form()
         if model is not None:
+            self._named_model = model
             return models.by_name(model, request, self._grant, body)
         hint = "send it to /s/NAME/v1/, which has no limit"
         self._check_size("its model", hint)

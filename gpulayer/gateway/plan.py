@@ -18,7 +18,7 @@ from gpulayer.core.gateway.engine_paths import needs_management_key
 from gpulayer.core.gateway.first_event import FirstEvent
 from gpulayer.core.gateway.form import is_form
 from gpulayer.core.gateway.limits import KeyMeters
-from gpulayer.core.gateway.provider_errors import with_cause
+from gpulayer.core.gateway.provider_errors import FLAGGED, TOO_LONG, with_cause
 from gpulayer.core.gateway.request_body import NO_BODY, NO_FIELDS, Body, Parts, spliced
 from gpulayer.core.gateway.response_ids import Sealer, own_request_id
 from gpulayer.core.gateway.tally import BYTES_PER_TOKEN, Tally
@@ -255,6 +255,8 @@ class RequestPlan:
 
     def without_key(self, cause: str) -> str:
         """Return the cause of a server's error, unless the server has put its key there."""
+        if cause.startswith((FLAGGED, TOO_LONG)):  # the gateway's own words, which may contain a key such as "x"
+            return cause
         return "" if self._url_key and self._url_key in cause.encode() else cause
 
     # --- starting again ---
@@ -285,8 +287,12 @@ class RequestPlan:
         was_not_ready = refusal.code == "no_ready_replica"
         return (refusal.status >= 500 or refusal.status == 429) and self.move_on(grant, may_return=was_not_ready)
 
-    def after_response(self, status: int, grant: Grant) -> bool:
+    def after_response(self, status: int, cause: str, grant: Grant) -> bool:
         """Move on after a replica's error, and return whether the request starts again."""
+        if cause.startswith(TOO_LONG) and status in (400, 413, 422):
+            return self._move_long_prompt(grant)
+        if cause == FLAGGED and status == 403:
+            return self.move_on(grant)
         # A server outside the cluster may have retired the model, or may lack this API.
         if status >= 500 or status == 429 or (status == 404 and self.destination.service.is_url):
             return self.move_on(grant)
@@ -301,14 +307,29 @@ class RequestPlan:
             return True
         return False
 
+    def after_error_event(self, cause: str, grant: Grant) -> bool:
+        """Move on after an error with the status 200, and return whether there is another destination."""
+        return (cause.startswith(TOO_LONG) and self._move_long_prompt(grant)) or self.move_on(grant)
+
+    def _move_long_prompt(self, grant: Grant) -> bool:
+        """Clients size their prompts for the main target, so only its refusal is final."""
+        if self.others is None or self.destination.is_main:
+            return False
+        self.others.keep_only(lambda each: self._is_open(each, grant))
+        return self._go_to(self.others.take_for_long_prompt())
+
     def move_on(self, grant: Grant, *, may_return: bool = False) -> bool:
         """Take the next target, and return whether there is one."""
         if self.others is None:
             return False
-        self.others.keep_only(
-            lambda each: grant.allows(each.access) and not self.lacks_management_key(grant, each.service.spec)
-        )
-        if (found := self.others.take(self.destination if may_return else None)) is not None:
+        self.others.keep_only(lambda each: self._is_open(each, grant))
+        return self._go_to(self.others.take(self.destination if may_return else None))
+
+    def _is_open(self, destination: Destination, grant: Grant) -> bool:
+        return grant.allows(destination.access) and not self.lacks_management_key(grant, destination.service.spec)
+
+    def _go_to(self, found: Destination | None) -> bool:
+        if found is not None:
             self.destination = found
             self._key_headers = ()
         return found is not None

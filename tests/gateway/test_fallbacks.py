@@ -134,3 +134,32 @@ def test_a_good_first_event_is_relayed_at_once_and_the_last_targets_error_as_it_
     primary.script = fallback.script = BROKEN_STARTS["an error"]
     answer = gateway.request("POST", CHAT, {"model": "chat", "stream": True})
     assert (answer.headers["X-Gpulayer-Replica"], b"engine dead" in answer.body) == ("new.0", True)
+
+
+@pytest.fixture
+def short(make_replica):
+    """Provide an engine for which every prompt is too long."""
+    engine = make_replica("short", kind=Provider)
+    engine.script = whole("400 No", {"error": {"type": "exceed_context_size_error", "message": "hush", "n_ctx": 512}})
+    return engine
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_prompt_that_is_too_long_for_the_fallback_waits_for_the_primary(gateway, make_engine, short, stream):
+    gateway.set_routes(old(**AT_ZERO), new(short.port), model_routes=FALLBACK)
+    with begin(gateway, stream=stream) as waiting:
+        wait_for(lambda: gateway.load("old").held, 5)
+        gateway.set_routes(old(make_engine("old").port), new(short.port), model_routes=FALLBACK)
+        assert read_response(waiting).headers["X-Gpulayer-Replica"] == "old.0"
+    assert len(short.bodies) == 1
+
+
+def test_a_long_prompt_neither_leaves_the_primary_nor_waits_for_a_broken_one(gateway, make_engine, short):
+    for targets in (
+        (old(short.port), new(make_engine("new").port)),
+        (old(is_autoscaled=True, failed_start="exit code 1"), new(short.port)),
+    ):
+        gateway.set_routes(*targets, model_routes=FALLBACK)
+        answer = gateway.request("POST", CHAT, {"model": "chat"})
+        assert (answer.status, answer.json["error"]["message"]) == (400, "hush")
+    assert gateway.record_of(answer).reason == "answered 400 (the request exceeds the model's context of 512 tokens)"

@@ -30,6 +30,12 @@ FAILURES = {
         stream({"type": "message_start"}, {"type": "error", "error": {"type": "overloaded_error"}}),
         "overloaded_error",
     ),
+    "an error after the role": (
+        stream(
+            {"choices": []}, {"choices": [{"delta": {"role": "assistant", "content": ""}}]}, {"error": {"code": "busy"}}
+        ),
+        "busy",
+    ),
     "Gemini": (whole("400 No", [{"error": {"code": 400, "message": "API key not valid. hush"}}]), "key not valid"),
     "xAI": (whole("400 No", {"error": "Incorrect API key provided: hush"}), "Incorrect API key"),
     "a body that never comes": ([whole("503 No", {})[0], HANG], "503"),
@@ -96,3 +102,21 @@ def test_anthropics_api_gets_the_one_key_header_that_the_server_reads(gateway, p
     gateway.set_routes(**url_route(provider.url))
     assert [ask(gateway, "/v1/messages").status for _ in range(3)] == [200] * 3
     assert seen[-3:] == [[wanted]] * 3
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        {"code": 403, "message": "m requires moderation", "metadata": {"reasons": ["hush"], "flagged_input": "hush"}},
+        "Content violates usage guidelines. hush",
+    ],
+)
+def test_a_flagged_prompt_is_no_fault_of_the_key_or_the_server(gateway, provider, make_engine, error):
+    provider.script = whole("403 No", {"error": error})
+    gateway.set_routes(route("llm", make_engine("local").port, models=("m",)), **url_route(provider.url, then="llm"))
+    assert [ask(gateway, "/v1/messages").status for _ in range(8)] == [200] * 8
+    assert len(provider.bodies) == 8
+    gateway.set_routes(**url_route(provider.url))
+    answer = ask(gateway)
+    assert (answer.status, answer.json) == (403, {"error": error})
+    assert gateway.record_of(answer).reason == "answered 403 (a content filter flagged the prompt)"

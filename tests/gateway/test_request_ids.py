@@ -23,7 +23,7 @@ def test_a_request_that_skips_a_sleeping_model_is_no_error_and_no_text_is_kept(g
         model_routes=(ModelRoute(name="chat", targets=(("old", 1),), fallbacks=("new",)),),
     )
     moved = gateway.request("POST", f"{CHAT}?hush", {"model": "chat", "say": "hush", "pause": 0.05})
-    refused = gateway.request("POST", CHAT, {"model": "hush"})
+    refused = gateway.request("POST", CHAT, {"model": "hush hush"})
     gateway.load("old")
     assert "j-old" not in gateway.totals().by_service
     record = gateway.record_of(moved)
@@ -39,3 +39,13 @@ def test_an_error_in_the_middle_of_a_stream_is_a_failure(gateway, make_engine):
     assert gateway.record_of(gateway.request("POST", CHAT, chat | {"say": '\nerror: {"error": {'})).outcome == "ok"
     record = gateway.record_of(gateway.request("POST", CHAT, chat | {"fails_late": True}))
     assert (record.outcome, record.status, record.reason) == ("failed", 200, "sent an error event")
+
+
+def test_a_record_keeps_only_a_models_name_and_an_address_of_the_callers_text(gateway):
+    gateway.set_routes()
+    given = [("org/m:8b", "hush, 192.0.2.7"), ("gpl_hush", "::1%hush"), ("sk-hush", "hush"), ("hush" * 40, "\xff")]
+    answers = [
+        gateway.request("POST", CHAT, {"model": model}, AUTHORIZED | {"X-Forwarded-For": via}) for model, via in given
+    ]
+    kept = [(each.model, each.address, each.forwarded_for) for each in map(gateway.record_of, answers)]
+    assert kept == [("org/m:8b", "127.0.0.1", "192.0.2.7"), ("", "127.0.0.1", "::1"), *[("", "127.0.0.1", "")] * 2]

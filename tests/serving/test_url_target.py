@@ -55,6 +55,10 @@ def test_an_outside_llama_server_answers_both_apis_and_is_counted_exactly(cluste
         counted = row["input_tokens"], row["output_tokens"], row["estimated_requests"]
         assert counted == (3 * usage.prompt_tokens, 2 * usage.completion_tokens + output, 0)
 
+        with pytest.raises(openai.BadRequestError):
+            without_v1.chat.completions.create(model="chat", messages=[{"role": "user", "content": "hush " * 40_000}])
+        wait_for(lambda: "exceeds the model's context of " in node.cli("usage", "--requests").stdout)
+
         node.client().set_secret("ITS_KEY", "sk-revoked-meanwhile")
         ask = gateway_port(node), "POST", "/v1/chat/completions", asked, {"Api-Key": key}
         wait_for(lambda: b"refused the key in secret ITS_KEY" in request(*ask).body)

@@ -29,7 +29,8 @@ COLLECT_SECONDS_MAX = 5.0
 
 class _Query(Struct, frozen=True):
     match: Annotated[
-        Annotated[str, Meta(max_length=200)] | None, doc("A whole id, outcome, owner, key id, model or target.")
+        Annotated[str, Meta(max_length=200)] | None,
+        doc("A whole id, outcome, owner, key id, address, model or target."),
     ] = None
     since_utc: Time | None = None
     until_utc: Time | None = None
@@ -100,6 +101,8 @@ def _document(record: RequestRecord, node: str) -> RecentRequest:
         "status": record.status or None,
         "owner": record.owner or None,
         "key": record.key or None,
+        "address": record.address or None,
+        "forwarded_for": record.forwarded_for or None,
         "model": record.model or None,
         "target": record.target or None,
         "replica": record.replica,

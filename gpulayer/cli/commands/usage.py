@@ -64,7 +64,7 @@ def usage(
     requests
         List the gateways' last 100 requests, and why each has failed or moved. Only an admin sees those of others.
     match
-        List only the requests with this id, owner, key id, model or target, or with an outcome such as failed.
+        List only the requests with this id, owner, key id, address, model or target, or an outcome such as failed.
     csv
         Print CSV for a spreadsheet.
     """

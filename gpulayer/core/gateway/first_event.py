@@ -32,7 +32,18 @@ class _Object(Struct):
     type: Any = None
 
 
+class _Choice(Struct):
+    delta: dict[str, Any]
+    finish_reason: Any = None
+
+
+class _Chunk(Struct):
+    choices: list[_Choice]
+    usage: Any = None
+
+
 _decode: Final = msgspec.json.Decoder(_Object).decode
+_decode_chunk: Final = msgspec.json.Decoder(_Chunk).decode
 
 
 class FirstEvent:
@@ -94,4 +105,17 @@ class FirstEvent:
         if found.error or found.object == "error" or found.type in _ERROR_TYPES:
             self.cause = cause_in(text)
             return "error"
-        return "undecided" if self._is_event_stream and found.type in _OPENING_TYPES else "answer"
+        is_opening = self._is_event_stream and (found.type in _OPENING_TYPES or _is_opening_chunk(text))
+        return "undecided" if is_opening else "answer"
+
+
+def _is_opening_chunk(text: bytes) -> bool:
+    """Return whether a chat's chunk only announces the role, or has no choice yet, like Azure's first."""
+    try:
+        chunk = _decode_chunk(text)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return False
+    if not chunk.choices:
+        return not chunk.usage
+    filled = {name for choice in chunk.choices for name, value in choice.delta.items() if value}
+    return filled == {"role"} and not any(choice.finish_reason for choice in chunk.choices)

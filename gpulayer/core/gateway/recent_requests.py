@@ -5,9 +5,12 @@ Each outcome has its own room, so neither successes nor a flood of bad keys disp
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from heapq import nlargest
+from ipaddress import ip_address
 from itertools import chain
 from typing import get_args
 
@@ -19,6 +22,8 @@ RECORDS_PER_OUTCOME = 1000
 LOGGED_PER_REPORT = 10
 # The most important first. Anyone who reaches the port can cause a refusal, so those are not logged.
 _LOGGED = ("failed", "abandoned", "moved")
+_MODEL_NAME = re.compile(r"[\w./:@+-]{1,128}", re.ASCII)
+_KEY_PREFIX = re.compile(r"gpl_|\b(?:sk-|hf_|gsk_|AIza)")
 
 
 class Search(Struct, frozen=True, kw_only=True):
@@ -37,6 +42,8 @@ class Search(Struct, frozen=True, kw_only=True):
         if self.until_utc is not None and record.ended_at_utc >= self.until_utc:
             return False
         if not self.match:
+            return True
+        if self.match in (record.address, record.forwarded_for):
             return True
         names = record.id.decode(), record.outcome, record.owner, record.key, record.model, record.target
         return self.match in names or any(self.match == target for target, _ in record.moves)
@@ -74,6 +81,21 @@ def outcome_of(status: int, has_failed: bool, was_answered: bool, has_moved: boo
     if not was_answered:
         return "abandoned"
     return "moved" if has_moved else "ok"
+
+
+def recordable_model(name: str) -> str:
+    """Return the model that a refused request has named, or "" if that could be prose or a key in the wrong field."""
+    return name if _MODEL_NAME.fullmatch(name) and not _KEY_PREFIX.search(name) else ""
+
+
+@lru_cache(maxsize=256)
+def forwarded_address(header: bytes) -> str:
+    """Return the last entry of X-Forwarded-For, or "" if that is no IP address."""
+    without_zone = header.rpartition(b",")[2].partition(b"%")[0]
+    try:
+        return str(ip_address(without_zone.strip().decode()))
+    except ValueError:
+        return ""
 
 
 def worth_logging(records: Iterable[RequestRecord]) -> list[RequestRecord]:

@@ -1,4 +1,4 @@
-"""What a gateway remembers of one request. Its only text from the caller is the id."""
+"""What a gateway remembers of one request. Of the caller's text, it has only the id, a model's name and an address."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class RequestRecord(Struct, frozen=True, array_like=True, gc=False):
     owner: str
     key: str
     model: str
-    """The route or the served model that the request has named."""
+    """The route or the model that the request has named."""
     target: str
     """The last service, or the host of the last URL."""
     replica: int | None
@@ -37,3 +37,9 @@ class RequestRecord(Struct, frozen=True, array_like=True, gc=False):
     tokens: Tokens | None
     reason: str
     moves: Moves
+    address: str = ""
+    """The IP address of the connection's peer."""
+    forwarded_for: str = ""
+    """The last address in X-Forwarded-For, which any client can set."""
+    unknown_digest: str = ""
+    """Of a refused key. The daemon looks up its owner, and does not keep the digest."""

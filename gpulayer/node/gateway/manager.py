@@ -37,6 +37,7 @@ from gpulayer.model.serving.request_record import RequestRecord
 from gpulayer.model.state.features import level_of
 from gpulayer.node.config import Config
 from gpulayer.node.gateway.catalog_store import CatalogStore
+from gpulayer.node.gateway.request_log import RequestLog
 from gpulayer.node.gateway.url_keys import opened_keys
 from gpulayer.node.gateway.worker_process import DIRECTORY_NAME, WorkerProcess, found_in
 from gpulayer.node.node_context import NodeContext
@@ -83,6 +84,7 @@ class Gateway:
         self._context = context
         self._store = store
         self._traffic = traffic
+        self._requests = RequestLog(config.data_dir, traffic.recent, store.catalog.value.keys)
         self._table = table
         self._changes = changes
         self._on_facts = on_facts
@@ -109,6 +111,7 @@ class Gateway:
         """Run until cancelled. The workers keep running."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._store.run)
+            nursery.start_soon(self._requests.run)
             for worker in found_in(self._directory):
                 self._watch(nursery, worker)
             await self._wait_for_statuses()
@@ -144,6 +147,7 @@ class Gateway:
             began = perf_counter()
             seen = self._changes.version
             catalog = self._store.catalog.value
+            self._requests.set_keys(catalog.keys)
             routes = wire.Routes(
                 keys=catalog.keys,
                 has_leader=self._context.session.is_current,
@@ -282,8 +286,7 @@ class Gateway:
         self._publish()
 
     def _keep(self, records: tuple[RequestRecord, ...]) -> None:
-        for record in records:
-            self._traffic.recent.add(record)
+        self._requests.add(records)
         for record in worth_logging(records):
             log.info(
                 f"gateway.request_{record.outcome}",

@@ -12,6 +12,7 @@ from gpulayer.files.atomic import sync_directory
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.locations import LEFT_NAME
 from gpulayer.node.gateway.catalog_store import FILE_NAME as CATALOG_NAME
+from gpulayer.node.gateway.request_log import FILE_NAME as REQUESTS_NAME
 from gpulayer.node.gateway.worker_process import DIRECTORY_NAME as GATEWAY_NAME
 from gpulayer.node.raft.log_files import unlink_log
 from gpulayer.runtime.pki.keystore import TrustFiles
@@ -43,7 +44,7 @@ def forget_cluster_if_left(data_dir: Path) -> None:
         TrustFiles(data_dir).remove()
         unlink_log(data_dir / "log.db")
         of_peers = "peers.json", "voters.json", "shared-entries.json"
-        for name in (*of_peers, ORDERS_NAME, CATALOG_NAME, USAGE_NAME, DAMAGED_NAME):
+        for name in (*of_peers, ORDERS_NAME, CATALOG_NAME, REQUESTS_NAME, USAGE_NAME, DAMAGED_NAME):
             (data_dir / name).unlink(missing_ok=True)
         for path in data_dir.glob(REWOUND_PATTERN):
             path.unlink()

@@ -17,9 +17,13 @@ const result = (row) => [
   row.reason && h("div.reason", row.reason),
 ];
 
+const caller = (row) =>
+  row.forwarded_for ? [row.forwarded_for, h("div", muted(`via ${row.address}`))] : (row.address ?? NONE);
+
 const COLUMNS = [
   ["Request", (row) => [h("code", row.id), h("div", muted(ago(row.ended_at_utc), ` at ${row.node}`))]],
   ["Person", (row) => [h("b", row.owner ?? NONE), row.key && h("div", h("code.nowrap", row.key))]],
+  ["From", caller],
   ["Model", (row) => row.model ?? NONE],
   ["Target", (row) => [row.target ?? NONE, row.replica !== null && `.${row.replica}`]],
   ["Result", result],
@@ -48,7 +52,7 @@ export function requestsTab(signal) {
   const key = (row) => JSON.stringify([row.node, row.id, row.ended_at_utc]);
   return () =>
     card(
-      ["Requests", muted("search for a whole id, person, model or target, or for “failed”"), searchField("Search")],
+      ["Requests", muted("search for a whole id, person, address, model or target, or “failed”"), searchField("Search")],
       loaded(currentSearch(), ({ requests, missing }) => [
         missing.length > 0 && h("div.notice.warn", `No records from ${missing.join(", ")}.`),
         table(COLUMNS, requests, { key, empty: "No matching request is recorded." }),

@@ -45,7 +45,9 @@ class RecentRequest(TypedDict):
     status: Annotated[int | None, doc("Null if the client has left before the response.")]
     owner: str | None
     key: Annotated[str | None, doc("The key's id.")]
-    model: Annotated[str | None, doc("The route or the served model that it has named.")]
+    address: NotRequired[Annotated[str | None, doc("The IP address of the caller, or of its proxy.")]]
+    forwarded_for: NotRequired[Annotated[str | None, doc("The last address in X-Forwarded-For. It is not verified.")]]
+    model: Annotated[str | None, doc("The route or the model that it has named.")]
     target: Annotated[str | None, doc("The last service, or the host of the last URL.")]
     replica: int | None
     held_seconds: Annotated[float, doc("How long it has waited at the gateway for a replica or a slot.")]
