@@ -50,13 +50,18 @@ class RequestLog:
             log.warning("gateway.requests_unreadable", path=str(self._path), reason=error.strerror)
 
     def _load(self) -> None:
+        damaged = 0
         with self._path.open("rb") as file:
             while file.tell() < FILE_BYTES_MAX and (line := file.readline(FILE_BYTES_MAX)):
-                with suppress(msgspec.DecodeError, ValueError, RecursionError):
+                try:
                     if line.startswith(b"{"):
                         self._removed.add(msgspec.json.decode(line, type=RemovedKey))
                     elif (record := msgspec.json.decode(line, type=RequestRecord)).id.isascii():
                         self._recent.add(record)
+                except (msgspec.DecodeError, ValueError, RecursionError):
+                    damaged += 1
+        if damaged:
+            log.warning("gateway.requests_unreadable", path=str(self._path), reason=f"damaged lines: {damaged}")
 
     def set_keys(self, keys: tuple[GatewayKey, ...]) -> None:
         self._queue(self._removed.update(keys))
