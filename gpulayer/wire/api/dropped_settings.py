@@ -35,7 +35,7 @@ class Dropped(NamedTuple):
 def dropped_by(request: Mapping[str, Any], settings: Json, before: JobSpec, after: JobSpec) -> list[Dropped]:
     """Return the settings that the request omits, unless the job keeps their values anyway."""
     dropped = list(_dropped_options(request, settings["options"], spec_to_json(before), spec_to_json(after)))
-    if before.argv != after.argv:
+    if _program_of(before) != _program_of(after):
         dropped += _dropped_inputs(request, settings)
     kept = names_in(request["arguments"])
     planned = options_in(after.argv[4:])
@@ -50,6 +50,12 @@ def restoring_arguments(dropped: Sequence[Dropped]) -> list[str]:
     own = [word for each in dropped if not each.name.startswith("engine.") for word in each.words]
     of_engine = [word for each in dropped if each.name.startswith("engine.") for word in each.words]
     return [*own, "--", *of_engine] if of_engine else own
+
+
+def _program_of(spec: JobSpec) -> tuple[object, ...]:
+    """Two versions of an engine have the same command, and differ in their image or their environment."""
+    environments = [reference for reference in spec.requirements.weights if reference.startswith("env://")]
+    return spec.argv, spec_to_json(spec)["image"], environments
 
 
 def _dropped_inputs(request: Mapping[str, Any], settings: Json) -> Iterator[Dropped]:

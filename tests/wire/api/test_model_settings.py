@@ -50,3 +50,17 @@ def test_the_restoring_command_has_no_secret(secret):
     settings = {"options": options, "arguments": [*secret.split(), "--max-num-batched-tokens", "9"]}
     dropped = dropped_by(EMPTY, settings, spec_from_json(plain | options), spec_from_json(plain))
     assert (len(dropped), restoring_arguments(dropped)) == (4, ["--", "--max-num-batched-tokens", "9"])
+
+
+@pytest.mark.parametrize(
+    ("named", "usual"),
+    [
+        ({"weights": ["env://vllm==0.37.0"]}, {"weights": ["env://vllm==0.36.0"]}),
+        ({"image": "vllm:v0.37.0"}, {"image": "vllm:v0.36.0"}),
+    ],
+)
+def test_a_version_is_restored_although_the_command_is_the_same(named, usual):
+    before, after = (spec_from_json({"kind": "service", "command": ["sh"]} | build) for build in (named, usual))
+    settings = {"engine": "vllm==0.37.0", "options": {}, "arguments": []}
+    assert restoring_arguments(dropped_by(EMPTY, settings, before, after)) == ["--engine", "vllm==0.37.0"]
+    assert dropped_by(EMPTY, settings, before, before) == []
