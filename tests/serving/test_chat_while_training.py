@@ -93,3 +93,22 @@ def test_an_update_leaves_the_gpus_to_serve(node, tmp_path, is_of_earlier_releas
     assert done.returncode == 0, done.stderr
     assert job.spec()["command"][-2:] == ["--temp", "0.2"]
     assert json.loads(job.spec()["env"]["SERVE_PLAN"])["builds"]["on_cpu"] == record["builds"]["on_cpu"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("node", ["fake"], indirect=True)
+def test_serve_does_not_wait_for_the_gpu_of_a_model_on_the_cpu(node, tmp_path):
+    with in_background(node, "run", "--", "sh", "-c", "echo step $((0+1)); exec sleep 600") as run:
+        run.wait_for("step 1")
+        assert answers_on_cpu(node)
+        for change in ([], ["--update", "--private"], ["--update", "--", "--temp", "0.2"]):
+            done = node.cli("serve", str(tmp_path / "small.gguf"), "--name", "chat", "--wait", "10s", *change)
+            assert done.returncode == 0, done.stderr
+            assert "OPENAI_BASE_URL" in done.stdout
+            assert ("untested" in done.stderr) == ("--temp" in change)
+            assert answers_on_cpu(node)
+        assert "--temp" in node.client().job("chat-on-cpu").spec()["command"]
+        change = ["--update", "--gpus", "0.125", "--wait", "25s", "--", "--temp", "0.3"]
+        only_on_gpus = node.cli("serve", str(tmp_path / "small.gguf"), *change)
+        assert only_on_gpus.returncode == 0, only_on_gpus.stderr
+        assert "is idle" in only_on_gpus.stderr

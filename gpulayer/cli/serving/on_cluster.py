@@ -17,14 +17,19 @@ from gpulayer.cli.urls import url_lines
 from gpulayer.client.model_calls import update_for
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
-from gpulayer.model.errors import GpulayerError
+from gpulayer.model.errors import GpulayerError, JobEnded
+from gpulayer.model.serving.stand_in import cpu_sizes_of
 from gpulayer.system import console
+from gpulayer.wire.api.job_spec import spec_from_json
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
     from gpulayer.wire.api.responses.models import ModelPlanJson, ServedModelJson
 
 _KEY_LABEL = "gpulayer serve"
+_READY = "is ready"
+_IDLE = "is idle, and loads for the next request"
+_ON_CPU = "waits for a GPU, and answers on a CPU"
 
 
 class Change(NamedTuple):
@@ -152,11 +157,7 @@ def follow(
 ) -> None:
     """Wait for the model, and print how to call it. Without a `change`, this command has submitted the job."""
     try:
-        status = job.status()
-        is_resting = change is not None and not change.is_started and status["state"] == "idle"
-        if not is_resting:
-            start = ModelStart(client, job, revision=change.revision if change else 0, before=change and change.before)
-            status = start.until_ready(wait_seconds)
+        status, state = _wait_until_callable(client, job, change, wait_seconds)
     except StartFailed as failure:
         for line in failure.error_lines:
             note(f"  {line}")
@@ -167,10 +168,39 @@ def follow(
         hint = f"repeat the command to wait again, or stop it with: gpulayer job cancel {job.name}"
         raise Interrupted(f"job {job.name} ({job.id}) keeps running", hint=hint) from None
     access = _access(client, job, status, is_for_person=console.is_terminal(1) and not json)
-    state = "is idle, and loads for the next request" if is_resting else "is ready"
+    service = plan.get("service")
+    if state != _READY and service and service["restarts"]:
+        note(f"note: the change is untested until the next request; to undo it: gpulayer job rollback {job.name}")
     print_access(
         access, plan, status, f"{plan['model']} {state} at {access.base_url}, as the job {job.name}", json=json
     )
+
+
+def _wait_until_callable(
+    client: Client, job: Job, change: Change | None, wait_seconds: float | None
+) -> tuple[JobStatusJson, str]:
+    """Return the model's status, and the words for its state."""
+    if change is None:
+        return ModelStart(client, job).until_ready(wait_seconds), _READY
+    status = job.status()
+    if status["state"] == "idle" and not change.is_started:
+        return status, _IDLE
+    # An update ends the job on the CPU, and the next request starts another. An older leader omits the key.
+    if change.before.get("on_cpu") and not status["ready"] and _may_use_cpu(job):
+        return status, _ON_CPU
+    try:
+        return ModelStart(client, job, revision=change.revision, before=change.before).until_ready(wait_seconds), _READY
+    except JobEnded:
+        # A wake that has found no room ends when its last client has left.
+        status = job.status()
+        if status["state"] != "idle" or change.is_started or not _is_waking(change.before):
+            raise
+        return status, _IDLE
+
+
+def _may_use_cpu(job: Job) -> bool:
+    document = {key: value for key, value in job.spec().items() if key != "revision"}
+    return bool(cpu_sizes_of(spec_from_json(document)))
 
 
 def _after_failure(client: Client, job: Job, failure: StartFailed, change: Change | None) -> str:

@@ -107,6 +107,7 @@ def job_view(
         ended_at_utc=job.ended_at_utc,
         rollout=job.rollout if job.stopping is None else None,
         rolled_back=_rolled_back(job),
+        is_on_cpu=job.stand_in_job is not None,
         tasks=tasks_view(job),
         failed_start=reason_of_failed_start(job) if state in ("idle", "waiting") else None,
         retention=job.retention,

@@ -139,6 +139,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     ended_at_utc: float | None = None
     rollout: Rollout | None = None
     rolled_back: RolledBack | None = None
+    is_on_cpu: bool = False
     tasks: TasksView | None = None
     owner: str = ""
     failed_start: Reason | None = None

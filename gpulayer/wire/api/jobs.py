@@ -323,6 +323,7 @@ class JobStatusJson(JobFields):
     on_replica_end: Literal["stop", "keep"]
     rollout: Annotated[RolloutSettings | None, doc("Set while an update is in progress.")]
     rolled_back: Annotated[RolledBack | None, doc("The failed revision, after an automatic rollback.")]
+    on_cpu: Annotated[bool, doc("It is a model that answers on a CPU until a GPU is free.")]
     task_indices: Annotated[TaskIndicesJson | None, doc("An array's indices in each state, such as 0-4,7.")]
     replicas: Annotated[list[ReplicaJson], doc("For an array: the tasks in progress, and the latest that failed.")]
 
@@ -535,6 +536,7 @@ def full_status(
             "back_to": rollout.back_to,
         },
         "rolled_back": None if back is None else {"revision": back.revision, "reason": reason_to_json(back.reason)},
+        "on_cpu": view.is_on_cpu,
         "task_indices": None if view.tasks is None else _task_indices(view.tasks),
         "replicas": [
             replica_status(
