@@ -12,13 +12,15 @@ from msgspec.structs import replace
 
 from gpulayer.client.bundle_notes import ignored_note, warnings_of
 from gpulayer.client.bundle_source import BundleSource, UploadProgress
-from gpulayer.client.calls import Call, SubmitRetries
+from gpulayer.client.calls import Call
 from gpulayer.client.transport import IdleConnections, Transport
+from gpulayer.client.upload_node import UploadNode, retried
 from gpulayer.files.bundle_pack import PackedBundle
 from gpulayer.files.bundle_scan import scan
 from gpulayer.files.git_tree import git_state
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
 from gpulayer.model.jobs.git import GIT_HEADER
+from gpulayer.model.trees.bundle import UPLOAD_NODE_LOST
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.responses.bundles import BundleJson
@@ -99,10 +101,11 @@ def upload(
     packed = PackedBundle(source.directory, entries, advance)
     progress = replace(progress, done_bytes=0, total_bytes=0)
     store = Call(method="POST", path=f"/v1/bundles/{packed.digest}", body={}, read=read_state)
+    node = UploadNode(transport)
     sends: dict[str, int] = {}
     deadline = time.monotonic() + _REPLICATION_SECONDS_MAX
     while time.monotonic() < deadline:
-        missing, is_durable = retried(lambda: transport.call(store))
+        missing, is_durable = node.ask(store, sends.clear)
         if is_durable:
             advance(0, stage="done", ignored=ignored_note(ignored), warnings=warnings)
             return packed.digest
@@ -113,36 +116,29 @@ def upload(
         if max(sends.values(), default=0) > _SENDS_PER_CHUNK_MAX:
             raise GpulayerError("the node keeps losing chunks of the bundle", hint="check its disk and its log")
         if missing:
-            _send_chunks(packed, missing, transport, advance)
+            _send_chunks(packed, missing, node, advance)
             deadline = time.monotonic() + _REPLICATION_SECONDS_MAX
     raise Unreachable("the bundle did not reach a second node within an hour", hint="see gpulayer node list")
 
 
 def _send_chunks(
-    packed: PackedBundle, digests: Iterable[str], transport: Transport, on_sent: Callable[[int], None]
+    packed: PackedBundle, digests: Iterable[str], node: UploadNode, on_sent: Callable[[int], None]
 ) -> None:
     idle: IdleConnections = []
 
     def send(digest: str) -> int:
         content = packed.chunk(digest)
-        retried(lambda: transport.post_bytes(f"/v1/chunks/{digest}", content, idle))
+        retried(lambda: node.send(f"/v1/chunks/{digest}", content, idle))
         return len(content)
 
     pool = ThreadPoolExecutor(_CONNECTIONS)
     try:
         for count in pool.map(send, digests):
             on_sent(count)
+    except Refused as error:
+        if error.code != UPLOAD_NODE_LOST:  # the next round finds another node
+            raise
     finally:
         pool.shutdown(cancel_futures=True)
         for connection, _ in idle:
             connection.close()
-
-
-def retried(request: Callable[[], T]) -> T:
-    """Send an idempotent request, also across a restart of the daemon."""
-    retries = SubmitRetries()
-    while True:
-        try:
-            return request()
-        except Unreachable as error:
-            time.sleep(retries.pause_after(error))

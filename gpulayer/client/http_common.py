@@ -79,6 +79,8 @@ def error_in(content: bytes, status: int) -> GpulayerError:
     except ValueError:
         document = None
     error = error_from_json(document, status)
+    if status in (502, 504) and document is None:  # a proxy has lost its node, perhaps after sending the request
+        return NoResponse(error.message, hint=error.hint)
     if status == 401:
         # The daemon's hint is about HTTP headers, which users of this client do not write.
         error.hint = (

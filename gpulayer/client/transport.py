@@ -114,7 +114,7 @@ class Transport:
         status: Call[Any] = Call(path="/v1/status", read=lambda document: document)
         return explain(error, method, path, body, refused_by=refused_by, status=lambda: self.call(status))
 
-    def post_bytes(self, path: str, content: bytes, idle: IdleConnections) -> None:
+    def post_bytes(self, path: str, content: bytes, idle: IdleConnections, more_headers: Mapping[str, str]) -> None:
         """Send a binary body on a connection from `idle` or a new one, and leave the connection there for reuse."""
         try:
             connection, route = idle.pop()
@@ -122,7 +122,7 @@ class Transport:
             connection, route = self._connected()
         try:
             connection.socket.settimeout(RESPONSE_SECONDS_MAX)
-            headers = route.headers | {"Content-Type": "application/octet-stream"}
+            headers = route.headers | {"Content-Type": "application/octet-stream", **more_headers}
             status = connection.request("POST", path, headers, content)
             response = connection.read_all(RESPONSE_BYTES_MAX)
         except OSError as error:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from msgspec.structs import replace
 
 from gpulayer.client.bundle_source import UploadProgress
-from gpulayer.client.bundle_upload import retried
 from gpulayer.client.calls import Call, document, post
 from gpulayer.client.transport import IdleConnections, Transport
+from gpulayer.client.upload_node import UploadNode, retried
 from gpulayer.files.pack_stream import pack_pieces
 from gpulayer.files.weight_scan import directory_of, hashed, opened, sizes_in
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, Unreachable
@@ -78,6 +78,7 @@ class _Upload:
     ) -> None:
         self._reference = reference
         self._transport = transport
+        self._node = UploadNode(transport)
         self._report = report
         self._check = check_cancelled
         self._sizes = sizes_in(reference)
@@ -99,7 +100,7 @@ class _Upload:
         by_digest = {each.digest: each for each in (*files, *self._packs)}
         rounds = list[int]()
         self._done_bytes = 0
-        while not (found := self._ask(state))["stored"] and sends:
+        while not (found := self._ask(state, rounds.clear))["stored"] and sends:
             left = sum(by_digest[digest].size - offset for digest, offset in found["offsets"].items())
             rounds += [left] if left else []
             if left and rounds.count(left) > _FUTILE_ROUNDS_MAX:
@@ -145,9 +146,9 @@ class _Upload:
         ]
         return {"name": name, "files": listed} | ({"packs": packs} if packs else {})
 
-    def _ask(self, state: Call[WeightUploadJson]) -> WeightUploadJson:
+    def _ask(self, state: Call[WeightUploadJson], on_restart: Callable[[], None]) -> WeightUploadJson:
         try:
-            return retried(lambda: self._transport.call(state))
+            return self._node.ask(state, on_restart)
         except NotFound as error:
             raise Refused(error.message, hint=error.hint) from error
         except InvalidRequest as error:
@@ -162,7 +163,7 @@ class _Upload:
             # The next round finds out how much has arrived, and reports any lasting problem.
             with suppress(Unreachable, NotFound, Refused), closing(self._pieces(file, offset)) as pieces:
                 for content in pieces:
-                    self._transport.post_bytes(f"/v1/weight-uploads/{key}/{file.digest}?offset={offset}", content, idle)
+                    self._node.send(f"/v1/weight-uploads/{key}/{file.digest}?offset={offset}", content, idle)
                     offset += len(content)
                     self._count(len(content))
         finally:

@@ -33,6 +33,7 @@ from gpulayer.api.http.page import is_page_request, page_response
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
 from gpulayer.api.http.request_context import BODY, CALLER, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
+from gpulayer.api.http.upload_relay import UPLOAD_HEADERS, other_upload_node, relay_upload
 from gpulayer.api.remote.leaders_view import catch_up_with_leader
 from gpulayer.api.routes import (
     allowance,
@@ -299,7 +300,7 @@ class _Application:
         with self._stream_slot(operation, caller):
             if operation.served_by == "any_node":
                 await self._confirm_token(operation, caller)
-                await _respond(operation, scope, receive, send)
+                await self._serve_without_log(operation, scope, headers, receive, send)
             else:
                 await self._serve_from_log(operation, scope, receive, send, has_started)
 
@@ -318,6 +319,15 @@ class _Application:
             # A caller can cause the second error, and must not gain from that.
             if not operation.is_for_outages or error.code == "too_many_requests":
                 raise
+
+    async def _serve_without_log(
+        self, operation: Operation, scope: Scope, headers: Headers, receive: Receive, send: Send
+    ) -> None:
+        if operation.headers == UPLOAD_HEADERS and (target := other_upload_node(self._node, scope, headers)):
+            response = await relay_upload(self._node, target, scope, headers)
+            await response(scope, receive, send)
+        else:
+            await _respond(operation, scope, receive, send)
 
     async def _serve_from_log(
         self, operation: Operation, scope: Scope, receive: Receive, send: Send, has_started: Callable[[], bool]

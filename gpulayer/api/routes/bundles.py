@@ -6,6 +6,7 @@ from starlette.responses import Response
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.http.upload_relay import UPLOAD_HEADERS
 from gpulayer.api.remote.bundle_copies import BUNDLE_PATH, UPLOAD_PATH, is_held_here, replicate
 from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.model.errors import NotFound, Refused
@@ -22,7 +23,14 @@ MISSING_LISTED_MAX = 16384
 
 
 @operation(
-    "POST", "/v1/bundles/{digest}", role="submit", users="all", jobs="siblings", served_by="any_node", errors=(409, 507)
+    "POST",
+    "/v1/bundles/{digest}",
+    role="submit",
+    users="all",
+    jobs="siblings",
+    served_by="any_node",
+    errors=(409, 507),
+    headers=UPLOAD_HEADERS,
 )
 async def store_bundle(request: Request) -> BundleJson:
     """List the chunks of a bundle that this node lacks, or else copy the bundle to a second node."""
@@ -35,8 +43,8 @@ async def store_bundle(request: Request) -> BundleJson:
         node, JobSpec(kind="service", name="job", argv=("true",), bundle=digest), min(levels, default=SUPPORTED_LEVEL)
     )
     user = caller_of_request(request).user
-    if user is not None and node.uploads.unsent(user, [digest]):
-        return {"missing": [digest], "durable": False}  # the root would reveal the other digests
+    if user is not None and node.uploads.unsent(user, [digest]):  # the root would reveal the other digests
+        return {"missing": [digest], "durable": False, "node": node.node_id}
     missing = await node.bundles.missing(digest, needs_space=True)
     if user is not None and not missing:
         missing = node.uploads.unsent(user, await node.bundles.in_thread(node.bundles.store.chunks_of, digest))
@@ -44,15 +52,15 @@ async def store_bundle(request: Request) -> BundleJson:
             node.uploads.add_bundle(user, digest)
     if not missing:
         try:
-            return {"missing": [], "durable": await replicate(node, digest, {node.node_id})}
+            return {"missing": [], "durable": await replicate(node, digest, {node.node_id}), "node": node.node_id}
         except Refused:
             # Serving the other node may have revealed corrupt chunks here.
             await node.bundles.in_thread(node.bundles.store.verify, digest)
             if not (missing := await node.bundles.missing(digest)):
                 if digest in needed_bundles(node.cluster.state):  # a repair: the leader adds a copy when it can
-                    return {"missing": [], "durable": True}
+                    return {"missing": [], "durable": True, "node": node.node_id}
                 raise
-    return {"missing": missing[:MISSING_LISTED_MAX], "durable": False}
+    return {"missing": missing[:MISSING_LISTED_MAX], "durable": False, "node": node.node_id}
 
 
 @operation(
@@ -63,7 +71,8 @@ async def store_bundle(request: Request) -> BundleJson:
     jobs="siblings",
     served_by="any_node",
     raw_body=BINARY,
-    errors=(507,),
+    errors=(409, 507),
+    headers=UPLOAD_HEADERS,
 )
 async def store_chunk(request: Request) -> ChunkJson:
     """Upload one chunk of a bundle to this node."""

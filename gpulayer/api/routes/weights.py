@@ -15,6 +15,7 @@ from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.http.upload_relay import UPLOAD_HEADERS
 from gpulayer.api.remote.weight_names import references_named
 from gpulayer.api.remote.weight_sets import ask, holders_of, needed_by, pinned_reference
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
@@ -221,7 +222,15 @@ async def remove_weights(request: Request, body: RemoveWeightsBody) -> RemovedWe
     return {"removed": [each["reference"] for each in found], "unreachable": sorted(unreachable)}
 
 
-@operation("POST", "/v1/weight-uploads", role="submit", users="all", served_by="any_node", errors=(409, 507))
+@operation(
+    "POST",
+    "/v1/weight-uploads",
+    role="submit",
+    users="all",
+    served_by="any_node",
+    errors=(409, 507),
+    headers=UPLOAD_HEADERS,
+)
 async def upload_weights(request: Request, body: WeightUploadRequestBody) -> WeightUploadJson:
     """Begin or continue to upload a directory to this node, and list how much of each missing file it has."""
     node = node_of(request)
@@ -236,7 +245,13 @@ async def upload_weights(request: Request, body: WeightUploadRequestBody) -> Wei
     offsets = None
     if not holders_of(node, manifest.reference):
         offsets = await node.weight_uploads.state(manifest, caller.name, is_user=caller.user is not None)
-    return {"reference": manifest.reference, "key": manifest.key, "stored": offsets is None, "offsets": offsets or {}}
+    return {
+        "reference": manifest.reference,
+        "key": manifest.key,
+        "stored": offsets is None,
+        "offsets": offsets or {},
+        "node": node.node_id,
+    }
 
 
 @operation(
@@ -247,6 +262,7 @@ async def upload_weights(request: Request, body: WeightUploadRequestBody) -> Wei
     served_by="any_node",
     raw_body=BINARY,
     errors=(404, 409, 507),
+    headers=UPLOAD_HEADERS,
 )
 async def upload_weight_bytes(request: Request, query: _OffsetQuery) -> ChunkJson:
     """Append bytes to a file of an upload."""

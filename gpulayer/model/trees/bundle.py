@@ -20,6 +20,9 @@ from msgspec import Meta, Struct
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees.tree_rules import TreeCheck
 
+# Names the node that has the earlier parts of an upload, of a bundle or of weights.
+UPLOAD_NODE_HEADER = "Gpulayer-Upload-Node"
+UPLOAD_NODE_LOST = "upload_node_lost"
 T = TypeVar("T")
 
 # One chunk fits into a request body and into a peer frame.

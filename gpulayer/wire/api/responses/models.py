@@ -44,6 +44,7 @@ class WeightUploadJson(TypedDict):
     key: str
     stored: bool
     offsets: dict[str, int]
+    node: Annotated[str, doc("Send this as Gpulayer-Upload-Node with the further requests of the upload.")]
 
 
 class ServedModelJson(TypedDict):
