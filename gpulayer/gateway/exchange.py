@@ -27,6 +27,7 @@ from gpulayer.core.gateway.tally import COUNT_MARK, ERROR_MARK, Tally
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
 from gpulayer.core.gateway.websocket import CLOSE_FOR_RESTART, Frames
 from gpulayer.gateway import request_ids, rewrite
+from gpulayer.gateway.browsers import confine
 from gpulayer.gateway.client import Client
 from gpulayer.gateway.held_response import ERROR_SECONDS_MAX, HeldError, HeldResponse
 from gpulayer.gateway.intake import SILENCE_SECONDS, SMALL_BYTES, Intake
@@ -539,6 +540,8 @@ class Exchange(Intake):
                 more += rewrite.CHUNKED_HEADER if request.is_modern else b""
             self._is_reusable &= not self.awaits_body and not self._client.clients.is_retiring
             more += rewrite.connection_header(request, self._is_reusable)
+        if self._client.clients.router.browsers.separates_owners:
+            more += confine(request, response, self._grant)
         # The gateway answers the preflight of a request with a key, and of any request that it routes by its model.
         is_public = service.spec.is_public and self.model is not None
         allows_any_origin = b"origin" in request.fields and (self._grant.is_explicit or is_public)

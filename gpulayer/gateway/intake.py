@@ -325,7 +325,7 @@ class Intake(Call):
             raise Refusal(413, "too_large", f"the sign-in form exceeds {SIGN_IN_BYTES_MAX // 1024} KiB")
         if self._body is None:
             return None
-        return client.clients.router.sign_in(request, bytes(self._body.data), is_secure=client.is_secure)
+        return client.clients.router.sign_in(request, self._grant, bytes(self._body.data), is_secure=client.is_secure)
 
     def _model_of_form(self) -> str | None:
         """Return the model as soon as a form has named it, because a huge file may follow."""

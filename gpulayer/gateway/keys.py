@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 
 from gpulayer.core.gateway.key_access import covers, may_manage
+from gpulayer.core.gateway.web_origins import CLAIM_PREFIX
 from gpulayer.gateway.messages import RequestHead
 from gpulayer.gateway.replies import Refusal, shown
 from gpulayer.model.ids import JobId
@@ -30,11 +31,13 @@ class Grant:
     """What the keys of one request allow."""
 
     __slots__ = (
+        "claims",
         "former_key",
         "in_cookies",
         "is_explicit",
         "keys",
         "open_job",
+        "page_policy",
         "problem",
         "remedy",
         "secrets",
@@ -59,6 +62,14 @@ class Grant:
         """The secrets that are in no such header."""
         self.open_job: JobId | None = None
         """The service at whose --expose-port the request has arrived. That port needs no key."""
+        self.claims: Sequence[bytes] = ()
+        """The cookies that say to whose services the browser has signed in."""
+        self.page_policy: bytes | None = None
+        """The response's header where services have several owners. None stands for a sandbox."""
+
+    def drop(self, secret: bytes) -> None:
+        at = self.secrets.index(secret)
+        del self.secrets[at], self.keys[at]
 
     def key_for(self, service: ExposedService) -> GatewayKey | None:
         """Return the key that a request to the service is charged to."""
@@ -140,7 +151,8 @@ class Keys:
                 head.passed += b"%b: %b\r\n" % (name.title(), value)
         if b"cookie" in fields:
             cookies = [cookie.strip() for cookie in fields[b"cookie"].split(b";")]
-            if others := [cookie for cookie in cookies if not cookie.startswith(COOKIE + b"=")]:
+            grant.claims = [cookie for cookie in cookies if cookie.startswith(CLAIM_PREFIX)]
+            if others := [cookie for cookie in cookies if not cookie.startswith((COOKIE + b"=", CLAIM_PREFIX))]:
                 head.passed += b"Cookie: %b\r\n" % b"; ".join(others)
             if is_same_origin(head):
                 in_headers = list(grant.secrets)
@@ -209,6 +221,6 @@ def is_same_origin(head: RequestHead) -> bool:
     return origin.partition(b"://")[2].lower() == head.fields.get(b"host", b"").lower()
 
 
-def cookie_header(key: bytes, path: bytes, *, is_secure: bool) -> bytes:
+def cookie_header(cookie: bytes, path: bytes, *, is_secure: bool) -> bytes:
     flags = b"HttpOnly; SameSite=Lax; Secure" if is_secure else b"HttpOnly; SameSite=Lax"
-    return b"Set-Cookie: %b=%b; Path=%b; Max-Age=%d; %b\r\n" % (COOKIE, key, path, COOKIE_SECONDS, flags)
+    return b"Set-Cookie: %b; Path=%b; Max-Age=%d; %b\r\n" % (cookie, path, COOKIE_SECONDS, flags)

@@ -15,11 +15,17 @@ RETRY_AFTER_SECONDS = 5
 SIGN_IN_PATH = b"/.gpulayer/sign-in"
 
 _OPENAI_TYPES = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
-_SIGN_IN_PAGE = """<!doctype html>
+_PAGE_START = """<!doctype html>
 <html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width"><title>{name}: sign in</title>
 <body style="font: 16px system-ui; max-width: 34em; margin: 15vh auto; padding: 0 1em">
-<h1>{name}</h1><p>{message}</p>
-<form method="post" action="{action}"><input type="hidden" name="next" value="{target}">
+<h1>{name}</h1>
+"""
+_OTHER_OWNER = """<p>This browser is signed in to another owner's service at this address.
+Open {name} in a private window, or close those pages and delete this site's data.</p>
+<p>To lift this limit, an administrator sets <code>gateway.domain</code>.</p></body></html>
+"""
+_SIGN_IN_FORM = """<p>{message}</p>
+<form method="post" action="{action}" data-submit="{submit}"><input type="hidden" name="next" value="{target}">
 <label>Key <input type="password" name="key" size="40" required autofocus></label> <button>Sign in</button></form>
 <p>Its owner or an administrator creates a key with <code>gpulayer token create --role invoke --job {name}</code>.</p>
 <script>{script}</script></body></html>
@@ -30,7 +36,7 @@ const key = location.hash.match(/^#(gpl_[\\w-]+)$/);
 if (key) {
   history.replaceState(null, "", location.pathname + location.search);
   document.forms[0].key.value = key[1];
-  document.forms[0].submit();
+  if (document.forms[0].dataset.submit === "auto") document.forms[0].submit();
 }
 """
 _PAGE_HEADERS = (
@@ -96,11 +102,21 @@ def json_reply(document: Mapping[str, object], status: int = 200, headers: bytes
     return Reply(status, headers, msgspec.json.encode(document) + b"\n")
 
 
-def sign_in_page(name: str, target: bytes, message: str = "This service needs a key.") -> Reply:
+def sign_in_page(
+    name: str, target: bytes, message: str = "This service needs a key.", *, needs_click: bool = False
+) -> Reply:
     """Return a form that stores a key in a cookie and then opens `target`."""
     values = {"name": name, "target": target.decode("latin-1"), "message": message, "action": SIGN_IN_PATH.decode()}
-    page = _SIGN_IN_PAGE.format(script=_SIGN_IN_SCRIPT, **{key: html.escape(value) for key, value in values.items()})
+    values["submit"] = "click" if needs_click else "auto"
+    page = (_PAGE_START + _SIGN_IN_FORM).format(
+        script=_SIGN_IN_SCRIPT, **{key: html.escape(value) for key, value in values.items()}
+    )
     return Reply(401, _PAGE_HEADERS + b"WWW-Authenticate: Bearer\r\n", page.encode())
+
+
+def other_owner_page(name: str) -> Reply:
+    """Return the page that explains why this browser cannot sign in to a service."""
+    return Reply(403, _PAGE_HEADERS, (_PAGE_START + _OTHER_OWNER).format(name=html.escape(name)).encode())
 
 
 def shown(text: bytes | str) -> str:

@@ -10,15 +10,17 @@ from gpulayer.core.gateway.balancer import Balancer
 from gpulayer.core.gateway.engine_paths import normal_path
 from gpulayer.core.gateway.key_access import covers
 from gpulayer.core.gateway.url_calls import OPERATIONS
+from gpulayer.core.gateway.web_origins import claim
+from gpulayer.gateway.browsers import Browsers, wants_page
 from gpulayer.gateway.context import Context
 from gpulayer.gateway.destination import Destination
 from gpulayer.gateway.inference import ENGINE_PATHS
-from gpulayer.gateway.keys import Grant, Keys, check_all_models, cookie_header, is_same_origin
+from gpulayer.gateway.keys import COOKIE, Grant, Keys, check_all_models, cookie_header, is_same_origin
 from gpulayer.gateway.messages import RequestHead
 from gpulayer.gateway.metering import Metering
 from gpulayer.gateway.model_list import ContextLengths, Listing
 from gpulayer.gateway.models import Models, model_in_query
-from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply, json_reply, shown, sign_in_page
+from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply, json_reply, other_owner_page, shown, sign_in_page
 from gpulayer.gateway.service import Service
 from gpulayer.gateway.stored_responses import id_in
 from gpulayer.model.ids import JobId
@@ -33,9 +35,10 @@ _LOCAL_PATH = re.compile(r"/(?![/\\])[!-~]{0,4096}")
 
 
 class Router:
-    def __init__(self, context: Context, domain: str) -> None:
+    def __init__(self, context: Context, domain: str, public_url: str) -> None:
         self.services: dict[JobId, Service] = {}
         self.keys = Keys()
+        self.browsers = Browsers(domain, public_url)
         self.metering = Metering(secrets.token_hex(8))
         self.lengths = ContextLengths(context.loop)
         self.models = Models(context)
@@ -60,6 +63,7 @@ class Router:
             self.services[route.service.job] = service
         served = [service for service in self.services.values() if service.spec.is_http]
         self._by_name = {service.spec.name.encode(): service for service in served}
+        self.browsers.update([service.spec for service in served])
         self.models.update(served, routes)
         self.lengths.keep_only(self.services)
         for service in before.values():
@@ -89,7 +93,7 @@ class Router:
         path, _, query = target.partition(b"?")
         if path == SIGN_IN_PATH:
             after = parse_qs(query.decode("latin-1")).get("next", [""])[0]
-            return sign_in_page(self._signing_in_to(head, after).service.spec.name, after.encode())
+            return self.browsers.sign_in_page(grant, self._signing_in_to(head, after), after.encode())
         destination = self._named(head, target)
         if destination is not None:
             return self._admit(head, grant, destination)
@@ -106,8 +110,8 @@ class Router:
             return json_reply({"ready": True})
         raise Refusal(404, "not_found", f"nothing is served at {shown(path)}", "use /s/NAME/ or /v1/")
 
-    def sign_in(self, head: RequestHead, body: bytes, *, is_secure: bool) -> Reply:
-        """Store the key from the sign-in form in a cookie. Raises Refusal."""
+    def sign_in(self, head: RequestHead, sent: Grant, body: bytes, *, is_secure: bool) -> Reply:
+        """Store the key from the sign-in form in a cookie. `sent` is from the request's head. Raises Refusal."""
         form = parse_qs(body.decode("ascii", "replace"))
         key = form.get("key", [""])[0].strip().encode()
         target = form.get("next", [""])[0]
@@ -115,11 +119,16 @@ class Router:
             hint = "a proxy in front of the gateway must pass on the Host header, including its port"
             raise Refusal(400, "invalid_request", "the form's Origin header does not match its Host header", hint)
         destination = self._signing_in_to(head, target)
+        spec = destination.service.spec
+        if self.browsers.is_taken(sent, destination):
+            return other_owner_page(spec.name)
         grant = Grant()
-        if not self.keys.check(key, grant) or not covers(grant.keys[0], destination.service.spec):
+        if not self.keys.check(key, grant) or not covers(grant.keys[0], spec):
             problem = "That key is unknown, expired, revoked or for another service."
-            return sign_in_page(destination.service.spec.name, target.encode(), problem)
-        cookie = cookie_header(key, destination.prefix or b"/", is_secure=is_secure)
+            return sign_in_page(spec.name, target.encode(), problem, needs_click=True)
+        cookie = cookie_header(b"%b=%b" % (COOKIE, key), destination.prefix or b"/", is_secure=is_secure)
+        if destination.prefix:
+            cookie += cookie_header(claim(destination.prefix, spec.owner, key), b"/", is_secure=is_secure)
         return Reply(303, b"Location: %b\r\n%b" % (target.encode(), cookie))
 
     def _signing_in_to(self, head: RequestHead, target: str) -> Destination:
@@ -163,14 +172,18 @@ class Router:
         prefix = destination.prefix
         if prefix and head.target[len(prefix) : len(prefix) + 1] != b"/":
             return Reply(308, b"Location: %b/%b\r\n" % (prefix, head.target[len(prefix) :]))
+        if prefix and not grant.is_explicit and (reply := self.browsers.redirect(head, destination)) is not None:
+            return reply
+        if self.browsers.separates_owners:
+            self.browsers.separate(grant, destination)
         if grant.allows(spec):
             check_all_models(grant.key_for(spec), spec, "send the request to /v1/ with its model")
             is_down = spec.is_idle or (spec.failed_start and not destination.service.pools)
             return _idle_check(spec) if is_down and destination.is_check(head.method) else destination
         if (reply := _preflight(head)) is not None:
             return reply
-        if head.method == b"GET" and b"text/html" in head.header(b"accept"):
-            return sign_in_page(spec.name, head.target)
+        if wants_page(head):
+            return self.browsers.sign_in_page(grant, destination, head.target)
         raise grant.refusal(spec)
 
     def _openai(self, head: RequestHead, grant: Grant) -> Destination | Reply | Listing | None:

@@ -81,7 +81,7 @@ class Worker:
             notify=self._notify,
             on_held=self._report_early,
         )
-        self.router = Router(self._context, settings.domain)
+        self.router = Router(self._context, settings.domain, settings.public_url)
         self.clients = Clients(loop, self.router, Exchange)
         self._chooser = Chooser(loop, self.router.balancer_of)
         self._control = Listener(loop, control, self._daemon_connected)

@@ -38,6 +38,7 @@ class WorkerSettings(Struct, frozen=True, kw_only=True):
     port: int
     """As configured; 0 for any free port."""
     domain: str = ""
+    public_url: str = ""
     reserved_ports: tuple[tuple[int, int], ...] = ()
     """The inclusive ranges of the daemon's and the replicas' ports, which no TCP relay may take."""
     certificate: tuple[str, str] | None = None

@@ -24,12 +24,13 @@ PHONE = {"width": 375, "height": 740}
 
 
 @contextmanager
-def chromium() -> Iterator[Browser]:
+def chromium(program: str | None = CHROMIUM, local_names: str = "*.localhost") -> Iterator[Browser]:
     expect.set_options(timeout=SECONDS_MAX * 1000)
     # Only loopback resolves, so that the browser sends nothing elsewhere.
-    flags = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost", "--disable-quic"]
+    rules = f"MAP {local_names} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"
+    flags = [f"--host-resolver-rules={rules}", "--disable-quic", "--no-proxy-server"]
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=flags)
+        browser = playwright.chromium.launch(executable_path=program, args=flags)
         try:
             yield browser
         finally:

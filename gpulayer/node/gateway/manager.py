@@ -363,6 +363,7 @@ def _settings(config: Config) -> wire.WorkerSettings:
         advertise=config.advertise,
         port=gateway.port,
         domain=gateway.domain,
+        public_url=gateway.public_url,
         reserved_ports=(config.service_ports, *((port, port) for port in (config.api_port, config.peer_port) if port)),
         certificate=gateway.certificate or (None if is_plain else own),
         trust=(*own, str(files.ca_path)),

@@ -1,0 +1,53 @@
+"""Keep one owner's pages from a browser's sign-in to the services of another. Pure.
+
+A service with its own host name has its own origin. All others share one, in which a page can read whatever the browser
+can. Where the services have several owners, that origin belongs to one of them in each browser:
+
+- A sign-in sets a claim: a cookie for all paths, which names the service's owner and proves knowledge of the key.
+- A key's cookie counts only with its claim, and only while the browser has no claim of another owner.
+- Every response to a request without such a key is sandboxed, which gives its page an origin of its own.
+
+A page may be able to delete claims. It cannot forge one, so that only signs the browser out.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from hashlib import sha256
+
+from gpulayer.model.serving.gateway import ExposedService
+
+CLAIM_PREFIX = b"gpulayer_claim_"
+SANDBOX = b"Content-Security-Policy: sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads\r\n"
+# These act on the whole origin, also from a sandboxed response.
+ORIGIN_WIDE_HEADERS = re.compile(rb"(?im)^(?:set-cookie|clear-site-data|service-worker-allowed):.*\n")
+# Keeps the header within the 4 KiB that nginx allows a response's head by default.
+FRAMING_HOSTS_MAX = 16
+
+
+def claim(prefix: bytes, owner: str, key: bytes) -> bytes:
+    """Return the cookie, as NAME=VALUE, that a sign-in at /s/NAME sets beside the key's."""
+    tag = _digest(owner.encode())
+    return b"%b%b=%b.%b" % (CLAIM_PREFIX, prefix.removeprefix(b"/s/"), tag, _digest(tag + key))
+
+
+def is_claimed_by_another(claims: Sequence[bytes], owner: str) -> bool:
+    """Return whether a browser has signed in to a service of any other owner."""
+    tag = _digest(owner.encode())
+    return any(not each.partition(b"=")[2].startswith(tag) for each in claims)
+
+
+def needs_separation(services: Sequence[ExposedService]) -> bool:
+    """Return whether one owner's page could use a sign-in to the service of another."""
+    return len({each.owner for each in services}) > 1 and not all(each.is_public for each in services)
+
+
+def framed_only_by(hosts: Iterable[str] = ()) -> bytes:
+    """Return the header that lets only a page's own origin and these hosts show it in a frame."""
+    others = "".join(f" {host}:*" for host in sorted(hosts)[:FRAMING_HOSTS_MAX])
+    return b"Content-Security-Policy: frame-ancestors 'self'%b\r\n" % others.encode()
+
+
+def _digest(data: bytes) -> bytes:
+    return sha256(data).hexdigest()[:24].encode()

@@ -1,0 +1,102 @@
+"""Apply core/gateway/web_origins.py to requests, and send browsers to a service's own host name. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from urllib.parse import urlsplit
+
+from gpulayer.core.gateway import web_origins
+from gpulayer.gateway.destination import Destination
+from gpulayer.gateway.keys import Grant
+from gpulayer.gateway.messages import RequestHead, ResponseHead
+from gpulayer.gateway.replies import Reply, other_owner_page, sign_in_page
+from gpulayer.model.serving.gateway import ExposedService
+
+_LOOPBACK = re.compile(rb"(?:localhost|127\.[\d.]+|\[::1\])(?::\d+)?")
+_PORT = re.compile(rb":\d{1,5}\Z")
+
+
+class Browsers:
+    def __init__(self, domain: str, public_url: str) -> None:
+        self.separates_owners = False
+        self._domain = domain
+        self._public_url = urlsplit(public_url.encode())
+        self._owners_with_sign_in: set[str] = set()
+        self._hosts_by_owner: dict[str, list[str]] = {}
+
+    def update(self, services: Sequence[ExposedService]) -> None:
+        self.separates_owners = web_origins.needs_separation(services)
+        self._owners_with_sign_in = {each.owner for each in services if not each.is_public}
+        self._hosts_by_owner = {}
+        for each in services:
+            self._hosts_by_owner.setdefault(each.owner, []).append(f"{each.name}.{self._domain}")
+
+    def redirect(self, head: RequestHead, destination: Destination) -> Reply | None:
+        """Return the redirect for a browser that opens /s/NAME/ of a service that has its own host name."""
+        if not self._domain or destination.replica is not None or not (wants_page(head) and _is_browser(head)):
+            return None
+        host = head.fields.get(b"host", b"")
+        if _LOOPBACK.fullmatch(host):  # through an SSH tunnel, the domain may be out of reach
+            return None
+        scheme = self._public_url.scheme + b":" if self._public_url.scheme else b""
+        port = _PORT.search(self._public_url.netloc or host)
+        own_host = f"{destination.service.spec.name}.{self._domain}".encode() + (port[0] if port else b"")
+        return Reply(307, b"Location: %b//%b%b\r\n" % (scheme, own_host, destination.target))
+
+    def separate(self, grant: Grant, destination: Destination) -> None:
+        """Drop the cookies' keys that another owner's page may have sent, and choose the response's policy."""
+        spec = destination.service.spec
+        if not destination.prefix:  # its own host name or port
+            is_signed_in = grant.in_cookies and not spec.is_public
+            hosts = self._hosts_by_owner.get(spec.owner, ()) if self._domain else ()
+            grant.page_policy = web_origins.framed_only_by(hosts) if is_signed_in else b""
+            return
+        if spec.is_public and self._owners_with_sign_in == {spec.owner}:
+            grant.page_policy = b""
+        for secret in grant.in_cookies:
+            is_claimed = web_origins.claim(destination.prefix, spec.owner, secret) in grant.claims
+            if is_claimed and not self.is_taken(grant, destination):
+                grant.page_policy = web_origins.framed_only_by()
+            else:
+                grant.drop(secret)
+
+    def is_taken(self, grant: Grant, destination: Destination) -> bool:
+        """Return whether, in this browser, the destination's origin belongs to another owner."""
+        owner = destination.service.spec.owner
+        return self._is_shared(destination) and web_origins.is_claimed_by_another(grant.claims, owner)
+
+    def sign_in_page(self, grant: Grant, destination: Destination, target: bytes) -> Reply:
+        """Return the sign-in form. Where a sign-in gives an owner the origin, a link alone must not submit it."""
+        spec = destination.service.spec
+        if self.is_taken(grant, destination):
+            return other_owner_page(spec.name)
+        if not self._is_shared(destination):
+            return sign_in_page(spec.name, target)
+        message = (
+            f"This service belongs to {spec.owner or 'an unknown owner'}. At this address, a browser can sign in to "
+            "the services of only one owner, so open those of other people in a private window."
+        )
+        return sign_in_page(spec.name, target, message, needs_click=True)
+
+    def _is_shared(self, destination: Destination) -> bool:
+        return self.separates_owners and bool(destination.prefix)
+
+
+def confine(request: RequestHead, response: ResponseHead, grant: Grant) -> bytes:
+    """Return the policy header for a replica's response, and remove the headers that would escape a sandbox."""
+    if grant.page_policy is not None:
+        return grant.page_policy
+    if _is_browser(request):
+        response.passed = web_origins.ORIGIN_WIDE_HEADERS.sub(b"", response.passed)
+    return web_origins.SANDBOX
+
+
+def wants_page(head: RequestHead) -> bool:
+    return head.method == b"GET" and b"text/html" in head.header(b"accept")
+
+
+def _is_browser(head: RequestHead) -> bool:
+    """A page can neither set nor remove Sec-Fetch-Site, but browsers omit that header over plain HTTP."""
+    lines = head.passed.lower()
+    return lines.find(b"sec-fetch-site:") >= 0 or lines.find(b"user-agent: mozilla/") >= 0
