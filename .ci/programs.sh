@@ -60,9 +60,9 @@ provide_old_llama() {
 # Put the web applications of docs/reference/recipes.md on PATH. Their own environment keeps their pins away from gpulayer's.
 provide_web_apps() {
   local prefix=$CACHE/web-apps
-  [ -x "$prefix/bin/tensorboard" ] ||
-    pip_install "$prefix" gradio streamlit tensorboard ||
-    warn "cannot install gradio, streamlit and tensorboard; tests that need them are skipped"
+  [ -x "$prefix/bin/jupyter-lab" ] ||
+    pip_install "$prefix" gradio jupyterlab streamlit tensorboard ||
+    warn "cannot install gradio, jupyterlab, streamlit and tensorboard; tests that need them are skipped"
   PATH=$PATH:$prefix/bin
 }
 

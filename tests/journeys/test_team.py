@@ -3,23 +3,27 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import time
 from contextlib import ExitStack
 
 import pytest
+from playwright.sync_api import expect
 
 from tests.hosts import network
 from tests.integration.daemon import GPULAYER, Daemon, wait_for
 from tests.journeys.walk import DOCS, SECONDS_MAX, blocks_of, environment_of
 from tests.serving.models import llama_server
+from tests.ui.browser import CHROMIUM, chromium
 
 GUIDE = DOCS / "guides/team.md"
 URL = "https://gpu.example.com"
 CADDY = os.environ.get("GPULAYER_TEST_CADDY", "caddy")
 CURL = "curl -sS --fail-with-body --max-time 60"
 QUESTION = json.dumps({"model": "smollm2", "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 2})
+TRAIN = "import os\nos.makedirs('runs', exist_ok=True)\nopen('runs/loss', 'w').write('0.25')\nprint('trained')\n"
 
 
 def file_in_guide(language):
@@ -38,6 +42,7 @@ class Machine:
             self.home,
             name=name,
             command=host.inside(*GPULAYER),
+            config='[supervision]\nfallback_account = "nobody"\n',
             api_port=7450,
             peer_port=7451,
             env={"GPULAYER_GATEWAY_PORT": "7452"},
@@ -90,6 +95,10 @@ def machines(tmp_path):
 
 
 def start_proxy(proxy, nodes):
+    for node in nodes:
+        node.daemon.stop()
+        node.daemon.config_path.write_text(node.daemon.config_path.read_text() + file_in_guide("toml"))
+        node.daemon.start("--bind", "0.0.0.0").by_leader()
     text = file_in_guide("caddyfile").replace("{\n", "{\nadmin off\nskip_install_trust\nocsp_stapling off\n", 1)
     assert "tls internal" in text
     text = text.replace("/etc/caddy/gpulayer-ca.pem", str(nodes[0].daemon.data_dir / "trust/ca.pem"))
@@ -114,10 +123,6 @@ def test_a_team_moves_from_ollama_to_one_address_that_survives_a_node(machines):
 
     admin.run(f"{serve.strip()} -- --threads 1 --ctx-size 2048")
     admin.daemon.wait_ready("llm")
-    for node in nodes:
-        node.daemon.stop()
-        node.daemon.config_path.write_text(node.daemon.config_path.read_text() + file_in_guide("toml"))
-        node.daemon.start("--bind", "0.0.0.0").by_leader()
     start_proxy(proxy, nodes)
     admin.run(set_budget + connect_web_ui)
     web_ui_key = admin.run("cat open-webui.key")
@@ -149,3 +154,82 @@ def test_a_team_moves_from_ollama_to_one_address_that_survives_a_node(machines):
     wait_for(lambda: "alice" in survivor.run(show_usage))
     survivor.run(remove)
     wait_for(lambda: "401" in proxy.run(f"{ask(key)} | head -n 1"))
+
+
+@pytest.fixture
+def colleagues_browser(machines):
+    """Provide a profile of Chromium on Caddy's machine."""
+    if not (CHROMIUM and shutil.which("jupyter-lab") and shutil.which("tensorboard")):
+        pytest.skip("Chromium, JupyterLab or TensorBoard is not on PATH")
+    proxy = machines[-1]
+    program = proxy.home / "in-namespace"
+    program.write_text(f'#!/bin/sh\nexec {shlex.join(proxy.host.inside(CHROMIUM))} "$@"\n')
+    program.chmod(0o700)
+    with chromium(str(program), "*gpu.example.com") as browser:
+        yield browser.new_context(ignore_https_errors=True)
+
+
+def commands_below(heading):
+    block = GUIDE.read_text().partition(f"## {heading}")[2].split("```")[1]
+    return re.findall(r"(?m)^\$ (.*)", block.replace("\\\n", ""))
+
+
+def use_web_apps(browser, number):
+    with browser.new_page() as page:
+        page.goto(f"{URL}/s/board/")
+        expect(page.get_by_text("No dashboards are active")).to_be_visible()
+        page.goto(f"{URL}/s/notebook/lab/workspaces/day{number}?token=secret")
+        page.locator(".jp-LauncherCard[data-category=Notebook]").first.click()
+        expect(page.get_by_text("| Idle")).to_be_visible()
+        page.locator(".jp-Cell .cm-content").fill("float(open('runs/loss').read()) * 3")
+        page.keyboard.press("Shift+Enter")
+        expect(page.locator(".jp-OutputArea-output")).to_have_text("0.75")
+
+
+@pytest.mark.full
+def test_a_colleagues_whole_day_works_at_one_address(machines, colleagues_browser):
+    *nodes, laptop = machines
+    admin = nodes[0]
+    train, fetch, board, notebook, show_url = commands_below("Run jobs and web apps")
+    start_proxy(laptop, nodes)
+    serve = re.sub(r"(?m)^.*ollama.*\n", "", blocks_of(GUIDE)[0].code).strip()
+    admin.run(f"FILE={llama_server().model}\n{serve} -- --threads 1 --ctx-size 2048")
+    admin.daemon.wait_ready("llm")
+    assert "gateway-only: on" in admin.run("gpulayer policy show")
+    laptop.run(f"GPULAYER_TOKEN={admin.run('gpulayer token create --role user --user alice')} gpulayer login {URL}")
+    (code := laptop.home / "code").mkdir()
+    (code / "train.py").write_text(TRAIN)
+
+    def work():
+        shutil.rmtree(code / "runs", ignore_errors=True)
+        (code / "data").write_bytes(os.urandom(8 * 2**20))
+        assert "trained" in laptop.run(f"cd code; {train}; {fetch}")
+        assert (code / "runs/loss").read_text() == "0.25"
+        assert "trained" in laptop.run("gpulayer job logs --follow train")
+        assert laptop.run("gpulayer chat smollm2 'Say hi.'")
+
+    work()
+    # The apps are installed where only the daemon's account can read them, so they get the role submit.
+    token = admin.run("gpulayer token create --role submit --user alice")
+    notebook = notebook.replace("jupyter lab", "env HOME=$PWD jupyter lab --allow-root")
+    laptop.run(f"cd code; export GPULAYER_TOKEN={token} JUPYTER_TOKEN=secret; {board}; {notebook}")
+    assert laptop.run(show_url) == "https://notebook.gpu.example.com/"
+    key = laptop.run("gpulayer token create --role invoke")
+    for name in ("board", "notebook"):
+        admin.daemon.wait_ready(name)
+        with colleagues_browser.new_page() as page:
+            page.goto(f"{URL}/s/{name}/")
+            assert page.url == f"https://{name}.gpu.example.com/"
+            page.get_by_label("Key").fill(key)
+            page.keyboard.press("Enter")
+            expect(page).to_have_title(re.compile("TensorBoard|Jupyter"))
+    use_web_apps(colleagues_browser, 1)
+
+    lost = admin.daemon.replica("notebook")["node"]
+    survivor = next(node.daemon for node in nodes if node.daemon.name != lost)
+    next(node for node in nodes if node.daemon.name == lost).host.power_off()
+    work()
+    for name in ("board", "notebook"):
+        survivor.wait_replica(name, lambda replica: replica["node"] not in (lost, None))
+        survivor.wait_ready(name)
+    use_web_apps(colleagues_browser, 2)
