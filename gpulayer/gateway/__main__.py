@@ -1,6 +1,7 @@
 """Run a gateway worker: `python -m gpulayer.gateway SETTINGS INDEX CONTROL_FD HTTP_FD [CHOOSER_FD]`."""
 
 import gc
+import os
 import resource
 import signal
 import socket
@@ -8,6 +9,8 @@ import sys
 
 import msgspec
 
+from gpulayer.gateway.host import DirectHost
+from gpulayer.gateway.privileges import without_root
 from gpulayer.gateway.worker import Worker
 from gpulayer.wire.gateway import WorkerSettings
 
@@ -16,10 +19,13 @@ def main(settings: str, index: str, *fds: str) -> None:
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     sockets = [socket.socket(fileno=int(fd)) for fd in fds]
-    worker = Worker(msgspec.json.decode(settings, type=WorkerSettings), int(index), *sockets)
-    signal.signal(signal.SIGTERM, lambda *_: setattr(worker, "is_retiring_on_request", True))
+    decoded = msgspec.json.decode(settings, type=WorkerSettings)
+    control_name = os.path.basename(sockets[0].getsockname())
     gc.freeze()
-    worker.loop.run()
+    with without_root(DirectHost(decoded, control_name), sockets) as host:
+        worker = Worker(decoded, int(index), host, *sockets)
+        signal.signal(signal.SIGTERM, lambda *_: setattr(worker, "is_retiring_on_request", True))
+        worker.loop.run()
 
 
 if __name__ == "__main__":

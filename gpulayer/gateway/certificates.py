@@ -4,38 +4,52 @@ from __future__ import annotations
 
 import os
 import ssl
+from collections.abc import Callable
+from contextlib import ExitStack
 
+from gpulayer.shim.linux import memfd_create
 from gpulayer.wire.gateway import WorkerSettings
 
 
 class Certificates:
     """After a failed reload, such as of a half-written file, the previous contexts stay in use."""
 
-    def __init__(self, settings: WorkerSettings) -> None:
+    def __init__(self, settings: WorkerSettings, read_files: Callable[[], dict[str, bytes]]) -> None:
         self.for_clients: ssl.SSLContext | None = None
         self.as_chooser: ssl.SSLContext | None = None
         self.to_chooser: ssl.SSLContext | None = None
         self.problem = ""
         self._settings = settings
-        self._versions: list[tuple[int, int, int]] | None = None
+        self._read_files = read_files
+        self._loaded: dict[str, bytes] = {}
 
     def refresh(self) -> None:
-        certificate = self._settings.certificate
-        trust = self._settings.trust
         try:
-            found = [os.stat(path) for path in (*(certificate or ()), *(trust or ()))]
-            versions = [(each.st_ino, each.st_size, each.st_ctime_ns) for each in found]
-            if versions != self._versions:
-                if trust is not None:
-                    self.as_chooser = _peer_context(ssl.PROTOCOL_TLS_SERVER, *trust)
-                    self.as_chooser.num_tickets = 0  # no peer resumes a session
-                    self.to_chooser = _peer_context(ssl.PROTOCOL_TLS_CLIENT, *trust)
-                if certificate is not None:
-                    self.for_clients = context_for_clients(*certificate)
-                self._versions = versions
+            if (files := self._read_files()) != self._loaded:
+                self._load(files)
+                self._loaded = files
             self.problem = ""
         except OSError as error:
             self.problem = f"cannot load a certificate or its key: {error}"
+
+    def _load(self, files: dict[str, bytes]) -> None:
+        with ExitStack() as cleanup:
+            copies = {path: _in_memory(content, cleanup) for path, content in files.items()}
+            if self._settings.trust is not None:
+                trust = [copies[path] for path in self._settings.trust]
+                self.as_chooser = _peer_context(ssl.PROTOCOL_TLS_SERVER, *trust)
+                self.as_chooser.num_tickets = 0  # no peer resumes a session
+                self.to_chooser = _peer_context(ssl.PROTOCOL_TLS_CLIENT, *trust)
+            if self._settings.certificate is not None:
+                self.for_clients = context_for_clients(*(copies[path] for path in self._settings.certificate))
+
+
+def _in_memory(content: bytes, cleanup: ExitStack) -> str:
+    """Return a path that has the content. `ssl` loads keys only from paths, and the real one may be for root only."""
+    descriptor = memfd_create(b"pem")
+    cleanup.callback(os.close, descriptor)
+    os.write(descriptor, content)
+    return f"/proc/self/fd/{descriptor}"
 
 
 def context_for_clients(certificate_path: str, key_path: str) -> ssl.SSLContext:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from gpulayer.gateway.chooser_link import Dialer
@@ -30,6 +30,7 @@ class Context:
     has_daemon: bool = False
     env: dict[str, str] = field(default_factory=dict, repr=False)
     """The node's variables for proxies and CAs."""
+    authorities: Callable[[Mapping[str, str]], str] = lambda _env: ""
 
     @property
     def is_leaderless(self) -> bool:

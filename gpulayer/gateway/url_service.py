@@ -112,7 +112,14 @@ class UrlService(Service):
     def _look_up(self) -> None:
         # An outage of the resolver must not send a private server's prompts to the proxy.
         is_direct = not self.target.uses_proxy or self._pool.is_private
-        find_way = partial(outbound, self.target.url, self._context.env, self.target.ca_pem, is_direct=is_direct)
+        find_way = partial(
+            outbound,
+            self.target.url,
+            self._context.env,
+            self.target.ca_pem,
+            is_direct=is_direct,
+            read_authorities=self._context.authorities,
+        )
         Lookup(self._loop, self.base, find_way, self._looked_up)
 
     def _looked_up(self, found: Found) -> None:

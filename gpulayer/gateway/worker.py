@@ -7,14 +7,12 @@ replicas for other gateways, and relays their tunnels and the plain TCP ports.
 
 from __future__ import annotations
 
-import errno
 import math
 import os
 import resource
 import socket
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -28,7 +26,7 @@ from gpulayer.gateway.client import CONNECTIONS_MAX, Clients
 from gpulayer.gateway.connection import Listener
 from gpulayer.gateway.context import Context
 from gpulayer.gateway.exchange import Exchange
-from gpulayer.gateway.listeners import listen
+from gpulayer.gateway.host import Host
 from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.router import Router
 from gpulayer.gateway.tcp_relay import Relay
@@ -59,20 +57,20 @@ class Worker:
         self,
         settings: wire.WorkerSettings,
         index: int,
+        host: Host,
         control: socket.socket,
         http: socket.socket,
         chooser: socket.socket | None = None,
     ) -> None:
-        """The sockets are listening. The working directory holds the control socket."""
+        """The sockets are listening."""
         self.is_retiring_on_request = False
         self.loop = loop = Loop(lambda text: self._notify("internal_error", traceback=text))
         self._settings = settings
         self._index = index
         self._port = http.getsockname()[1]
         self._http = http
-        self._control_name = os.path.basename(control.getsockname())
-        self._data_dir = os.path.dirname(os.getcwd())
-        self._certificates = Certificates(settings)
+        self._host = host
+        self._certificates = Certificates(settings, host.certificate_files)
         self._context = Context(
             loop=loop,
             seed=int.from_bytes(os.urandom(4)),
@@ -80,6 +78,7 @@ class Worker:
             own_chooser=None,
             notify=self._notify,
             on_held=self._report_early,
+            authorities=host.authorities,
         )
         self.router = Router(self._context, settings.domain, settings.public_url)
         self.clients = Clients(loop, self.router, Exchange)
@@ -224,7 +223,7 @@ class Worker:
             self._daemon is None and self._updates and not self.router.services and not self.router.models.urls
         )
         if self._exit_at is None:
-            if self.is_retiring_on_request or is_needless or self._is_abandoned():
+            if self.is_retiring_on_request or is_needless or self._host.is_abandoned():
                 self._retire()
         elif not (self.clients.open or self._chooser.tunnels.open) or self.loop.now >= self._exit_at:
             self._idle_since = min(self._idle_since, self.loop.now)
@@ -232,13 +231,6 @@ class Worker:
             if not is_awaited or self.loop.now - self._idle_since >= LAST_COUNTS_SECONDS:
                 self._report()
                 self.loop.is_running = False
-
-    def _is_abandoned(self) -> bool:
-        """Return whether its data directory was deleted, or replaced by another one, as in a restore."""
-        with suppress(OSError):
-            if not os.path.samefile(self._data_dir, os.pardir):
-                return True
-        return not os.path.exists(self._control_name)
 
     def _maintain(self) -> None:
         self._notices_left = NOTICES_PER_REPORT
@@ -278,11 +270,7 @@ class Worker:
         self._relay_problems = []
         for port in sorted(wanted.keys() - self._relays.keys()):
             try:
-                if any(low <= port <= high for low, high in self._settings.reserved_ports):
-                    raise OSError(errno.EADDRINUSE, "this node reserves it")
-                sock = listen(self._settings.bind, port, is_shared=port in self._inherited_ports)
-                # Only now, or this socket could have joined another program's. The next worker then shares the port.
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                sock = self._host.listen(port, is_shared=port in self._inherited_ports)
                 self._relays[port] = Listener(self.loop, sock, partial(self._relay, port))
             except OSError as error:
                 self._relay_problems.append(f"cannot listen on port {port} for {wanted[port]}: {error.strerror}")

@@ -7,10 +7,11 @@ hold a password, so no error quotes it. Most functions here block, on files or o
 from __future__ import annotations
 
 import os
+import re
 import socket
 import ssl
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -28,6 +29,8 @@ PROXY_VARIABLES = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY")
 VARIABLES = (*PROXY_VARIABLES, "SSL_CERT_FILE", "SSL_CERT_DIR")
 # The OpenSSL of the single executable looks for its default file where most distributions have none.
 _SYSTEM_BUNDLES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem")
+_CERTIFICATE = re.compile(rb"-----BEGIN (?:TRUSTED )?CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END [A-Z ]+-----")
+_BUNDLE_BYTES_MAX = 2**23
 _HINT = "correct it in the environment, or under [env] in the node's configuration"
 
 
@@ -49,12 +52,27 @@ class Outbound:
         return {"verify": self.tls, "proxy": proxy, "trust_env": False}
 
 
-def outbound(url: str, env: Mapping[str, str], ca_pem: str = "", *, is_direct: bool = False) -> Outbound:
-    """Return how to reach `url`. `ca_pem` replaces all other CAs. Raises Refused, or ssl.SSLError for `ca_pem`."""
+def outbound(
+    url: str,
+    env: Mapping[str, str],
+    ca_pem: str = "",
+    *,
+    is_direct: bool = False,
+    read_authorities: Callable[[Mapping[str, str]], str] = lambda _env: "",
+) -> Outbound:
+    """Return how to reach `url`. `ca_pem` replaces all other CAs. Raises Refused, or ssl.SSLError for bad PEM.
+
+    A process that may not read the host's files of CAs gets `host_authorities` through `read_authorities`.
+    """
     settings = settings_of(env)
+
+    def trusting_host() -> ssl.SSLContext:
+        pem = read_authorities(env)
+        return _with_defaults(pem) if pem else _trusting_host(settings)
+
     proxy = "" if is_direct else _proxy_for(url, settings)
-    tls = _trusting_only(ca_pem) if ca_pem else _trusting_host(settings)
-    proxy_tls = _trusting_host(settings) if proxy.startswith("https:") else None
+    tls = _trusting_only(ca_pem) if ca_pem else trusting_host()
+    proxy_tls = trusting_host() if proxy.startswith("https:") else None
     return Outbound(tls, proxy, proxy_tls)
 
 
@@ -148,6 +166,30 @@ def _is_private(host: str) -> bool:
 # --- the CAs ---
 
 
+def host_authorities(env: Mapping[str, str]) -> str:
+    """Return the certificates to trust as PEM, and nothing else that their files hold. Raises Refused."""
+    settings = settings_of(env)
+    found = []
+    for bundle in _bundles(settings):
+        if not (certificates := _certificates_in(Path(bundle))):
+            raise _unloadable(bundle)
+        found += certificates
+    for directory in filter(None, settings.get("SSL_CERT_DIR", "").split(os.pathsep)):
+        for hashed in sorted(Path(directory).glob("????????.[0-9]")):
+            found += _certificates_in(hashed)
+    return b"\n".join(dict.fromkeys(found)).decode()
+
+
+def _certificates_in(path: Path) -> list[bytes]:
+    with suppress(OSError), open(path, "rb") as file:
+        return _CERTIFICATE.findall(file.read(_BUNDLE_BYTES_MAX))
+    return []
+
+
+def _unloadable(bundle: str) -> Refused:
+    return Refused(f"SSL_CERT_FILE: cannot load PEM certificates from {bundle}", hint=_HINT)
+
+
 def _bundles(settings: Mapping[str, str]) -> list[str]:
     """Return the host's file of CAs, and that of `[env]`, which may have only the company's."""
     of_host = _host_bundle()
@@ -179,13 +221,20 @@ def _trusting_only(ca_pem: str) -> ssl.SSLContext:
     return context
 
 
+@lru_cache(maxsize=1)
+def _with_defaults(pem: str) -> ssl.SSLContext:
+    context = _trusting_only(pem)
+    context.load_default_certs()
+    return context
+
+
 def _trusting_host(settings: Mapping[str, str]) -> ssl.SSLContext:
     bundles = _bundles(settings)
     try:
         versions = tuple((path, os.stat(path).st_mtime_ns) for path in bundles)
         return _loaded(versions, settings.get("SSL_CERT_DIR", ""))
     except OSError:
-        raise Refused(f"SSL_CERT_FILE: cannot load PEM certificates from {bundles[-1]}", hint=_HINT) from None
+        raise _unloadable(bundles[-1]) from None
 
 
 @lru_cache(maxsize=2)

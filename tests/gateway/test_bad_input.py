@@ -1,8 +1,9 @@
 """Malformed, oversized, slow and random requests get a refusal, and never confuse a replica."""
 
+import os
 import random
-import resource
 import socket
+import subprocess
 import time
 from contextlib import ExitStack, suppress
 
@@ -85,7 +86,10 @@ def test_a_request_after_a_chunked_body_does_not_ride_along(gateway, web):
 def test_connections_beyond_the_limit_are_refused_at_once(make_gateway, make_replica):
     gateway = make_gateway()
     gateway.set_routes()
-    resource.prlimit(gateway.process.pid, resource.RLIMIT_NOFILE, (SPARE_DESCRIPTORS + 20,) * 2)
+    # In a container, not even root may change the limits of another account's process.
+    account = os.stat(f"/proc/{gateway.process.pid}")
+    limit = ["prlimit", f"--pid={gateway.process.pid}", f"--nofile={SPARE_DESCRIPTORS + 20}"]
+    subprocess.run(limit, user=account.st_uid, group=account.st_gid, check=True)
     gateway.set_routes(route("web", make_replica("a").port))
     with ExitStack() as stack:
         wait_for(lambda: stack.enter_context(gateway.connect()) and gateway.get("/s/web/").status == 503)

@@ -385,7 +385,9 @@ class Daemon:
     def gateway_workers(self) -> set[int]:
         """Return the live gateway workers, whose settings name files in this data directory."""
         wanted = (b"gpulayer.gateway", f"{self.data_dir}/trust/".encode())
-        return {pid for pid in all_pids() if (line := read(f"/proc/{pid}/cmdline")) and all(w in line for w in wanted)}
+        found = {pid for pid in all_pids() if (line := read(f"/proc/{pid}/cmdline")) and all(w in line for w in wanted)}
+        # A worker leads its session, unlike its monitor.
+        return {pid for pid in found if read(f"/proc/{pid}/stat").rpartition(b")")[2].split()[3:4] == [b"%d" % pid]}
 
     def all_on_host(self) -> set[int]:
         return self.runs_on_host() | self.shims_on_host()

@@ -10,6 +10,7 @@ import os
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +20,7 @@ import trio
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import Filtered
 from gpulayer.runtime.ticks import next_tick
+from gpulayer.system.gateway_account import gateway_uid
 
 log = structlog.get_logger()
 
@@ -63,8 +65,6 @@ class PortFilter:
         changed: Callable[[], None],
     ) -> None:
         """`name` differs for each daemon of a host. `changed` is called when `state_of` may have changed."""
-        self.own_uids = frozenset([0])
-        """The accounts of the daemon and of its gateway."""
         self._path = data_dir / FILE_NAME
         self._table = "gpulayer_" + name.replace("-", "_")
         self._closed = closed
@@ -91,7 +91,7 @@ class PortFilter:
             closed = self._closed()
             if closed == self._applied and self._may_have_table == bool(closed):
                 return
-            script = ruleset(self._table, closed, self.own_uids)
+            script = ruleset(self._table, closed, await trio.to_thread.run_sync(_own_uids))
             with suppress(OSError):  # a full disk must not leave a port open
                 self._path.write_text(script)
             error = await _nft(script)
@@ -117,6 +117,12 @@ class PortFilter:
             with trio.CancelScope(shield=True):
                 if not self._closed():
                     await self.update()
+
+
+@cache
+def _own_uids() -> frozenset[int]:
+    """Return the accounts of the daemon and of its gateway."""
+    return frozenset([0, gateway_uid() or 0])
 
 
 async def _nft(script: str) -> str:

@@ -1,0 +1,17 @@
+"""The user id of a root daemon's gateway workers."""
+
+from __future__ import annotations
+
+import pwd
+
+# Not that of `nobody`, under which jobs may run. Neither systemd nor Debian gives out this one.
+_UID = 65521
+
+
+def gateway_uid() -> int | None:
+    """Return None if an account has that id, and could therefore signal the workers and reach closed ports. Blocks."""
+    try:
+        pwd.getpwuid(_UID)
+    except KeyError:
+        return _UID
+    return None
