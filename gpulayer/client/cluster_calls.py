@@ -334,7 +334,7 @@ def create_token(
     models: str | Iterable[str] | None = None,
     background: bool | None = None,
     manages: bool = False,
-    scope: Literal["own_models"] | None = None,
+    scope: Literal["own_models", "shared_models"] | None = None,
 ) -> Call[NewTokenJson]:
     """Create a token. Returns its fields with the secret `token`, which is never shown again.
 
@@ -342,7 +342,7 @@ def create_token(
     `invoke` is a key for the gateway, and `job` limits it to the service with that name. The arguments from
     `requests_per_minute` to `background` are a key's limits. With `manages`, it also opens the management paths of
     engines. Without the role admin, only keys for the caller's own services and shared ones can be created.
-    In place of `job`, the `scope` "own_models" limits a key to the models that its owner serves.
+    In place of `job`, `scope` limits a key to the models that its owner serves, or to shared ones.
     A key's `opens` lists its models, and `notes` says if it opens nothing.
     """
     # An empty name must be sent and refused: omitting it would create a key for all services.

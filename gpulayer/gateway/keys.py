@@ -11,7 +11,7 @@ from base64 import b64decode
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
 
-from gpulayer.core.gateway.key_access import covers, may_manage
+from gpulayer.core.gateway.key_access import covers, has_changed_owner, may_manage
 from gpulayer.core.gateway.web_origins import CLAIM_PREFIX
 from gpulayer.gateway.messages import RequestHead
 from gpulayer.gateway.replies import Refusal, shown
@@ -79,7 +79,13 @@ class Grant:
         return None
 
     def allows(self, service: ExposedService) -> bool:
-        return service.is_public or self.key_for(service) is not None or service.job == self.open_job
+        if service.is_public:
+            return not self._is_for_earlier_owner(service)
+        return self.key_for(service) is not None or service.job == self.open_job
+
+    def _is_for_earlier_owner(self, service: ExposedService) -> bool:
+        """Even a public service must not get the prompts that a program means for the earlier one of its name."""
+        return self.is_explicit and all(has_changed_owner(key, service) for key in self.keys)
 
     def manages(self, service: ExposedService) -> bool:
         """A cookie does not count: any link would make a browser send it, and engines also act on a GET."""
@@ -102,6 +108,13 @@ class Grant:
             if all(key.rules.scope == "own_models" for key in self.keys):
                 text = f"this key opens only its owner's models, and {service.name} is not one of them"
                 return Refusal(403, "permission_denied", text, create)
+            if all(has_changed_owner(key, service) for key in self.keys):
+                text = f"this key is for an earlier {service.name}; that name now belongs to {service.owner}"
+                return Refusal(403, "permission_denied", text, f"if you trust that owner, {create}")
+            if all(key.rules.scope == "shared_models" for key in self.keys):
+                text = f"this key opens only shared models, and {service.name} is not one"
+                hint = f"its owner or an admin shares a model with gpulayer job update {service.name} --shared"
+                return Refusal(403, "permission_denied", text, hint)
             if service.is_private:
                 text = f"{service.name} is private, and this key does not belong to its owner"
                 return Refusal(403, "permission_denied", text, "ask its owner for a key")

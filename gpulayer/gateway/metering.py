@@ -42,6 +42,9 @@ class Metering:
     def why_not_outside(self, key: GatewayKey, now: float) -> Refusal | None:
         """Return the refusal for a request to a URL, if the key's owner has spent the budget for those."""
         owner = key.rules.owner
+        if key.stays_inside:
+            text = "this model is outside the cluster, and the outside budget of this key's owner is 0"
+            return Refusal(403, "permission_denied", text, "use one of the cluster's own models")
         meter = self.limiter.outside_of(owner)
         if meter is None or (exceeded := meter.out_of_tokens(now, time.time())) is None:
             return None

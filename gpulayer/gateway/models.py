@@ -78,7 +78,8 @@ class Models:
             raise Refusal(400, "model_required", "the request names no model, or its body is not valid JSON", hint)
         service = self._by_model.get(model)
         if service is not None and model not in self.routes:
-            if (key := grant.key_for(service.spec)) is None and not service.spec.is_public:
+            key = grant.key_for(service.spec)
+            if not (grant.allows(service.spec) if service.spec.is_public else key):
                 raise grant.refusal(service.spec)
             check_model(key, model)
             return Destination(service, head.target, b"", None, model)

@@ -107,7 +107,7 @@ class RequestPlan:
             uses_tokens = bool(spec.models) and (
                 self._request.is_websocket or is_charged(self._request.method, self._path)
             )
-            if key.outside_budget and first.route is not None:
+            if (key.outside_budget or key.stays_inside) and first.route is not None:
                 self._keep_to_outside_budget(metering, key, now)
             self._key, self._meter = key, metering.admit(key, now, uses_tokens=uses_tokens)
 

@@ -277,6 +277,7 @@ class Daemon:
             node_name=config.name,
             advertise=config.advertise,
             bind_address=config.bind,
+            proxy_url=config.gateway.proxy_url,
             env=dict(config.env),
             service_ports=range(config.service_ports[0], config.service_ports[1] + 1),
             cluster=self._cluster,

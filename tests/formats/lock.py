@@ -83,6 +83,7 @@ def violations(current: Description, directory: Path = DIRECTORY) -> list[str]:
     declared = {entry.key for entry in current["levels"]}
     known = {entry.key for entry in current["cbor"]} | {entry.needs_level for entry in current["gossip"]}
     known.add("JobSpec.has_groups")  # a combination of two released fields
+    known.add("SetOwnerLimits.keeps_inside")  # a new value of a released field
     known.add("Manifest.packs")  # sent as JSON (wire/peer/weights.py)
     known |= {"SetOwnerLimits.changes=max_kept_mib", "SetOwnerLimits.changes=max_gpus"}  # keys of a mapping
     known.add("SetOwnerLimits.changes=outside_tokens_per_month")

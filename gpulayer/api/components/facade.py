@@ -50,6 +50,8 @@ class NodeFacade:
     service_ports: range
     env: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The node's `[env]`."""
+    proxy_url: str = ""
+    """The cluster's public address, if it may also lead to the API."""
     started_at_utc: float = field(default_factory=time.time)
 
     cluster: Cluster

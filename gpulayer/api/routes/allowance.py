@@ -38,7 +38,8 @@ async def allowance(request: Request) -> AllowanceJson:
     # The caller can reach the node that it has asked, which may have forwarded the request to this one.
     asked = request.scope["client"][0] if PEER_REQUEST in request.scope else node.node_id
     gateways.sort(key=lambda each: each.id != asked)
-    key = GatewayKey(digest="", rules=KeyRules(owner=caller.name, is_own_only=caller.role != "admin"))
+    rules = KeyRules(owner=caller.name, is_own_only=caller.role != "admin")
+    key = GatewayKey(digest="", rules=rules, stays_inside=state.policy.stays_inside(caller.name))
     ready = {route.service.job for route in routes_of(Catalog(services=services), table) if route.targets}
     return {
         "name": caller.name,
@@ -58,7 +59,7 @@ async def allowance(request: Request) -> AllowanceJson:
 def _outside_budget_left(state: ClusterState, owner: str, day: int) -> int | None:
     budget = state.policy.outside_budget(owner)
     spent = state.token_ledger.spent_outside.get(owner, Spent())
-    return max(0, budget - spent_in(spent, "month", day)) if budget else None
+    return max(0, budget - spent_in(spent, "month", day)) if budget or state.policy.stays_inside(owner) else None
 
 
 def _limits_json(limits: UseLimits, budget: Budget | None) -> LimitsJson:

@@ -8,6 +8,7 @@ from starlette.requests import Request
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.core.cluster.commands import SetGatewayOnly, SetPolicy
+from gpulayer.core.cluster.keys import opens_any_owner
 from gpulayer.core.cluster.owner_limits import commands_to_change
 from gpulayer.core.views.open_replicas import needs_closing, open_replicas
 from gpulayer.model.access.keys import UseLimits
@@ -75,6 +76,7 @@ def _document(request: Request) -> PolicyJson:
         "half_life_seconds": state.policy.half_life_seconds,
         "idle_timeout_seconds": state.policy.idle_timeout_seconds,
         "gateway_only": state.policy.is_gateway_only,
+        "unbound_keys": sum(map(opens_any_owner, state.tokens.values())),
         "needs_closing": needs_closing(state),
         "open_replicas": [
             {"replica": found.name, "node": found.node, "open_to": found.open_to, "hint": found.hint}

@@ -19,9 +19,10 @@ from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
 from gpulayer.api.routes.quotas import Gpus, quota_of
 from gpulayer.core.cluster.commands import CreateToken, RevokeToken, SetLimits
+from gpulayer.core.cluster.keys import opens_any_owner
 from gpulayer.core.gateway.key_reach import reach_of
 from gpulayer.model.access.calendar import day_of, spent_in
-from gpulayer.model.access.keys import KeyRules, KeyScope, Limits
+from gpulayer.model.access.keys import FIRST_OWNER, KeyRules, KeyScope, Limits
 from gpulayer.model.access.owners import USER_PATTERN, token_owner
 from gpulayer.model.access.people import is_derived_name
 from gpulayer.model.access.token_counts import Spent
@@ -72,7 +73,8 @@ class TokenRequestBody(GivenLimits, frozen=True, kw_only=True):
         bool | None, doc("With the role invoke: it also opens the management paths of engines. Default: false.")
     ] = None
     scope: Annotated[
-        KeyScope | None, doc("With the role invoke, in place of `job`: it opens only the models that its owner serves.")
+        KeyScope | None,
+        doc("With the role invoke, in place of `job`: it opens only its owner's models, or shared ones."),
     ] = None
 
     def __post_init__(self) -> None:
@@ -137,6 +139,8 @@ def _listed(node: NodeFacade, token: Token) -> ListedToken:
         "own_services_only": rules.is_own_only if is_key else None,
         "manages": rules.manages if is_key else None,
         "scope": rules.scope,
+        "job_owner": rules.bound_owner,
+        "opens_any_owner": opens_any_owner(token),
         "tokens_today": spent_in(spent, "day", day) if is_key else None,
         "tokens_this_month": spent_in(spent, "month", day) if is_key else None,
     }
@@ -166,6 +170,8 @@ async def tokens(request: Request) -> TokensJson:
             "own_services_only": None,
             "manages": None,
             "scope": None,
+            "job_owner": None,
+            "opens_any_owner": False,
             "tokens_today": None,
             "tokens_this_month": None,
         }
@@ -232,6 +238,7 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
         "manages": bool(body.manages) if is_key else None,
         "opens": None if reach is None else list(reach.models),
         "notes": [] if reach is None else list(reach.notes),
+        "login_url": None if is_key else node.proxy_url or None,
         "token": secret,
     }
     return json_response(document, 201, {"Cache-Control": "no-store"})
@@ -294,7 +301,23 @@ def _rules(state: ClusterState, caller: Caller, body: TokenRequestBody) -> KeyRu
     is_plain = is_admin and not body.manages and (body.user, body.lasts_seconds, limits) == (None, None, Limits())
     if is_plain and body.scope is None and state.feature_level < level_of("Token.rules"):
         return None
-    return KeyRules(owner=owner, is_own_only=not is_admin, limits=limits, manages=bool(body.manages), scope=body.scope)
+    return KeyRules(
+        owner=owner,
+        is_own_only=not is_admin,
+        limits=limits,
+        manages=bool(body.manages),
+        scope=body.scope,
+        job_owner=_job_owner(state, body.job, owner),
+    )
+
+
+def _job_owner(state: ClusterState, name: str | None, key_owner: str) -> str | None:
+    """Return whose service a new key names. Several owners may have a job of that name, but only one can expose it."""
+    if not name or state.feature_level < level_of("KeyRules.job_owner"):
+        return None
+    named = [job for job in state.job_table.active.values() if job.name == name and job.spec.kind == "service"]
+    meant = max(named, key=lambda job: (job.spec.is_exposed, job.owner == key_owner), default=None)
+    return FIRST_OWNER if meant is None else meant.owner
 
 
 def _check_may_hold_keys(node: NodeFacade, caller: Caller) -> None:

@@ -37,7 +37,7 @@ _NAMES_SHOWN_MAX = 8
     },
     common_options="--role --user --join --uses --for --label",
     sections={
-        "Admit a person or a program": "--role --user --max-gpus --job --manage --label --for",
+        "Admit a person or a program": "--role --user --max-gpus --job --shared --manage --label --for",
         "Admit hosts": "--join --uses --advertise --node",
     },
 )
@@ -47,6 +47,7 @@ def token_create(
     user: str | None = None,
     max_gpus: float | None = None,
     job: str | None = None,
+    shared: Annotated[bool, Parameter(negative=())] = False,
     manage: Annotated[bool, Parameter(negative=())] = False,
     label: str = "",
     join: bool = False,
@@ -78,6 +79,8 @@ def token_create(
         Set the quota of that owner: the most GPUs that their jobs may hold together.
     job
         With --role invoke: the name of the only service that the token may call. Default: all.
+    shared
+        With --role invoke: the key opens only shared models and routes, also later ones.
     manage
         With --role invoke: the key also opens an engine's management paths, such as those that replace its weights.
     label
@@ -95,6 +98,8 @@ def token_create(
     """
     if role != "invoke":
         _reject_key_options(job=job, manage=manage, limits=limits)
+    if shared and (role != "invoke" or job is not None):
+        raise InvalidRequest("--shared requires --role invoke, and no --job", hint="remove --shared or the other")
     given = limits.given()
     client = connection.client()
     if join:
@@ -118,12 +123,21 @@ def token_create(
     _check_holder_options(role, user=user, max_gpus=max_gpus)
     lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
     made = client.create_token(
-        role, label, job=job, user=user, lasts_seconds=lasts_seconds, max_gpus=max_gpus, manages=manage, **given
+        role,
+        label,
+        job=job,
+        user=user,
+        lasts_seconds=lasts_seconds,
+        max_gpus=max_gpus,
+        manages=manage,
+        scope="shared_models" if shared else None,
+        **given,
     )
     if json:
         print_json(made)
     else:
-        _print_token(client, made, job=job, models=[each for each in limits.model if each], user=user, manages=manage)
+        models = [each for each in limits.model if each]
+        _print_token(client, made, job=job, models=models, user=user, manages=manage, is_for_shared=shared)
 
 
 def _reject_key_options(*, job: str | None, manage: bool, limits: LimitOptions) -> None:
@@ -154,12 +168,21 @@ def _check_holder_options(role: str, *, user: str | None, max_gpus: float | None
 
 
 def _print_token(
-    client: Client, made: NewTokenJson, *, job: str | None, models: list[str], user: str | None, manages: bool
+    client: Client,
+    made: NewTokenJson,
+    *,
+    job: str | None,
+    models: list[str],
+    user: str | None,
+    manages: bool,
+    is_for_shared: bool,
 ) -> None:
     """Print the token on stdout, and what it allows on stderr."""
     print_line(made["token"])
     is_key = made["role"] == "invoke"
-    scope = f" for {_services_of(client, job, models)}" if is_key else ""
+    scope = ""
+    if is_key:
+        scope = " for shared models" if is_for_shared else f" for {_services_of(client, job, models)}"
     if manages:
         scope += ", including management paths"
     if user:
@@ -178,7 +201,7 @@ def _print_token(
             _note_separate_owner(client)
     if user is not None and not is_key:
         with suppress(GpulayerError):  # the token exists, so the command has succeeded
-            _print_how_to_connect(client, user)
+            _print_how_to_connect(client, user, made.get("login_url"))  # absent before 0.6.0
 
 
 def _note_separate_owner(client: Client) -> None:
@@ -202,19 +225,23 @@ def _services_of(client: Client, job: str | None, models: list[str]) -> str:
     return "all services" if job is None else f"service {job}"
 
 
-def _print_how_to_connect(client: Client, user: str) -> None:
+def _print_how_to_connect(client: Client, user: str, public_url: str | None) -> None:
     """Print the command for a token's holder. It omits the token, because stderr often goes to a log."""
+    who = user
+    if public_url:
+        note(f"{user} runs this and enters the token: gpulayer login {shlex.quote(public_url)}")
+        who = f"if that address leads only to the gateway, {user}"
     address = parse_url(client.url)
-    if not isinstance(address, Secure):
+    if public_url or not isinstance(address, Secure):
         if not (own := endpoints_of(node for node in client.nodes() if node["is_self"])):
             return
         address = Loopback(*own[0]) if is_loopback(own[0][0]) else Secure((own[0],))
     if isinstance(address, Secure):
         login = shlex.join(["gpulayer", "login", str(address), "--fingerprint", client.cluster()["authority"] or ""])
-        note(f"{user} runs this and enters the token: {login}")
+        note(f"{who} runs this and enters the token: {login}")
     else:
         settings = f"GPULAYER_URL={shlex.quote(str(address))} GPULAYER_TOKEN=<token>"
-        note(f"{user} runs this on the daemon's host, which listens on loopback only: export {settings}")
+        note(f"{who} runs this on the daemon's host, which listens on loopback only: export {settings}")
 
 
 def _print_join_token(made: NewJoinTokenJson, seconds: float) -> None:
@@ -265,6 +292,8 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
         for token in found
     ]
     print_table(("ID", "ROLE", "JOB", "USER", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
+    if unbound := [token["id"] for token in found if token.get("opens_any_owner")]:
+        note(f"note: unlike new keys, these open the service of any user who takes its name: {_some(unbound)}")
 
 
 def _job_of(token: ListedToken) -> str:

@@ -53,6 +53,9 @@ def check_cluster(report: ConnectivityJson, status: StatusJson) -> Iterator[Find
 
 def check_access(policy: PolicyJson, *, has_accounts: bool) -> Iterator[Finding]:
     """Name what needs no key. Without accounts, every job controls its node anyway."""
+    if has_accounts and policy.get("unbound_keys"):
+        text = "some older keys would send their requests to any user who takes their service's name"
+        yield Finding("access", "warning", text, "replace the keys that gpulayer token list names")
     if policy.get("needs_closing"):
         text = "other machines can use the models and private services at their own ports, without a key"
         yield Finding("access", "warning", text, f"run {CLOSING_COMMAND}")

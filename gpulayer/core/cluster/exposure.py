@@ -97,7 +97,10 @@ def catalog_overflow(state: ClusterState, job: JobId | None = None, spec: JobSpe
 
 def key_bytes(key: Token) -> int:
     """Return the most that a key takes in the catalog, without its owner's limits."""
-    return _KEY_BYTES + (0 if key.rules is None else _RULES_BYTES + _bytes_of(key.rules.limits.models))
+    if key.rules is None:
+        return _KEY_BYTES
+    job_owner = () if key.rules.job_owner is None else ("job_owner", key.rules.job_owner)
+    return _KEY_BYTES + _RULES_BYTES + _bytes_of((*key.rules.limits.models, *job_owner))
 
 
 def _bytes_of(names: Iterable[str]) -> int:

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import SetLimits
 from gpulayer.core.cluster.exposure import SHARDS_LEVEL, catalog_overflow, key_bytes
-from gpulayer.model.access.keys import OWN_KEYS_MAX, KeyRules
+from gpulayer.model.access.keys import FIRST_OWNER, OWN_KEYS_MAX, KeyRules
 from gpulayer.model.serving.gateway import CATALOG_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX, UNSHARDED_KEYS_MAX, shard_of
-from gpulayer.model.state.cluster import ClusterState, Token
+from gpulayer.model.state.cluster import ClusterState, Job, Token
 
 _OWNER_LIMITS_BYTES = 170
 _REVOKE_SOME = "revoke unused ones with gpulayer token revoke"
@@ -23,6 +23,22 @@ def without_expired_keys(state: ClusterState) -> ClusterState:
         if token.rules is None or token.expires_at_utc is None or token.expires_at_utc > state.time_utc
     }
     return replace(state, tokens=tokens)
+
+
+def opens_any_owner(key: Token) -> bool:
+    return bool(key.job) and (key.rules is None or key.rules.job_owner is None)
+
+
+def with_keys_bound(state: ClusterState, job: Job) -> ClusterState:
+    """Bind the keys that were created before their service to its owner."""
+    if not job.spec.is_exposed:
+        return state
+    bound = {
+        id: replace(key, rules=replace(key.rules, job_owner=job.owner))
+        for id, key in state.tokens.items()
+        if key.job == job.name and key.rules is not None and key.rules.job_owner == FIRST_OWNER
+    }
+    return replace(state, tokens={**state.tokens, **bound}) if bound else state
 
 
 def surplus_key(state: ClusterState, new: Token) -> Rejected | None:

@@ -10,6 +10,7 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
 from gpulayer.core.cluster.dependencies import awaiting, following, predecessor_of, with_dependent
 from gpulayer.core.cluster.exposure import exposure_conflict
+from gpulayer.core.cluster.keys import with_keys_bound
 from gpulayer.core.cluster.owner_limits import obstacle_to_queue, within_limits
 from gpulayer.core.cluster.resumption import resumed
 from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
@@ -41,7 +42,7 @@ def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
         return _replayed(state, command, answer)
     if isinstance(job := _job_of(state, command), Rejected):
         return Applied(state=state, result=job)
-    state, job = _with_number(state, job)
+    state, job = _with_number(with_keys_bound(state, job), job)
     if key:
         kept = IdempotentResult(at_utc=state.time_utc, request_digest=command.request_digest, job=job.id)
         state = replace(state, answers=shared(state.answers).changed({key: kept}))

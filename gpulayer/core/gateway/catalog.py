@@ -93,6 +93,7 @@ def _key(state: ClusterState, token: Token, owner_limits: UseLimits) -> GatewayK
         rules=rules,
         owner_limits=owner_limits,
         outside_budget=state.policy.outside_budget(rules.owner),
+        stays_inside=state.policy.stays_inside(rules.owner),
         lapses=expires_at_utc != token.expires_at_utc,
     )
 

@@ -9,9 +9,16 @@ def covers(key: GatewayKey, service: ExposedService) -> bool:
     """Return whether a key opens a service that is not public."""
     if key.rules.scope == "own_models":
         return bool(service.models) and key.rules.owner == service.owner != ""
-    if key.service and key.service != service.name:
+    if key.rules.scope == "shared_models":
+        return bool(service.models) and service.is_for_all_users
+    if key.service and (key.service != service.name or has_changed_owner(key, service)):
         return False
     return service.is_for_all_users or _opens_unshared(key, service)
+
+
+def has_changed_owner(key: GatewayKey, service: ExposedService) -> bool:
+    """Return whether a service has taken the name of another owner's, for which the key was created."""
+    return key.service == service.name and key.rules.bound_owner not in (None, service.owner)
 
 
 def may_manage(key: GatewayKey, service: ExposedService) -> bool:

@@ -38,7 +38,7 @@ def reach_of(state: ClusterState, service: str, rules: KeyRules) -> Reach:
     opens_service = not rules.limits.models and any(each.is_http and covers(key, each) for each in services)
     if not models and not opens_service:
         remedy = "; an owner or an admin can share a model with gpulayer job update NAME --shared"
-        sharing_helps = rules.is_own_only and rules.scope is None
+        sharing_helps = rules.is_own_only if rules.scope is None else rules.scope == "shared_models"
         notes.append("this key opens nothing yet" + (remedy if sharing_helps and not notes else ""))
     return Reach(models, tuple(notes))
 
@@ -53,4 +53,4 @@ def _why_closed(key: GatewayKey) -> str:
         return f"not a model of {key.rules.owner}"
     if key.service:
         return f"not served by {key.service}"
-    return "not shared" if key.rules.is_own_only else "private"
+    return "not shared" if key.rules.is_own_only or key.rules.scope else "private"

@@ -28,6 +28,8 @@ def usable_models(key: GatewayKey, services: Sequence[ExposedService], routes: S
     found = []
     for route in routes:
         opened = [each for each in targets_of(resolver, route.name, by_job) if each.is_public or covers(key, each)]
+        if key.stays_inside:
+            opened = [each for each in opened if each.job in by_job]
         if opened:
             local = tuple(by_job[each.job] for each in opened if each.job in by_job)
             found.append(Usable(name=route.name, route=route, services=local, leaves_cluster=len(local) < len(opened)))

@@ -77,7 +77,9 @@ class Limits(Struct, frozen=True, kw_only=True):
         )
 
 
-KeyScope: TypeAlias = Literal["own_models"]
+KeyScope: TypeAlias = Literal["own_models", "shared_models"]
+# No owner has this name.
+FIRST_OWNER = "?"
 
 
 class KeyRules(Struct, frozen=True, kw_only=True):
@@ -91,6 +93,12 @@ class KeyRules(Struct, frozen=True, kw_only=True):
     """It opens the management paths of an engine, such as those that replace its weights."""
     scope: KeyScope | None = None
     """The only kind of service that it opens. Such a key names no service."""
+    job_owner: str | None = None
+    """Whose service it names: FIRST_OWNER until one has that name. A key from before 0.6.0 opens anybody's."""
+
+    @property
+    def bound_owner(self) -> str | None:
+        return None if self.job_owner == FIRST_OWNER else self.job_owner
 
 
 class KeyUse(Struct, frozen=True):

@@ -55,7 +55,7 @@ LIMITS: Mapping[str, Limit] = {
     "max_queued_jobs": Limit("max-queued-jobs", "count", 0, 10**6),
     "max_sandbox_mib": Limit("max-sandbox", "size", 1, MIB_MAX),
     "max_kept_mib": Limit("max-kept", "size", 0, MIB_MAX, has_default=True),
-    OUTSIDE_BUDGET: Limit("outside-budget", "amount", 1, LIMIT_MAX),
+    OUTSIDE_BUDGET: Limit("outside-budget", "amount", 0, LIMIT_MAX),
     # The fields of UseLimits.
     "requests_per_minute": Limit("rpm", "amount", 1, LIMIT_MAX),
     "tokens_per_minute": Limit("tpm", "amount", 1, LIMIT_MAX),

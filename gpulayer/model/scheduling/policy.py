@@ -46,6 +46,10 @@ class ClusterPolicy(Struct, frozen=True, kw_only=True):
         """Return the tokens per month that all keys of an owner may use at URLs, or 0 without a limit."""
         return int(self.limit(owner, OUTSIDE_BUDGET) or 0) if owner else 0
 
+    def stays_inside(self, owner: str) -> bool:
+        """Return whether an owner's outside budget is 0, so that none of their requests goes to a URL."""
+        return self.limit(owner, OUTSIDE_BUDGET) == 0
+
     def kept_mib(self, owner: str) -> float | None:
         """Return an owner's --max-kept, which may be LIFTED. None means the default share of each disk."""
         return self.limits.get(owner, {}).get("max_kept_mib", self.limits.get(EVERYONE, {}).get("max_kept_mib"))

@@ -112,6 +112,8 @@ class GatewayKey(Struct, frozen=True, kw_only=True):
     """The tokens per month that all keys of its owner may use at URLs. 0 means no limit."""
     lapses: bool = False
     """A sign-in of its owner postpones `expires_at_utc`."""
+    stays_inside: bool = False
+    """None of its requests may go to a URL."""
 
     @property
     def flow(self) -> str:

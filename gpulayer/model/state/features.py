@@ -309,7 +309,9 @@ _ROWS: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=4, name="reporting tasks to the leader", formats=("TaskStates",)),
-    Feature(level=5, name="keys for an owner's models", formats=("KeyRules.scope",)),
+    Feature(level=5, name="keys for own or shared models", formats=("KeyRules.scope",)),
+    Feature(level=5, name="keys that are bound to a service's owner", formats=("KeyRules.job_owner",)),
+    Feature(level=5, name="an outside budget of 0", formats=("SetOwnerLimits.keeps_inside", "GatewayKey.stays_inside")),
     Feature(level=5, name="jobs from gpulayer run", formats=("JobSpec.origin",)),
     Feature(
         level=5,
@@ -395,8 +397,9 @@ def _formats_used(value: object, field_name: str = "") -> Iterator[str]:
     if isinstance(value, Struct):
         tag = wire_name(type(value))
         yield tag
-        if getattr(value, "has_groups", False):  # each of its fields is older than their combination
-            yield f"{tag}.has_groups"
+        for name in ("has_groups", "keeps_inside"):  # properties that are newer than the fields behind them
+            if getattr(value, name, False):
+                yield f"{tag}.{name}"
         for field in wire_fields(type(value)):
             content = getattr(value, field.attribute)
             if content != field.default:

@@ -44,6 +44,12 @@ class GatewayConfig(Struct, frozen=True, kw_only=True):
     certificate: tuple[str, str] | None = None
     """The paths of a certificate chain and its key, to use instead of the node's."""
 
+    @property
+    def proxy_url(self) -> str:
+        """`public_url`, unless it names the gateway's own port, or is not safe for tokens."""
+        is_proxy = self.public_url.startswith("https:") and not self.public_url.endswith(f":{self.port}")
+        return self.public_url if is_proxy else ""
+
     def certificate_problem(self) -> str:
         """Return why the configured certificate cannot be used, if it cannot. This does not stop the daemon."""
         if self.certificate is None:

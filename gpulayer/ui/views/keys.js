@@ -197,6 +197,7 @@ function creationOf(values) {
     lasts_seconds: values.days ? values.days * 86400 : undefined,
     background: values.background || undefined,
     manages: values.manages || undefined,
+    scope: values.shared ? "shared_models" : undefined,
   };
 }
 
@@ -246,6 +247,7 @@ function createForm(done) {
           limitFields(values),
         ),
         checkField(values, "background", "Use only spare capacity"),
+        hasRole("submit") && checkField(values, "shared", "Open only shared models"),
         hasRole("submit") &&
           checkField(values, "manages", "Open management paths, such as those that replace a model's weights"),
       ),

@@ -126,6 +126,17 @@ def test_an_outside_budget_neither_counts_nor_stops_local_models(hosts, provider
     assert hosts[1].cli("job", "cancel", "local").returncode == 0
 
 
+def test_with_an_outside_budget_of_0_no_prompt_leaves(hosts, provider):
+    assert hosts[1].cli("policy", "set", "--owner", "fay", "--outside-budget", "0").returncode == 0
+    set_chat(hosts, provider)
+    port = gateway_port(hosts[1])
+    hers, other = new_key(hosts[1], [port], "--user", "fay"), new_key(hosts[1], [port])
+    assert ask(port, other, "chat").status == 200
+    sent = len(provider.heads)
+    assert (ask(port, hers, "chat").code, len(provider.heads)) == ("permission_denied", sent)
+    assert UserOf(hosts[1], "fay").client().allowance()["outside_budget_left"] == 0
+
+
 def test_an_exported_route_applies_unchanged(hosts, provider):
     node = hosts[1]
     set_chat(hosts, provider, "--shared", "--timeout", "90s")

@@ -25,7 +25,9 @@ class ListedToken(TypedDict):
     manages: Annotated[bool | None, doc("It opens the management paths of engines.")]
     tokens_today: Annotated[Count | None, doc("The input and output of models on this UTC day.")]
     tokens_this_month: Count | None
-    scope: Annotated[str | None, doc("own_models: a key that opens only the models that its owner serves.")]
+    scope: Annotated[str | None, doc("own_models or shared_models: the only services that a key opens.")]
+    job_owner: Annotated[str | None, doc("The key opens `job` only if that belongs to this owner.")]
+    opens_any_owner: Annotated[bool, doc("It is a key from before 0.6.0, which opens `job` whoever takes that name.")]
     notes: Annotated[NotRequired[list[str]], doc("After a change: what to know, such as that it opens nothing.")]
 
 
@@ -44,6 +46,7 @@ class NewTokenJson(TypedDict):
     manages: Annotated[bool | None, doc("Whether a gateway key opens the management paths of engines.")]
     opens: Annotated[list[str] | None, doc("The models and routes that a gateway key opens now.")]
     notes: Annotated[list[str], doc("What its creator should know, such as that it opens nothing yet.")]
+    login_url: Annotated[str | None, doc("For an API token: the cluster's public address, if it has one.")]
     token: Annotated[str, doc("The secret. It is not shown again.")]
 
 
@@ -87,6 +90,7 @@ class PolicyJson(TypedDict):
     half_life_seconds: Annotated[float, doc("After this long, past GPU time counts half. At 0 it does not count.")]
     idle_timeout_seconds: Annotated[float, doc("The default idle timeout of jobs. 0 means never.")]
     gateway_only: NotRequired[Annotated[bool, doc("Models and private services are closed to direct connections.")]]
+    unbound_keys: NotRequired[Annotated[Count, doc("The keys that have `opens_any_owner`.")]]
     needs_closing: NotRequired[Annotated[bool, doc("It is off, and other machines can reach such a service.")]]
     open_replicas: NotRequired[
         Annotated[list[OpenReplicaJson], doc("Those of such services that need no key. A user sees only their own.")]
