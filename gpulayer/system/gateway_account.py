@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import pwd
+import sys
+
+assert sys.platform == "linux"  # for the type checker
 
 # Not that of `nobody`, under which jobs may run. Neither systemd nor Debian gives out this one.
 _UID = 65521

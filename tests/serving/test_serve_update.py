@@ -36,6 +36,7 @@ def run_restoring_command(node, stderr):
 def test_an_update_keeps_the_rest_and_a_repeat_prints_how_to_restore_it(node):
     serve(node, *TEAM, "--env", "A=hunter2")
     update(node, "--", "--seed", "7")
+    assert "updating" not in update(node, model="m").stderr
     first = spec_of(node, "llm")
     assert (settings(node), first["command"][-2:], first["env"]["A"]) == ([["m"], 1, True], ["--seed", "7"], "hunter2")
 

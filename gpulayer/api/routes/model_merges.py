@@ -53,6 +53,17 @@ def _digest(value: object) -> str:
     return hashlib.sha256(msgspec.json.encode(value, order="sorted")).hexdigest()[:12]
 
 
+def job_called(own: Sequence[Job], word: str) -> Job | None:
+    """Return the job that has this short name, in place of a model's. Raises Refused if it serves local files."""
+    if "/" in word or ":" in word:
+        return None
+    job = next((job for job in own if word in (job.name, *job.spec.models)), None)
+    if job is not None and parse_reference(job.spec.requirements.weights[0]).scheme != "hf":
+        hint = f"run gpulayer serve PATH --update --name {job.name}, or gpulayer job update {job.name}"
+        raise Refused(f"{word} is served from local files, so serve needs their path", hint=hint)
+    return job
+
+
 def job_to_merge(own: Sequence[Job], source: ModelSource, name: str | None, usual_name: str) -> Job | None:
     """Return the named job, or else the one that serves the model. Raises Refused if several do."""
     if name is not None:

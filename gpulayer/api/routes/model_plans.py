@@ -22,6 +22,7 @@ from gpulayer.api.routes.model_merges import (
     completed_source,
     given_record,
     is_same_version,
+    job_called,
     job_to_merge,
     require_known_inputs,
     serves,
@@ -57,6 +58,7 @@ from gpulayer.model.serving.model_names import parse_model_name
 from gpulayer.model.serving.plan_record import VARIABLE, Builds, PlanRecord, engine_of, record_in
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.trees.weights import parse_reference
 from gpulayer.model.units import MILLI
 from gpulayer.wire.api.description import Owner
 from gpulayer.wire.api.fields import Json, merged
@@ -133,6 +135,10 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
     if body.unset and not body.merge:
         raise InvalidRequest("unset: only a merge can remove a setting", hint="also set merge", field="unset")
     own = own_models(node.cluster.state, caller) if body.update else []
+    may_name_job = body.merge and not body.is_local and body.options.get("name") in (None, body.model)
+    if may_name_job and (job := job_called(own, body.model)):
+        repository = parse_reference(job.spec.requirements.weights[0]).name
+        return await _merged_plan(node, caller, job, replace(body, model=repository))
     if body.merge and (job := job_to_merge(own, body, body.options.get("name"), _usual_name(body))):
         return await _merged_plan(node, caller, job, body)
     given = given_in(body, caller)

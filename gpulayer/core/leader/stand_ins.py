@@ -189,7 +189,7 @@ class StandIns:
         if job is None:
             return "its job on the CPU has ended"
         if job.stopping is not None:
-            return f"the job {job.name} has ended ({job.stopping.result})"
+            return f"the job {job.name} has ended ({job.stopping.result}); see gpulayer job logs {job.id}"
         replica = job.replicas[0]
         if replica.preemptions:
             return "another job has needed the memory"
