@@ -25,6 +25,7 @@ import gpulayer as gl
 from tests import page_cache
 from tests.bench import beside
 from tests.integration.daemon import SECONDS_MAX, Daemon, wait_for
+from tests.integration.inference import new_key
 from tests.integration.traffic import gateway_port
 from tests.own_ports import free_port
 from tests.serving import smollm2
@@ -67,12 +68,16 @@ def spread(seconds):
 # --- models ---
 
 
-def first_token(port, model):
+def headers_with(key):
+    return {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {key}"} if key else {})
+
+
+def first_token(port, model, key=""):
     """Return the seconds until the first token. Raises ConnectionError if the server is not ready."""
     body = json.dumps({"model": model, "prompt": "The capital of France is", "max_tokens": 1, "stream": True})
     began = time.perf_counter()
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS_MAX)) as connection:
-        connection.request("POST", "/v1/completions", body, {"Content-Type": "application/json"})
+        connection.request("POST", "/v1/completions", body, headers_with(key))
         response = connection.getresponse()
         if response.status != 200:
             raise ConnectionError(response.status, response.read())
@@ -82,11 +87,11 @@ def first_token(port, model):
     return seconds
 
 
-def tokens_per_second(port, model):
+def tokens_per_second(port, model, key=""):
     """Return the rate after the first token. Raises ConnectionError if the request is refused."""
     body = {"model": model, "prompt": "1, 2, 3, 4, 5, 6,", "max_tokens": 128, "temperature": 0, "stream": True}
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS_MAX)) as connection:
-        connection.request("POST", "/v1/completions", json.dumps(body), {"Content-Type": "application/json"})
+        connection.request("POST", "/v1/completions", json.dumps(body), headers_with(key))
         response = connection.getresponse()
         if response.status != 200:
             raise ConnectionError(response.status, response.read())
@@ -173,15 +178,16 @@ TRAINING = "while True: sum(range(10**6)); print('step', flush=True)"
 def training(given):
     with beside.sources("now") as (source,), daemon_of(source, config=ONE_GPU) as daemon:
         for name, options in (("chat", ()), ("alone", ("--gpus", "0"))):
-            done = daemon.cli("serve", str(smollm2.model_path()), "--model", name, "--public", *options)
+            done = daemon.cli("serve", str(smollm2.model_path()), "--model", name, *options)
             assert done.returncode == 0, done.stderr
         port = gateway_port(daemon)
-        alone = statistics.median(tokens_per_second(port, "alone") for _ in range(given.samples))
+        key = new_key(daemon, [port])["token"]  # a public model would not yield at once
+        alone = statistics.median(tokens_per_second(port, "alone", key) for _ in range(given.samples))
         began = time.perf_counter()
         with in_background(daemon, "run", "--", sys.executable, "-c", TRAINING) as screen:
             screen.wait_for("step\n")
             print(f"the training's first step: {time.perf_counter() - began:.1f} s")
-            print(f"the first token on the CPU: {first_token(port, 'chat'):.1f} s")
+            print(f"the first token on the CPU: {first_token(port, 'chat', key):.1f} s")
 
             def steps_per_second(meanwhile):
                 steps, began = screen.text.count("step"), time.perf_counter()
@@ -191,7 +197,8 @@ def training(given):
             rates, ratios = [], []
             for _ in range(given.samples):
                 undisturbed = steps_per_second(lambda: time.sleep(2))
-                ratios.append(steps_per_second(lambda: rates.append(tokens_per_second(port, "chat"))) / undisturbed)
+                disturbed = steps_per_second(lambda: rates.append(tokens_per_second(port, "chat", key)))
+                ratios.append(disturbed / undisturbed)
     print(f"tokens per second: {statistics.median(rates):.1f} beside the training, {alone:.1f} alone")
     print(f"the training keeps {statistics.median(ratios):.0%} of its speed")
 
