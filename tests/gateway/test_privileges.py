@@ -9,7 +9,7 @@ import pytest
 from tests.gateway.harness import request, route
 from tests.integration.daemon import SECONDS_MAX, is_alive, wait_for
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.root
 
 
 def monitor_of(gateway):

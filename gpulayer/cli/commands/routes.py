@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 from gpulayer.cli.connection import LOCAL, Connection
@@ -99,17 +100,14 @@ def route_set(
         if not equals and any(map(_has_weight, target)):
             raise InvalidRequest(f"{other!r:.200} has no weight, but another target has", hint="give each target one")
         weights[other] = int(weight.rstrip("%"))
-    of_urls: dict[str, Any] = {
-        "model": model,
-        "secret": secret,
-        "ca": None if ca is None else certificates_in(ca),
-        "timeout_seconds": None if timeout is None else parse_duration(timeout, "--timeout"),
-    }
+    authorities = None if ca is None else certificates_in(ca)
+    seconds = None if timeout is None else parse_duration(timeout, "--timeout")
     client = connection.client()
     if update:
-        made = client.update_route(name, weights or None, fallbacks=fallback or None, shared=shared, **of_urls)
+        change = partial(client.update_route, name, weights or None, fallbacks=fallback or None, shared=shared)
     else:
-        made = client.set_route(name, weights, fallbacks=fallback, shared=bool(shared), **of_urls)
+        change = partial(client.set_route, name, weights, fallbacks=fallback, shared=bool(shared))
+    made = change(model=model, secret=secret, ca=authorities, timeout_seconds=seconds)
     print_json(made) if json else print_routes([made])
     if redirected := made.get("redirected"):
         note(f"note: the target {name} of {', '.join(redirected)} now means this route")

@@ -209,7 +209,7 @@ def _plan_of_dry_run(client: Client, request: ModelRequest, wait_seconds: float 
     try:
         plan = planned(client, request, 0.0)
     except Refused as error:
-        if request.body.get("merge"):
+        if "merge" in request.body:
             raise
         # If the model itself is refused, this raises the error again.
         plan = planned(client, without_update(request), wait_seconds)
@@ -222,7 +222,7 @@ def _plan_of_dry_run(client: Client, request: ModelRequest, wait_seconds: float 
         on_cluster.note_changes(service, "it would update")
     if dropped := service.get("dropped"):
         note(f"warning: {service['name']} would lose {', '.join(dropped)}; add --update to keep that")
-    if not service["keeps_plan"] or request.body.get("merge"):
+    if not service["keeps_plan"] or "merge" in request.body:
         return plan
     for text in plan["notes"]:
         note(f"note: {text}")

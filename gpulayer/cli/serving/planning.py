@@ -46,6 +46,6 @@ def _plan(client: Client, request: ModelRequest) -> ModelPlanJson:
     try:
         return client.plan_model(request)
     except InvalidRequest as error:
-        if error.field != "update" or request.body.get("merge"):
+        if error.field != "update" or "merge" in request.body:
             raise
     return client.plan_model(without_update(request))  # the leader runs release 0.3.0
