@@ -18,6 +18,7 @@ class Balancer(ThreadingHTTPServer):
         self.nodes = nodes
         self.turns = itertools.cycle(nodes)
         self.before_request = lambda node, path: None
+        self.loses_response = lambda path: False
         self._token = nodes[0].call("POST", "/v1/tokens", {"role": "submit"})["token"]
 
     def cli(self, *arguments):
@@ -38,8 +39,9 @@ class Relay(BaseHTTPRequestHandler):
                 data = upstream.sock.recv(65536)
             except OSError:
                 data = b""
-            if not data:
+            if not data or self.server.loses_response(self.path):
                 self.send_error(502)
+                return
             with suppress(OSError):
                 while data:
                     self.wfile.write(data)
@@ -101,3 +103,13 @@ def test_an_upload_starts_again_when_its_node_dies(make_balancer, files, option)
     balancer.cli("submit", "--name", "job", option, files, "--", "echo", "ran")
     assert not asked[0].is_running
     assert "ran" in balancer.cli("job", "logs", "--follow", "job")
+
+
+@pytest.mark.full
+def test_a_submit_whose_response_the_proxy_loses_creates_one_job(make_balancer):
+    balancer = make_balancer(2)
+    submits = itertools.count()
+    balancer.loses_response = lambda path: path == "/v1/jobs" and next(submits) < 2
+    balancer.cli("submit", "--", "true")
+    assert next(submits) >= 3
+    assert len(balancer.nodes[0].cli_json("job", "list", "--all")) == 1
