@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 from gpulayer.core.gateway import web_origins
+from gpulayer.core.gateway.web_origins import origin_owner
 from gpulayer.gateway.destination import Destination
-from gpulayer.gateway.keys import Grant
+from gpulayer.gateway.keys import Grant, cookie_header
 from gpulayer.gateway.messages import RequestHead, ResponseHead
-from gpulayer.gateway.replies import Reply, other_owner_page, sign_in_page
+from gpulayer.gateway.replies import SANDBOX_QUERY, Reply, other_owner_page, public_page, sign_in_page
 from gpulayer.model.serving.gateway import ExposedService
 
 _LOOPBACK = re.compile(rb"(?:localhost|127\.[\d.]+|\[::1\])(?::\d+)?")
@@ -27,10 +28,10 @@ class Browsers:
 
     def update(self, services: Sequence[ExposedService]) -> None:
         self.separates_owners = web_origins.needs_separation(services)
-        self._owners_with_sign_in = {each.owner for each in services if not each.is_public}
+        self._owners_with_sign_in = {origin_owner(each) for each in services if not each.is_public}
         self._hosts_by_owner = {}
         for each in services:
-            self._hosts_by_owner.setdefault(each.owner, []).append(f"{each.name}.{self._domain}")
+            self._hosts_by_owner.setdefault(origin_owner(each), []).append(f"{each.name}.{self._domain}")
 
     def redirect(self, head: RequestHead, destination: Destination) -> Reply | None:
         """Return the redirect for a browser that opens /s/NAME/ of a service that has its own host name."""
@@ -44,26 +45,42 @@ class Browsers:
         own_host = f"{destination.service.spec.name}.{self._domain}".encode() + (port[0] if port else b"")
         return Reply(307, b"Location: %b//%b%b\r\n" % (scheme, own_host, destination.target))
 
-    def separate(self, grant: Grant, destination: Destination) -> None:
+    def separate(self, head: RequestHead, grant: Grant, destination: Destination) -> None:
         """Drop the cookies' keys that another owner's page may have sent, and choose the response's policy."""
         spec = destination.service.spec
+        owner = origin_owner(spec)
         if not destination.prefix:  # its own host name or port
             is_signed_in = grant.in_cookies and not spec.is_public
-            hosts = self._hosts_by_owner.get(spec.owner, ()) if self._domain else ()
+            hosts = self._hosts_by_owner.get(owner, ()) if self._domain else ()
             grant.page_policy = web_origins.framed_only_by(hosts) if is_signed_in else b""
             return
-        if spec.is_public and self._owners_with_sign_in == {spec.owner}:
+        if spec.is_public and self._owners_with_sign_in == {owner}:
             grant.page_policy = b""
+        elif spec.is_public and grant.claims and not self.is_taken(grant, destination):
+            grant.page_policy = web_origins.framed_only_by()
+        if grant.in_cookies and not grant.claims and _is_script(head):
+            return
         for secret in grant.in_cookies:
-            is_claimed = web_origins.claim(destination.prefix, spec.owner, secret) in grant.claims
+            is_claimed = web_origins.claim(destination.prefix, owner, secret) in grant.claims
             if is_claimed and not self.is_taken(grant, destination):
                 grant.page_policy = web_origins.framed_only_by()
             else:
                 grant.drop(secret)
 
+    def offer_choice(self, head: RequestHead, grant: Grant, destination: Destination) -> Reply | None:
+        """Let a browser that has signed in to nothing choose whether a public page runs in the sandbox."""
+        if destination.prefix and head.target.endswith(SANDBOX_QUERY):
+            seconds = web_origins.SANDBOX_COOKIE_SECONDS
+            cookie = cookie_header(web_origins.SANDBOX_COOKIE, destination.prefix, is_secure=False, seconds=seconds)
+            return Reply(303, b"Location: %b\r\n%b" % (head.target.removesuffix(SANDBOX_QUERY), cookie))
+        if grant.page_policy is not None or grant.claims or not _is_navigation(head):
+            return None
+        has_chosen = web_origins.SANDBOX_COOKIE in head.header(b"cookie")
+        return None if has_chosen else self.sign_in_page(grant, destination, head.target)
+
     def is_taken(self, grant: Grant, destination: Destination) -> bool:
         """Return whether, in this browser, the destination's origin belongs to another owner."""
-        owner = destination.service.spec.owner
+        owner = origin_owner(destination.service.spec)
         return self._is_shared(destination) and web_origins.is_claimed_by_another(grant.claims, owner)
 
     def sign_in_page(self, grant: Grant, destination: Destination, target: bytes) -> Reply:
@@ -73,8 +90,11 @@ class Browsers:
             return other_owner_page(spec.name)
         if not self._is_shared(destination):
             return sign_in_page(spec.name, target)
+        owner = spec.owner or "an unknown owner"
+        if spec.is_public:
+            return public_page(spec.name, owner, target)
         message = (
-            f"This service belongs to {spec.owner or 'an unknown owner'}. At this address, a browser can sign in to "
+            f"This service belongs to {owner}. At this address, a browser can sign in to "
             "the services of only one owner, so open those of other people in a private window."
         )
         return sign_in_page(spec.name, target, message, needs_click=True)
@@ -94,6 +114,19 @@ def confine(request: RequestHead, response: ResponseHead, grant: Grant) -> bytes
 
 def wants_page(head: RequestHead) -> bool:
     return head.method == b"GET" and b"text/html" in head.header(b"accept")
+
+
+def _is_navigation(head: RequestHead) -> bool:
+    """Return whether a browser loads a tab's page. Over plain HTTP, a frame's request looks the same."""
+    if not wants_page(head):
+        return False
+    purpose = head.header(b"sec-fetch-dest")
+    return purpose == b"document" if purpose else bool(head.header(b"upgrade-insecure-requests"))
+
+
+def _is_script(head: RequestHead) -> bool:
+    """Some browsers let a page replace User-Agent, but they still send Accept-Language."""
+    return not _is_browser(head) and b"accept-language:" not in head.passed.lower()
 
 
 def _is_browser(head: RequestHead) -> bool:

@@ -234,6 +234,6 @@ def is_same_origin(head: RequestHead) -> bool:
     return origin.partition(b"://")[2].lower() == head.fields.get(b"host", b"").lower()
 
 
-def cookie_header(cookie: bytes, path: bytes, *, is_secure: bool) -> bytes:
+def cookie_header(cookie: bytes, path: bytes, *, is_secure: bool, seconds: int = COOKIE_SECONDS) -> bytes:
     flags = b"HttpOnly; SameSite=Lax; Secure" if is_secure else b"HttpOnly; SameSite=Lax"
-    return b"Set-Cookie: %b; Path=%b; Max-Age=%d; %b\r\n" % (cookie, path, COOKIE_SECONDS, flags)
+    return b"Set-Cookie: %b; Path=%b; Max-Age=%d; %b\r\n" % (cookie, path, seconds, flags)

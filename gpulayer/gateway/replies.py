@@ -13,6 +13,8 @@ from msgspec import Struct
 
 RETRY_AFTER_SECONDS = 5
 SIGN_IN_PATH = b"/.gpulayer/sign-in"
+# Appended to a page's own URL. A link also works behind a proxy whose sandbox forbids forms.
+SANDBOX_QUERY = b"?gpulayer-sandbox"
 
 _OPENAI_TYPES = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
 _PAGE_START = """<!doctype html>
@@ -23,6 +25,13 @@ _PAGE_START = """<!doctype html>
 _OTHER_OWNER = """<p>This browser is signed in to another owner's service at this address.
 Open {name} in a private window, or close those pages and delete this site's data.</p>
 <p>To lift this limit, an administrator sets <code>gateway.domain</code>.</p></body></html>
+"""
+_PUBLIC_FORM = """<p>This public service belongs to {owner}. Open it if you trust that owner. At this address, you will
+then need a private window for the services of other people, including your own.</p>
+<form method="post" action="{action}"><input type="hidden" name="next" value="{target}">
+<button>Open</button> <a href="{target}{query}">View in a sandbox</a></form>
+<p>In the sandbox, static pages work, and most applications do not.
+To remove this step, an administrator sets <code>gateway.domain</code>.</p></body></html>
 """
 _SIGN_IN_FORM = """<p>{message}</p>
 <form method="post" action="{action}" data-submit="{submit}"><input type="hidden" name="next" value="{target}">
@@ -112,6 +121,14 @@ def sign_in_page(
         script=_SIGN_IN_SCRIPT, **{key: html.escape(value) for key, value in values.items()}
     )
     return Reply(401, _PAGE_HEADERS + b"WWW-Authenticate: Bearer\r\n", page.encode())
+
+
+def public_page(name: str, owner: str, target: bytes) -> Reply:
+    """Return a form that opens a public service without a key, inside or outside the sandbox."""
+    values = {"name": name, "owner": owner, "target": target.decode("latin-1"), "action": SIGN_IN_PATH.decode()}
+    values["query"] = SANDBOX_QUERY.decode()
+    page = (_PAGE_START + _PUBLIC_FORM).format(**{key: html.escape(value) for key, value in values.items()})
+    return Reply(200, _PAGE_HEADERS, page.encode())
 
 
 def other_owner_page(name: str) -> Reply:

@@ -10,7 +10,7 @@ from gpulayer.core.gateway.balancer import Balancer
 from gpulayer.core.gateway.engine_paths import normal_path
 from gpulayer.core.gateway.key_access import covers
 from gpulayer.core.gateway.url_calls import OPERATIONS
-from gpulayer.core.gateway.web_origins import claim
+from gpulayer.core.gateway.web_origins import claim, origin_owner
 from gpulayer.gateway.browsers import Browsers, wants_page
 from gpulayer.gateway.context import Context
 from gpulayer.gateway.destination import Destination
@@ -120,16 +120,19 @@ class Router:
             raise Refusal(400, "invalid_request", "the form's Origin header does not match its Host header", hint)
         destination = self._signing_in_to(head, target)
         spec = destination.service.spec
+        path = destination.prefix or b"/"
+        headers = b"Location: %b\r\n" % target.encode()
         if self.browsers.is_taken(sent, destination):
             return other_owner_page(spec.name)
-        grant = Grant()
-        if not self.keys.check(key, grant) or not covers(grant.keys[0], spec):
-            problem = "That key is unknown, expired, revoked or for another service."
-            return sign_in_page(spec.name, target.encode(), problem, needs_click=True)
-        cookie = cookie_header(b"%b=%b" % (COOKIE, key), destination.prefix or b"/", is_secure=is_secure)
+        if key or not spec.is_public:
+            grant = Grant()
+            if not self.keys.check(key, grant) or not covers(grant.keys[0], spec):
+                problem = "That key is unknown, expired, revoked or for another service."
+                return sign_in_page(spec.name, target.encode(), problem, needs_click=True)
+            headers += cookie_header(b"%b=%b" % (COOKIE, key), path, is_secure=is_secure)
         if destination.prefix:
-            cookie += cookie_header(claim(destination.prefix, spec.owner, key), b"/", is_secure=is_secure)
-        return Reply(303, b"Location: %b\r\n%b" % (target.encode(), cookie))
+            headers += cookie_header(claim(destination.prefix, origin_owner(spec), key), b"/", is_secure=is_secure)
+        return Reply(303, headers)
 
     def _signing_in_to(self, head: RequestHead, target: str) -> Destination:
         destination = self._named(head, target.encode()) if _LOCAL_PATH.fullmatch(target) else None
@@ -175,7 +178,9 @@ class Router:
         if prefix and not grant.is_explicit and (reply := self.browsers.redirect(head, destination)) is not None:
             return reply
         if self.browsers.separates_owners:
-            self.browsers.separate(grant, destination)
+            self.browsers.separate(head, grant, destination)
+            if spec.is_public and (reply := self.browsers.offer_choice(head, grant, destination)) is not None:
+                return reply
         if grant.allows(spec):
             check_all_models(grant.key_for(spec), spec, "send the request to /v1/ with its model")
             is_down = spec.is_idle or (spec.failed_start and not destination.service.pools)

@@ -7,6 +7,7 @@ import pytest
 from tests.gateway.harness import AUTHORIZED, KEY, key_of, route
 
 BROWSER = {"Accept": "text/html", "User-Agent": "Mozilla/5.0"}
+NEW_TAB = BROWSER | {"Upgrade-Insecure-Requests": "1"}
 
 
 @pytest.fixture
@@ -37,7 +38,37 @@ def test_a_cookie_counts_only_with_its_own_claim_and_none_of_another_owner(two_o
     assert not is_sandboxed(response)
     assert "cookie" not in response.seen_headers
     for claims in ("", key, sign_in(two_owners, "mine", "gpl_bob")[1], f"{claim}; {sign_in(two_owners, 'demo')[1]}"):
-        assert two_owners.get("/s/mine/", {"Cookie": f"{key}; {claims}"}).status == 401
+        for sign in ({"User-Agent": "Mozilla/5.0"}, {"Sec-Fetch-Site": "same-origin"}, {"Accept-Language": ""}):
+            assert two_owners.get("/s/mine/", sign | {"Cookie": f"{key}; {claims}"}).status == 401
+
+
+def test_operators_count_as_one_owner_but_not_as_a_user(gateway, web):
+    gateway.set_routes(
+        route("local", web.port, owner="root", is_by_operator=True),
+        route("laptop", web.port, owner="token:a", is_by_operator=True),
+        route("tool", web.port, owner="bob"),
+    )
+    cookies = sign_in(gateway, "local")
+    cookies += sign_in(gateway, "laptop", cookies=cookies)
+    assert not is_sandboxed(gateway.get("/s/laptop/", BROWSER | {"Cookie": "; ".join(cookies)}))
+    assert not sign_in(gateway, "tool", cookies=cookies)
+
+
+def test_a_script_may_send_its_key_as_a_cookie(two_owners):
+    assert two_owners.get("/s/mine/", {"Cookie": f"gpulayer_key={KEY}"}).status == 200
+
+
+def test_a_public_app_leaves_the_sandbox_only_in_a_browser_that_is_its_owners(two_owners):
+    assert b"belongs to bob" in two_owners.get("/s/demo/", NEW_TAB).body
+    assert is_sandboxed(two_owners.get("/s/demo/", NEW_TAB | {"Sec-Fetch-Dest": "iframe"}))
+    for cookies in (sign_in(two_owners, "demo", ""), sign_in(two_owners, "demo.0", "gpl_bob")[1:]):
+        assert not is_sandboxed(two_owners.get("/s/demo/", NEW_TAB | {"Cookie": "; ".join(cookies)}))
+        assert not sign_in(two_owners, "mine", cookies=cookies)
+    mine = sign_in(two_owners, "mine")
+    assert is_sandboxed(two_owners.get("/s/demo/", NEW_TAB | {"Cookie": mine[1]}))
+    assert not sign_in(two_owners, "demo", "", mine)
+    assert not sign_in(two_owners, "mine", "")
+    assert two_owners.request("POST", "/.gpulayer/sign-in", "next=/s/demo/", {"Origin": "null"}).status == 400
 
 
 def test_a_browser_signs_in_to_the_services_of_one_owner(two_owners):

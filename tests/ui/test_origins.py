@@ -87,6 +87,9 @@ def visit(browser, tmp_path, domain):
 @pytest.mark.parametrize("domain", ["", DOMAIN])
 def test_a_page_of_another_owner_cannot_use_my_sign_in(visit, domain):
     opened_before = visit("demo")
+    if not domain:
+        opened_before.get_by_role("link", name="View in a sandbox").click()
+    expect(opened_before.get_by_text("content of")).to_be_visible()
     notebook = visit("notebook", "gpl_alice")
     assert notebook.evaluate(READ, notebook.url) == ALL_WAYS
     for page in (opened_before, visit("tool", "gpl_bob") if domain else visit("demo")):
@@ -111,3 +114,14 @@ def test_a_link_with_another_owners_key_does_not_sign_me_in(visit):
     visit("notebook", "gpl_alice")
     page.get_by_role("button").click()
     expect(page.get_by_text("signed in to another owner")).to_be_visible()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("domain", [""])
+def test_a_public_app_works_without_a_key_beside_another_owners_service(visit):
+    demo = visit("demo")
+    demo.get_by_role("button", name="Open").click(timeout=5000)
+    expect(demo.get_by_text("content of")).to_be_visible()
+    assert visit("demo").evaluate(READ, demo.url) == ALL_WAYS
+    assert demo.evaluate("localStorage.length") == 0
+    expect(visit("notebook").get_by_text("signed in to another owner")).to_be_visible()

@@ -149,6 +149,7 @@ def _exposed(state: ClusterState, job: Job, is_shared: bool) -> ExposedService:
         may_use_cpu=_may_use_cpu(state, job),
         stand_in=job.stand_in_job,
         is_closed=is_closed(state, job),
+        is_by_operator=spec.requirements.user is None,
     )
 
 

@@ -5,9 +5,10 @@ can. Where the services have several owners, that origin belongs to one of them 
 
 - A sign-in sets a claim: a cookie for all paths, which names the service's owner and proves knowledge of the key.
 - A key's cookie counts only with its claim, and only while the browser has no claim of another owner.
-- Every response to a request without such a key is sandboxed, which gives its page an origin of its own.
+- A public service has a sign-in without a key. It needs a click, as the page may stay open until a later sign-in.
+- A response is sandboxed, which gives its page an origin of its own, unless the browser has only its owner's claims.
 
-A page may be able to delete claims. It cannot forge one, so that only signs the browser out.
+A page may be able to delete claims. It cannot forge a key's claim, so that only signs the browser out.
 """
 
 from __future__ import annotations
@@ -19,11 +20,21 @@ from hashlib import sha256
 from gpulayer.model.serving.gateway import ExposedService
 
 CLAIM_PREFIX = b"gpulayer_claim_"
+# The visitor has chosen to view a public service without a sign-in.
+SANDBOX_COOKIE = b"gpulayer_sandbox=1"
+SANDBOX_COOKIE_SECONDS = 3600
 SANDBOX = b"Content-Security-Policy: sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads\r\n"
 # These act on the whole origin, also from a sandboxed response.
 ORIGIN_WIDE_HEADERS = re.compile(rb"(?im)^(?:set-cookie|clear-site-data|service-worker-allowed):.*\n")
 # Keeps the header within the 4 KiB that nginx allows a response's head by default.
 FRAMING_HOSTS_MAX = 16
+# No owner has this name.
+_OPERATORS = ":operators"
+
+
+def origin_owner(service: ExposedService) -> str:
+    """Return whose pages a service counts among. Operators count as one, as each may enter the others' jobs anyway."""
+    return _OPERATORS if service.is_by_operator else service.owner
 
 
 def claim(prefix: bytes, owner: str, key: bytes) -> bytes:
@@ -40,7 +51,8 @@ def is_claimed_by_another(claims: Sequence[bytes], owner: str) -> bool:
 
 def needs_separation(services: Sequence[ExposedService]) -> bool:
     """Return whether one owner's page could use a sign-in to the service of another."""
-    return len({each.owner for each in services}) > 1 and not all(each.is_public for each in services)
+    has_several = len({each.owner for each in services}) > 1 and len(set(map(origin_owner, services))) > 1
+    return has_several and not all(each.is_public for each in services)
 
 
 def framed_only_by(hosts: Iterable[str] = ()) -> bytes:

@@ -90,6 +90,8 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     """The job that takes its requests while it has no ready replica."""
     is_closed: bool = False
     """Its replicas on other nodes are reached through the gateways there."""
+    is_by_operator: bool = False
+    """It was submitted with the role admin or submit, either of which may enter every job."""
 
     @property
     def has_models(self) -> bool:
