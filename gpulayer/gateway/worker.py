@@ -59,7 +59,7 @@ class Worker:
         index: int,
         host: Host,
         control: socket.socket,
-        http: socket.socket,
+        http: socket.socket | None,
         chooser: socket.socket | None = None,
     ) -> None:
         """The sockets are listening."""
@@ -67,7 +67,7 @@ class Worker:
         self.loop = loop = Loop(lambda text: self._notify("internal_error", traceback=text))
         self._settings = settings
         self._index = index
-        self._port = http.getsockname()[1]
+        self._port = 0 if http is None else http.getsockname()[1]
         self._http = http
         self._host = host
         self._certificates = Certificates(settings, host.certificate_files)
@@ -152,7 +152,7 @@ class Worker:
             self.clients.reauthorize()
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self.clients.connections_max = min(CONNECTIONS_MAX, max(1, (descriptors - SPARE_DESCRIPTORS) // 2))
-        if not self._updates and self._exit_at is None:
+        if not self._updates and self._exit_at is None and self._http is not None:
             # Clients have waited in the listen queue so far, instead of being told that their service is unknown.
             self._listeners.append(Listener(self.loop, self._http, self.clients.accept))
         self._updates += 1
@@ -252,7 +252,8 @@ class Worker:
         self._exit_at = self.loop.now + RETIRE_SECONDS_MAX
         for listener in (*self._listeners, self._control):
             listener.stop()
-        self._http.close()
+        if self._http is not None:
+            self._http.close()
         self._bind_relays()
         self.clients.retire()
         for link in list(self._chooser.links):

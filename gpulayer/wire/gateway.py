@@ -27,6 +27,8 @@ ROUTES_BYTES_MAX = 32 * 2**20
 STATUS_BYTES_MAX = 32 * 2**20
 FRAME_BYTES_MAX = 2**20
 HEARTBEAT_SECONDS = 2.0
+# The index of a worker that has no port for clients, and serves only other gateways.
+TUNNELS_INDEX = 2**16
 
 
 class WorkerSettings(Struct, frozen=True, kw_only=True):

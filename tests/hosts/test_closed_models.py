@@ -7,8 +7,9 @@ import sys
 import pytest
 
 from tests.fakes.hub import chat_model
-from tests.hosts.hosts import Cluster
+from tests.hosts.hosts import API_PORT, Cluster
 from tests.hosts.network import missing
+from tests.integration.daemon import wait_for
 from tests.serving.serve_command import chatty_engine
 
 pytestmark = pytest.mark.root
@@ -31,6 +32,13 @@ def accepts(host, address, port):
     return subprocess.run(host.inside(sys.executable, "-c", program), capture_output=True).returncode == 0
 
 
+def serve(near, far, tmp_path, *options):
+    (model := tmp_path / "tiny").mkdir()
+    for name, content in chat_model().items():
+        (model / name).write_bytes(content)
+    return near.cli("serve", str(model), *chatty_engine(tmp_path), "--node", far.name, "--gpus", "0", *options)
+
+
 def chat(node, key):
     done = node.cli("chat", "tiny", PROMPT, env={"GPULAYER_KEY": key})
     assert PROMPT in done.stdout, done.stderr
@@ -49,10 +57,7 @@ def captured_during_chat(node, key):
 
 def test_a_key_is_the_only_way_and_no_prompt_is_in_clear_text(lab, tmp_path):
     near, far, stranger = lab.nodes
-    (model := tmp_path / "tiny").mkdir()
-    for name, content in chat_model().items():
-        (model / name).write_bytes(content)
-    served = near.cli("serve", str(model), *chatty_engine(tmp_path), "--node", far.name, "--gpus", "0")
+    served = serve(near, far, tmp_path)
     assert "gpulayer policy set --gateway-only" in served.stderr
     assert "gpulayer policy set --gateway-only" in near.cli("doctor").stdout
     key = near.cli_json("token", "create", "--role", "invoke")["token"]
@@ -76,3 +81,34 @@ def test_a_key_is_the_only_way_and_no_prompt_is_in_clear_text(lab, tmp_path):
     chat(far.wait_until_ready(), key)
     chat(near, key)
     assert near.replica("tiny")["pid"] == pid
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("fault", ["port", "certificate"])
+def test_a_model_answers_although_its_node_cannot_accept_clients(lab, tmp_path, fault):
+    near, far, _ = lab.nodes
+
+    def restart(config, *options):
+        far.stop()
+        far.config_path.write_text(config)
+        far.up(*options)
+        far.wait_until_ready()
+
+    config = far.config_path.read_text()
+    if fault == "port":
+        restart(config, "--gateway-port", str(API_PORT))
+    else:
+        restart(f'{config}\n[gateway]\ntls_cert = "{tmp_path}/missing"\ntls_key = "{tmp_path}/missing"\n')
+    near.call("POST", "/v1/policy", {"gateway_only": True})
+    assert serve(near, far, tmp_path, "--hold-timeout", "15s").returncode == 0
+    key = near.cli_json("token", "create", "--role", "invoke")["token"]
+    chat(near, key)
+    gateway = near.nodes()[far.name]["gateway"]
+    assert gateway["problems"]
+    assert not gateway["url"]
+
+    (for_tunnels,) = far.gateway_workers()
+    restart(config)
+    wait_for(lambda: for_tunnels not in far.gateway_workers())
+    chat(near, key)
+    chat(far, key)

@@ -91,6 +91,7 @@ class Gateway:
         self._directory = config.data_dir / DIRECTORY_NAME
         self._settings = _settings(config)
         self._settings_json = msgspec.json.encode(self._settings)
+        self._tunnel_settings = msgspec.structs.replace(self._settings, certificate=None)
         # A worker outlives its daemon, so it may still have a variable that has been removed since.
         unset = dict.fromkeys(outbound.VARIABLES, "")
         self._outbound = wire.OutboundSettings(env=unset | outbound.settings_of(dict(config.env)))
@@ -201,6 +202,21 @@ class Gateway:
     def _missing(self) -> list[int]:
         return sorted(set(range(self._config.gateway.workers)) - self._current().keys())
 
+    def _serving(self) -> list[wire.WorkerStatus]:
+        return [each.status for each in self._workers if each.status is not None and not each.status.is_retiring]
+
+    def _needs_tunnels(self) -> bool:
+        """Closed replicas must stay reachable although this node's port or certificate for clients is unusable."""
+        replicas = self._table().nodes[self._context.own].replicas.values()
+        return self._store.catalog.value.is_gateway_only or any(each.is_on_loopback for each in replicas)
+
+    def _chooser_port(self) -> int | None:
+        """Return the first worker's port for other gateways, or else that of the worker for tunnels."""
+        if (first := self._current().get(0)) is not None and first.status is not None:
+            return first.status.chooser_port
+        wanted = wire.TUNNELS_INDEX, msgspec.json.encode(self._tunnel_settings)
+        return next((each.chooser_port for each in self._serving() if (each.index, each.settings) == wanted), None)
+
     async def _replace_workers(self, nursery: trio.Nursery) -> None:
         problem = self._config.gateway.certificate_problem() if self._missing() else ""
         try:
@@ -209,6 +225,10 @@ class Gateway:
         except OSError as error:
             hint = "; set another one with --gateway-port" if error.errno in (errno.EADDRINUSE, errno.EACCES) else ""
             problem = f"cannot start on port {self._port}: {error.strerror}{hint}"
+        if problem and self._chooser_port() is None and self._needs_tunnels():
+            with suppress(OSError), self._chooser_socket() as sock:
+                worker = WorkerProcess.start(self._directory, self._tunnel_settings, wire.TUNNELS_INDEX, [sock])
+                self._watch(nursery, worker)
         await self._wait_for_statuses()
         if problem or not self._missing():
             self._set_problem(problem)
@@ -226,7 +246,7 @@ class Gateway:
 
     def _start(self, index: int) -> WorkerProcess:
         bind = self._config.bind
-        ours = [each.status.port for each in self._workers if each.status is not None and not each.status.is_retiring]
+        ours = [each.port for each in self._serving() if each.index != wire.TUNNELS_INDEX]
         self._port = self._port or next(iter(ours), 0)
         if self._port not in ours and all(worker.status is not None for worker in self._workers):
             # A shared socket could silently join another program's, so first test that the port is free.
@@ -342,7 +362,7 @@ class Gateway:
             domain=self._settings.domain,
             has_cluster_certificate=bool(statuses) and shows_node_certificate,
             public_url=gateway.public_url,
-            chooser=next((Address(host, each.chooser_port) for each in statuses if each.chooser_port), None),
+            chooser=Address(host, port) if (port := self._chooser_port()) else None,
             problems=tuple(dict.fromkeys(filter(None, problems))),
         )
         if facts != self._facts and (facts.url or facts.problems or self._facts.url):
