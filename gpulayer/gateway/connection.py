@@ -19,7 +19,7 @@ from gpulayer.shim.linux import TCP_USER_TIMEOUT
 READ_BYTES = 64 * 1024
 # Allows one retransmitted SYN.
 CONNECT_SECONDS = 2.5
-# A peer that takes no data for this long is disconnected.
+# A client that takes no data for this long is disconnected, as is a server whose host is silent.
 STALL_SECONDS = 60
 # Closing a socket with unread input resets it, which can destroy the response. So input is discarded for this long.
 LINGER_SECONDS = 2.0
@@ -28,6 +28,8 @@ LINGER_SECONDS = 2.0
 RETRANSMISSIONS_MAX = 3
 
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+# From struct tcp_info: the retransmissions, the unanswered probes, and the milliseconds since the last ACK.
+_SIGNS_OF_LIFE = struct.Struct("2xBB52xI")
 _HANGUP = EPOLLHUP | EPOLLERR
 
 
@@ -103,6 +105,19 @@ class Connection:
         except OSError:
             return False
         return retransmissions >= RETRANSMISSIONS_MAX
+
+    def is_host_silent(self) -> bool:
+        """Return whether the peer's kernel has answered nothing for STALL_SECONDS.
+
+        TCP_USER_TIMEOUT would also end a large request that waits in a busy server's queue.
+        """
+        try:
+            info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SIGNS_OF_LIFE.size)
+        except OSError:
+            return False
+        retransmissions, probes, silent_ms = _SIGNS_OF_LIFE.unpack(info)
+        # The probes of a full queue are up to two minutes apart, and one may be on its way.
+        return bool(retransmissions + probes > 1 and silent_ms >= STALL_SECONDS * 1000)
 
     def write(self, data: bytes) -> None:
         if self.unsent or self._opening:
@@ -272,6 +287,7 @@ class Listener:
         sock.setblocking(False)
         if sock.family != socket.AF_UNIX:
             tune(sock)  # accepted sockets inherit the options
+            sock.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, STALL_SECONDS * 1000)
         loop.add(sock.fileno(), self, EPOLLIN)
 
     def handle(self, events: int) -> None:
@@ -305,6 +321,12 @@ class Listener:
                 self._accepted(sock, address)
 
 
+def close_to_silent_hosts(loop: Loop) -> None:
+    for each in loop.handlers():
+        if isinstance(each, Connection) and each.is_open and each.is_host_silent():
+            each.close()
+
+
 def dial(host: str, port: int) -> socket.socket:
     """Begin to connect to an IP address. Raises OSError if that fails at once."""
     sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -320,9 +342,8 @@ def dial(host: str, port: int) -> socket.socket:
 
 
 def tune(sock: socket.socket) -> None:
-    """Send small writes at once, and detect a dead peer within STALL_SECONDS."""
+    """Send small writes at once, and probe an idle peer."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 15)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
-    sock.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, STALL_SECONDS * 1000)

@@ -59,6 +59,9 @@ class Loop:
         # Its number may be reused within this batch, whose remaining events are not for the new socket.
         self._removed.add(fd)
 
+    def handlers(self) -> list[Handler]:
+        return list(self._handlers.values())
+
     def later(self, seconds: float, callback: Callable[[], None]) -> None:
         heapq.heappush(self._timers, (self.now + seconds, next(self._serials), callback))
 
