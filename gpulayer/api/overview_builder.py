@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from gpulayer.api.http.request_context import ClusterView
 from gpulayer.api.http.to_leader import why_no_leader
+from gpulayer.core.cluster.checkpoints import drain_awaits_copy
 from gpulayer.core.placement.capacity import Holder, holdings_of, node_capacity, rooms_by_node
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.model.ids import JobId, NodeId
@@ -89,10 +90,11 @@ class OverviewBuilder:
         for seen, node, holders in holdings_of(current.table, current.state if current.node.cluster.leads else None):
             warnings = _warnings_of(current, seen)
             rooms = rooms_on.get(node.id, [])
-            inputs = (_inputs_of(seen, node, holders), warnings, rooms)
+            awaits_copy = current.node.cluster.leads and drain_awaits_copy(current.state, node)
+            inputs = (_inputs_of(seen, node, holders), warnings, rooms, awaits_copy)
             known = self._nodes.get(node.id)
             if known is None or known[0] != inputs:
-                row = node_fields(node_capacity(seen, node, holders, rooms))
+                row = node_fields(node_capacity(seen, node, holders, rooms, has_only_checkpoint=awaits_copy))
                 fingerprint = _fingerprint((seen.state, node.marks, *seen.replicas.values(), *holders, *rooms))
                 known = inputs, {**row, "warnings": list(warnings), "fingerprint": fingerprint}
                 touched.update(holder.assignment.replica.job for holder in holders)

@@ -15,6 +15,7 @@ from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
 from gpulayer.cli.render import exit_text, note, print_json, print_line, reason_code, reason_sentence
+from gpulayer.cli.set_aside import set_aside_lines
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Client, Job, new_files
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
@@ -292,7 +293,10 @@ def until_ended(
                 has_succeeded = status["state"] == "succeeded"
                 # A local run reports its files itself.
                 names = new_files(job) if has_succeeded and not in_foreground else []
-                output.close(message_follows=bool(names) or not has_succeeded)
+                set_aside = list(set_aside_lines(status))
+                output.close(message_follows=bool(names or set_aside) or not has_succeeded)
+                for line in set_aside:
+                    note(f"gpulayer: {line}")
                 if names:
                     note(f"gpulayer: {_how_to_copy(job, names, is_one_process=replicas == 1 and tasks is None)}")
                 return exit_code_of(job, status)

@@ -19,6 +19,7 @@ from gpulayer.api.http.outlooks import Outlooks
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.remote.endpoint_probe import EndpointProber
 from gpulayer.api.remote.replica_owner import ReplicaOwners
+from gpulayer.core.cluster.checkpoints import drain_awaits_copy
 from gpulayer.core.placement.capacity import NodeUsage, capacities_of
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.refusal_text import KEEPS_ROOM
@@ -81,7 +82,8 @@ class ClusterView:
     @cached_property
     def usage(self) -> Sequence[NodeUsage]:
         """Every node's capacity, by name: from the replicated state on the leader, and from gossip elsewhere."""
-        return capacities_of(self.table, self.state if self.node.cluster.leads else None, self.reserved_rooms)
+        state = self.state if self.node.cluster.leads else None
+        return capacities_of(self.table, state, self.reserved_rooms, lambda node: drain_awaits_copy(state, node))
 
     @cached_property
     def reserved_rooms(self) -> Sequence[ReservedRoom]:

@@ -15,6 +15,7 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
+from gpulayer.cli.set_aside import set_aside_lines
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, UntilEnded, ended
 from gpulayer.model.errors import (
@@ -84,6 +85,8 @@ def job_wait(*job: str, timeout: str | None = None, json: Json = False, connecti
                 note(f"gpulayer: {failed[-1].message}")  # report it now, because the others may take hours
         elif not json:
             note(f"job {status['name']} succeeded")
+            for line in set_aside_lines(status):
+                note(line)
     if json:
         print_json(statuses[0] if len(job) == 1 else statuses)
     for error in late if failed else late[1:]:

@@ -157,6 +157,13 @@ def left_on(state: ClusterState, node: NodeId) -> Iterator[tuple[Job, Replica]]:
                 yield job, replica
 
 
+def drain_awaits_copy(state: ClusterState | None, node: Node) -> bool:
+    """Return whether a draining node has the only copy of a checkpoint that another node could take."""
+    if state is None or "draining" not in node.marks:
+        return False
+    return any(targets(state, job, replica) for job, replica in left_on(state, node.id))
+
+
 def targets(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:
     """Return the nodes that may take a copy, best first. The last copy's node needs only the files that changed."""
     own = replica.checkpoints[0].node

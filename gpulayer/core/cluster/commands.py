@@ -17,7 +17,7 @@ from gpulayer.model.access.trust import Authority, CaStep, GossipKey
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
 from gpulayer.model.jobs.image import ImagePin
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Reason, Saved
+from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Reason, Saved, SetAside
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.jobs.schedule import Schedule, Span
@@ -536,6 +536,7 @@ class ReplicaPrepared(Struct, frozen=True, kw_only=True):
     job: JobId
     replica: int
     attempt: int
+    set_aside: SetAside | None = None
 
 
 class CheckpointCopied(Struct, frozen=True, kw_only=True):

@@ -23,6 +23,8 @@ from gpulayer.model.state.features import level_of
 
 _LEVEL = level_of("Assignment.gate")
 
+SET_ASIDE_MAX = 10
+
 
 def first_state(state: ClusterState, job: Job) -> Literal["open", "closed"]:
     has_gate = job.spec.checkpoint is not None or (job.spec.nodes or 1) > 1
@@ -41,6 +43,8 @@ def replica_prepared(state: ClusterState, command: ReplicaPrepared) -> Applied:
         sandbox = Saved(node=instance.node, attempt=instance.attempt, at_utc=state.time_utc)
         replica = replace(replica, checkpoints=(sandbox, *replica.checkpoints[1:]))
     job = with_replica(job, replica)
+    if command.set_aside is not None and state.feature_level >= level_of("Job.set_aside"):
+        job = replace(job, set_aside=(*job.set_aside, command.set_aside)[-SET_ASIDE_MAX:])
     ranks = job.peers(instance)
     if all(each.gate != "closed" for each in ranks if each.withdrawn is None):
         for each in ranks:

@@ -6,7 +6,7 @@ The replicated state knows of an assignment before its node does. A record may b
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import Struct
 
@@ -43,6 +43,7 @@ class NodeUsage(Struct, frozen=True, kw_only=True):
     """The share of each device that would be idle if it were not reserved for a waiting job."""
     is_open: bool
     """Whether the node accepts new replicas: it is alive, healthy and not cordoned."""
+    has_only_checkpoint: bool = False
 
     @property
     def is_alive(self) -> bool:
@@ -51,7 +52,8 @@ class NodeUsage(Struct, frozen=True, kw_only=True):
 
     @property
     def marks(self) -> tuple[str, ...]:
-        return self.node.displayed_marks(is_empty=not self.holders and self.node.capabilities is not _NOTHING)
+        is_needed = bool(self.holders) or self.has_only_checkpoint
+        return self.node.displayed_marks(is_empty=not is_needed and self.node.capabilities is not _NOTHING)
 
     @property
     def cpus_idle_milli(self) -> int:
@@ -70,14 +72,19 @@ class NodeUsage(Struct, frozen=True, kw_only=True):
         return tuple(device for device in self.node.capabilities.accelerators if device.kind != "cpu")
 
 
-def capacities_of(table: Table, state: ClusterState | None, rooms: Iterable[ReservedRoom] = ()) -> list[NodeUsage]:
+def capacities_of(
+    table: Table,
+    state: ClusterState | None,
+    rooms: Iterable[ReservedRoom] = (),
+    awaits_copy: Callable[[Node], bool] = lambda _node: False,
+) -> list[NodeUsage]:
     """Return the capacity of every known node, sorted by name.
 
     `state` must have the nodes' current capabilities. Without it, the node records are used.
     """
     rooms_on = rooms_by_node(rooms)
     found = [
-        node_capacity(seen, node, holders, rooms_on.get(node.id, ()))
+        node_capacity(seen, node, holders, rooms_on.get(node.id, ()), has_only_checkpoint=awaits_copy(node))
         for seen, node, holders in holdings_of(table, state)
     ]
     return sorted(found, key=lambda usage: (usage.node.name, usage.node.id))
@@ -100,7 +107,12 @@ def holdings_of(table: Table, state: ClusterState | None) -> list[tuple[NodeView
 
 
 def node_capacity(
-    seen: NodeView, node: Node, holders: Iterable[Holder], rooms: Iterable[ReservedRoom] = ()
+    seen: NodeView,
+    node: Node,
+    holders: Iterable[Holder],
+    rooms: Iterable[ReservedRoom] = (),
+    *,
+    has_only_checkpoint: bool = False,
 ) -> NodeUsage:
     holders = tuple(holders)
     rooms = tuple(rooms)
@@ -123,6 +135,7 @@ def node_capacity(
         rooms=rooms,
         reserved_milli=reserved,
         is_open=is_open,
+        has_only_checkpoint=has_only_checkpoint,
     )
 
 

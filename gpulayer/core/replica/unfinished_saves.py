@@ -80,6 +80,10 @@ class _Save:
         return self.path.rpartition(b"/")[2]
 
     @property
+    def size(self) -> int:
+        return sum(each.size for each in self.files.values())
+
+    @property
     def kinds_of_files(self) -> Counter[bytes]:
         """Its files without the temporary ones, and without their numbers, which may be the step."""
         return Counter(series_of(path) for path in self.files if not _TEMPORARY.fullmatch(path.rpartition(b"/")[2]))
@@ -98,11 +102,13 @@ def settle(
     states: Mapping[bytes, FileState],
     *,
     is_clean: bool = False,
+    has_failed: bool = False,
     recent_ns: float = 0,
 ) -> Settled:
     """Return the entries without the unfinished saves.
 
     `is_clean` means that the program has ended by itself. Otherwise its last SETTLE_SECONDS began at `recent_ns`.
+    If it `has_failed` without a stop signal, it may be a launcher whose worker was killed.
     """
     last_writes: dict[bytes, int] = defaultdict(int)
     all_series: dict[bytes, list[_Save]] = defaultdict(list)
@@ -127,8 +133,10 @@ def settle(
         left_out += {save.path for save in series} - {save.path for save in intact}
         if not intact:
             unreplaced += [save.path for save in series if save.files]
-        elif intact[-1] is newest and _is_written(newest, states) and not is_clean:
+        elif intact[-1] is newest and _is_written(newest, states):
             previous = intact[-2] if len(intact) > 1 else None
+            if is_clean and not (has_failed and _is_much_shorter(newest, previous, states)):
+                continue
             verdict = _judge(newest, previous, states, is_last_write=newest.mtime_ns >= last_writes[newest.parent])
             if verdict != "keep":
                 (left_out if verdict == "leave_out" else doubtful).append(newest.path)
@@ -201,6 +209,13 @@ def _is_broken(save: _Save, states: Mapping[bytes, FileState], *, is_trainers: b
 def _begins_like_trainers(save: _Save) -> bool:
     """Trainer would fail to resume from its first save, if it was killed before it had written its arguments."""
     return all(_PRETRAINED.fullmatch(name) or _TEMPORARY.fullmatch(name) for name in save.files)
+
+
+def _is_much_shorter(save: _Save, previous: _Save | None, states: Mapping[bytes, FileState]) -> bool:
+    """Return whether a framework's save has lost half of its size at an unknown file. Single files vary by nature."""
+    if previous is None or not save.is_directory:
+        return False
+    return save.size < previous.size / 2 and _may_be_cut(save, previous, states)
 
 
 def _may_be_cut(save: _Save, previous: _Save | None, states: Mapping[bytes, FileState]) -> bool:

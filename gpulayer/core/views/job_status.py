@@ -111,6 +111,7 @@ def job_view(
         tasks=tasks_view(job),
         failed_start=reason_of_failed_start(job) if state in ("idle", "waiting") else None,
         retention=job.retention,
+        set_aside=job.set_aside,
         interruptions=job.interruptions,
         use=job.use,
         reservation=job.reservation if job.reservation is not None and job.waiting_replicas() else None,

@@ -19,6 +19,7 @@ from gpulayer.model.jobs.replica import (
     Exit,
     Reason,
     ReplicaState,
+    SetAside,
 )
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
@@ -145,6 +146,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     failed_start: Reason | None = None
     """Set for an autoscaled service that has no instance left to show its failure."""
     retention: Retention = Retention()
+    set_aside: tuple[SetAside, ...] = ()
     interruptions: tuple[Interruption, ...] = ()
     use: ResourceUse | None = None
     reservation: Reservation | None = None

@@ -136,6 +136,19 @@ class Reason(Struct, frozen=True, kw_only=True):
     hint: str = ""
 
 
+class SetAside(Struct, frozen=True, kw_only=True):
+    """Saves that a restore has left out. They stay in the sandbox of this attempt."""
+
+    job: JobId
+    replica: int
+    attempt: int
+    paths: tuple[str, ...]
+
+    @property
+    def command(self) -> str:
+        return f"gpulayer job cp {self.job}.{self.replica}:. DIR --attempt {self.attempt}"
+
+
 class Exit(Struct, frozen=True, kw_only=True):
     """How one run ended. Exactly one of `code` and `signal` is set, or neither if the shim was killed."""
 

@@ -23,7 +23,7 @@ from gpulayer.model.jobs.batch import PARALLELISM_MAX
 from gpulayer.model.jobs.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import TOGETHER_MAX
-from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Reason, Saved
+from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Reason, Saved, SetAside
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.schedule import Schedule
@@ -365,6 +365,7 @@ class Job(Struct, frozen=True, kw_only=True):
     """It is a model that has been ready."""
     paused_rollout: Rollout | None = None
     """The update of a service without replicas. It goes on with the next replica."""
+    set_aside: tuple[SetAside, ...] = ()
 
     @property
     def stand_in_job(self) -> JobId | None:

@@ -18,7 +18,7 @@ from gpulayer.core.replica.messages import Order
 from gpulayer.core.replica.unfinished_saves import Settled
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId, ReplicaId
-from gpulayer.model.jobs.replica import Reason, Saved
+from gpulayer.model.jobs.replica import Reason, Saved, SetAside
 from gpulayer.model.units import counted, format_bytes, format_duration
 from gpulayer.runtime.checkpoints import transfer
 from gpulayer.runtime.checkpoints.store import CheckpointStore, Name, stored_name
@@ -30,6 +30,7 @@ from gpulayer.runtime.net.blob_links import BlobLinks, LinkBroken
 PATIENCE_SECONDS = 20.0
 RETRY_SECONDS = 0.5
 FIRST_RANK_POLL_SECONDS = 0.05
+TRANSFERS_MAX = 3
 
 
 class _Unusable(Exception):
@@ -40,6 +41,25 @@ class _Unusable(Exception):
         self.is_missing = problem == MISSING
         self.is_damaged = problem == DAMAGED
         self.is_permanent = problem in PERMANENT
+
+
+class _Interrupted(_Unusable):
+    """The source has failed in the middle of its files."""
+
+
+@dataclass(slots=True)
+class Report:
+    """What a restore has to tell."""
+
+    lines: list[str]
+    """For the attempt's log."""
+    set_aside: SetAside | None = None
+
+    def note_set_aside(self, replica: ReplicaId, saved: Saved, paths: Sequence[bytes]) -> None:
+        names = tuple(each.decode(errors="replace")[-120:] for each in paths[: transfer.NAMES_MAX])
+        aside = SetAside(job=saved.job or replica.job, replica=replica.index, attempt=saved.attempt, paths=names)
+        self.lines.append(f"checkpoint: the files that were not restored are set aside: {aside.command}")
+        self.set_aside = aside if names else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +77,8 @@ class Restorer:
     is_up: Callable[[NodeId], bool]
     """False for a node whose host is known to be gone, which is not worth waiting for."""
 
-    async def restore(self, order: Order, owner: tuple[int, int] | None, notes: list[str]) -> Reason | None:
-        """Return why the attempt cannot start on this node, or None. Adds lines for its log to `notes`."""
+    async def restore(self, order: Order, owner: tuple[int, int] | None, report: Report) -> Reason | None:
+        """Return why the attempt cannot start on this node, or None."""
         own = order.assignment
         path = str(PurePosixPath(order.spec.checkpoint or ""))
         if await trio.to_thread.run_sync(self.store.has, Name(own.id)):
@@ -70,7 +90,7 @@ class Restorer:
             if own.checkpoints:
                 tree = await trio.to_thread.run_sync(self.store.new_directory, own.id, owner)
                 first = await self._first_rank(order)
-                found = await self._own_files(order, tree, first, notes)
+                found = await self._own_files(order, tree, first, report)
                 if isinstance(found, Reason):
                     return found
                 entries = found
@@ -120,20 +140,21 @@ class Restorer:
         return settled.is_wanting
 
     async def _own_files(
-        self, order: Order, tree: NewTree, first: Sequence[CheckpointEntry] | None, notes: list[str]
+        self, order: Order, tree: NewTree, first: Sequence[CheckpointEntry] | None, report: Report
     ) -> list[CheckpointEntry] | Reason:
         own = order.assignment
         problems = list[str]()
         is_permanent = True
         for saved in own.checkpoints:
             copy = own.checkpoints[-1] if saved == own.checkpoints[0] and own.checkpoints[-1].serial else None
+            fill = partial(self._from, own.replica, saved, tree, first, report, None if saved.serial else copy)
             try:
-                entries = await self._from(own.replica, saved, tree, first, notes, None if saved.serial else copy)
+                entries = await _despite_interruptions(fill)
             except _Unusable as error:
                 problems.append(f"{self.name_of(saved.node)}: {error}")
                 is_permanent &= error.is_permanent
             else:
-                notes += [f"checkpoint: could not use the one on {each}" for each in problems]
+                report.lines += [f"checkpoint: could not use the one on {each}" for each in problems]
                 return entries
         if is_permanent:
             return Reason(code=LOST, text=f"its checkpoint is gone ({'; '.join(problems)})")
@@ -145,7 +166,7 @@ class Restorer:
         saved: Saved,
         tree: NewTree,
         first: Sequence[CheckpointEntry] | None,
-        notes: list[str],
+        report: Report,
         copy: Saved | None,
     ) -> list[CheckpointEntry]:
         """Fill the tree from one source, or from `copy` if that is the safer choice."""
@@ -155,8 +176,8 @@ class Restorer:
             is_of_this_attempt = copy is not None and copy.writer == saved.writer
             is_lacking = bool(settled.unreplaced) or not settled.entries
             prefers_copy = is_lacking or (bool(settled.doubtful) and is_of_this_attempt)
-            if copy and prefers_copy and (found := await self._from_copy(replica, copy, tree, first, notes, settled)):
-                notes.append(_where_set_aside(replica, saved))
+            if copy and prefers_copy and (found := await self._from_copy(replica, copy, tree, first, report, settled)):
+                report.note_set_aside(replica, saved, (*settled.left_out, *settled.doubtful))
                 return found
             entries = list(settled.entries) if first is None else for_rank(settled.entries, first)[0]
             await source.fill(tree, entries)
@@ -166,7 +187,7 @@ class Restorer:
         age = format_duration(max(0, round(time.time() - saved.at_utc)))
         what = f"attempt {saved.attempt}" + ("" if saved.job is None else f" of {saved.job}")
         what += f", copied {age} ago," if saved.serial and not saved.is_final else ""
-        notes.append(f"checkpoint: restored {counted(len(files), 'file')} ({size}) of {what} from {where}")
+        report.lines.append(f"checkpoint: restored {counted(len(files), 'file')} ({size}) of {what} from {where}")
         without_first = {each.top for each in settled.entries} - {each.top for each in entries}
         for names, text in (
             (settled.left_out, "left out {}, which is incomplete or was cut off by a kill"),
@@ -176,9 +197,9 @@ class Restorer:
             (source.offer.skipped, "left out {}: only files, directories and links within it are kept"),
         ):
             if names:
-                notes.append(f"checkpoint: {text.format(_listed(names))}")
+                report.lines.append(f"checkpoint: {text.format(_listed(names))}")
         if settled.left_out or without_first:
-            notes.append(_where_set_aside(replica, saved))
+            report.note_set_aside(replica, saved, (*settled.left_out, *sorted(without_first)))
         return entries
 
     async def _from_copy(
@@ -187,24 +208,24 @@ class Restorer:
         copy: Saved,
         tree: NewTree,
         first: Sequence[CheckpointEntry] | None,
-        notes: list[str],
+        report: Report,
         instead_of: Settled,
     ) -> list[CheckpointEntry]:
         """Fill the tree from a copy that has what the sandbox lacks. Otherwise leave it empty."""
-        lines: list[str] = []
+        of_copy = Report([])
         try:
-            found = await self._from(replica, copy, tree, first, lines, None)
+            found = await self._from(replica, copy, tree, first, of_copy, None)
         except _Unusable as error:
             if error.is_damaged and not instead_of.entries:
                 raise _Unusable(MISSING) from None  # a job that had a checkpoint never starts without one
-            notes.append(f"checkpoint: could not use the copy on {self.name_of(copy.node)}: {error}")
+            report.lines.append(f"checkpoint: could not use the copy on {self.name_of(copy.node)}: {error}")
             return []
         if not instead_of.is_improved_by(found):
             await trio.to_thread.run_sync(tree.clear)
             return []
         unsafe = (*instead_of.unreplaced, *instead_of.doubtful)
         why = f"{_listed(unsafe)} may be half-written" if unsafe else "the directory was empty"
-        notes += [f"checkpoint: using the last copy, because {why}", *lines]
+        report.lines += [f"checkpoint: using the last copy, because {why}", *of_copy.lines]
         return found
 
     async def _first_rank(self, order: Order) -> Sequence[CheckpointEntry] | None:
@@ -257,7 +278,7 @@ class Restorer:
                         # A sender that finds its copy damaged breaks the link, and says so when it is asked again.
                         if name.serial and await self._problem_now(name, saved) == DAMAGED:
                             raise _Unusable(DAMAGED) from None
-                        raise _Unusable(f"the transfer was interrupted: {error or transfer.BUSY}") from None
+                        raise _Interrupted(f"the transfer was interrupted: {error or transfer.BUSY}") from None
                     return
             if problem in PERMANENT or trio.current_time() > deadline or not self.is_up(saved.node):
                 raise _Unusable(problem)
@@ -322,9 +343,12 @@ class Restorer:
             raise OSError(error.errno, transfer.describe(error, entries)) from error
 
 
-def _where_set_aside(replica: ReplicaId, saved: Saved) -> str:
-    command = f"gpulayer job cp {saved.job or replica.job}.{replica.index}:. DIR --attempt {saved.attempt}"
-    return f"checkpoint: the files that were not restored are set aside: {command}"
+async def _despite_interruptions(fill: Callable[[], Awaitable[list[CheckpointEntry]]]) -> list[CheckpointEntry]:
+    """Try a source again, because the next one may be an older save."""
+    for _ in range(TRANSFERS_MAX - 1):
+        with suppress(_Interrupted):
+            return await fill()
+    return await fill()
 
 
 def _unless_cancelled(piece: bytes) -> bytes:

@@ -81,6 +81,8 @@ class _Sums(Struct, frozen=True):
 class _End(NamedTuple):
     how: Literal["running", "clean", "killed", "host_down"]
     at_utc: float = 0.0
+    has_failed: bool = False
+    """It has failed without a stop signal."""
 
 
 class CheckpointStore:
@@ -257,7 +259,9 @@ class CheckpointStore:
                 states[each.path] = "recent"  # its end may have reached the disk without its middle
             else:
                 states[each.path] = state or ("recent" if is_recent else "quiet")
-        settled = settle(tree.entries, states, is_clean=end.how == "clean", recent_ns=recent_ns)
+        settled = settle(
+            tree.entries, states, is_clean=end.how == "clean", has_failed=end.has_failed, recent_ns=recent_ns
+        )
         tree.entries = list(settled.entries)
         return settled
 
@@ -270,7 +274,9 @@ class CheckpointStore:
         run, marker, note = runs[-1]
         if note is not None:
             exit = exit_of(run, note)
-            return _End("killed" if was_killed(exit, marker.get("writer_killed")) else "clean", exit.ended_at_utc)
+            if was_killed(exit, marker.get("writer_killed")):
+                return _End("killed", exit.ended_at_utc)
+            return _End("clean", exit.ended_at_utc, has_failed=exit.ended_by == "itself" and not exit.succeeded)
         is_running = marker.get("boot_id") == linux.boot_id() and self._sandboxes.read_shim(attempt) is not None
         return _End("running", time.time()) if is_running else _End("host_down")
 

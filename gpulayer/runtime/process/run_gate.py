@@ -10,6 +10,7 @@ import trio
 from gpulayer.core.cluster.commands import ReplicaPrepared
 from gpulayer.core.replica.messages import Order, StartDelayed
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.runtime.checkpoints.restore import Report
 from gpulayer.runtime.process.attempt_context import AttemptContext
 
 REPORT_AGAIN_SECONDS = 2.0
@@ -28,11 +29,12 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     services = context.services
     id = context.id
     account = context.runs_as.account
+    restored = Report(notes)
     if order.spec.checkpoint is not None and services.checkpoints is not None:
         if order.assignment.checkpoints:
             context.emit(StartDelayed(run=run, reason=Reason(code="restoring", text="restoring its checkpoint")))
         owner = None if account is None else (account.uid, account.gid)
-        if failure := await services.checkpoints.restore(order, owner, notes):
+        if failure := await services.checkpoints.restore(order, owner, restored):
             return failure
     if order.assignment.gang is not None:
         waiting = Reason(code="waiting_for_ranks", text="prepared; waiting for the other ranks")
@@ -43,7 +45,11 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     deadline = trio.current_time() + (limit or math.inf)
     while (latest := services.order(id)) is None or latest.assignment.gate != "open":
         if latest is not None and latest.assignment.gate == "closed" and trio.current_time() >= report_at:
-            services.report(ReplicaPrepared(job=id.replica.job, replica=id.replica.index, attempt=id.attempt))
+            services.report(
+                ReplicaPrepared(
+                    job=id.replica.job, replica=id.replica.index, attempt=id.attempt, set_aside=restored.set_aside
+                )
+            )
             report_at = trio.current_time() + REPORT_AGAIN_SECONDS
         if trio.current_time() >= deadline:
             return Reason(code="never_ready", text="another rank did not start within the start timeout")

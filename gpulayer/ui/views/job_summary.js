@@ -37,6 +37,13 @@ export function summaryTab({ id }, signal) {
           `Revision ${job.rolled_back.revision} failed and was rolled back: `,
           reason(job.rolled_back.reason),
         ),
+      job.set_aside?.map((each) =>
+        h(
+          "div.notice.warn",
+          `Left out as unfinished: ${visibleText(each.paths.join(", "))}. To fetch: `,
+          h("code", each.command),
+        ),
+      ),
       outlookCard(job),
       h("section.card", summary(job, isExposed ? address.data : null)),
       isExposed && routesCard(routes?.data),

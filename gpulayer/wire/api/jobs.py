@@ -301,7 +301,13 @@ class InterruptionJson(TypedDict):
     text: str
 
 
+class SetAsideJson(TypedDict):
+    paths: Annotated[list[str], doc("Up to 10 saves, within the checkpoint.")]
+    command: Annotated[str, doc("Fetches them.")]
+
+
 class JobStatusJson(JobFields):
+    set_aside: Annotated[list[SetAsideJson], doc("What the latest 10 restores of a checkpoint have left out.")]
     interruptions: Annotated[
         list[InterruptionJson], doc("The latest times that the cluster stopped, moved or lost an attempt.")
     ]
@@ -512,6 +518,7 @@ def full_status(
     back = view.rolled_back
     return {
         **_job_fields(view, spec),
+        "set_aside": [{"paths": list(each.paths), "command": each.command} for each in view.set_aside],
         "interruptions": [
             {"at_utc": each.at_utc, "replica": each.replica, "attempt": each.attempt, "text": each.text}
             for each in view.interruptions

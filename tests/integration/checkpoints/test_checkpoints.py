@@ -48,6 +48,17 @@ def test_a_save_that_was_killed_is_left_out(hosts, end):
     assert wait_line(hosts[1], job, "has") == ("has step-1" if "kill" in end else "has step-1 step-2")
 
 
+@pytest.mark.parametrize(("size", "kept"), [(600, "checkpoint-100"), (80000, "checkpoint-100 checkpoint-200")])
+def test_after_a_failure_a_much_shorter_save_is_left_out(hosts, size, kept):
+    """A launcher hides that its worker was killed."""
+    script = "cd ckpt; test -e checkpoint-100 && exec echo has *; mkdir checkpoint-100 checkpoint-200; "
+    script += f"yes | head -c 100000 > checkpoint-100/model.bin; yes | head -c {size} > checkpoint-200/model.bin"
+    job = hosts[1].batch(["sh", "-c", f"{script}; exit 1"], checkpoint="ckpt", retries=1)
+    assert wait_line(hosts[1], job, "has") == f"has {kept}"
+    for said in (hosts[1].cli("job", "wait", job).stderr, hosts[1].cli("job", "status", job).stdout):
+        assert (f"'checkpoint-200'; to fetch: gpulayer job cp {job}.0:. DIR --attempt 1" in said) == (size == 600)
+
+
 def test_a_rerun_in_the_foreground_names_the_save_that_it_lacks(hosts):
     script = "cd ckpt; test -e step-1 && exit; echo a > step-1; echo b > step-2; kill -9 $$"
     job = hosts[1].batch(["sh", "-c", script], checkpoint="ckpt")

@@ -41,3 +41,25 @@ def test_a_moved_job_restores_its_last_save_and_not_the_periodic_copy(hosts, cau
     assert [line for line in node.output(job) if line.startswith("restored")] == ["restored last"]
     if cause == "preemption":
         node.cancel(urgent)
+
+
+@pytest.mark.full
+def test_the_last_save_arrives_although_its_daemon_restarts_during_the_copy(tmp_path):
+    hosts = Hosts(tmp_path, 2, config=ONE_GPU)
+    try:
+        new, old = hosts.start().all
+        new.call("POST", f"/v1/nodes/{new.name}/cordon", {})
+        script = SAVER.replace("echo last", "truncate -s 500M weights; echo last")
+        job = new.batch(["sh", "-c", script], gpus=1, checkpoint="ckpt", checkpoint_every_seconds=1)
+        wait_for(lambda: any(new.data_dir.glob(f"checkpoints/{job}*/**/saved")))
+        new.call("POST", f"/v1/nodes/{new.name}/uncordon")
+        new.call("POST", f"/v1/nodes/{old.name}/drain", {})
+        wait_for(lambda: any(new.data_dir.glob("sandboxes/*/checkpoint.new/weights")))
+        old.kill9()
+        marks = {each["name"]: each["marks"] for each in new.call("GET", "/v1/nodes")}[old.name]
+        old.start()
+        new.wait_ended(job)
+        restored = [line for line in new.output(job) if line.startswith("restored")]
+        assert (restored, "drained" in marks) == (["restored last"], False)
+    finally:
+        hosts.end()

@@ -1,0 +1,14 @@
+"""Name the saves that a job's restores have left out. One of them may have been a result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
+
+
+def set_aside_lines(status: JobStatusJson) -> Iterator[str]:
+    for each in status.get("set_aside", ()):  # absent before 0.6.0
+        yield f"left out as unfinished: {', '.join(map(repr, each['paths']))}; to fetch: {each['command']}"
