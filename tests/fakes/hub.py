@@ -83,6 +83,12 @@ class FakeHub(ThreadingHTTPServer):
         self.refusal = None
         """The status and the headers of every response, or only of those with a file if `refuses_only_files`."""
         self.refuses_only_files, self.refused = False, []
+        self.bytes_per_second = None
+        """The limit of each connection."""
+        self.has_ranges = True
+        self.storage = None
+        """Another hub, to which files are redirected."""
+        self.tokens_seen = set()
         self.lock = threading.Lock()
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
@@ -114,6 +120,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         hub, path = self.server, unquote(urlsplit(self.path).path)
         hub.requests += 1
+        hub.tokens_seen.add(self.headers.get("Authorization"))
         # A data set is added under the name datasets/OWNER/NAME.
         route = r"(?:/api(?:/models)?)?/((?:datasets/)?[^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)(?:/(.*))?)?"
         found = re.fullmatch(route, path)
@@ -132,17 +139,22 @@ class _Handler(BaseHTTPRequestHandler):
         if repository.token and self.headers.get("Authorization") != f"Bearer {repository.token}":
             return self._json({}, 401, "GatedRepo")
         content = memoryview(repository.files[file])
-        part = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
+        if hub.storage:
+            return self._json({}, 302, headers={"Location": hub.storage.url + self.path})
+        part = hub.has_ranges and re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
         start, end = (int(part[1]), min(len(content), int(part[2]) + 1)) if part else (0, len(content))
         self.send_response(206 if part else 200)
         for key, value in {"Content-Length": end - start, "ETag": '"1"', "X-Repo-Commit": repository.commit}.items():
             self.send_header(key, str(value))
         self.end_headers()
+        began = time.monotonic()
         with suppress(ConnectionError):
             for at in range(start, end, PIECE) if self.command == "GET" else ():
                 if hub.pause_at is not None and at >= hub.pause_at and not hub.resumed.is_set():
                     hub.paused.set()
                     hub.resumed.wait()
+                if hub.bytes_per_second:
+                    time.sleep(max(0, began + (at + PIECE - start) / hub.bytes_per_second - time.monotonic()))
                 self.wfile.write(piece := content[at : min(end, at + PIECE)])
                 with hub.lock:
                     hub.sent[name, file] = hub.sent.get((name, file), 0) + len(piece)

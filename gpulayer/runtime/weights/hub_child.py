@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from functools import partial
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 import huggingface_hub as hub
 import msgspec
@@ -35,6 +35,7 @@ from gpulayer.model.trees.weights import (
     parse_reference,
     validate_files,
 )
+from gpulayer.runtime.weights.hub_ranges import WINDOW_BYTES, ReadRange, in_parallel
 
 FILES_AT_ONCE = 4
 # With their directories.
@@ -142,6 +143,37 @@ def _content(reference: Reference, token: _Token, path: str, start: int, end: in
                 return
 
 
+def _fast_content(reference: Reference, token: _Token, path: str, start: int, end: int) -> Iterator[bytes]:
+    """Use several connections while that makes progress. One connection then finishes, or finds the error."""
+    is_worthwhile = True
+    while is_worthwhile and end - start > WINDOW_BYTES:
+        before = start
+        # A mirror may refuse ranges or a second connection, and a signed location expires.
+        with suppress(Exception):
+            for piece in in_parallel(_ranges_of(_url_of(reference, path), token), start, end):
+                start += len(piece)
+                yield piece
+        is_worthwhile = start - before > WINDOW_BYTES
+    if start < end:
+        yield from _content(reference, token, path, start, end)
+
+
+def _ranges_of(url: str, token: _Token) -> ReadRange:
+    """Ask the hub only once where a file is, because it counts those requests."""
+    location = hub.get_hf_file_metadata(url, token=token, timeout=SILENCE_SECONDS_MAX).location
+    is_on_hub = urlsplit(location)[:2] == urlsplit(url)[:2]
+    headers = build_hf_headers(token=token if is_on_hub else False) | {"Accept-Encoding": "identity"}
+
+    def read(start: int, end: int) -> Iterator[bytes]:
+        wanted = headers | {"Range": f"bytes={start}-{end - 1}"}
+        with hub.get_session().stream("GET", location, headers=wanted, timeout=SILENCE_SECONDS_MAX) as response:
+            if response.status_code != 206:
+                raise ConnectionError(f"status {response.status_code}")
+            yield from response.iter_bytes()
+
+    return read
+
+
 def download(reference: Reference, token: _Token, path: str, size: int, target: str) -> None:
     """Append the rest of a file to `target`, in order, so that peers can copy it meanwhile."""
     if size > constants.MAX_HTTP_DOWNLOAD_SIZE:  # only Xet serves it, and not in order
@@ -175,7 +207,7 @@ def _append(reference: Reference, token: _Token, path: str, size: int, target: s
     with open(target, "ab", buffering=0) as file:
         while (start := file.tell()) < begin + size:
             try:
-                for piece in _content(reference, token, path, start - begin, size):
+                for piece in _fast_content(reference, token, path, start - begin, size):
                     while piece:
                         piece = piece[file.write(piece) :]
                 if file.tell() < begin + size:

@@ -1,0 +1,40 @@
+"""A large file comes over several connections, from wherever the hub keeps it."""
+
+import os
+import random
+from contextlib import closing
+
+import pytest
+import trio
+import trio.lowlevel
+
+from gpulayer.model.trees.weights import parse_reference
+from gpulayer.runtime.weights.hub import Hub
+from gpulayer.runtime.weights.hub_ranges import CONNECTIONS, WINDOW_BYTES
+from tests.fakes.hub import FakeHub
+
+
+async def download(hub, target):
+    client = Hub(os.environ | hub.env(target.parent))
+    reference = parse_reference("hf://org/m@main")
+    (file,) = (await client.list(reference, "secret")).files
+
+    async def on_done(done):
+        assert done == file
+
+    await client.download(reference, "secret", [(file, target)], on_done)
+
+
+@pytest.mark.parametrize("has_ranges", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_a_download_resumes_in_ranges_and_keeps_the_token_from_the_storage(tmp_path, has_ranges):
+    content = random.Random(1).randbytes(WINDOW_BYTES + 5000)
+    (target := tmp_path / "part").write_bytes(content[:1234])
+    with closing(FakeHub()) as hub, closing(FakeHub("127.0.0.2")) as storage:
+        for each in (hub, storage):
+            each.add("org/m", {"weights.bin": content})
+        hub.storage, storage.has_ranges = storage, has_ranges
+        trio.run(download, hub, target)
+    is_intact = target.read_bytes() == content
+    assert (is_intact, storage.tokens_seen, hub.requests < CONNECTIONS) == (True, {None}, True)
+    if has_ranges:
+        assert (storage.requests, storage.bytes_of("org/m")) == (CONNECTIONS + 1, len(content) - 1234)
