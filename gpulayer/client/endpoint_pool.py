@@ -90,6 +90,10 @@ class EndpointPool:
         """Why no endpoint will ever be handed out again."""
 
     def update(self, documents: Sequence[ReadyEndpoint]) -> None:
+        if any(document.get("closed") for document in documents):
+            # On this machine, another program may have the port of a remote replica's loopback address.
+            hint = f"use a key, and the address from gpulayer job url {self._job_name}"
+            self.end = PermissionDenied(f"job {self._job_name} can be reached only through the gateway", hint=hint)
         targets = [_target(document) for document in documents]
         self._balancer.set_targets(targets)
         self._ejection.set_targets(targets, self._clock())

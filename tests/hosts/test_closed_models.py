@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+import gpulayer as gl
 from tests.fakes.hub import chat_model
 from tests.hosts.hosts import API_PORT, Cluster
 from tests.hosts.network import missing
@@ -71,6 +72,9 @@ def test_a_key_is_the_only_way_and_no_prompt_is_in_clear_text(lab, tmp_path):
     near.call("POST", "/v1/policy", {"gateway_only": True})
     assert near.cli("job", "update", "tiny", "--renew", "--min-healthy", "0").returncode == 0
     assert not is_open()
+    refused = pytest.raises(gl.PermissionDenied, match="only through the gateway")
+    with refused, gl.Balancer(near.client().job("tiny")) as balancer, balancer.endpoint():
+        pass
     assert PROMPT.encode() not in captured_during_chat(near, key)
     chat(far, key)
 

@@ -126,11 +126,16 @@ def _print_gpu_counts(gpus: Sequence[GpuCount]) -> None:
 
 def _print_nodes(found: StatusJson, *, is_folded: bool) -> None:
     reported = set(found["warnings"])  # the responding node's warnings have been printed
+    problems = {problem["text"] for problem in found.get("problems", [])[:PROBLEMS_SHOWN_MAX]}
+
+    def is_news(node_name: str, trouble: str) -> bool:
+        return trouble not in reported and f"{node_name}: {trouble.removeprefix('gateway: ')}" not in problems
+
     shown = [node for node in found["nodes"] if not is_folded or is_troubled(node)]
     if is_folded:
         print_line("nodes: " + ", ".join(f"{count} {state}" for state, count in found["nodes_by_state"].items()))
     rows = [
-        Row(node_cells(node), [trouble for trouble in troubles(node) if trouble not in reported])
+        Row(node_cells(node), [trouble for trouble in troubles(node) if is_news(node["name"], trouble)])
         for node in shown[: TROUBLED_SHOWN_MAX if is_folded else None]
     ]
     if rows:

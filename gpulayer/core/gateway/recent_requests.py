@@ -23,7 +23,7 @@ LOGGED_PER_REPORT = 10
 # The most important first. Anyone who reaches the port can cause a refusal, so those are not logged.
 _LOGGED = ("failed", "abandoned", "moved")
 _MODEL_NAME = re.compile(r"[\w./:@+-]{1,128}", re.ASCII)
-_KEY_PREFIX = re.compile(r"gpl_|\b(?:sk-|hf_|gsk_|AIza)")
+_LIKE_A_KEY = re.compile(r"gpl_|\b(?:sk-|hf_|gsk_|AIza)|[A-Za-z0-9]{32}")
 
 
 class Search(Struct, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ def outcome_of(status: int, has_failed: bool, was_answered: bool, has_moved: boo
 
 def recordable_model(name: str) -> str:
     """Return the model that a refused request has named, or "" if that could be prose or a key in the wrong field."""
-    return name if _MODEL_NAME.fullmatch(name) and not _KEY_PREFIX.search(name) else ""
+    return name if _MODEL_NAME.fullmatch(name) and not _LIKE_A_KEY.search(name) else ""
 
 
 @lru_cache(maxsize=256)
