@@ -98,7 +98,7 @@ EXPECTED = {
     **dict.fromkeys(("tokens", "token_usage", "recent_requests", "allowance", "routes"), Row(CLUSTER)),
     "update_token": Row(ADMINS, 404, {}),
     "set_route": Row(ADMINS, 404, {"name": "a", "targets": [{"name": "none"}]}),
-    "update_route": Row(("admin",), 400, INVALID),
+    "update_route": Row(ADMINS, 400, INVALID),
     "remove_route": Row(ADMINS, 400),
     "chat": Row(CLUSTER, 400, INVALID),
     "create_token": change(ADMINS, 201, {"role": "read"}),
