@@ -14,8 +14,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.weight_sets import ask
 from gpulayer.core.cluster.commands import KeepResults, RemoveResults
-from gpulayer.core.disk.results import Standing, Standings, awaited_jobs, may_lose_environment, standing_of
-from gpulayer.core.views.needed_files import used_by_live_jobs
+from gpulayer.core.disk.results import Standing, Standings, awaited_jobs, standing_of
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.state.cluster import Job
@@ -82,12 +81,7 @@ async def answer(node: NodeFacade, query: Query) -> Answer:
     state = node.cluster.state
     listed = (state.jobs[id] for id in query.jobs[:JOBS_MAX] if id in state.jobs)
     awaited = awaited_jobs(state)
-    needed = used_by_live_jobs(state) | awaited
-    standings = {
-        job.id: replace(standing_of(state, job, awaited), may_lose_environment=may_lose_environment(job, needed))
-        for job in listed
-    }
-    return Answer(standings=Standings(standings))
+    return Answer(standings=Standings({job.id: standing_of(state, job, awaited) for job in listed}))
 
 
 async def obstacles_to_keep(node: NodeFacade, job: Job) -> list[str]:

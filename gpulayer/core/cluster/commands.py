@@ -471,8 +471,6 @@ class ReplicaEnded(Struct, frozen=True, kw_only=True):
     filled_disk: bool = False
     """The node killed it because the host's disk was about to run full, and not for its owner's limit."""
     use: ResourceUse | None = None
-    left_no_files: bool = False
-    """False if the node does not know."""
 
 
 class ReplicaReleased(Struct, frozen=True, kw_only=True):

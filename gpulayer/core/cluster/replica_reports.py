@@ -89,8 +89,6 @@ def _record_outcome(
     job = with_replica(job, ended)
     if command.use is not None and state.feature_level >= level_of("Job.use"):
         job = replace(job, use=command.use if job.use is None else job.use + command.use)
-    if command.left_no_files and state.feature_level >= level_of("Retention.empty_attempts"):
-        job = replace(job, retention=replace(job.retention, empty_attempts=job.retention.empty_attempts + 1))
     events: tuple[Event, ...] = (_ended_event(state, job, replica, assignment, command.outcome),)
     if command.released:
         events += (released_event(state, job, assignment),)

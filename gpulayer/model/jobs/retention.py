@@ -30,8 +30,6 @@ class Retention(Struct, frozen=True, kw_only=True):
     removed_at_utc: float = 0.0
     removed_from: str = ""
     """The name of the node that did so last."""
-    empty_attempts: int = 0
-    """How many of its attempts are known to have left no files."""
 
 
 class Removal(Struct, frozen=True, kw_only=True):

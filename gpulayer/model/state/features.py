@@ -358,10 +358,6 @@ _ROWS: tuple[Feature, ...] = (
     Feature(
         level=5, name="GPUs with an idle notebook", formats=("Accelerator.notebook_mib", "Requirements.is_from_shell")
     ),
-    Feature(level=5, name="preferring a disk with room", formats=("Capabilities.is_disk_crowded",)),
-    Feature(level=5, name="forgetting jobs without files first", formats=("Retention.empty_attempts",)),
-    # Not gated: `apply` ignores the field below level 5, as older nodes do.
-    Feature(level=0, name="reports of attempts without files", formats=("ReplicaEnded.left_no_files",)),
     # Add new features above this line.
 )
 

@@ -6,9 +6,7 @@ when core/disk/schedule.py says so, or when a store asks for room.
 
 from __future__ import annotations
 
-import math
 import os
-import sys
 import time
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
@@ -48,8 +46,6 @@ CHOICES_MAX = 3
 AHEAD_BYTES = 4 * 2**30
 # A job that has just ended holds its sandboxes until the next sweep of checkpoints.
 RELEASE_SECONDS_MAX = 5.0
-# `job keep` waits this long for exact sizes. The walk goes on, so a repeated request gets them.
-KEEP_SECONDS_MAX = 2.0
 
 
 class _Survey(NamedTuple):
@@ -89,8 +85,6 @@ class DiskKeeper:
     @property
     def freeable_bytes(self) -> int:
         """How much the node could remove for a replica that goes on writing."""
-        if not self.reports:
-            return sys.maxsize  # not known yet, so only storage.free_min stops a replica
         own = self._of_sandboxes()
         return 0 if own is None else own.freeable_now
 
@@ -160,7 +154,10 @@ class DiskKeeper:
         await self._report(survey)
         if survey.standings is not None and survey.ended:
             with suppress(OSError):
-                for job, figures in (await self._over_limit(survey.ended, survey.standings)).items():
+                disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
+                for job, figures in (
+                    await self._in_thread(over_limit, survey.ended, survey.standings, disk_bytes)
+                ).items():
                     await records.release(self._node(), job, figures)
 
     def _for_shortages(self, survey: _Survey) -> list[Victim]:
@@ -204,7 +201,8 @@ class DiskKeeper:
         async with self._lock:
             ended, _ = await self._in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
         known = await standings_of(node, {each.job for each in ended})
-        found = await self._over_limit(ended, Standings({**known.jobs, job: standing}), KEEP_SECONDS_MAX)
+        disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
+        found = await self._in_thread(over_limit, ended, Standings({**known.jobs, job: standing}), disk_bytes)
         self.survey_soon()
         return found.get(job, "")
 
@@ -235,22 +233,6 @@ class DiskKeeper:
         # A daemon that is stopping does not wait for a walk of the disk.
         return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True, limiter=self._one_thread)
 
-    async def _over_limit(
-        self, ended: list[EndedSandbox], standings: Standings, seconds_max: float = math.inf
-    ) -> dict[JobId, str]:
-        """Measure an owner's kept results again before they count as too large: files may have been deleted by hand."""
-        disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
-        found = await self._in_thread(over_limit, ended, standings, disk_bytes)
-        if not found:
-            return {}
-        owners = {standings.jobs[job].owner for job in found}
-        kept = {job for job, each in standings.jobs.items() if each.kept_at_utc is not None and each.owner in owners}
-        with trio.move_on_after(seconds_max):
-            await self._in_thread(self._stores.measure_again, [each.name for each in ended if each.job in kept])
-            ended, _ = await self._in_thread(self._stores.survey_sandboxes, self._node().replicas.supervisor.live)
-            found = await self._in_thread(over_limit, ended, standings, disk_bytes)
-        return found
-
     async def _survey(self, also: JobId | None = None) -> _Survey:
         node = self._node()
         live = node.replicas.supervisor.live
@@ -276,8 +258,6 @@ class DiskKeeper:
         """Remove the caches, and then the results that the leader allows. Return whether that was all of them."""
         node = self._node()
         live = node.replicas.supervisor.live
-        if not await records.may_lose_environments(node, victims, survey.ended):
-            return False
         if caches := [each for each in victims if not each.item.cost.is_result]:
             log.info("disk.freed", items=len(caches), bytes=sum(each.item.size.bytes for each in caches))
             await self._remove_in_thread(caches, live)

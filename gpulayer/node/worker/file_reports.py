@@ -5,32 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 import trio
-from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import FilesFound, ReplicaEnded
+from gpulayer.core.cluster.commands import FilesFound
 from gpulayer.core.replica.messages import Order
-from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.replica import OwnFiles
 from gpulayer.runtime.process.sandboxes import Sandboxes
-from gpulayer.runtime.storage.own_files import SEARCH_SECONDS_MAX, has_left_no_files, own_files
+from gpulayer.runtime.storage.own_files import SEARCH_SECONDS_MAX, own_files
 from gpulayer.runtime.ticks import next_tick
 
 POLL_SECONDS = 1.0
-
-
-async def with_files_checked(
-    report: ReplicaEnded, sandboxes: Sandboxes, orders: Mapping[AttemptId, Order]
-) -> ReplicaEnded:
-    """Add whether a batch has left no files. The tasks of an array are too many to search."""
-    attempt = AttemptId(ReplicaId(report.job, report.replica), report.attempt)
-    if attempt not in orders:
-        return report
-    spec = orders[attempt].spec
-    has_files_elsewhere = spec.checkpoint is not None or spec.reuse is not None
-    if spec.kind != "batch" or spec.completions is not None or has_files_elsewhere:
-        return report
-    is_empty = await trio.to_thread.run_sync(has_left_no_files, sandboxes.path(attempt), abandon_on_cancel=True)
-    return replace(report, left_no_files=is_empty)
 
 
 async def files_of(sandboxes: Sandboxes, order: Order) -> OwnFiles:

@@ -39,7 +39,7 @@ from gpulayer.model.serving.gateway import Catalog
 from gpulayer.node.config import Config, DeviceOwner
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.worker.agent_loop import AgentLoop
-from gpulayer.node.worker.file_reports import report_files, with_files_checked
+from gpulayer.node.worker.file_reports import report_files
 from gpulayer.node.worker.host_audit import audit_host
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
@@ -64,9 +64,6 @@ from gpulayer.runtime.watch import Watch
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 
 log = structlog.get_logger()
-
-# The report of an end waits this long for the search of its sandbox. The attempt then counts as having files.
-FILE_CHECK_SECONDS_MAX = 0.1
 
 
 class ReplicaHost:
@@ -106,7 +103,6 @@ class ReplicaHost:
         self._self_tests = _self_tests(config, data.path)
         cards = pci_gpus()
         self.service_counts = ServiceCounts(lambda: context.orders)
-        self._report_order = trio.StrictFIFOLock()
         self.use: dict[AttemptId, ResourceUse] = {}
         """Of the assigned batches. The activity monitor fills it."""
         self.secret_keys = SecretKeys(config.name, config.secrets_keys)
@@ -316,17 +312,9 @@ class ReplicaHost:
 
     async def _send_reports(self) -> None:
         """Send all reports before waiting, to keep the order: a release that overtook its end would be refused."""
-        async with self._report_order:
-            reports = list(merged(self._reports))
-            self._reports = []
-            with trio.move_on_after(FILE_CHECK_SECONDS_MAX):
-                for position, report in enumerate(reports):
-                    if isinstance(report, ReplicaEnded):
-                        reports[position] = await with_files_checked(
-                            report, self.supervisor.sandboxes, self._context.orders
-                        )
-            pending = [self._context.session.report_nowait(report) for report in reports]
-        for sent in pending:
+        reports = merged(self._reports)
+        self._reports = []
+        for sent in [self._context.session.report_nowait(report) for report in reports]:
             try:
                 await sent.wait()
             except GpulayerError as error:

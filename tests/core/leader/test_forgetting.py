@@ -3,14 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import ForgetJobs, KeepResults, ReplicaEnded, StopJob
+from gpulayer.core.cluster.commands import ForgetJobs, KeepResults, StopJob
 from gpulayer.core.leader import forgetting
 from gpulayer.core.leader.forgetting import FORGET_INTERVAL, Forgetting, overdue
 from gpulayer.model.ids import RETRY_KEY_PREFIX
 from gpulayer.model.units import NEVER
 from tests.core.cluster.founding import founded, token
-from tests.core.cluster.states import CANCELLED, admit, batch, submit, succeeded
-from tests.core.placement.shared_cluster import Shared
+from tests.core.cluster.states import CANCELLED, admit, batch, submit
 
 START, DAY, YEAR = founded().state.time_utc, 86400, 365 * 86400
 
@@ -133,17 +132,3 @@ def test_a_lost_node_stays_while_it_votes_or_holds_an_instance():
         assert overdue(replace(state, **{role: frozenset({"n-n1"})})).nodes == ()
     cluster.plan()
     assert overdue(replace(state, jobs=cluster.state.jobs)).nodes == ()
-
-
-@pytest.mark.parametrize(
-    ("empty", "level", "forgotten"), [("bcd", 5, "j-b"), ("d", 5, "j-a"), ("e", 5, "j-a"), ("bcd", 4, "j-a")]
-)
-def test_a_job_without_files_goes_first_unless_it_is_recent_or_of_a_smaller_owner(monkeypatch, empty, level, forgotten):
-    monkeypatch.setattr(forgetting, "ENDED_JOBS_MAX", 5)
-    cluster = Shared(1)
-    cluster.state = replace(cluster.state, feature_level=level)
-    for name in "efabcd":
-        cluster.start("bob" if name in "ef" else "ann", batch(name))
-        end = ReplicaEnded(job=f"j-{name}", replica=0, attempt=1, outcome=succeeded(), released=True)
-        cluster.do(replace(end, left_no_files=name in empty))
-    assert overdue(cluster.state).jobs == (forgotten,)
