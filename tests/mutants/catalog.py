@@ -151,8 +151,8 @@ GUARDS = (
     Mutant(
         name="gateway-needs-no-key",
         file="gateway/keys.py",
-        old="return service.is_public or self.key_for",
-        new="return True or self.key_for",
+        old="return self.key_for(service) is not None",
+        new="return True",
         test="integration/models/test_gateway.py::test_an_exposed_service_is_served_with_a_key_through_a_daemon_restart",
         fails_at="None, {}).status == 401",
     ),

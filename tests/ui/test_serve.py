@@ -18,7 +18,7 @@ HUB_TOKEN = "hf_secret_of_the_test"
 
 def test_a_gated_model_is_served_with_a_wrong_argument_corrected_and_used(page, make_daemon, tmp_path):
     (programs := tmp_path / "programs").mkdir()
-    refusal = 'case "$*" in *--wrong*) echo "unrecognized arguments: --wrong"; exit 2;; esac'
+    refusal = 'case "$*" in *--wrong*) echo "vllm: error: unrecognized arguments: --wrong"; exit 2;; esac'
     (programs / "vllm").write_text(f"#!/bin/sh\n{refusal}\nNOTES={programs} exec {shlex.join(CHAT_ENGINE)}\n")
     (programs / "vllm").chmod(0o755)
     with closing(FakeHub()) as hub:

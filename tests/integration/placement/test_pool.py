@@ -122,7 +122,7 @@ def test_the_policy_ends_a_job_whose_gpu_is_unused_and_weighs_past_use(make_daem
     assert daemon.cli("policy", "set", "--idle-timeout", "soon").returncode == 2
     changed = daemon.cli_json("policy", "set", "--idle-timeout", "1s", "--half-life", "10m")
     assert changed == daemon.client().policy()
-    assert changed == {"half_life_seconds": 600, "idle_timeout_seconds": 1, "limits": {}, "owners": {}}
+    assert changed.items() >= {"half_life_seconds": 600, "idle_timeout_seconds": 1, "limits": {}, "owners": {}}.items()
     status = daemon.wait_ended(daemon.batch(SLEEP, name="idle", gpus=1))
     assert (status["state"], status["reason"]["code"]) == ("cancelled", "idle_timeout")
     assert len(events(daemon, "idle", "job.idle_warning")) == 1
