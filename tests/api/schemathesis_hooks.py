@@ -89,6 +89,8 @@ def filter_failure(
         return False  # the weights are compared with one another
     if isinstance(failure, RejectedPositiveData) and b"one that is no target" in response.content:
         return False  # no schema can require that a route's URL is one of its targets
+    if isinstance(failure, RejectedPositiveData) and b"but the route has none" in response.content:
+        return False  # an update is judged together with the stored route
     if isinstance(failure, RejectedPositiveData) and b"is after until_utc" in response.content:
         return False  # no schema can compare two parameters
     is_submit = case.operation.label == "POST /v1/jobs"

@@ -20,7 +20,7 @@ from gpulayer.core.cluster.commands import KeepEngine, ReplaceEngine, StopJob, S
 from gpulayer.core.replica.reasons import describe_exit
 from gpulayer.core.replica.start_errors import StartError, build_fault, start_error
 from gpulayer.core.serving.probe import Probe, probe_for, probes_like
-from gpulayer.model.errors import GpulayerError
+from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.image import IMAGE_FAILURES
 from gpulayer.model.jobs.replica import Reason
@@ -214,6 +214,8 @@ class EngineTrials:
 
     async def _error_of(self, attempt: AttemptId, node: NodeId, run: int) -> StartError:
         details = await self._views.owners.details({attempt: (node, run)})
+        if details[attempt].missing:  # the output may blame the request, so the next failed run decides
+            raise Unreachable(details[attempt].missing)
         return start_error(details[attempt].lines)
 
     async def _fall_back(self, trial: _Trial, node_name: str, fault: BuildFault) -> bool:
