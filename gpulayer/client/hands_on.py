@@ -14,7 +14,8 @@ from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.session import Session
 from gpulayer.client.waits import seconds_at_most
 from gpulayer.files.collection import CollectionReceiver
-from gpulayer.files.tree_copy import TreeReceiver, frames_of, name_of
+from gpulayer.files.tree_copy import frames_of, name_of
+from gpulayer.files.tree_receiver import TreeReceiver
 from gpulayer.model.errors import Refused, WaitTimeout
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Collected, Copied, Frame, Kind, malformed
 from gpulayer.system.files import with_slashes

@@ -20,7 +20,8 @@ from contextlib import suppress
 from itertools import chain
 from typing import Literal, NamedTuple
 
-from gpulayer.files.tree_copy import SKIPPED_LISTED_MAX, TreeReceiver, explained, name_of
+from gpulayer.files.tree_copy import explained, name_of
+from gpulayer.files.tree_receiver import SKIPPED_LISTED_MAX, TreeReceiver
 from gpulayer.model import ranges
 from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.session import Collected, Frame, Kind, malformed

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Literal, NamedTuple
 
-from gpulayer.system.files import O_NOFOLLOW, O_NONBLOCK, is_link
+from gpulayer.system.files import O_BINARY, O_NOFOLLOW, O_NONBLOCK, is_link
 
 if sys.platform != "win32":
     DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -69,6 +69,12 @@ class TreeReader:
             fd = self._descriptor_of(directory)
             return sorted(os.listdir(self.whole_path(directory) if fd is None else fd), key=os.fsencode)
 
+    def statuses_in(self, directory: str) -> list[tuple[str, os.stat_result]]:
+        with self._naming(directory):
+            fd = self._descriptor_of(directory)
+            with os.scandir(self.whole_path(directory)) if fd is None else os.scandir(fd) as entries:
+                return [(each.name, each.stat(follow_symlinks=False)) for each in entries]
+
     def entry(self, path: str) -> TreeEntry:
         parent, _, name = path.rpartition("/")
         with self._naming(path):
@@ -84,7 +90,7 @@ class TreeReader:
     def open_file(self, path: str) -> int:
         """Open what is at `path` now. It may no longer be the listed file, so the caller must check `os.fstat`."""
         # A pipe that has replaced the file must not block the reader.
-        flags = os.O_RDONLY | O_NOFOLLOW | O_NONBLOCK
+        flags = os.O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_BINARY
         if sys.platform == "win32":
             return os.open(self.whole_path(path), flags)
         else:

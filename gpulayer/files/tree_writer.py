@@ -10,6 +10,7 @@ import errno
 import os
 
 from gpulayer.model.trees.tree_rules import Fault, TreeCheck
+from gpulayer.system.files import O_BINARY
 
 
 class UnsafeEntry(OSError):
@@ -41,7 +42,12 @@ class TreeWriter:
     def create_file(self, path: str, mode: int) -> int:
         """Return the descriptor of a new, empty file."""
         self._check(path, "file")
-        return os.open(self._prefix + path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode, dir_fd=self._top_fd)
+        return os.open(self._prefix + path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | O_BINARY, mode, dir_fd=self._top_fd)
+
+    def move_file(self, path: str, source: str) -> None:
+        """Move a file of the same file system into this tree. The caller must refuse a path that it already has."""
+        self._check(path, "file")
+        os.rename(source, self._prefix + path, dst_dir_fd=self._top_fd)
 
     def share_file(self, path: str, fd: int) -> None:
         """Give an open file a second name in this tree. Only for Linux."""

@@ -28,6 +28,7 @@ from gpulayer.api.http.server import BoundSockets, serve, serve_job_socket
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.api.remote.inputs import provide_inputs
 from gpulayer.api.remote.requeued_files import provide_requeued_files
+from gpulayer.api.remote.result_streams import serve_results
 from gpulayer.api.remote.usage_gaps import keep_filling_gaps
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
@@ -88,6 +89,7 @@ from gpulayer.runtime.observe.lag import LagMonitor
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.pki.secret_keys import open_version
 from gpulayer.runtime.process.environment import with_user
+from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.storage.data_dir import DataDir, Membership, membership
 from gpulayer.runtime.storage.event_store import EventStore
@@ -208,7 +210,13 @@ class Daemon:
         )
         saved = CheckpointStore(path, 2 * reserve_bytes, lambda demand: self._disk.make_room_in_thread(demand))
         saved.remove_incomplete()
-        self._blobs = BlobLinks(self._context.open_blob_stream, self._chunks, store, partial(transfer.serve, saved))
+        self._blobs = BlobLinks(
+            self._context.open_blob_stream,
+            self._chunks,
+            store,
+            partial(transfer.serve, saved),
+            partial(serve_results, Sandboxes(path.absolute()).root),
+        )
         self._checkpoints = Restorer(saved, self._blobs, self._node, self._name_of, self._is_up)
         self._weights = WeightFetcher(
             store,
@@ -294,6 +302,7 @@ class Daemon:
             changes=self._changes,
             planner=self._planning.planner,
             closed_nodes=self._closed_nodes,
+            links=self._blobs,
             bundles=BundleFetcher(
                 self._chunks, config.name, self._peers.table, partial(ask_node, self._peers), self._blobs
             ),

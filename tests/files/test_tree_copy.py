@@ -6,7 +6,8 @@ from contextlib import nullcontext
 import pytest
 
 from gpulayer.files.collection import CollectionReceiver
-from gpulayer.files.tree_copy import TreeReceiver, frames_of, inside
+from gpulayer.files.tree_copy import frames_of, inside
+from gpulayer.files.tree_receiver import TreeReceiver
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, StorageFailed
 from gpulayer.model.jobs.session import Frame, Kind
 from tests.files.copying import copy, receive

@@ -111,6 +111,7 @@ class Node:
             changes=self.changes,
             planner=Planner(),
             closed_nodes=self,
+            links=None,
             bundles=None,
             weights=None,
             weight_uploads=None,

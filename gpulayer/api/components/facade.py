@@ -19,6 +19,7 @@ from gpulayer.core.placement.plan import Planner
 from gpulayer.core.uploads import Uploads
 from gpulayer.model.ids import NodeId
 from gpulayer.model.serving.gateway import Catalog
+from gpulayer.runtime.net.blob_links import BlobLinks
 from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
@@ -63,6 +64,7 @@ class NodeFacade:
     planner: Planner
     """Shared with the leader loop, because it caches free capacity."""
     closed_nodes: PlaceableNodes
+    links: BlobLinks
     bundles: BundleFetcher
     uploads: Uploads = field(default_factory=Uploads)
     weights: WeightFetcher

@@ -8,9 +8,11 @@ from pathlib import Path
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.remote.result_streams import Sink
 from gpulayer.api.remote.results import PlanRequest, collect, find_plan
 from gpulayer.core.results import CollectionPlan
-from gpulayer.files.tree_copy import SKIPPED_LISTED_MAX, TreeReceiver, explained, name_of
+from gpulayer.files.tree_copy import explained, name_of
+from gpulayer.files.tree_receiver import SKIPPED_LISTED_MAX, TreeReceiver
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.model.jobs.inputs import Input
@@ -78,8 +80,7 @@ async def _copy(
                 tree.take(frame)
 
     try:
-        emit = lambda frames: trio.to_thread.run_sync(take, frames)  # noqa: E731
-        await collect(node, plan, wanted.path, emit, any_outcome=any_outcome)
+        await collect(node, plan, wanted.path, Sink(take), any_outcome=any_outcome)
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(close)

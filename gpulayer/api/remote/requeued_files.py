@@ -7,8 +7,8 @@ from pathlib import Path
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
-from gpulayer.api.remote.results import ReadRequest, read_from
-from gpulayer.files.tree_copy import TreeReceiver
+from gpulayer.api.remote.result_streams import ReadRequest, Sink, read_from
+from gpulayer.files.tree_receiver import TreeReceiver
 from gpulayer.model.errors import NotFound
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.session import Frame, Kind
@@ -30,7 +30,7 @@ async def provide_requeued_files(node: NodeFacade, attempt: AttemptId, holder: N
 
     try:
         asked = ReadRequest(".", (), [str(attempt)], {}, is_for_its_job=True)
-        await read_from(node, holder, asked, lambda frames: trio.to_thread.run_sync(take, frames))
+        await read_from(node, holder, asked, Sink(take))
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(tree.close)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,16 +16,19 @@ from typing import Any
 
 from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
 from gpulayer.model.errors import GpulayerError, NotFound
-from gpulayer.model.jobs.session import Frame, task_frame
+from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, task_frame
 from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.process.sandbox_account import account_in, enter_sandbox
 
+_output = open(1, "wb", buffering=PAYLOAD_BYTES_MAX, closefd=False)  # noqa: SIM115
+
 
 def main(request: dict[str, Any]) -> None:
-    for name, workdir in request["sandboxes"]:
+    for name in request["sandboxes"]:
         sandbox = Path(request["root"], name)
         job, index, _ = name.split(".")
+        workdir = request["workdirs"].get(job)
         with ExitStack() as stack:
             try:
                 has_account = account_in(sandbox) is not None
@@ -38,12 +42,12 @@ def main(request: dict[str, Any]) -> None:
             if not has_account:
                 _send(*arguments)
                 continue
-            sys.stdout.buffer.flush()
+            _output.flush()
             if not (child := os.fork()):
                 _send_as(sandbox, *arguments)
             if os.waitpid(child, 0)[1]:
                 sys.exit(1)  # it may have written half of a frame
-    sys.stdout.buffer.flush()
+    _output.flush()
 
 
 def _send_as(sandbox: Path, index: str, job: str, root: str, alias: Alias | None, request: dict[str, Any]) -> None:
@@ -55,7 +59,7 @@ def _send_as(sandbox: Path, index: str, job: str, root: str, alias: Alias | None
             _write(task_frame(index, problem=f"cannot switch to the job's account: {error}"))
         else:
             _send(index, job, root, alias, request)
-        sys.stdout.buffer.flush()
+        _output.flush()
         code = 0
     finally:
         os._exit(code)
@@ -73,6 +77,8 @@ def _send(index: str, job: str, root: str, alias: Alias | None, request: dict[st
             exclude=request["exclude"],
             alias=alias,
             is_for_its_job=request["is_for_its_job"],
+            held=request["held"].get(f"{job}.{index}"),
+            pass_file=_pass_file if request["passes_files"] else None,
         ):
             _write(frame)
     except NotFound:
@@ -81,8 +87,15 @@ def _send(index: str, job: str, root: str, alias: Alias | None, request: dict[st
         _write(task_frame(index, problem=error.message.replace(os.path.realpath(root), ".")))
 
 
+def _pass_file(fd: int) -> None:
+    """A descriptor travels only together with some bytes, so it goes with an empty frame."""
+    _output.flush()
+    with socket.socket(fileno=os.dup(_output.fileno())) as output:
+        socket.send_fds(output, [Frame(Kind.ACK).encoded()], [fd])
+
+
 def _write(frame: Frame) -> None:
-    sys.stdout.buffer.write(frame.encoded())
+    _output.write(frame.encoded())
 
 
 if __name__ == "__main__":

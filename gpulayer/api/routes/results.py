@@ -3,6 +3,7 @@
 from typing import Annotated, TypeVar
 
 import msgspec
+import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
@@ -10,6 +11,7 @@ from starlette.responses import Response
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
 from gpulayer.api.remote import results
+from gpulayer.api.remote.result_streams import READ_PATH, ReadRequest, Sink, read_from
 from gpulayer.api.sessions.duplex import Duplex, SessionResponse
 from gpulayer.core.results import RUNS_MAX
 from gpulayer.model import ranges
@@ -64,8 +66,7 @@ async def collect_results(request: Request, body: CollectBody) -> Response:
     present = {each.job: ranges.parsed(each.tasks) for each in body.present}
 
     async def work(duplex: Duplex) -> Json:
-        emit: results.Emit = lambda frames: duplex.send(*frames)  # noqa: E731
-        await results.collect(node, plan, body.path, emit, exclude=body.exclude, present=present)
+        await results.collect(node, plan, body.path, _sink_of(duplex), exclude=body.exclude, present=present)
         return {}
 
     first = AttemptId(ReplicaId(plan.runs[0].job, 0), 1)
@@ -86,18 +87,23 @@ async def peer_result_list(request: Request) -> Response:
     return _encoded(await results.list_here(node_of(request), _decoded(request, frozenset[JobId])))
 
 
-@operation("POST", results.READ_PATH, role="peer", served_by="any_node", raw_body="internal", is_duplex=True)
+@operation("POST", READ_PATH, role="peer", served_by="any_node", raw_body="internal", is_duplex=True)
 async def peer_result_read(request: Request) -> Response:
     """Send one path of some of this node's sandboxes."""
-    asked = _decoded(request, results.ReadRequest)
+    asked = _decoded(request, ReadRequest)
     if not all(map(attempt_id, asked.sandboxes)):
         raise InvalidRequest("malformed peer request: a name is not a sandbox", hint="upgrade the older node")
 
     async def work(duplex: Duplex) -> Json:
-        await results.read_here(node_of(request), asked, lambda frames: duplex.send(*frames))
+        node = node_of(request)
+        await read_from(node, node.node_id, asked, _sink_of(duplex))
         return {}
 
     return SessionResponse(work)
+
+
+def _sink_of(duplex: Duplex) -> Sink:
+    return Sink(lambda frames: trio.from_thread.run(duplex.send, *frames) if frames else None)
 
 
 def _decoded(request: Request, kind: type[T]) -> T:

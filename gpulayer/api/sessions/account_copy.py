@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from gpulayer.api.sessions.listing import list_directory
-from gpulayer.files.tree_copy import Alias, TreeReceiver, frames_of, inside, name_of
+from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
+from gpulayer.files.tree_receiver import TreeReceiver
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind, malformed
 from gpulayer.runtime.checkpoints.work_path import alias_of

@@ -15,7 +15,8 @@ from trio.abc import ReceiveStream, SendStream
 
 from gpulayer.api.sessions.duplex import Duplex
 from gpulayer.api.sessions.listing import list_directory
-from gpulayer.files.tree_copy import Alias, TreeReceiver, frames_of, inside, name_of
+from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
+from gpulayer.files.tree_receiver import TreeReceiver
 from gpulayer.model.errors import BY_CODE, Refused, Unreachable
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind
 from gpulayer.runtime.process.child_env import without_users_modules

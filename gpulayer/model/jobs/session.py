@@ -43,6 +43,9 @@ class Kind(IntEnum):
     """JSON: the task whose tree follows, or the `tasks` that have a `problem`."""
 
 
+_KINDS = tuple(Kind)
+
+
 class Frame(NamedTuple):
     kind: Kind
     payload: bytes = b""
@@ -61,7 +64,8 @@ class Frame(NamedTuple):
     def fields(self, **types: type) -> list[Any]:
         """Return the named fields of a JSON payload. Raises InvalidRequest unless each has its type."""
         try:
-            values = [json.loads(self.payload)[name] for name in types]
+            document = json.loads(self.payload)
+            values = [document[name] for name in types]
         except (ValueError, LookupError, TypeError, RecursionError):
             values = []
         if [type(value) for value in values] != list(types.values()):
@@ -110,19 +114,21 @@ class FrameReader:
     def __init__(self) -> None:
         self._buffer = bytearray()
 
-    def feed(self, data: bytes) -> list[Frame]:
+    def feed(self, data: bytes | memoryview) -> list[Frame]:
         """Return the frames that are now complete. Raises InvalidRequest."""
-        buffer = self._buffer
         frames = []
-        buffer += data
-        while len(buffer) >= _HEADER.size:
-            kind, length = _HEADER.unpack_from(buffer)
-            if kind > Kind.TASK or length > PAYLOAD_BYTES_MAX:
-                raise malformed(f"a frame has kind {kind} and {length} bytes")
-            if len(buffer) < (end := _HEADER.size + length):
-                break
-            frames.append(Frame(Kind(kind), bytes(buffer[_HEADER.size : end])))
-            del buffer[:end]
+        at = 0
+        self._buffer += data
+        with memoryview(self._buffer) as buffer:
+            while len(buffer) >= (start := at + _HEADER.size):
+                kind, length = _HEADER.unpack_from(buffer, at)
+                if kind >= len(_KINDS) or length > PAYLOAD_BYTES_MAX:
+                    raise malformed(f"a frame has kind {kind} and {length} bytes")
+                if len(buffer) < start + length:
+                    break
+                at = start + length
+                frames.append(Frame(_KINDS[kind], bytes(buffer[start:at])))
+        del self._buffer[:at]
         return frames
 
 

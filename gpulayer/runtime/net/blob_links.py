@@ -1,11 +1,12 @@
-"""Move the bytes of weights, bundles and checkpoints between nodes, in threads, away from the event loop.
+"""Move the bytes of weights, bundles, checkpoints and results between nodes, in threads, away from the event loop.
 
 A link starts as any other stream between two nodes. After the hellos, each side continues the TLS session in a thread:
 
     request     kind (1 byte), digest (64, padded with spaces), offset (8)
     response    length (8, signed), and that many bytes. -1: the node does not have it. 0: not yet.
 
-A request of the kind `checkpoint` hands the link to runtime/checkpoints/transfer.py.
+A request of the kind `checkpoint` hands the link to runtime/checkpoints/transfer.py, and one of the kind `results` to
+api/remote/result_streams.py.
 """
 
 from __future__ import annotations
@@ -31,15 +32,18 @@ from gpulayer.runtime.weights.store import WeightStore
 
 T = TypeVar("T")
 OpenStream: TypeAlias = Callable[[NodeId], Awaitable[FrameStream]]
+Serve: TypeAlias = Callable[["BlobLink"], None]
 
 _REQUEST = struct.Struct(">B64sQ")
 _LENGTH = struct.Struct(">q")
-_CHUNK, _WEIGHTS, _VERIFY, _CHECKPOINT = range(4)
+_CHUNK, _WEIGHTS, _VERIFY, _CHECKPOINT, _RESULTS = range(5)
 RANGE_BYTES_MAX = 64 * 2**20
 PIECE_BYTES = 256 * 1024
 # How long a request waits for a blob that is still arriving, and how often it looks.
 WAIT_SECONDS, POLL_SECONDS = 1.0, 0.02
 SILENCE_SECONDS_MAX = 30.0
+# For a peer that makes room, syncs a large copy, or passes the bytes on to a slow client.
+BUSY_SECONDS_MAX = 900.0
 # In each direction. Further links wait.
 THREADS_MAX = 64
 
@@ -114,13 +118,33 @@ class BlobLink:
     def begin_checkpoint(self) -> None:
         self.send(_REQUEST.pack(_CHECKPOINT, b"0" * 64, 0))
 
+    def begin_results(self) -> bool:
+        """Return False for a release before 0.6.0, which takes this as the request for a chunk that it lacks."""
+        self.send(_REQUEST.pack(_RESULTS, b"0" * 64, 0))
+        return self._length(0) == 0
+
+    def allow_busy_peer(self) -> None:
+        self._tls.set_timeout(BUSY_SECONDS_MAX)
+
+    def sized_pieces(self, most: int) -> Iterator[memoryview]:
+        """Yield the contents of `send_sized` until `end_sized`."""
+        while (length := self._length(most)) >= 0:
+            yield from self.pieces(length)
+
+    def end_sized(self) -> None:
+        self.send(_LENGTH.pack(-1))
+
+    def abort(self) -> None:
+        """Make the link's calls fail. Any thread may call this."""
+        self._tls.abort()
+
     def send_sized(self, content: bytes) -> None:
         self.send(_LENGTH.pack(len(content)) + content)
 
     def receive_sized(self, most: int) -> bytes:
         return b"".join(map(bytes, self.pieces(self._length(most))))
 
-    def serve(self, chunks: ChunkStore, weights: WeightStore, checkpoint: Callable[[BlobLink], None]) -> None:
+    def serve(self, chunks: ChunkStore, weights: WeightStore, checkpoint: Serve, results: Serve) -> None:
         """Answer requests until the link breaks."""
         while True:
             kind, padded, offset = _REQUEST.unpack(b"".join(map(bytes, self.pieces(_REQUEST.size))))
@@ -132,6 +156,9 @@ class BlobLink:
                 return weights.verify(digest)
             elif kind == _CHECKPOINT:
                 return checkpoint(self)
+            elif kind == _RESULTS:
+                self.send(_LENGTH.pack(0))
+                return results(self)
             else:
                 try:
                     self.send_sized(chunks.read(digest.ljust(64, "0")))
@@ -205,12 +232,14 @@ class BlobLinks:
         open_stream: OpenStream,
         chunks: ChunkStore,
         weights: WeightStore,
-        serve_checkpoint: Callable[[BlobLink], None] = lambda _: None,
+        serve_checkpoint: Serve,
+        serve_results: Serve,
     ) -> None:
         self._open_stream = open_stream
         self._chunks = chunks
         self._weights = weights
         self._serve_checkpoint = serve_checkpoint
+        self._serve_results = serve_results
         self._fetching = trio.CapacityLimiter(THREADS_MAX)
         self._serving = trio.CapacityLimiter(THREADS_MAX)
 
@@ -227,6 +256,8 @@ class BlobLinks:
         link = BlobLink(stream, self._serving)
         try:
             with suppress(LinkBroken):
-                await link.run(lambda: link.serve(self._chunks, self._weights, self._serve_checkpoint))
+                await link.run(
+                    lambda: link.serve(self._chunks, self._weights, self._serve_checkpoint, self._serve_results)
+                )
         finally:
             link.close()

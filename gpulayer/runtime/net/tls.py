@@ -14,6 +14,8 @@ from typing import cast
 
 import trio
 
+from gpulayer.shim.linux import TCP_USER_TIMEOUT
+
 # One socket read takes up to four TLS records.
 _SOCKET_BYTES = 64 * 1024
 _RECORD_BYTES = 16 * 1024
@@ -175,6 +177,11 @@ class BlockingTls:
                 self._incoming.write(self._buffer[: (count := self._plain.recv_into(self._buffer))])
             if not count:
                 raise ConnectionResetError("the peer has closed the link")
+
+    def set_timeout(self, seconds: float) -> None:
+        """Keepalive probes still notice a dead host sooner, unless data is on its way there."""
+        self._plain.settimeout(seconds)
+        self._plain.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, 0)
 
     def abort(self) -> None:
         """Make the thread's calls fail. Any thread may call this."""
