@@ -59,7 +59,7 @@ class CopiedEntry(Struct, omit_defaults=True):
         try:
             return Frame(Kind.ENTRY, msgspec.json.encode(self))
         except UnicodeEncodeError:  # only the slower module takes a name that is not UTF-8
-            return Frame.of(Kind.ENTRY, msgspec.structs.asdict(self))
+            return Frame.of(Kind.ENTRY, msgspec.to_builtins(self))
 
     @classmethod
     def of(cls, frame: Frame) -> CopiedEntry:

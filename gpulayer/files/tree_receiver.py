@@ -14,7 +14,6 @@ import stat
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from gpulayer.files.held_files import HeldFiles
@@ -31,6 +30,7 @@ from gpulayer.files.tree_copy import (
 from gpulayer.files.tree_writer import TreeWriter, UnsafeEntry
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.jobs.session import Copied, Frame, Kind, malformed
+from gpulayer.model.meter import Meter
 from gpulayer.model.units import format_bytes
 from gpulayer.system.files import (
     PRIVATE_DIRECTORY_MODE,
@@ -46,23 +46,6 @@ DEPTH_MAX = 200
 SKIPPED_LISTED_MAX = 100
 _STAGED_TOP = "tree"
 _UNSTORABLE_HINT = "skip it with --exclude, copy it alone under another name, or pack the directory with tar"
-
-
-@dataclass(slots=True)
-class Meter:
-    """How far a transfer has got. Other threads may read it."""
-
-    done_bytes: int = 0
-    total_bytes: int = 0
-    resumed_bytes: int = 0
-    """The part of `done_bytes` that an earlier transfer has brought, which says nothing about the rate."""
-
-    def add(self, count: int) -> None:
-        self.done_bytes += count
-
-    def add_resumed(self, count: int) -> None:
-        self.resumed_bytes += count
-        self.done_bytes += count
 
 
 class _OpenFile(NamedTuple):

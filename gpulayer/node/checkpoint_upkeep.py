@@ -22,6 +22,7 @@ from gpulayer.core.replica.unfinished_saves import Settled
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.replica import Saved
+from gpulayer.model.meter import Meter, MeterReader
 from gpulayer.model.units import format_duration
 from gpulayer.node.checkpoint_sweep import CheckpointSweep
 from gpulayer.runtime.checkpoints import transfer
@@ -50,6 +51,10 @@ class _NotCopied(Exception):
     pass
 
 
+class _Arriving(_NotCopied):
+    """The other node is fetching the same files, so a copy would only send them twice."""
+
+
 class CheckpointUpkeep:
     def __init__(self, node: NodeFacade, restorer: Restorer, note: Callable[[AttemptId, str], None]) -> None:
         """`note` writes a line to a running attempt's log."""
@@ -60,6 +65,8 @@ class CheckpointUpkeep:
         self._copying: set[AttemptId] = set()
         self._failed: set[AttemptId] = set()
         """Those of `_copying` that wait to try their final copy again."""
+        self._sending: dict[ReplicaId, tuple[str, MeterReader]] = {}
+        """The receiver and the progress of each copy that is under way."""
         self._sweeper = CheckpointSweep(node, restorer)
         self._slots = trio.CapacityLimiter(COPIES_AT_ONCE_MAX)
 
@@ -150,13 +157,19 @@ class CheckpointUpkeep:
         keep = stored_name(replica, last) if last.serial else None
         problems = []
         for target in standing.targets:
+            reader = MeterReader(Meter(), trio.current_time())
+            self._sending[replica] = self._restorer.name_of(target), reader
             try:
                 async with self._restorer.links.to(target) as link:
-                    problem = await link.run(partial(transfer.push, link, tree, settled, name, keep))
+                    problem = await link.run(partial(transfer.push, link, tree, settled, name, keep, reader.meter))
             except (GpulayerError, LinkBroken):
                 problem = "the node is unreachable"
             except Changed:
                 raise _NotCopied("the job changed a file while it was being copied") from None
+            finally:
+                self._sending.pop(replica, None)
+            if problem == transfer.ARRIVING:
+                raise _Arriving(problem)
             if not problem:
                 copy = Saved(
                     node=target,
@@ -185,6 +198,8 @@ class CheckpointUpkeep:
                         await self._copy(id, tree, settled, standing, is_final=last.is_final or not name.serial)
                         if id.replica.index == 0:  # any other may be a rank, which restores only a part of its copy
                             self._store.note_passed_on(name, settled.entries)
+        except _Arriving:
+            pass  # the next sweep asks again
         except (_NotCopied, GpulayerError, OSError, Changed) as error:
             if isinstance(error, Damaged):
                 self._store.mark_damaged(name)
@@ -221,7 +236,11 @@ class CheckpointUpkeep:
         supervisor = self._node.replicas.supervisor
         running = {each.attempt for each in names if each.attempt in assigned or supervisor.shim_pid(each.attempt)}
         names = [each for each in names if each.serial or each.attempt not in running]
-        query = Query(tuple(_key(each.attempt.replica) for each in names))
+        progress = {
+            replica.job: f"copying its checkpoint to {target}: {reader.text(trio.current_time())}"
+            for replica, (target, reader) in self._sending.items()
+        }
+        query = Query(tuple(_key(each.attempt.replica) for each in names), progress=progress)
         for name, standing in zip(names, await ask_about(self._node, query) if names else (), strict=True):
             try:
                 await self._sweeper.sweep(name, standing, nursery)

@@ -67,6 +67,7 @@ from gpulayer.node.membership.membership_file import MembershipFile
 from gpulayer.node.membership.mesh import Mesh
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.origin_upkeep import remove_needless_origins
+from gpulayer.node.prefetch import Prefetcher
 from gpulayer.node.raft.peers import RaftPeers, cluster_lives
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
@@ -142,7 +143,7 @@ class Daemon:
             self._own_events,
             nofile=nofile,
             provide_bundle=lambda digest, work: self.facade.bundles.provide(digest, work),
-            provide_inputs=lambda spec, directory: provide_inputs(self.facade, spec, directory),
+            provide_inputs=lambda *wanted: provide_inputs(self.facade, *wanted),
             provide_requeued_files=lambda *source: provide_requeued_files(self.facade, *source),
             serve_job=self._serve_job,
             weights=self._weights,
@@ -303,6 +304,7 @@ class Daemon:
             planner=self._planning.planner,
             closed_nodes=self._closed_nodes,
             links=self._blobs,
+            restorer=self._checkpoints,
             bundles=BundleFetcher(
                 self._chunks, config.name, self._peers.table, partial(ask_node, self._peers), self._blobs
             ),
@@ -379,6 +381,7 @@ class Daemon:
             self._start_tasks_of_every_node(nursery)
             await nursery.start(self._leadership.run)
             nursery.start_soon(WeightUpkeep(self.facade).run)
+            nursery.start_soon(Prefetcher(self.facade).run)
             if self._context.raft.is_alone:
                 await self._wait_until_writable()  # no other node could serve writes
             served = trio.Event()

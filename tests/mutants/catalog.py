@@ -860,7 +860,7 @@ DATA = (
     Mutant(
         name="copy-is-stored-unverified",
         file="runtime/checkpoints/transfer.py",
-        old="!= tree.digests[each.path]",
+        old="!= incoming.digest(entry)",
         new='== b""',
         test="runtime/test_checkpoint_copies.py::test_a_copy_that_differs_from_its_senders_checksum_is_not_stored",
         fails_at="pytest.raises(LinkBroken",

@@ -112,6 +112,7 @@ class Node:
             planner=Planner(),
             closed_nodes=self,
             links=None,
+            restorer=None,
             bundles=None,
             weights=None,
             weight_uploads=None,

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.commands import Command, FilesFound, Reconcile, ReplicaPrepared
+from gpulayer.core.cluster.commands import Command, FilesArrived, FilesFound, Reconcile, ReplicaPrepared
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
 from gpulayer.core.consensus.messages import ReadWanted
@@ -507,8 +507,10 @@ class Obeying:
         attempt, is_withdrawn = effect.attempt, self.is_withdrawn(effect.attempt)
         is_gated = isinstance(effect.effect, StartRun) and not is_withdrawn
         if is_gated and (gate := self.orders[attempt].assignment.gate) != "open":
-            if gate == "closed":
-                job, index = attempt.replica.job, attempt.replica.index
+            job, index = attempt.replica.job, attempt.replica.index
+            if self.orders[attempt].assignment.awaits_files:
+                self.report(FilesArrived(job=job, replica=index, attempt=attempt.attempt))
+            elif gate == "closed":
                 self.report(ReplicaPrepared(job=job, replica=index, attempt=attempt.attempt))
             self.working.timeline.after(GATE_SECONDS, self.process._put, self._perform, effect)
         else:

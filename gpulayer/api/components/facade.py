@@ -13,12 +13,14 @@ from gpulayer.api.components.disk import Disk
 from gpulayer.api.components.lifecycle import Lifecycle
 from gpulayer.api.components.metrics import Metrics
 from gpulayer.api.components.peers import Peers
+from gpulayer.api.components.prefetch import Prefetching
 from gpulayer.api.components.replicas import LocalReplicas
 from gpulayer.api.components.weights import WeightDirectory
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.uploads import Uploads
 from gpulayer.model.ids import NodeId
 from gpulayer.model.serving.gateway import Catalog
+from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.net.blob_links import BlobLinks
 from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.storage.event_store import EventStore
@@ -65,6 +67,8 @@ class NodeFacade:
     """Shared with the leader loop, because it caches free capacity."""
     closed_nodes: PlaceableNodes
     links: BlobLinks
+    restorer: Restorer
+    prefetching: Prefetching = field(default_factory=Prefetching)
     bundles: BundleFetcher
     uploads: Uploads = field(default_factory=Uploads)
     weights: WeightFetcher

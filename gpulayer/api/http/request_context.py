@@ -155,6 +155,8 @@ class ClusterView:
         # The room or the quota that the job seems to lack may be that of its own probe.
         if reason is not None and self.node.weight_directory.probing:
             reason = self.node.weight_directory.probing.get((job, self.state.jobs[job].revision), reason)
+        if reason is not None and (progress := self.node.prefetching.reported(job)):
+            reason = replace(reason, text=f"{reason.text}; {progress}")
         if reason is None or reason.code not in ("fetching", "no_capacity"):
             return reason
         if not (references := self.state.jobs[job].spec.requirements.weights):

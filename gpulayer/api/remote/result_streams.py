@@ -125,7 +125,7 @@ def serve_results(root: Path, link: BlobLink) -> None:
 
 def _output(root: Path, asked: ReadRequest, passed: deque[int] | None) -> Generator[bytes, None, None]:
     """Yield the reader's output, and empty pieces while it is silent. Raises Refused."""
-    request = msgspec.structs.asdict(asked) | {"root": str(root), "passes_files": passed is not None}
+    request = msgspec.to_builtins(asked) | {"root": str(root), "passes_files": passed is not None}
     process, output = _start_reader()
     try:
         assert process.stdin is not None

@@ -33,6 +33,8 @@ class Query(Struct, frozen=True):
     replicas: tuple[tuple[JobId, int], ...]
     copy: Saved | None = None
     """A new copy for the first of the replicas."""
+    progress: dict[JobId, str] = {}
+    """Of the copies that the asking node is sending."""
 
 
 async def ask_about(node: NodeFacade, query: Query) -> list[Standing]:
@@ -60,6 +62,9 @@ async def _answer(node: NodeFacade, query: Query) -> list[Standing]:
         assert query.copy is not None
         with suppress(Refused):  # the answer shows that it was not recorded
             await node.cluster.propose(CheckpointCopied(job=job, replica=index, copy=query.copy))
+    if query.progress:
+        node.prefetching.report(query.progress)
+        node.changes.notify()
     await node.cluster.read()
     alive = {id for id, each in node.peers.table().nodes.items() if each.state == "alive"}
     state = node.cluster.state

@@ -190,6 +190,7 @@ HANDLERS = dict(
         _handles(cmd.WithdrawUnaccepted, replica_reports.withdraw_unaccepted),
         _handles(cmd.ReplicaAccepted, replica_reports.replica_accepted),
         _handles(cmd.ImagePulled, images.image_pulled),
+        _handles(cmd.FilesArrived, gates.files_arrived),
         _handles(cmd.ReplicaPrepared, gates.replica_prepared),
         _handles(cmd.FilesFound, returned_copies.files_found),
         _handles(cmd.NoteShutdown, shutdowns.note_shutdown),

@@ -38,6 +38,12 @@ def sources(state: ClusterState, replica: Replica, node: NodeId) -> tuple[Saved,
     return sandbox, copy
 
 
+def first_rank_source(state: ClusterState, job: Job, index: int, node: NodeId) -> Saved | None:
+    """Return where a later rank of a gang finds the files that rank 0 is going to restore."""
+    is_later_rank = job.spec.nodes is not None and index > 0
+    return next(iter(sources(state, job.replica(0), node)), None) if is_later_rank else None
+
+
 def is_stranded(nodes: Mapping[NodeId, Node], replica: Replica) -> bool:
     """Return whether only lost nodes have the checkpoint, so that another attempt would be of no use."""
     members = [each.node for each in replica.checkpoints if each.node in nodes]
@@ -164,6 +170,12 @@ def drain_awaits_copy(state: ClusterState | None, node: Node) -> bool:
     return any(targets(state, job, replica) for job, replica in left_on(state, node.id))
 
 
+def promised_nodes(job: Job) -> list[NodeId]:
+    """Return the node of each room that a waiting job has claimed or reserved."""
+    rooms = job.claims or (() if job.reservation is None else job.reservation.rooms)
+    return [each.node for each in rooms]
+
+
 def targets(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:
     """Return the nodes that may take a copy, best first. The last copy's node needs only the files that changed."""
     own = replica.checkpoints[0].node
@@ -173,4 +185,6 @@ def targets(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:
     usable = (id for id, node in state.nodes.items() if id != own and node.lost_at_utc is None)
     key = f"{job.id}.{replica.index}"
     others = (id for id in usable if "draining" not in state.nodes[id].marks and state.nodes[id].shutdown is None)
-    return sorted(others, key=lambda id: (id != last, zlib.crc32(f"{key} {id}".encode()), id))
+    # A node that is to run it needs the files anyway.
+    next_nodes = [*(each.node for each in replica.instances), *promised_nodes(job)] if only else []
+    return sorted(others, key=lambda id: (id not in next_nodes, id != last, zlib.crc32(f"{key} {id}".encode()), id))

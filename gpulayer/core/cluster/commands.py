@@ -539,6 +539,14 @@ class ReplicaPrepared(Struct, frozen=True, kw_only=True):
     set_aside: SetAside | None = None
 
 
+class FilesArrived(Struct, frozen=True, kw_only=True):
+    """Report that an attempt has fetched what it could of its inputs and its checkpoint, and asks for its GPUs."""
+
+    job: JobId
+    replica: int
+    attempt: int
+
+
 class CheckpointCopied(Struct, frozen=True, kw_only=True):
     """Report that another node has stored a whole copy of a replica's checkpoint."""
 
@@ -997,6 +1005,7 @@ Command: TypeAlias = (
     | ImagePulled
     | ReplicaPrepared
     | FilesFound
+    | FilesArrived
     | NoteShutdown
     | CheckpointCopied
     | MarkLost

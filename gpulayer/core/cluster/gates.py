@@ -4,6 +4,9 @@
 
 No rank therefore spends its rendezvous timeout on another's image or setup. And the cluster knows which sandbox has a
 replica's checkpoint before any program can change it.
+
+Before that, a batch with GPUs awaits its inputs and its checkpoint, until FilesArrived. It keeps its turn, but holds no
+GPU yet: its owner is not charged, and a job with a higher priority takes its room as it would take a reservation.
 """
 
 from __future__ import annotations
@@ -12,12 +15,13 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import checkpoints
 from gpulayer.core.cluster.applied import Applied, rejected
-from gpulayer.core.cluster.commands import ReplicaPrepared
+from gpulayer.core.cluster.commands import FilesArrived, ReplicaPrepared
 from gpulayer.core.cluster.instances import running, with_instance, with_replica
 from gpulayer.core.cluster.termination import finish
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Saved
+from gpulayer.model.jobs.replica import Assignment, Saved
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 
@@ -31,6 +35,25 @@ def first_state(state: ClusterState, job: Job) -> Literal["open", "closed"]:
     return "closed" if has_gate and state.feature_level >= _LEVEL else "open"
 
 
+def awaiting_files(state: ClusterState, job: Job, instance: Assignment) -> Assignment:
+    """Mark a new instance if any of its files may be on another node."""
+    if job.spec.kind != "batch" or not instance.devices or state.feature_level < level_of("FilesArrived"):
+        return instance
+    first_rank = checkpoints.first_rank_source(state, job, instance.replica.index, instance.node)
+    has_remote_checkpoint = any(each and each.node != instance.node for each in (*instance.checkpoints[:1], first_rank))
+    return replace(instance, awaits_files=bool(job.spec.inputs) or has_remote_checkpoint, first_rank_source=first_rank)
+
+
+def files_arrived(state: ClusterState, command: FilesArrived) -> Applied:
+    found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
+    if found is None:
+        return rejected(state, "refused", f"attempt {command.attempt} of {command.job}.{command.replica} has ended")
+    job, replica, instance = found
+    if instance.awaits_files:
+        instance = replace(instance, awaits_files=False, placed_at_utc=state.time_utc)
+    return finish(state, with_replica(job, with_instance(replica, instance)), ())
+
+
 def replica_prepared(state: ClusterState, command: ReplicaPrepared) -> Applied:
     found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
     if found is None:
@@ -38,7 +61,7 @@ def replica_prepared(state: ClusterState, command: ReplicaPrepared) -> Applied:
     job, replica, instance = found
     if instance.gate != "closed":
         return finish(state, job, ())
-    replica = with_instance(replica, replace(instance, gate="prepared"))
+    replica = with_instance(replica, replace(instance, gate="prepared", awaits_files=False))
     if job.spec.checkpoint is not None:
         sandbox = Saved(node=instance.node, attempt=instance.attempt, at_utc=state.time_utc)
         replica = replace(replica, checkpoints=(sandbox, *replica.checkpoints[1:]))

@@ -119,7 +119,7 @@ def _placed_replicas(
         if not _is_within_quota(state, job, replica, held, milli):
             dropped.append(placement)
             continue
-        assignment = _assignment(placement, job, replica, state)
+        assignment = gates.awaiting_files(state, job, _assignment(placement, job, replica, state))
         is_alone = job.spec.kind == "batch" and job.spec.nodes is None
         if is_alone and assignment.devices and state.feature_level >= _OWN_PORT_LEVEL:
             assignment = replace(assignment, master_port=free_master_port(state, held.ports[node.id]))

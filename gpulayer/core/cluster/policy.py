@@ -51,7 +51,7 @@ def charged(before: ClusterState, after: ClusterState) -> ClusterState:
     for old, new in differences(before.job_table.active, after.job_table.active):
         if old is None:
             continue
-        ended = (instance for instance in _removed(old, new) if instance.placed_at_utc)
+        ended = (instance for instance in _removed(old, new) if instance.placed_at_utc and not instance.awaits_files)
         if units := sum(
             faded(milli_of(each) * UNITS_PER_MILLI, now_utc - each.placed_at_utc, policy) for each in ended
         ):

@@ -37,6 +37,8 @@ class IdleGpus:
             limit = idle_timeout_seconds(job, state.policy) if job.stopping is None else 0.0
             notice = min(limit / 2, NOTICE_SECONDS_MAX)
             for instances in _groups(job) if limit else ():
+                if any(each.awaits_files for each in instances):
+                    continue
                 since = [
                     idle_since_utc.get((instance.node, gpu.uuid), now_utc)
                     for instance in instances

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import (
+    FilesArrived,
     FilesFound,
     ImagePulled,
     ReplicaAccepted,
@@ -64,7 +65,14 @@ class Reported(Struct, frozen=True, kw_only=True):
 
     serial: int
     report: (
-        ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled | ReplicaPrepared | FilesFound
+        ReplicaEnded
+        | ReplicaReleased
+        | ReplicaRefused
+        | ReplicaAccepted
+        | ImagePulled
+        | ReplicaPrepared
+        | FilesFound
+        | FilesArrived
     )
 
 

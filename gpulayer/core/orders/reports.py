@@ -8,6 +8,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import (
+    FilesArrived,
     FilesFound,
     ImagePulled,
     ReplicaAccepted,
@@ -20,7 +21,14 @@ from gpulayer.core.replica.messages import AttemptEffect, Report, ReportAccepted
 from gpulayer.model.jobs.replica import HOST_FAULT_REASONS
 
 LogReport: TypeAlias = (
-    ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted | ImagePulled | ReplicaPrepared | FilesFound
+    ReplicaEnded
+    | ReplicaReleased
+    | ReplicaRefused
+    | ReplicaAccepted
+    | ImagePulled
+    | ReplicaPrepared
+    | FilesFound
+    | FilesArrived
 )
 
 

@@ -130,7 +130,7 @@ class Queue:
             self._families.setdefault(family_of(job), Family()).change(job, is_added=True)
             if job.spec.kind == "service" and (job.is_active or job.claims or would_be_surplus(job)):
                 self.services[job.id] = job
-        may_be_stopped = job.spare or (job.spec.preemptible and job.is_active)
+        may_be_stopped = job.spare or (_has_victims(job) and job.is_active)
         if may_be_stopped or job.id in self.jobs or job.id in self.claimants:
             self._digested[job.id] = job
 
@@ -151,7 +151,7 @@ class Queue:
         if not placed:
             return
         priority = job.spec.priority
-        kinds = (self.preemptible_priorities, job.spec.preemptible), (self.surplus_priorities, _has_surplus(job))
+        kinds = (self.preemptible_priorities, _has_victims(job)), (self.surplus_priorities, _has_surplus(job))
         for counts, is_of_kind in kinds:
             if not is_of_kind:
                 continue
@@ -182,7 +182,7 @@ class Queue:
             ]
             victims = [
                 (each.index, instance.attempt, instance.withdrawn is None and each.outcome is None)
-                for each in (job.replicas if job.spec.preemptible else ())
+                for each in (job.replicas if _has_victims(job) else ())
                 for instance in each.instances
             ]
             waiting = job.waiting_replicas(), job.refusing_nodes, job.spare, [(c.node, c.devices) for c in job.claims]
@@ -190,6 +190,12 @@ class Queue:
             self._digest ^= self._digests[id]
         self._digested = {}
         return self._digest
+
+
+def _has_victims(job: Job) -> bool:
+    has_files = bool(job.spec.inputs) or job.spec.checkpoint is not None
+    instances = (instance for replica in job.replicas for instance in replica.instances)
+    return job.spec.preemptible or (has_files and any(each.awaits_files for each in instances))
 
 
 def _has_surplus(job: Job) -> bool:

@@ -234,7 +234,7 @@ class Releases:
         if other.spec.kind == "batch":
             ending = self._ending(other, instance)
             # Nobody waits for an unknown time for work that may be preempted.
-            if ending.at_utc != UNKNOWN or not stops:
+            if ending.at_utc != UNKNOWN or not (stops and other.spec.preemptible):
                 yield ending
 
     def _when_allowed(self, release: Release, replica: Replica, instance: Assignment) -> Release:
@@ -275,14 +275,16 @@ class Releases:
         seconds = other.spec.stop_seconds
         loss = self._lost_work(other, replica, instance) + self._passed_on(other.spec.priority)
         instances = pool.preempted_together(other, instance)
-        return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, seconds, loss)
+        # Other work can be preempted only until its files have arrived.
+        is_certain = other.spec.preemptible
+        return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, seconds, loss, is_certain)
 
     def _lost_work(self, other: Job, replica: Replica, instance: Assignment) -> float:
         instances = pool.preempted_together(other, instance)
         if other.spec.kind == "service":
             waiting_seconds = max(pool.start_seconds(other), self._view.offer(other, instances[0]).loss_seconds)
             return waiting_seconds * GPU_SECONDS_PER_WAIT + RESTART_SECONDS * _gpus(instances)
-        seconds = age_seconds(other, instance, self._now_utc)
+        seconds = 0.0 if instance.awaits_files else age_seconds(other, instance, self._now_utc)
         if other.spec.can_resume:
             copied_at_utc = max((each.at_utc for each in replica.checkpoints), default=0.0)
             seconds = min(seconds, SAVE_SECONDS, max(0.0, self._now_utc - copied_at_utc))

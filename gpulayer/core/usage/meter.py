@@ -1,8 +1,8 @@
 """Derive GPU usage from the replicated state (docs/reference/usage.md).
 
-An instance holds its GPUs from the entry that assigns them to the entry that removes the assignment. `hold_changes`
-compares the states before and after an entry, so it needs no knowledge of commands. A Meter turns the changes of the
-committed entries into segments.
+An instance holds its GPUs from its assignment, or from the arrival of its files, until the assignment is removed.
+`hold_changes` compares the states before and after an entry, so it needs no knowledge of commands. A Meter turns the
+changes of the committed entries into segments.
 """
 
 from __future__ import annotations
@@ -81,7 +81,8 @@ def _shared_length(old: Sequence[Replica], new: Sequence[Replica]) -> int:
 
 
 def _holders(replicas: Iterable[Replica]) -> dict[AttemptId, Assignment]:
-    return {instance.id: instance for replica in replicas for instance in replica.instances if instance.devices}
+    instances = (instance for replica in replicas for instance in replica.instances)
+    return {each.id: each for each in instances if each.devices and not each.awaits_files}
 
 
 def _held(state: ClusterState, job: Job, instance: Assignment) -> Held:

@@ -68,6 +68,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return f"starts on {view.node}"
         case "starting" if view.reason is not None and view.reason.code == "pulling":
             return "starts when the image has been pulled"
+        case "starting" if view.reason is not None and view.reason.code == "fetching":
+            return "starts when its files have arrived"
         case "starting" if view.reason is not None and view.reason.code == "restoring":
             return "starts when its checkpoint has arrived"
         case "starting" if view.reason is not None and view.reason.code == "waiting_for_ranks":

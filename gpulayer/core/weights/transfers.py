@@ -14,8 +14,9 @@ from typing import NamedTuple
 from gpulayer.core.weights.wants import Want
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.meter import progress_text
 from gpulayer.model.trees.weights import parse_reference
-from gpulayer.model.units import NEVER, Instant, format_bytes, format_duration
+from gpulayer.model.units import NEVER, Instant, format_bytes
 
 PER_NODE_MAX = 2
 SOURCES_MAX = 3
@@ -59,12 +60,9 @@ class Progress:
         return (self.total_bytes - self.done_bytes) / self.bytes_per_second if is_known else None
 
     def __str__(self) -> str:
-        if not self.total_bytes:
-            return "starting"
-        text = f"{100 * self.done_bytes // self.total_bytes}% of {format_bytes(self.total_bytes)}"
-        if (left := self.seconds_left) is None:
-            return text
-        return f"{text}, {format_bytes(int(self.bytes_per_second))}/s, {format_duration(max(1, round(left)))} left"
+        return (
+            progress_text(self.done_bytes, self.total_bytes, self.bytes_per_second) if self.total_bytes else "starting"
+        )
 
 
 class Transfers:

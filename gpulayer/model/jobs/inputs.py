@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Iterable
 
@@ -22,6 +23,23 @@ class Input(Struct, frozen=True, kw_only=True, order=True):
     """The directory below $GPULAYER_INPUTS: the job's name when it was first given."""
     path: str
     job: JobId
+
+
+class WantedInputs(Struct, frozen=True, kw_only=True):
+    """What a node must know to fetch a job's inputs."""
+
+    job: JobId
+    inputs: tuple[Input, ...]
+    successful: tuple[str, ...]
+    """The jobs of `--after`, as opposed to `--after-any`."""
+    user: str | None
+    is_shared: bool
+    """Further tasks or replicas may need them on the same node."""
+
+    @property
+    def key(self) -> str:
+        described = repr((self.inputs, self.successful, self.user)).encode()
+        return f"{self.job}.inputs-{hashlib.sha256(described).hexdigest()[:16]}"
 
 
 def checked_dependencies(key: str, given: Iterable[str]) -> tuple[str, ...]:

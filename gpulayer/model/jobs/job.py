@@ -8,10 +8,12 @@ from copy import copy
 
 from msgspec.structs import force_setattr
 
-from gpulayer.model.ids import checked_name
+from gpulayer.model import ranges
+from gpulayer.model.ids import JobId, checked_name
 from gpulayer.model.jobs.batch import PARALLELISM_MAX, indices_of
 from gpulayer.model.jobs.declarations import LOST_AFTER_SILENT_SECONDS, OPTIONS, JobFields
 from gpulayer.model.jobs.image import WantedImage
+from gpulayer.model.jobs.inputs import WantedInputs
 from gpulayer.model.jobs.requirements import Requirements as Requirements
 from gpulayer.model.jobs.spec_rules import validate_spec
 from gpulayer.model.serving.gateway import DRAIN_SECONDS, Policy
@@ -26,6 +28,13 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
     @property
     def image(self) -> str | None:
         return self.requirements.image
+
+    def wanted_inputs(self, job: JobId) -> WantedInputs:
+        is_shared = self.replicas > 1 or ranges.count(self.task_indices) > 1
+        user = self.requirements.user
+        return WantedInputs(
+            job=job, inputs=self.inputs, successful=self.after, user=user, is_shared=is_shared and not self.nodes
+        )
 
     def wanted_image(self, revision: int) -> WantedImage | None:
         if self.image is None:

@@ -317,6 +317,10 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """Set while it competes with another instance (core/cluster/returned_copies.py)."""
     is_on_loopback: bool = False
     """Its node's gateway is the only way to it (model/access/closed_services.py)."""
+    awaits_files: bool = False
+    """Its inputs or its checkpoint are on their way, so its GPUs are only reserved (core/cluster/gates.py)."""
+    first_rank_source: Saved | None = None
+    """Where rank 0 looks first for its checkpoint, so that this rank can fetch its files at the same time."""
 
     def host(self, advertise: str) -> str:
         """Return the address on which it must listen."""

@@ -329,6 +329,11 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=5, name="naming saves that were left out", formats=("Job.set_aside",)),
     # Not gated: `apply` ignores the field below level 5, as older nodes do.
     Feature(level=0, name="reporting saves that were left out", formats=("ReplicaPrepared.set_aside",)),
+    Feature(
+        level=5,
+        name="fetching files before taking GPUs",
+        formats=("FilesArrived", "Assignment.awaits_files", "Assignment.first_rank_source"),
+    ),
     Feature(level=5, name="waiting for a reboot", formats=("NoteShutdown", "Node.shutdown")),
     # Not gated: older nodes ignore these fields.
     Feature(

@@ -25,6 +25,7 @@ ENDING = (
     cmd.ReplicaPrepared,
     cmd.CheckpointCopied,
     cmd.FilesFound,
+    cmd.FilesArrived,
     cmd.NoteShutdown,
     cmd.MarkLost,
     cmd.Reconcile,

@@ -4,47 +4,31 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import PurePosixPath
 
 import trio
 
 from gpulayer.core.cluster.checkpoints import LOST, UNAVAILABLE
+from gpulayer.core.disk.items import Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, for_rank
 from gpulayer.core.replica.messages import Order
 from gpulayer.core.replica.unfinished_saves import Settled
-from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Reason, Saved, SetAside
+from gpulayer.model.meter import Meter
 from gpulayer.model.units import counted, format_bytes, format_duration
 from gpulayer.runtime.checkpoints import transfer
+from gpulayer.runtime.checkpoints.sources import Sources, Unusable
 from gpulayer.runtime.checkpoints.store import CheckpointStore, Name, stored_name
-from gpulayer.runtime.checkpoints.transfer import DAMAGED, MISSING, PERMANENT, CheckpointOffer, Request
-from gpulayer.runtime.checkpoints.tree import Changed, Damaged, NewTree, Tree
-from gpulayer.runtime.net.blob_links import BlobLinks, LinkBroken
+from gpulayer.runtime.checkpoints.transfer import MISSING
+from gpulayer.runtime.checkpoints.tree import Changed, NewTree
+from gpulayer.runtime.net.blob_links import BlobLinks
 
-# A holder's daemon may be restarting. Only after this long does an older copy, or the queue, get its turn.
-PATIENCE_SECONDS = 20.0
-RETRY_SECONDS = 0.5
 FIRST_RANK_POLL_SECONDS = 0.05
-TRANSFERS_MAX = 3
-
-
-class _Unusable(Exception):
-    """A source cannot provide the checkpoint now."""
-
-    def __init__(self, problem: str) -> None:
-        super().__init__(problem)
-        self.is_missing = problem == MISSING
-        self.is_damaged = problem == DAMAGED
-        self.is_permanent = problem in PERMANENT
-
-
-class _Interrupted(_Unusable):
-    """The source has failed in the middle of its files."""
 
 
 @dataclass(slots=True)
@@ -63,12 +47,6 @@ class Report:
 
 
 @dataclass(frozen=True, slots=True)
-class _Source:
-    offer: CheckpointOffer
-    fill: Callable[[NewTree, Sequence[CheckpointEntry]], Awaitable[None]]
-
-
-@dataclass(frozen=True, slots=True)
 class Restorer:
     store: CheckpointStore
     links: BlobLinks
@@ -77,28 +55,73 @@ class Restorer:
     is_up: Callable[[NodeId], bool]
     """False for a node whose host is known to be gone, which is not worth waiting for."""
 
-    async def restore(self, order: Order, owner: tuple[int, int] | None, report: Report) -> Reason | None:
+    def _sources(self) -> Sources:
+        return Sources(self.store, self.links, self.node, self.is_up)
+
+    async def fetch(
+        self,
+        replica: ReplicaId,
+        places: Sequence[Saved],
+        first_rank: Saved | None,
+        meter: Meter,
+        *,
+        is_a_guess: bool = False,
+    ) -> bool:
+        """Bring here what a restore will most likely need, and return whether that has worked."""
+        async with self.store.arrivals.taken(arrival_key(replica, places), meter) as arrival:
+            sources = replace(
+                self._sources(), arrival=arrival, is_ahead=True, up_to=Cost.UNUSED if is_a_guess else Cost.RESULT
+            )
+
+            async def fill() -> None:
+                async with sources.opened(replica, places[0]) as source:
+                    own = source.offer.settled().entries
+                    await source.fill(None, own)
+                if first_rank is not None:
+                    async with sources.opened(ReplicaId(replica.job, 0), first_rank) as source:
+                        await source.fill(None, for_rank(own, source.offer.settled().entries)[1])
+
+            with suppress(Unusable, OSError):
+                await sources.despite_interruptions(fill)
+                return True
+        return False
+
+    async def restore(self, order: Order, owner: tuple[int, int] | None, report: Report, meter: Meter) -> Reason | None:
         """Return why the attempt cannot start on this node, or None."""
         own = order.assignment
-        path = str(PurePosixPath(order.spec.checkpoint or ""))
         if await trio.to_thread.run_sync(self.store.has, Name(own.id)):
             return None
+        if not own.checkpoints:
+            return await self._restore(order, owner, report, self._sources())
+        async with self.store.arrivals.taken(arrival_key(own.replica, own.checkpoints), meter) as arrival:
+            if failure := await self._restore(order, owner, report, replace(self._sources(), arrival=arrival)):
+                return failure
+            self.store.note_fetched(stored_name(own.replica, own.checkpoints[0]).attempt)
+            await trio.to_thread.run_sync(arrival.remove)
+        return None
+
+    async def _restore(
+        self, order: Order, owner: tuple[int, int] | None, report: Report, sources: Sources
+    ) -> Reason | None:
+        own = order.assignment
+        path = str(PurePosixPath(order.spec.checkpoint or ""))
+        choice = _Choice(sources, self.name_of)
         tree = None
         entries = list[CheckpointEntry]()
         added = list[CheckpointEntry]()
         try:
             if own.checkpoints:
                 tree = await trio.to_thread.run_sync(self.store.new_directory, own.id, owner)
-                first = await self._first_rank(order)
-                found = await self._own_files(order, tree, first, report)
+                first = await choice.first_rank(order)
+                found = await choice.own_files(order, tree, first, report)
                 if isinstance(found, Reason):
                     return found
                 entries = found
                 if own.first_rank is not None:
-                    added = await self._add_first_rank(order, tree, entries)
+                    added = await choice.add_first_rank(order, tree, entries)
             await trio.to_thread.run_sync(self.store.install, own.id, path, owner, tree)
             await trio.to_thread.run_sync(self.store.mark_restored, own.id, path, {each.path for each in added})
-        except _Unusable as error:
+        except Unusable as error:
             return Reason(code=UNAVAILABLE, text=f"cannot get the checkpoint of rank 0: {error}")
         except (OSError, Changed) as error:
             why = error.strerror if isinstance(error, OSError) else transfer.BUSY
@@ -126,20 +149,32 @@ class Restorer:
 
     async def has_settled(self, replica: ReplicaId, saved: Saved) -> bool:
         """Return whether a place responds, and has a checkpoint to which no copy would be preferred."""
-        with suppress(_Unusable):
-            async with self._opened(replica, saved, patience_seconds=0) as source:
+        with suppress(Unusable):
+            async with self._sources().opened(replica, saved, patience_seconds=0) as source:
                 return not source.offer.settled().is_wanting
         return False
 
     async def is_better(self, replica: ReplicaId, copy: Saved, settled: Settled) -> bool:
         """Return whether a copy is to be restored in place of a sandbox. One that does not respond may be."""
         if settled.is_wanting:
-            with suppress(_Unusable):
-                async with self._opened(replica, copy, patience_seconds=0) as source:
+            with suppress(Unusable):
+                async with self._sources().opened(replica, copy, patience_seconds=0) as source:
                     return settled.is_improved_by(source.offer.entries)
         return settled.is_wanting
 
-    async def _own_files(
+
+def arrival_key(replica: ReplicaId, places: Sequence[Saved]) -> str:
+    return str(stored_name(replica, places[0]).attempt)
+
+
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    """Decides which source and which of its files one attempt starts with."""
+
+    sources: Sources
+    name_of: Callable[[NodeId], str]
+
+    async def own_files(
         self, order: Order, tree: NewTree, first: Sequence[CheckpointEntry] | None, report: Report
     ) -> list[CheckpointEntry] | Reason:
         own = order.assignment
@@ -149,8 +184,8 @@ class Restorer:
             copy = own.checkpoints[-1] if saved == own.checkpoints[0] and own.checkpoints[-1].serial else None
             fill = partial(self._from, own.replica, saved, tree, first, report, None if saved.serial else copy)
             try:
-                entries = await _despite_interruptions(fill)
-            except _Unusable as error:
+                entries = await self.sources.despite_interruptions(fill)
+            except Unusable as error:
                 problems.append(f"{self.name_of(saved.node)}: {error}")
                 is_permanent &= error.is_permanent
             else:
@@ -170,7 +205,7 @@ class Restorer:
         copy: Saved | None,
     ) -> list[CheckpointEntry]:
         """Fill the tree from one source, or from `copy` if that is the safer choice."""
-        async with self._opened(replica, saved) as source:
+        async with self.sources.opened(replica, saved) as source:
             settled = source.offer.settled()
             # A copy of an earlier attempt is too old to replace a save that is probably whole.
             is_of_this_attempt = copy is not None and copy.writer == saved.writer
@@ -215,9 +250,9 @@ class Restorer:
         of_copy = Report([])
         try:
             found = await self._from(replica, copy, tree, first, of_copy, None)
-        except _Unusable as error:
+        except Unusable as error:
             if error.is_damaged and not instead_of.entries:
-                raise _Unusable(MISSING) from None  # a job that had a checkpoint never starts without one
+                raise Unusable(MISSING) from None  # a job that had a checkpoint never starts without one
             report.lines.append(f"checkpoint: could not use the copy on {self.name_of(copy.node)}: {error}")
             return []
         if not instead_of.is_improved_by(found):
@@ -228,7 +263,7 @@ class Restorer:
         report.lines += [f"checkpoint: using the last copy, because {why}", *of_copy.lines]
         return found
 
-    async def _first_rank(self, order: Order) -> Sequence[CheckpointEntry] | None:
+    async def first_rank(self, order: Order) -> Sequence[CheckpointEntry] | None:
         """Wait until rank 0 has restored its checkpoint, and return its entries. A stop cancels this.
 
         Return None for rank 0 itself, and outside a gang.
@@ -236,124 +271,23 @@ class Restorer:
         own = order.assignment
         while own.first_rank is not None:
             try:
-                async with self._opened(ReplicaId(own.replica.job, 0), own.first_rank) as source:
+                async with self.sources.opened(ReplicaId(own.replica.job, 0), own.first_rank) as source:
                     return source.offer.entries
-            except _Unusable as error:
+            except Unusable as error:
                 if not error.is_missing:
                     raise
             await trio.sleep(FIRST_RANK_POLL_SECONDS)
         return None
 
-    async def _add_first_rank(
+    async def add_first_rank(
         self, order: Order, tree: NewTree, entries: Sequence[CheckpointEntry]
     ) -> list[CheckpointEntry]:
         own = order.assignment
         assert own.first_rank is not None
-        async with self._opened(ReplicaId(own.replica.job, 0), own.first_rank) as source:
+        async with self.sources.opened(ReplicaId(own.replica.job, 0), own.first_rank) as source:
             added = for_rank(entries, source.offer.entries)[1]
             await source.fill(tree, added)
         return added
-
-    @asynccontextmanager
-    async def _opened(
-        self, replica: ReplicaId, saved: Saved, patience_seconds: float = PATIENCE_SECONDS
-    ) -> AsyncIterator[_Source]:
-        """Raises _Unusable, also for a failure of the source within the block."""
-        name = stored_name(replica, saved)
-        deadline = trio.current_time() + patience_seconds
-        while True:
-            async with AsyncExitStack() as stack:
-                try:
-                    source = await self._source(stack, name, saved)
-                    problem = source.offer.problem
-                except (GpulayerError, LinkBroken):
-                    problem = "the node is unreachable"
-                if not problem:
-                    try:
-                        yield source
-                    except Damaged:
-                        self.store.mark_damaged(name)
-                        raise _Unusable(DAMAGED) from None
-                    except (LinkBroken, Changed) as error:
-                        # A sender that finds its copy damaged breaks the link, and says so when it is asked again.
-                        if name.serial and await self._problem_now(name, saved) == DAMAGED:
-                            raise _Unusable(DAMAGED) from None
-                        raise _Interrupted(f"the transfer was interrupted: {error or transfer.BUSY}") from None
-                    return
-            if problem in PERMANENT or trio.current_time() > deadline or not self.is_up(saved.node):
-                raise _Unusable(problem)
-            await trio.sleep(RETRY_SECONDS)
-
-    async def _problem_now(self, name: Name, saved: Saved) -> str:
-        with suppress(GpulayerError, LinkBroken):
-            async with AsyncExitStack() as stack:
-                return (await self._source(stack, name, saved)).offer.problem
-        return ""
-
-    async def _source(self, stack: AsyncExitStack, name: Name, saved: Saved) -> _Source:
-        if saved.node != self.node:
-            return await self._remote(stack, name, saved.node)
-        # The job may change its files in place, so it gets links only to those of a sandbox that it replaces.
-        return await self._local(stack, name, may_link=not saved.serial and saved.job is None)
-
-    async def _local(self, stack: AsyncExitStack, name: Name, *, may_link: bool) -> _Source:
-        offer, source = await trio.to_thread.run_sync(transfer.offer_of, self.store, name)
-        if source is not None:
-            stack.callback(source.close)
-
-        def copy(tree: NewTree, files: Sequence[CheckpointEntry]) -> None:
-            assert source is not None
-            for each in files:
-                tree.write(each, map(_unless_cancelled, source.read(each)))
-
-        async def fill(tree: NewTree, entries: Sequence[CheckpointEntry]) -> None:
-            await trio.to_thread.run_sync(self._fill, tree, entries, source if may_link else None, copy)
-            self.store.note_passed_on(name, entries)
-
-        return _Source(offer, fill)
-
-    async def _remote(self, stack: AsyncExitStack, name: Name, node: NodeId) -> _Source:
-        link = await stack.enter_async_context(self.links.to(node))
-
-        def ask() -> CheckpointOffer:
-            link.begin_checkpoint()
-            transfer.send(link, Request("fetch", str(name)))
-            return transfer.receive(link, CheckpointOffer)
-
-        offer = await link.run(ask)
-
-        async def fill(tree: NewTree, entries: Sequence[CheckpointEntry]) -> None:
-            await link.run(partial(self._fill, tree, entries, None, partial(transfer.receive_files, link, offer)))
-
-        return _Source(offer, fill)
-
-    def _fill(
-        self,
-        tree: NewTree,
-        entries: Sequence[CheckpointEntry],
-        alike: Tree | None,
-        get: Callable[[NewTree, list[CheckpointEntry]], None],
-    ) -> None:
-        try:
-            get(tree, tree.begin(entries, alike, self.store.has_room_to_restore))
-        except (LinkBroken, Changed, Damaged):
-            tree.clear()
-            raise
-        except OSError as error:
-            raise OSError(error.errno, transfer.describe(error, entries)) from error
-
-
-async def _despite_interruptions(fill: Callable[[], Awaitable[list[CheckpointEntry]]]) -> list[CheckpointEntry]:
-    """Try a source again, because the next one may be an older save."""
-    for _ in range(TRANSFERS_MAX - 1):
-        with suppress(_Interrupted):
-            return await fill()
-    return await fill()
-
-
-def _unless_cancelled(piece: bytes) -> bytes:
-    trio.from_thread.check_cancelled()
-    return piece
 
 
 def _listed(names: Sequence[bytes]) -> str:

@@ -14,6 +14,7 @@ A superseded sandbox loses only the files that this daemon has passed on. The ot
 from __future__ import annotations
 
 import errno
+import math
 import os
 import time
 from collections.abc import Iterable
@@ -25,6 +26,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.disk.items import Cost
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, written
 from gpulayer.core.replica.unfinished_saves import SETTLE_SECONDS, FileState, Settled, settle, was_killed
 from gpulayer.files.atomic import atomic_write
@@ -35,6 +37,7 @@ from gpulayer.runtime.checkpoints.tree import Changed, Damaged, NewTree, Tree
 from gpulayer.runtime.checkpoints.work_path import TEMPORARY, moved_work
 from gpulayer.runtime.process.adoption import exit_of, is_setup
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
+from gpulayer.runtime.storage.arrivals import Arrivals
 from gpulayer.runtime.storage.removal import make_writable, remove_tree
 from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits
 from gpulayer.shim import linux
@@ -42,6 +45,7 @@ from gpulayer.shim import linux
 T = TypeVar("T")
 INCOMING = "incoming-"
 SUMS = ".sums"
+STARTING_SECONDS = 10.0
 RELEASED = "checkpoint.record"
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
@@ -93,6 +97,9 @@ class CheckpointStore:
         self._reserve_bytes = reserve_bytes
         self._make_room = make_room
         self._sandboxes = Sandboxes(data_dir.absolute())
+        self.arrivals = Arrivals(self._sandboxes.root)
+        self._fetched_at: dict[AttemptId, float] = {}
+        """When this node last fetched each attempt's checkpoint, by the monotonic clock."""
         self._passed_on: dict[Name, frozenset[CheckpointEntry]] = {}
 
     def note_passed_on(self, name: Name, entries: Iterable[CheckpointEntry]) -> None:
@@ -100,15 +107,23 @@ class CheckpointStore:
         if not name.serial and self.has(name):
             self._passed_on[name] = frozenset(entries)
 
+    def note_fetched(self, attempt: AttemptId) -> None:
+        recent = {each: at for each, at in self._fetched_at.items() if self.has_just_fetched(each)}
+        self._fetched_at = recent | {attempt: time.monotonic()}
+
+    def has_just_fetched(self, attempt: AttemptId) -> bool:
+        """Return whether an attempt on this node is about to start from this checkpoint, and so needs no copy of it."""
+        return time.monotonic() < self._fetched_at.get(attempt, -math.inf) + STARTING_SECONDS
+
     def has_room_for_copy(self, name: Name, size_bytes: int) -> bool:
         job = name.attempt.replica.job
         return self._make_room(
             Demand(path=self.root, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes, spare_of=job)
         )
 
-    def has_room_to_restore(self, size_bytes: int) -> bool:
+    def has_room_to_restore(self, size_bytes: int, up_to: Cost = Cost.RESULT) -> bool:
         path = self._sandboxes.root
-        return self._make_room(Demand(path=path, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes))
+        return self._make_room(Demand(path=path, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes, up_to=up_to))
 
     def names(self) -> list[Name]:
         with suppress(FileNotFoundError):

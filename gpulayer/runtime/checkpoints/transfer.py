@@ -2,8 +2,8 @@
 
     asker      Request
     sender     Offer: the entries, or a problem
-    receiver   Wanted: the files that it lacks, or a problem
-    sender     each file and its SHA-256, and then one byte which confirms that none has changed meanwhile
+    receiver   Wanted: the files that it lacks and how much of each it has, or a problem
+    sender     each file, its SHA-256 if wanted, and then one byte which confirms that none has changed meanwhile
     receiver   only for a copy: Wanted, without files, when the copy is durable
 
 Each message is MessagePack, after its length. Release 0.3.0 neither offers checksums nor asks for them.
@@ -12,7 +12,8 @@ Each message is MessagePack, after its length. Release 0.3.0 neither offers chec
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+import os
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from typing import Literal, TypeVar
@@ -22,17 +23,22 @@ from msgspec import Struct
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, is_valid
 from gpulayer.core.replica.unfinished_saves import FileState, Settled, settle
+from gpulayer.model.meter import Meter
 from gpulayer.model.units import format_bytes
+from gpulayer.runtime.checkpoints.incoming import Incoming
 from gpulayer.runtime.checkpoints.store import CheckpointStore, Name, parsed_name
-from gpulayer.runtime.checkpoints.tree import Changed, Damaged, NewTree, Tree
+from gpulayer.runtime.checkpoints.tree import Changed, Damaged, Tree
 from gpulayer.runtime.net.blob_links import BlobLink, LinkBroken
+from gpulayer.runtime.storage.arrivals import Arrival
 
 T = TypeVar("T")
 MESSAGE_BYTES_MAX = 64 * 2**20
 DIGEST_BYTES = 32
+UNKNOWN_DIGEST = bytes(DIGEST_BYTES)
 # These values of `problem` are part of the protocol.
 MISSING, BUSY, DAMAGED = "it is not there", "it is still being written", "it is damaged"
 MALFORMED = "it is not a directory, or has too many entries or levels"
+ARRIVING = "it is already on its way there"
 # No later try can change these.
 PERMANENT = (MISSING, MALFORMED, DAMAGED)
 # An offer names this many of the saves that it has left out.
@@ -44,6 +50,8 @@ class Request(Struct, frozen=True):
     name: str
     keep: str = ""
     """The committed copy, which stays until the new one is committed."""
+    is_ahead: bool = False
+    """No attempt starts from these files yet."""
 
 
 class CheckpointOffer(Struct, frozen=True):
@@ -56,6 +64,8 @@ class CheckpointOffer(Struct, frozen=True):
     unreplaced: tuple[bytes, ...] = ()
     doubtful: tuple[bytes, ...] = ()
     has_digests: bool = False
+    resumes: bool = False
+    """The sender follows `Wanted.starts`, which releases before 0.6.0 do not."""
 
     def settled(self) -> Settled:
         if not self.torn:
@@ -69,6 +79,8 @@ class Wanted(Struct, frozen=True):
     paths: tuple[bytes, ...] = ()
     problem: str = ""
     with_digests: bool = False
+    starts: dict[bytes, int] = {}
+    """How many bytes of these files the receiver has."""
 
 
 def send(link: BlobLink, message: Struct) -> None:
@@ -99,13 +111,15 @@ def _offer(tree: Tree, settled: Settled) -> CheckpointOffer:
         unreplaced=settled.unreplaced[:NAMES_MAX],
         doubtful=settled.doubtful[:NAMES_MAX],
         has_digests=True,
+        resumes=True,
     )
 
 
-def offer_of(store: CheckpointStore, name: Name) -> tuple[CheckpointOffer, Tree | None]:
+def offer_of(store: CheckpointStore, name: Name, *, is_ahead: bool = False) -> tuple[CheckpointOffer, Tree | None]:
     """Open one of this node's checkpoints. The caller closes the tree."""
     tree = None
-    store.note_passed_on(name, ())  # this reader may prefer a copy
+    if not is_ahead:
+        store.note_passed_on(name, ())  # this reader may prefer a copy
     try:
         tree = store.open(name)
         settled = store.settle(name, tree)
@@ -123,38 +137,69 @@ def offer_of(store: CheckpointStore, name: Name) -> tuple[CheckpointOffer, Tree 
         return CheckpointOffer(problem=MISSING if isinstance(error, FileNotFoundError) else describe(error)), None
 
 
-def send_files(link: BlobLink, tree: Tree) -> str:
-    """Send the files that the receiver wants, or return its problem. Raises Changed and Damaged."""
+def send_files(link: BlobLink, tree: Tree, meter: Meter) -> Wanted:
+    """Send the files that the receiver wants, unless it has a problem. Raises Changed and Damaged."""
+    link.allow_busy_peer()
     wanted = receive(link, Wanted)
     files = {each.path: each for each in tree.entries if each.kind == "file"}
     if wanted.problem:
-        return wanted.problem
-    if not files.keys() >= set(wanted.paths):
+        return wanted
+    if not files.keys() >= set(wanted.paths) or any(start < 0 for start in wanted.starts.values()):
         raise LinkBroken("it asked for a file that was not offered")
+    meter.become(Meter(total_bytes=sum(files[path].size for path in wanted.paths)))
+    meter.add_resumed(sum(wanted.starts.values()))
     for path in wanted.paths:
-        for piece in tree.read(files[path]):
-            link.send(piece)
+        if (start := wanted.starts.get(path, 0)) < files[path].size or not start:
+            for piece in tree.read(files[path], start, hashes=wanted.with_digests):
+                link.send_soon(piece)
+                meter.add(len(piece))
         if wanted.with_digests:
-            link.send(tree.digests[path])
+            link.send_soon(tree.digests.get(path, UNKNOWN_DIGEST))
     link.send(b"\1")
-    return ""
+    return wanted
 
 
-def receive_files(link: BlobLink, offer: CheckpointOffer, tree: NewTree, files: Sequence[CheckpointEntry]) -> None:
-    send(link, Wanted(tuple(each.path for each in files), with_digests=offer.has_digests))
+def receive_files(link: BlobLink, offer: CheckpointOffer, incoming: Incoming, *, hashes: bool) -> None:
+    """TLS protects the bytes on their way, so only those that go to a copy or come from one need checksums."""
+    with_digests = hashes and offer.has_digests
+    files = incoming.files if offer.resumes else [each for each in incoming.files if each.path not in incoming.whole]
+    for each in () if offer.resumes else files:
+        incoming.discard(each)
+    starts = {each.path: start for each in files if (start := incoming.starts[each.path])}
+    send(link, Wanted(tuple(each.path for each in files), with_digests=with_digests, starts=starts))
+    continued = []
     for each in files:
-        tree.write(each, link.pieces(each.size))
-        if offer.has_digests and b"".join(link.pieces(DIGEST_BYTES)) != tree.digests[each.path]:
-            raise LinkBroken("a file differs from its checksum")
+        is_new = each.path not in incoming.whole
+        if is_new:
+            incoming.append(each, link.pieces(each.size - starts.get(each.path, 0)), hashes=hashes)
+        digest = b"".join(link.pieces(DIGEST_BYTES)) if with_digests else UNKNOWN_DIGEST
+        if is_new and each.path in starts:
+            continued.append((each, digest))  # its beginning is read when the sender no longer waits
+        elif is_new:
+            _accept(incoming, each, digest)
     list(link.pieces(1))
+    for each, digest in continued:
+        _accept(incoming, each, digest)
 
 
-def push(link: BlobLink, tree: Tree, settled: Settled, name: Name, keep: Name | None) -> str:
+def _accept(incoming: Incoming, entry: CheckpointEntry, digest: bytes) -> None:
+    if digest != UNKNOWN_DIGEST and digest != incoming.digest(entry):  # the second may read the file
+        incoming.discard(entry)
+        raise LinkBroken("a file differs from its checksum")
+    incoming.accept(entry)
+
+
+def require_room(has_room: Callable[[int], bool], size: int) -> None:
+    if size and not has_room(size):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+def push(link: BlobLink, tree: Tree, settled: Settled, name: Name, keep: Name | None, meter: Meter) -> str:
     """Store a copy on the peer. Return why it refused, or "" once the copy is durable. Raises Changed."""
     link.begin_checkpoint()
     send(link, Request("store", str(name), str(keep or "")))
     send(link, _offer(tree, settled))
-    return send_files(link, tree) or receive(link, Wanted).problem
+    return send_files(link, tree, meter).problem or receive(link, Wanted).problem
 
 
 def serve(store: CheckpointStore, link: BlobLink) -> None:
@@ -164,25 +209,31 @@ def serve(store: CheckpointStore, link: BlobLink) -> None:
         raise LinkBroken("the checkpoint's name is malformed")
     if request.action == "store":
         offer = receive(link, CheckpointOffer)
-        try:
-            _store(store, link, name, parsed_name(request.keep), offer)
-        except OSError as error:
-            return send(link, Wanted(problem=describe(error, offer.entries)))
+        with store.arrivals.if_free(str(name.attempt)) as arrival:
+            if arrival is None or store.has_just_fetched(name.attempt):
+                return send(link, Wanted(problem=ARRIVING))
+            try:
+                _store(store, link, name, parsed_name(request.keep), offer, arrival)
+            except OSError as error:
+                return send(link, Wanted(problem=describe(error, offer.entries)))
         return send(link, Wanted())
-    offer, tree = offer_of(store, name)
+    offer, tree = offer_of(store, name, is_ahead=request.is_ahead)
     if tree is None:
         return send(link, offer)
     with closing(tree), suppress(Changed, OSError):
         send(link, offer)
         try:
-            send_files(link, tree)
-            store.note_passed_on(name, (each for each in tree.entries if each.path in tree.digests))
+            taken = set(send_files(link, tree, Meter()).paths)
         except Damaged:
-            store.mark_damaged(name)
+            return store.mark_damaged(name)
+        if not request.is_ahead:
+            store.note_passed_on(name, (each for each in tree.entries if each.path in taken))
     return None
 
 
-def _store(store: CheckpointStore, link: BlobLink, name: Name, keep: Name | None, offer: CheckpointOffer) -> None:
+def _store(
+    store: CheckpointStore, link: BlobLink, name: Name, keep: Name | None, offer: CheckpointOffer, arrival: Arrival
+) -> None:
     for each in store.names():
         if each.serial and each.attempt.replica == name.attempt.replica and each < name and each != keep:
             store.remove(each)
@@ -193,7 +244,13 @@ def _store(store: CheckpointStore, link: BlobLink, name: Name, keep: Name | None
     alike = previous if previous is not None and previous.digests else None
     try:
         with closing(store.new_copy(name)) as tree:
-            receive_files(link, offer, tree, tree.begin(offer.entries, alike, partial(store.has_room_for_copy, name)))
+            incoming = Incoming(arrival, tree.begin(offer.entries, alike))
+            incoming.remove_others()
+            require_room(partial(store.has_room_for_copy, name), incoming.lacking_bytes)
+            receive_files(link, offer, incoming, hashes=True)
+            tree.digests |= {each.path: incoming.digest(each) for each in incoming.files}
+            incoming.move_into(tree)
+            arrival.remove()
             store.commit_copy(tree, name, Settled(offer.entries, offer.left_out, offer.unreplaced, offer.doubtful))
     finally:
         if previous is not None:

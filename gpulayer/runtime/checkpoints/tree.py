@@ -10,23 +10,26 @@ import errno
 import fcntl
 import hashlib
 import os
+import shutil
 import signal
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
 from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, ENTRIES_MAX, CheckpointEntry
+from gpulayer.files.large_files import Appender
 from gpulayer.files.tree_reader import DIRECTORY_FLAGS, TreeReader
 from gpulayer.files.tree_writer import TreeWriter
 from gpulayer.model.trees.tree_rules import stays_inside
 from gpulayer.runtime.checkpoints.file_formats import completeness
 from gpulayer.runtime.storage.removal import remove_tree
+from gpulayer.runtime.weights.pack_files import sync_file_system
 
 PIECE_BYTES = 256 * 1024
-# Writing to the disk begins after this many bytes, so that the final sync has little left to do.
-FLUSH_BYTES = 16 * 2**20
+# With more entries, one sync of the file system is faster than one of each.
+SYNCED_ALONE_MAX = 200
 # The largest files are opened at once, so that a job which replaces them meanwhile does not spoil the copy.
 HELD_MAX = 128
 
@@ -53,7 +56,7 @@ class Tree:
         self.skipped: list[bytes] = []
         """Links that lead outside, sockets and pipes."""
         self.digests: dict[bytes, bytes] = {}
-        """The SHA-256 of each file that has been read. `read` verifies those that are known beforehand."""
+        """The SHA-256 of each file that has been hashed. `read` verifies those that are known beforehand."""
         self._prefixes = [os.fsencode(os.path.normpath(each / path)) + b"/" for each in (root, *aliases)]
         self._held: dict[bytes, int] = {}
         self._reader: TreeReader | None = None
@@ -125,21 +128,28 @@ class Tree:
         finally:
             os.close(fd)
 
-    def read(self, entry: CheckpointEntry) -> Iterator[bytes]:
-        """Yield exactly `entry.size` bytes, or raise Changed. Raises Damaged after the last of them."""
-        digest = hashlib.sha256()
-        fd = self._held.pop(entry.path) if entry.path in self._held else self._open(entry)
-        try:
-            for offset in range(0, entry.size, PIECE_BYTES):
+    def read(self, entry: CheckpointEntry, start: int = 0, *, hashes: bool = False) -> Iterator[bytes]:
+        """Yield the bytes from `start` to `entry.size`, or raise Changed. Raises Damaged after the last of them."""
+        digest = hashlib.sha256() if not start and (hashes or entry.path in self.digests) else None
+        with self.opened(entry) as fd:
+            for offset in range(start, entry.size, PIECE_BYTES):
                 size = min(PIECE_BYTES, entry.size - offset)
                 if len(piece := os.pread(fd, size, offset)) != size:
                     raise Changed
-                digest.update(piece)
+                if digest is not None:
+                    digest.update(piece)
                 yield piece
+        if digest is not None and self.digests.setdefault(entry.path, digest.digest()) != digest.digest():
+            raise Damaged
+
+    @contextmanager
+    def opened(self, entry: CheckpointEntry) -> Iterator[int]:
+        """Raises Changed, also at the end of the block."""
+        fd = self._held.pop(entry.path) if entry.path in self._held else self._open(entry)
+        try:
+            yield fd
             if not _is_unchanged(fd, entry):
                 raise Changed
-            if self.digests.setdefault(entry.path, digest.digest()) != digest.digest():
-                raise Damaged
         finally:
             os.close(fd)
 
@@ -149,7 +159,6 @@ class Tree:
             fd = self._open(entry)
             try:
                 writer.share_file(os.fsdecode(entry.path), fd)
-                os.fsync(fd)
                 return True
             finally:
                 os.close(fd)
@@ -188,8 +197,8 @@ class NewTree:
         self.path = path
         self._owner = owner
         self.digests: dict[bytes, bytes] = {}
-        """The SHA-256 of each file that was written, or that was linked and has a known one."""
-        self._directories: list[CheckpointEntry] = []
+        """The SHA-256 of the files, as far as they are known."""
+        self._entries: list[CheckpointEntry] = []
         self._fd = self._created()
         self._writer = TreeWriter(self._fd)
 
@@ -201,24 +210,22 @@ class NewTree:
     def clear(self) -> None:
         old = self._fd
         self._fd = self._created()
-        self._directories = []
+        self._entries = []
         self._writer = TreeWriter(self._fd)
         self.digests = {}
         os.close(old)
 
-    def begin(
-        self, entries: Sequence[CheckpointEntry], alike: Tree | None, has_room: Callable[[int], bool]
-    ) -> list[CheckpointEntry]:
+    def begin(self, entries: Sequence[CheckpointEntry], alike: Tree | None) -> list[CheckpointEntry]:
         """Create the directories and links, link the files that `alike` has too, and return the other files.
 
         The entries must be valid (core/replica/checkpoint_files.py).
         """
         known = set(alike.entries if alike else ())
         wanted = list[CheckpointEntry]()
+        self._entries += entries
         for each in entries:
             if each.kind == "directory":
                 self._writer.make_directory(os.fsdecode(each.path), each.mode & 0o777 | 0o700)
-                self._directories.append(each)
             elif each.kind == "link":
                 self._writer.make_link(os.fsdecode(each.path), os.fsdecode(each.target))
             elif alike is None or each not in known or not alike.link(each, self._writer):
@@ -227,27 +234,36 @@ class NewTree:
             elif each.path in alike.digests:
                 self.digests[each.path] = alike.digests[each.path]
             self._give(each.path)
-        size = sum(each.size for each in wanted)
-        if size and not has_room(size):
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return wanted
 
-    def write(self, entry: CheckpointEntry, pieces: Iterable[bytes | memoryview]) -> None:
-        fd = self._writer.create_file(os.fsdecode(entry.path), 0o600)
-        digest = hashlib.sha256()
-        with open(fd, "wb") as file:
-            flushed = size = 0
-            for piece in pieces:
-                size += file.write(piece)
-                digest.update(piece)
-                if size - flushed >= FLUSH_BYTES:
-                    os.posix_fadvise(fd, flushed, size - flushed, os.POSIX_FADV_DONTNEED)
-                    flushed = size
-            file.flush()
-            os.fchmod(fd, entry.mode & 0o777 | 0o400)
-            os.utime(fd, ns=(entry.mtime_ns, entry.mtime_ns))
-            os.fsync(fd)
-        self.digests[entry.path] = digest.digest()
+    def copy(self, entry: CheckpointEntry, source: Tree, on_bytes: Callable[[int], None]) -> None:
+        """Add a file of another tree on this node. Raises Changed and Damaged."""
+        content = Appender(self._writer.create_file(os.fsdecode(entry.path), 0o600))
+        try:
+            if entry.path in source.digests:
+                for piece in source.read(entry):
+                    content.write(piece)
+                    on_bytes(len(piece))
+            else:
+                with source.opened(entry) as fd:
+                    content.copy(fd, entry.size, on_bytes)
+            os.utime(content.fd, ns=(entry.mtime_ns, entry.mtime_ns))
+        finally:
+            os.close(content.fd)
+        self._finish(entry)
+
+    def take(self, entry: CheckpointEntry, source: str) -> None:
+        """Move in a file that has its time."""
+        try:
+            self._writer.move_file(os.fsdecode(entry.path), source)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            shutil.move(source, self.path / os.fsdecode(entry.path))
+        self._finish(entry)
+
+    def _finish(self, entry: CheckpointEntry) -> None:
+        os.chmod(entry.path, entry.mode & 0o777 | 0o400, dir_fd=self._fd)
         self._give(entry.path)
 
     def _give(self, path: bytes) -> None:
@@ -256,17 +272,24 @@ class NewTree:
 
     def move_to(self, directory: int, name: str) -> None:
         """Make the tree durable under a name that does not exist."""
-        for each in reversed(self._directories):
-            fd = os.open(each.path, DIRECTORY_FLAGS, dir_fd=self._fd)
+        for each in self._entries:
+            if each.kind == "directory":
+                os.utime(each.path, ns=(each.mtime_ns, each.mtime_ns), dir_fd=self._fd)
+        self._give(b".")
+        self._sync()
+        os.rename(self.path, name, dst_dir_fd=directory)
+        os.fsync(directory)
+
+    def _sync(self) -> None:
+        if len(self._entries) > SYNCED_ALONE_MAX:
+            sync_file_system(self.path)
+            return
+        for path in (*(each.path for each in self._entries if each.kind != "link"), b"."):
+            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=self._fd)
             try:
-                os.utime(fd, ns=(each.mtime_ns, each.mtime_ns))
                 os.fsync(fd)
             finally:
                 os.close(fd)
-        self._give(b".")
-        os.fsync(self._fd)
-        os.rename(self.path, name, dst_dir_fd=directory)
-        os.fsync(directory)
 
     def close(self) -> None:
         os.close(self._fd)

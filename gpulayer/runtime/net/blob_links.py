@@ -72,6 +72,7 @@ class BlobLink:
     def __init__(self, stream: FrameStream, threads: trio.CapacityLimiter) -> None:
         self._tls: BlockingTls = stream.blocking(SILENCE_SECONDS_MAX)
         self._threads = threads
+        self._unsent = bytearray()
 
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` in a thread. A cancellation breaks the link, and waits until the thread has ended."""
@@ -133,10 +134,6 @@ class BlobLink:
 
     def end_sized(self) -> None:
         self.send(_LENGTH.pack(-1))
-
-    def abort(self) -> None:
-        """Make the link's calls fail. Any thread may call this."""
-        self._tls.abort()
 
     def send_sized(self, content: bytes) -> None:
         self.send(_LENGTH.pack(len(content)) + content)
@@ -214,7 +211,17 @@ class BlobLink:
                 raise LinkBroken(str(error)) from error
             yield piece
 
+    def send_soon(self, data: bytes) -> None:
+        """Gather small pieces, at most until the next `send`."""
+        if len(self._unsent) + len(data) < PIECE_BYTES:
+            self._unsent += data
+        else:
+            self.send(data)
+
     def send(self, data: bytes) -> None:
+        if self._unsent:
+            data = b"".join((self._unsent, data))
+            self._unsent.clear()
         try:
             self._tls.send_all(data)
         except OSError as error:

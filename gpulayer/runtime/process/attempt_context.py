@@ -6,19 +6,20 @@ import socket
 from collections.abc import Awaitable, Callable, Container, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 import structlog
 import trio
 
 from gpulayer.core.metrics.service_counts import CheckOutcome
 from gpulayer.core.orders.reports import LogReport
-from gpulayer.core.replica.messages import Order, ReplicaEvent
+from gpulayer.core.replica.messages import Order, ReplicaEvent, StartDelayed
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.declarations import GpuIds
-from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.inputs import WantedInputs
 from gpulayer.model.jobs.replica import DeviceShare, Reason
+from gpulayer.model.meter import Meter, MeterReader
 from gpulayer.model.trees.weights import key_of
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checkpoints.restore import Restorer
@@ -36,6 +37,8 @@ from gpulayer.runtime.process.shim_link import Json, Spawner
 from gpulayer.runtime.storage.origin_store import OriginStore
 from gpulayer.runtime.weights.fetcher import WeightFetcher
 
+T = TypeVar("T")
+PROGRESS_SECONDS = 2.0
 STOP_POLL_SECONDS = 0.1
 
 ProvideBundle: TypeAlias = Callable[[str, Path | None], Awaitable[None]]
@@ -46,11 +49,11 @@ async def no_bundles(digest: str, work: Path | None) -> None:
     raise GpulayerError("this supervisor has no chunk store")
 
 
-ProvideInputs: TypeAlias = Callable[[JobSpec, Path], Awaitable[list[str]]]
-"""Copies a job's inputs into a new directory. Raises GpulayerError."""
+ProvideInputs: TypeAlias = Callable[[WantedInputs, Path | None, Meter], Awaitable[list[str]]]
+"""Fetches a job's inputs, and copies them into a new directory if one is given. Raises GpulayerError."""
 
 
-async def no_inputs(spec: JobSpec, directory: Path) -> list[str]:
+async def no_inputs(wanted: WantedInputs, directory: Path | None, meter: Meter) -> list[str]:
     raise GpulayerError("this supervisor cannot reach other jobs")
 
 
@@ -157,4 +160,27 @@ class AttemptContext:
             while self.stopped_run < run and not self.services.is_withdrawn(self.id):  # noqa: ASYNC110
                 await trio.sleep(STOP_POLL_SECONDS)
             nursery.cancel_scope.cancel()
+        return result
+
+    async def with_progress(self, run: int, what: Reason, transfer: Callable[[Meter], Awaitable[T]]) -> T:
+        """Show a transfer's progress as the reason why the run has not started."""
+        reader = MeterReader(Meter(), trio.current_time())
+
+        async def show() -> None:
+            await trio.sleep(PROGRESS_SECONDS / 2)
+            try:
+                while True:
+                    text = f"{what.text}: {reader.text(trio.current_time())}"
+                    self.emit(StartDelayed(run=run, reason=Reason(code=what.code, text=text)))
+                    await trio.sleep(PROGRESS_SECONDS)
+            finally:
+                self.emit(StartDelayed(run=run, reason=None))
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(show)
+                result = await transfer(reader.meter)
+                nursery.cancel_scope.cancel()
+        except ExceptionGroup as group:  # only the transfer can fail
+            raise group.exceptions[0] from None
         return result

@@ -31,10 +31,12 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     account = context.runs_as.account
     restored = Report(notes)
     if order.spec.checkpoint is not None and services.checkpoints is not None:
+        restoring = Reason(code="restoring", text="restoring its checkpoint")
         if order.assignment.checkpoints:
-            context.emit(StartDelayed(run=run, reason=Reason(code="restoring", text="restoring its checkpoint")))
+            context.emit(StartDelayed(run=run, reason=restoring))
         owner = None if account is None else (account.uid, account.gid)
-        if failure := await services.checkpoints.restore(order, owner, restored):
+        restore = partial(services.checkpoints.restore, order, owner, restored)
+        if failure := await context.with_progress(run, restoring, restore):
             return failure
     if order.assignment.gang is not None:
         waiting = Reason(code="waiting_for_ranks", text="prepared; waiting for the other ranks")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -10,6 +11,7 @@ from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.jobs.inputs import INPUTS_DIRECTORY
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.meter import Meter
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.placed_files import is_placed, mark_placed
 from gpulayer.runtime.process.run_bundle import RETRY_SECONDS, UNAVAILABLE_SECONDS_MAX
@@ -24,22 +26,37 @@ async def place_inputs(context: AttemptContext, spec: JobSpec, run: int, notes: 
     """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`. Raises OSError."""
     if not spec.inputs or await trio.to_thread.run_sync(is_placed, context, _MARKER):
         return None
-    return await context.until_stopped(run, partial(_fetch, context, spec, notes), "its inputs were being copied") or (
-        await trio.to_thread.run_sync(_move_in, context)
-    )
-
-
-async def _fetch(context: AttemptContext, spec: JobSpec, notes: list[str]) -> Reason | None:
     staged = context.directory / "inputs.new"
-    deadline = None
-    while True:
+    await trio.to_thread.run_sync(remove_tree, staged)
+    fetch = partial(fetch_inputs, context, spec, run, staged, notes)
+    if failure := await context.until_stopped(run, fetch, "its inputs were being copied"):
         await trio.to_thread.run_sync(remove_tree, staged)
+        return failure
+    return await trio.to_thread.run_sync(_move_in, context)
+
+
+async def fetch_inputs(
+    context: AttemptContext, spec: JobSpec, run: int, staged: Path | None, notes: list[str]
+) -> Reason | None:
+    """Without `staged`, only bring them to this node."""
+    fetch = partial(_fetch, context, spec, staged, notes)
+    return await context.with_progress(run, Reason(code="fetching", text="copying its inputs"), fetch)
+
+
+async def _fetch(
+    context: AttemptContext, spec: JobSpec, staged: Path | None, notes: list[str], meter: Meter
+) -> Reason | None:
+    wanted = spec.wanted_inputs(context.id.replica.job)
+    most_bytes = -1
+    deadline = 0.0
+    while True:
         try:
-            skipped = await context.services.provide_inputs(spec, staged)
+            skipped = await context.services.provide_inputs(wanted, staged, meter)
         except GpulayerError as error:
-            deadline = deadline or trio.current_time() + UNAVAILABLE_SECONDS_MAX
+            if meter.done_bytes > most_bytes:  # the limit ends only a copy that makes no progress
+                most_bytes = meter.done_bytes
+                deadline = trio.current_time() + UNAVAILABLE_SECONDS_MAX
             if not isinstance(error, Unreachable) or trio.current_time() > deadline:
-                await trio.to_thread.run_sync(remove_tree, staged)
                 return Reason(code="inputs_unavailable", text=error.message, hint=error.hint)
         else:
             if skipped:

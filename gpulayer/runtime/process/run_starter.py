@@ -33,6 +33,7 @@ from gpulayer.runtime.process.job_socket import JobSocket, socket_directories, s
 from gpulayer.runtime.process.ports import NoPort, choose_port
 from gpulayer.runtime.process.reused_directories import link_in
 from gpulayer.runtime.process.run_account import NO_ACCOUNT
+from gpulayer.runtime.process.run_arrival import await_files
 from gpulayer.runtime.process.run_bundle import RunBundle
 from gpulayer.runtime.process.run_cache import cache_of, claim_cache, with_cache_variables
 from gpulayer.runtime.process.run_confinement import confinement
@@ -147,7 +148,7 @@ class RunStarter:
             return failure
         if order.spec.image is not None and (failure := await self._prepare_image(run, order)):
             return StartRefused(run=run, reason=failure) if failure.code in IMAGE_FAILURES else failure
-        return None
+        return await await_files(self._context, order, run)
 
     async def _lock_devices(self, run: int, order: Order) -> Reason | StartRefused | None:
         context = self._context

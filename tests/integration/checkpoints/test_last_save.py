@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.integration.arrivals import arrived_bytes
 from tests.integration.conftest import ONE_GPU
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
@@ -54,7 +55,7 @@ def test_the_last_save_arrives_although_its_daemon_restarts_during_the_copy(tmp_
         wait_for(lambda: any(new.data_dir.glob(f"checkpoints/{job}*/**/saved")))
         new.call("POST", f"/v1/nodes/{new.name}/uncordon")
         new.call("POST", f"/v1/nodes/{old.name}/drain", {})
-        wait_for(lambda: any(new.data_dir.glob("sandboxes/*/checkpoint.new/weights")))
+        wait_for(lambda: arrived_bytes(new) > 2**20)
         old.kill9()
         marks = {each["name"]: each["marks"] for each in new.call("GET", "/v1/nodes")}[old.name]
         old.start()
