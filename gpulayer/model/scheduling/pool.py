@@ -250,7 +250,9 @@ def is_settled(replica: Replica) -> bool:
 def may_preempt(job: Job, victim: Job, instance: Assignment, *, has_requests: bool = False) -> bool:
     """Return whether `job` may preempt an instance. Waiting requests go before batch work of the same priority."""
     if instance.awaits_files and not victim.spec.preemptible and victim.spec.priority < job.spec.priority:
-        return all(each.awaits_files or each.gate != "open" for each in preempted_together(victim, instance))
+        # Unlike the tasks of an array, a replica that has started may wait for the others.
+        peers = () if victim.tasks is not None else (each for replica in victim.replicas for each in replica.instances)
+        return all(each.awaits_files or each.gate != "open" for each in peers)
     if not victim.spec.preemptible or victim.id == job.id:
         return False
     if victim.spec.priority == job.spec.priority and has_requests and victim.spec.kind == "batch":
