@@ -70,7 +70,10 @@ def rsync(home, data):
     command = [shutil.which("sshd", path=provide_sshd(home)), "-D", "-f", "/dev/null", "-h", key, "-oPidFile=none"]
     command += [f"-oListenAddress=127.0.0.1:{port}", f"-oAuthorizedKeysFile={key}.pub", "-oStrictModes=no"]
     if not os.geteuid():
-        command = ["unshare", "--mount", *PRIVATE_RUN, "sh", "-c", 'mkdir /run/sshd && exec "$@"', "sh", *command]
+        # Root's sshd needs a directory and an account, which only its own namespace gets.
+        (home / "passwd").write_text("root:x:0:0::/run:/bin/sh\nsshd:x:65534:65534::/run/sshd:/bin/false\n")
+        prepare = f'mkdir /run/sshd && mount --bind {home}/passwd /etc/passwd && exec "$@"'
+        command = ["unshare", "--mount", *PRIVATE_RUN, "sh", "-c", prepare, "sh", *command]
     (home / "hosts").write_text(f"[127.0.0.1]:{port} {key.with_suffix('.pub').read_text()}")
     ssh = f"ssh -F /dev/null -p {port} -i {key} -oUserKnownHostsFile={home}/hosts -oBatchMode=yes"
     with subprocess.Popen(command) as sshd:
