@@ -224,4 +224,5 @@ HISTORY = """
 0.6.0 POST /v1/runs origin.streams.stdin=pipe origin.streams.stdin=terminal origin.streams.stdout
 0.6.0 POST /v1/runs origin.streams.stdout=pipe origin.streams.stdout=terminal spec
 0.6.0 POST /v1/tokens scope scope=own_models scope=shared_models
+0.6.0 POST /v1/weight-uploads/*/*/copy offset secret
 """

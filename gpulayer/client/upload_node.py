@@ -44,6 +44,9 @@ class UploadNode:
             self._headers = {}
             on_restart()
 
+    def call(self, call: Call[Any]) -> Any:
+        return self._transport.call(replace(call, headers=self._headers))
+
     def send(self, path: str, content: bytes, idle: IdleConnections) -> None:
         self._transport.post_bytes(path, content, idle, self._headers)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from gpulayer.client.bundle_source import UploadProgress
 from gpulayer.client.calls import Call, document, post
+from gpulayer.client.digest_cache import DigestCache
 from gpulayer.client.transport import IdleConnections, Transport
 from gpulayer.client.upload_node import UploadNode, retried
 from gpulayer.files.pack_stream import pack_pieces
@@ -39,6 +41,7 @@ T = TypeVar("T")
 
 _FILES_AT_ONCE = 4
 _REQUEST_BYTES = 2**20
+_PASSED_BYTES_MIN = 2**24
 # One task hashes files until it has this many, or this many bytes.
 _BATCH_FILES, _BATCH_BYTES = 1000, 2**24
 # Rounds in which the node wanted bytes, but had no more of them than before.
@@ -90,10 +93,11 @@ class _Upload:
         self._lock = threading.Lock()
         self._has_ended = threading.Event()
         self._packs: dict[Pack, Sequence[File]] = {}
+        self._cache = DigestCache(reference)
+        self._may_share_host = True
 
     def run(self, *, sends: bool) -> str:
-        batches = self._in_parallel([partial(hashed, self._reference, paths, self._count) for paths in self._batches()])
-        files: Sequence[File] = [file for batch in batches for file in batch]
+        files = self._hashed()
         if self._should_pack(files):
             files, self._packs = packed(files)
         state: Call[WeightUploadJson] = post("/v1/weight-uploads", self._body(files))
@@ -111,6 +115,14 @@ class _Upload:
             )
         self._show(stage="done")
         return found["reference"]
+
+    def _hashed(self) -> Sequence[File]:
+        known = self._cache.files = {path: each for path, each in self._cache.files.items() if path in self._sizes}
+        try:
+            works = [partial(hashed, self._reference, paths, known, self._count) for paths in self._batches()]
+            return [file for batch in self._in_parallel(works) for file in batch]
+        finally:
+            self._cache.save()
 
     def _batches(self) -> Iterator[list[str]]:
         batch = list[str]()
@@ -151,13 +163,38 @@ class _Upload:
             return self._node.ask(state, on_restart)
         except NotFound as error:
             raise Refused(error.message, hint=error.hint) from error
+        except Refused as error:
+            if error.code == "wrong_checksum":
+                self._cache.forget()
+            raise
         except InvalidRequest as error:
             if error.field != "packs":
                 raise
             text = f"this daemon takes at most {FILES_MAX} files, not {len(self._sizes)}: {error.message}"
             raise Refused(text, hint=f"select fewer with #PATTERN, or {error.hint}") from error
 
+    def _pass(self, key: str, file: File, offset: int) -> int:
+        """Have a node on this host copy a file by itself, and return how far that has got."""
+        if sys.platform == "linux":
+            from gpulayer.files.passed_files import offered  # other commands start faster without it
+
+            known = self._cache.files.get(file.path)
+            path = f"/v1/weight-uploads/{key}/{file.digest}/copy"
+            with (
+                suppress(GpulayerError),
+                opened(self._reference, file.path) as source,
+                offered(source.fileno(), known.stamp if known else "") as secret,
+            ):
+                while offset < file.size:
+                    count = self._node.call(post(path, {"secret": secret.hex(), "offset": offset}))["bytes"]
+                    offset += count
+                    self._count(count)
+        self._may_share_host &= offset == file.size
+        return offset
+
     def _send(self, key: str, file: File, offset: int) -> None:
+        if self._may_share_host and file.size >= _PASSED_BYTES_MIN and not isinstance(file, Pack):
+            offset = self._pass(key, file, offset)
         idle: IdleConnections = []
         try:
             # The next round finds out how much has arrived, and reports any lasting problem.
@@ -187,7 +224,7 @@ class _Upload:
         with self._lock:
             self._done_bytes += count
 
-    def _in_parallel(self, works: list[Callable[[], T]]) -> list[T]:
+    def _in_parallel(self, works: Sequence[Callable[[], T]]) -> list[T]:
         """Run the functions in threads, while this one reports the progress."""
         pool = ThreadPoolExecutor(_FILES_AT_ONCE)
         results = []

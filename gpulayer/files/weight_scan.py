@@ -5,9 +5,10 @@ from __future__ import annotations
 import glob
 import os
 import stat
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 from urllib.parse import quote, unquote
 
 from gpulayer.model.errors import InvalidRequest
@@ -84,7 +85,20 @@ def opened(reference: Reference, path: str, offset: int = 0) -> Iterator[BinaryI
         yield file
 
 
-def hashed(reference: Reference, paths: Iterable[str], on_read: Callable[[int], None]) -> list[File]:
+class Hashed(NamedTuple):
+    stamp: str
+    digest: str
+
+
+def stamp_of(found: os.stat_result) -> str:
+    """Return a text that every change of a file changes, even one that restores its modification time."""
+    return f"{found.st_ino} {found.st_size} {found.st_mtime_ns} {found.st_ctime_ns}"
+
+
+def hashed(
+    reference: Reference, paths: Iterable[str], known: dict[str, Hashed], on_read: Callable[[int], None]
+) -> list[File]:
+    """Read the files that have changed since they became `known`, and update that."""
     import hashlib  # a submit without local weights starts faster without it
 
     root = directory_of(reference)
@@ -92,15 +106,31 @@ def hashed(reference: Reference, paths: Iterable[str], on_read: Callable[[int], 
     files = []
     with readable():
         for path in paths:
-            hasher = hashlib.sha256()
-            size = 0
+            # NFS refreshes a file's attributes only when it is opened.
             with open(f"{root}/{path}", "rb", buffering=0) as file:
+                before = os.fstat(file.fileno())
+                if path in known and known[path].stamp == stamp_of(before):
+                    on_read(before.st_size)
+                    files.append(File(path, before.st_size, known[path].digest))
+                    continue
+                known.pop(path, None)
+                is_at_rest = _is_at_rest(before)
+                hasher = hashlib.sha256()
+                size = 0
                 while count := file.readinto(buffer):
                     hasher.update(buffer[:count])
                     size += count
                     on_read(count)
             files.append(File(path, size, hasher.hexdigest()))
+            if is_at_rest:
+                known[path] = Hashed(stamp_of(before), files[-1].digest)
     return files
+
+
+def _is_at_rest(found: os.stat_result) -> bool:
+    """Return whether the next change will get another time. Some file systems count in steps of two seconds."""
+    step_ns = 5 * 10**7 if found.st_mtime_ns % 10**9 else 2 * 10**9
+    return time.time_ns() > max(found.st_mtime_ns, found.st_ctime_ns) + step_ns
 
 
 @contextmanager

@@ -88,6 +88,15 @@ class WeightUploadRequestBody(Struct, frozen=True):
     ] = ()
 
 
+class WeightCopyBody(Struct, frozen=True, forbid_unknown_fields=True):
+    """A request to copy the next part of a file."""
+
+    secret: Annotated[
+        str, Meta(pattern="^[0-9a-f]{64}$", max_length=64), doc("Names the client's socket, and proves the node to it.")
+    ]
+    offset: Annotated[int, Meta(ge=0, le=2**50), doc("The position of that part in the file.")] = 0
+
+
 class _OffsetQuery(Struct, frozen=True):
     offset: Annotated[int, Meta(ge=0, le=2**50), doc("The position of these bytes in the file.")] = 0
 
@@ -271,6 +280,25 @@ async def upload_weight_bytes(request: Request, query: _OffsetQuery) -> ChunkJso
     content = body_of(request)
     await node_of(request).weight_uploads.append(key, caller_of_request(request).name, digest, query.offset, content)
     return {"bytes": len(content)}
+
+
+@operation(
+    "POST",
+    "/v1/weight-uploads/{key}/{digest}/copy",
+    role="submit",
+    users="all",
+    served_by="any_node",
+    errors=(404, 409, 507),
+    headers=UPLOAD_HEADERS,
+)
+async def copy_weight_bytes(request: Request, body: WeightCopyBody) -> ChunkJson:
+    """Append bytes to a file of an upload, from an open file that a client on the node's host passes."""
+    key = request.path_params["key"]
+    digest = request.path_params["digest"]
+    caller = caller_of_request(request)
+    uploads = node_of(request).weight_uploads
+    secret = bytes.fromhex(body.secret)
+    return {"bytes": await uploads.copy(key, caller.name, digest, body.offset, secret, is_user=caller.user is not None)}
 
 
 def _held(node: NodeFacade) -> list[HeldSet]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,7 @@ import trio
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused
 from gpulayer.model.trees.weights import File, Manifest, Pack, Reference, digest_of_upload, validate_parts
 from gpulayer.runtime.weights.fetcher import WeightFetcher
-from gpulayer.runtime.weights.pack_store import SYNC_BYTES
+from gpulayer.runtime.weights.upload_file import UploadFile
 
 UPLOADS_MAX = 32
 PER_OWNER_MAX = 4
@@ -35,8 +36,7 @@ def manifest_of_upload(owner: str, name: str, files: tuple[File, ...], packs: tu
 class _Upload:
     manifest: Manifest
     owner: str
-    missing: dict[str, File] = field(default_factory=dict)
-    received: dict[str, int] = field(default_factory=dict)
+    missing: dict[str, UploadFile] = field(default_factory=dict)
     writing: set[str] = field(default_factory=set)
     is_busy: bool = True
     """The node is preparing or verifying, and takes no bytes."""
@@ -49,6 +49,8 @@ class WeightUploads:
         self._fetcher = fetcher
         self._store = fetcher.store
         self._uploads: dict[str, _Upload] = {}
+        # A client's file may be on a file system that hangs, which must not take all of the store's threads.
+        self._copies = trio.CapacityLimiter(4)
 
     async def state(self, manifest: Manifest, owner: str, *, is_user: bool) -> dict[str, int] | None:
         """Begin or continue an upload. Return how much of each incomplete blob is here, or None once all is stored."""
@@ -61,29 +63,43 @@ class WeightUploads:
         with trio.move_on_after(WAIT_SECONDS):
             while (upload := self._uploads.get(manifest.key)) is not None:
                 upload.changed.set()
-                if upload.error is not None:
+                if upload.error is not None and not upload.writing:
                     raise self._uploads.pop(manifest.key).error or upload.error
-                incomplete = {each: at for each, at in upload.received.items() if at < upload.missing[each].size}
+                incomplete = {
+                    digest: each.received for digest, each in upload.missing.items() if each.received < each.file.size
+                }
                 if incomplete and not upload.is_busy:
                     return incomplete
                 await trio.sleep(0.01)
         return None if manifest.key in self._store.sets else {}
 
     async def append(self, key: str, owner: str, digest: str, offset: int, content: bytes) -> None:
+        with self._writing(key, owner, digest, offset) as target:
+            if offset + len(content) > target.file.size:
+                raise InvalidRequest("the file is larger than it was announced", hint="begin the upload again")
+            await self._fetcher.in_thread(target.write, content)
+
+    async def copy(self, key: str, owner: str, digest: str, offset: int, secret: bytes, *, is_user: bool) -> int:
+        """Append bytes from a file that a client on this host passes, and return how many."""
+        with self._writing(key, owner, digest, offset) as target:
+            async with self._copies:
+                await self._fetcher.in_thread(partial(target.copy, secret, may_trust=not is_user))
+            return target.received - offset
+
+    @contextmanager
+    def _writing(self, key: str, owner: str, digest: str, offset: int) -> Iterator[UploadFile]:
         upload = self._uploads.get(key)
-        if upload is None or upload.owner != owner or digest not in upload.received:
+        if upload is None or upload.owner != owner or digest not in upload.missing:
             raise NotFound("this node is not receiving that file", hint="begin the upload again")
-        if digest in upload.writing or offset != upload.received[digest]:
-            raise Refused(f"the upload of that file is at byte {upload.received[digest]}", hint="ask for its state")
-        if offset + len(content) > upload.missing[digest].size:
-            raise InvalidRequest("the file is larger than it was announced", hint="begin the upload again")
+        target = upload.missing[digest]
+        if digest in upload.writing or offset != target.received:
+            raise Refused(f"the upload of that file is at byte {target.received}", hint="ask for its state")
         upload.writing.add(digest)
         try:
-            await self._fetcher.in_thread(_write, self._path(upload, digest), offset, content)
-            upload.received[digest] += len(content)
+            yield target
         finally:
             upload.writing.discard(digest)
-        upload.changed.set()
+            upload.changed.set()
 
     def _path(self, upload: _Upload, digest: str) -> Path:
         return self._store.partial(f"{upload.manifest.key}.{digest}")  # not served to peers
@@ -97,14 +113,15 @@ class WeightUploads:
                 for file in {each.digest: each for each in manifest.parts}.values():
                     # A user sends every byte, which proves that they have it.
                     if is_user or not await in_thread(self._store.adopt, file, manifest, None, _check):
-                        upload.missing[file.digest] = file
-                        upload.received[file.digest] = await in_thread(_size, self._path(upload, file.digest))
+                        upload.missing[file.digest] = await in_thread(UploadFile, file, self._path(upload, file.digest))
                 upload.is_busy = False
                 if await self._verify_all(upload):
                     await self._fetcher.commit(manifest)
         except GpulayerError as error:
             upload.error = error
             await trio.sleep(IDLE_SECONDS_MAX)
+            while upload.writing:  # noqa: ASYNC110
+                await trio.sleep(WAIT_SECONDS)
         finally:
             if self._uploads.get(manifest.key) is upload:
                 del self._uploads[manifest.key]
@@ -113,33 +130,22 @@ class WeightUploads:
         """Verify each file once it is complete. Return False if the client has gone."""
         while upload.missing:
             upload.changed = trio.Event()
-            complete = [file for digest, file in upload.missing.items() if upload.received[digest] >= file.size]
-            for file in complete:
+            at_rest = (each for digest, each in upload.missing.items() if digest not in upload.writing)
+            complete = [each for each in at_rest if each.received >= each.file.size]
+            for target in complete:
+                file = target.file
                 accept = partial(self._store.accept, file, upload.manifest)
-                if not await self._fetcher.in_thread(accept, self._path(upload, file.digest), _check):
+                if not await self._fetcher.in_thread(accept, target.path, _check, target.digest):
                     hint = "check that nothing is writing to it, and retry"
                     raise Refused(
                         f"{file.path or 'a pack of files'} arrived with the wrong checksum",
                         hint=hint,
                         code="wrong_checksum",
                     )
-                del upload.missing[file.digest], upload.received[file.digest]
+                del upload.missing[file.digest]
             if not complete:
                 with trio.move_on_after(IDLE_SECONDS_MAX) as waited:
                     await upload.changed.wait()
-                if waited.cancelled_caught:
+                if waited.cancelled_caught and not upload.writing:  # no thread may write after the end
                     return False
         return True
-
-
-def _size(path: Path) -> int:
-    with open(path, "ab") as file:
-        return file.tell()
-
-
-def _write(path: Path, offset: int, content: bytes) -> None:
-    with open(path, "r+b") as file:
-        file.seek(offset)
-        file.write(content)
-        if offset // SYNC_BYTES != file.tell() // SYNC_BYTES:
-            os.fdatasync(file.fileno())

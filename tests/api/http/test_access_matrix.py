@@ -67,6 +67,7 @@ EXPECTED = {
     "plan_model": Row(SUBMITTERS, 400, INVALID),
     "suggest_models": Row(SUBMITTERS),
     **dict.fromkeys(("pull_weights", "upload_weights"), Row(SUBMITTERS, 400, INVALID)),
+    "copy_weight_bytes": Row(SUBMITTERS, 404, {"secret": "0" * 64}),
     "upload_weight_bytes": Row(SUBMITTERS, 404, CHUNK),
     "remove_weights": Row(("submit", "admin"), 404, {"name": "org/none"}),
     "logs": Row((*OWNERS, "read")),

@@ -103,7 +103,7 @@ def test_a_transfer_continues_after_a_daemon_is_killed(hosts, what, restarted):
     assert new.output(job)[-5:] == SHOWN
     # A drain's own copy may have got there first. The attempt then copies that within its node.
     is_moved = inode in [each.stat().st_ino for each in new.data_dir.glob(f"sandboxes/{job}.*/work/**/big")]
-    assert written_bytes(new) - before < (0.6 if is_moved or what == "input" else 1.6) * SIZE
+    assert 0.1 * SIZE < written_bytes(new) - before < (0.6 if is_moved or what == "input" else 1.6) * SIZE
 
 
 def test_a_job_whose_input_is_on_its_way_keeps_its_turn_but_holds_no_gpu(hosts):
