@@ -10,8 +10,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Literal, NamedTuple
 
 from gpulayer.system.files import O_BINARY, O_NOFOLLOW, O_NONBLOCK, is_link
@@ -128,11 +127,22 @@ class TreeReader:
             os.close(self._listed[1])
             self._listed = None
 
-    @contextmanager
-    def _naming(self, path: str) -> Iterator[None]:
-        """Put the whole path in an error, because a call with a descriptor reports only the last name."""
-        try:
-            yield
-        except OSError as error:
-            error.filename = self.whole_path(path)
-            raise
+    def _naming(self, path: str) -> _Naming:
+        return _Naming(self, path)
+
+
+class _Naming(NamedTuple):
+    """Puts the whole path in an error, because a call with a descriptor reports only the last name.
+
+    It is entered several times for each file, where a generator would cost more than the system call.
+    """
+
+    reader: TreeReader
+    path: str
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, OSError):
+            error.filename = self.reader.whole_path(self.path)

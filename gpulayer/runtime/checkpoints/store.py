@@ -100,6 +100,7 @@ class CheckpointStore:
         self.arrivals = Arrivals(self._sandboxes.root)
         self._fetched_at: dict[AttemptId, float] = {}
         """When this node last fetched each attempt's checkpoint, by the monotonic clock."""
+        self._last_offered: tuple[Name, _End, list[CheckpointEntry], Settled] | None = None
         self._passed_on: dict[Name, frozenset[CheckpointEntry]] = {}
 
     def note_passed_on(self, name: Name, entries: Iterable[CheckpointEntry]) -> None:
@@ -157,6 +158,7 @@ class CheckpointStore:
             self._remove_duplicates(name)
         (self.root / str(name)).unlink(missing_ok=True)
         self._passed_on.pop(name, None)
+        self._last_offered = None
 
     def _remove_duplicates(self, name: Name) -> None:
         path = _read(self.root / str(name), _Restored).path
@@ -278,6 +280,18 @@ class CheckpointStore:
             tree.entries, states, is_clean=end.how == "clean", has_failed=end.has_failed, recent_ns=recent_ns
         )
         tree.entries = list(settled.entries)
+        return settled
+
+    def settle_to_offer(self, name: Name, tree: Tree) -> Settled:
+        """Also check that nothing is being written. A restore after a fetch need not open every file again for that."""
+        listed = tree.entries
+        end = None if name.serial else self._end_of(name.attempt)
+        if (last := self._last_offered) is not None and last[:3] == (name, end, listed):
+            tree.entries = list(last[3].entries)
+            return last[3]
+        settled = self.settle(name, tree)
+        tree.hold()
+        self._last_offered = None if end is None or not end.at_utc else (name, end, listed, settled)
         return settled
 
     def has_run_command(self, attempt: AttemptId) -> bool:

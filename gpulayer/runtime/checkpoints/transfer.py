@@ -122,9 +122,7 @@ def offer_of(store: CheckpointStore, name: Name, *, is_ahead: bool = False) -> t
         store.note_passed_on(name, ())  # this reader may prefer a copy
     try:
         tree = store.open(name)
-        settled = store.settle(name, tree)
-        tree.hold()
-        return _offer(tree, settled), tree
+        return _offer(tree, store.settle_to_offer(name, tree)), tree
     except (OSError, Changed) as error:
         if tree is not None:
             tree.close()
