@@ -9,6 +9,7 @@ import trio
 
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.weights.eviction import Needed
+from gpulayer.core.weights.last_copies import last_copies
 from gpulayer.core.weights.transfers import Transfers
 from gpulayer.core.weights.wants import Want, Wants, live_specs
 from gpulayer.model.ids import JobId, NodeId
@@ -97,7 +98,11 @@ class WeightDirectory:
 
     def needed(self, wants: list[Want], node: NodeId) -> Needed:
         required = frozenset(key_of(want.reference) for want in wants if want.node == node and want.is_required)
-        return Needed(required=required, wanted=frozenset(map(key_of, (*self.users_of(), *self.pulls))))
+        return Needed(
+            required=required,
+            wanted=frozenset(map(key_of, (*self.users_of(), *self.pulls))),
+            last_copies=last_copies(self._state, self.jobs.values(), wants, node),
+        )
 
 
 def holds(state: ClusterState, node: NodeId, reference: str) -> bool:

@@ -13,8 +13,10 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.weight_sets import ask
-from gpulayer.core.cluster.commands import KeepResults, RemoveResults
-from gpulayer.core.disk.results import Standing, Standings, awaited_jobs, standing_of
+from gpulayer.core.cluster.commands import KeepResults, NoteEmptyJobs, RemoveResults
+from gpulayer.core.disk.results import Standing, Standings, awaited_jobs, may_lose_environment, standing_of
+from gpulayer.core.leader.forgetting import asks_if_empty
+from gpulayer.core.views.needed_files import used_by_live_jobs
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.state.cluster import Job
@@ -33,6 +35,7 @@ class Query(Struct, frozen=True, kw_only=True):
     jobs: tuple[JobId, ...] = ()
     removal: RemoveResults | None = None
     release: KeepResults | None = None
+    empty: NoteEmptyJobs | None = None
 
 
 class Answer(Struct, frozen=True, kw_only=True):
@@ -72,8 +75,8 @@ async def to_leader(node: NodeFacade, query: Query) -> Answer:
 
 
 async def answer(node: NodeFacade, query: Query) -> Answer:
-    if (command := query.removal or query.release) is not None:
-        if node.cluster.state.feature_level < level_of("RemoveResults"):
+    if (command := query.removal or query.release or query.empty) is not None:
+        if node.cluster.state.feature_level < level_of(type(command).__name__):
             return Answer()
         await node.cluster.propose(command)
         return Answer(is_recorded=True)
@@ -81,7 +84,16 @@ async def answer(node: NodeFacade, query: Query) -> Answer:
     state = node.cluster.state
     listed = (state.jobs[id] for id in query.jobs[:JOBS_MAX] if id in state.jobs)
     awaited = awaited_jobs(state)
-    return Answer(standings=Standings({job.id: standing_of(state, job, awaited) for job in listed}))
+    needed = used_by_live_jobs(state) | awaited
+    standings = {
+        job.id: replace(
+            standing_of(state, job, awaited),
+            may_lose_environment=may_lose_environment(job, needed),
+            asks_if_empty=asks_if_empty(state, job),
+        )
+        for job in listed
+    }
+    return Answer(standings=Standings(standings))
 
 
 async def obstacles_to_keep(node: NodeFacade, job: Job) -> list[str]:

@@ -196,6 +196,7 @@ HANDLERS = dict(
         _handles(cmd.NoteShutdown, shutdowns.note_shutdown),
         _handles(cmd.KeepResults, retention.keep_results),
         _handles(cmd.RemoveResults, retention.remove_results),
+        _handles(cmd.NoteEmptyJobs, retention.note_empty_jobs),
         _handles(cmd.CheckpointCopied, checkpoints.copied),
         _handles(cmd.MarkLost, lost_nodes.mark_lost),
         _handles(cmd.Reconcile, lost_nodes.reconcile),

@@ -730,6 +730,12 @@ class RemoveResults(Struct, frozen=True, kw_only=True):
     removals: tuple[Removal, ...]
 
 
+class NoteEmptyJobs(Struct, frozen=True, kw_only=True):
+    """Record that the only attempt of each of these ended jobs has left no files."""
+
+    jobs: tuple[JobId, ...]
+
+
 class CreateToken(Struct, frozen=True, kw_only=True):
     """Create an API token. Only its digest is stored."""
 
@@ -1026,6 +1032,7 @@ Command: TypeAlias = (
     | ForgetJobs
     | KeepResults
     | RemoveResults
+    | NoteEmptyJobs
     | CreateToken
     | RevokeToken
     | SetSignIn

@@ -9,7 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
-from gpulayer.core.cluster.commands import KeepResults, RemoveResults
+from gpulayer.core.cluster.commands import KeepResults, NoteEmptyJobs, RemoveResults
 from gpulayer.core.cluster.instances import node_name, with_job
 from gpulayer.model.jobs.retention import KEPT_JOBS_MAX, REMOVALS_MAX, Removal, RemovalCause
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -83,6 +83,21 @@ def remove_results(state: ClusterState, command: RemoveResults) -> Applied:
         data = (("cause", removal.cause), ("bytes", str(removal.size_bytes)), ("owner", removal.owner))
         events.append(event_of(state, kind, text, job=removal.job or "", node=node, data=data))
     return Applied(state=after, result=Accepted(), events=tuple(events))
+
+
+def may_be_noted_as_empty(job: Job) -> bool:
+    """Return whether one ended sandbox has all of the job's files, and is not yet known to be empty."""
+    spec = job.spec
+    is_single = spec.kind == "batch" and job.tasks is None and job.attempts == 1
+    has_files_elsewhere = spec.checkpoint is not None or spec.reuse is not None
+    return is_single and not (job.is_live or has_files_elsewhere or job.retention.is_empty)
+
+
+def note_empty_jobs(state: ClusterState, command: NoteEmptyJobs) -> Applied:
+    for id in command.jobs:
+        if (job := state.jobs.get(id)) is not None and may_be_noted_as_empty(job):
+            state = with_job(state, replace(job, retention=replace(job.retention, is_empty=True)))
+    return Applied(state=state, result=Accepted())
 
 
 def describe_removal(removal: Removal, node: str) -> tuple[str, str]:

@@ -7,6 +7,7 @@ There is one rule for sandboxes, weights, setups, caches and bundles:
 3. Results go last, each from the owner who holds most. A sandbox that is still growing counts towards its owner, so a
    job that writes without end takes nothing from those who hold less.
 4. No result goes unless that ends the shortage. One that is fresh or awaited goes only if the shortage is urgent.
+5. A model's last copy goes after the old results and before the others, and also only if that ends the shortage.
 
 Every function takes time in proportion to the number of items, apart from sorting them.
 """
@@ -109,6 +110,8 @@ def _caches(items: Iterable[Item], up_to: Cost) -> list[Item]:
 
 
 def _results(items: Sequence[Item], unit: Unit, *, is_urgent: bool) -> list[Item]:
+    """Return the results and the last copies that may go, in order."""
+    last_copies = sorted((each for each in items if each.cost is Cost.LAST_COPY), key=age_of)
     forgotten = sorted((each for each in items if each.cost is Cost.FORGOTTEN), key=age_of)
     results = sorted(
         (each for each in items if each.cost is Cost.RESULT), key=lambda each: (each.is_awaited, *age_of(each))
@@ -118,19 +121,25 @@ def _results(items: Sequence[Item], unit: Unit, *, is_urgent: bool) -> list[Item
         if size := each.growing.of(unit):
             growing[each.owner] += size
 
-    # None stands for what must stay: an owner's growing sandboxes, and results that may not go yet. If it is their
-    # turn, every other owner holds less, and nothing more may go. The disk guard then stops a replica that goes on.
-    held: list[tuple[Item | None, str, int]] = []
-    for each in results:
-        may_go = is_urgent or not (each.is_fresh or each.is_awaited)
-        held.append((each if may_go else None, each.owner, each.size.of(unit)))
+    # None stands for an owner's growing sandboxes. If it is their turn, every other owner holds less, and nothing more
+    # may go. The disk guard then stops a replica that goes on.
+    held: list[tuple[Item | None, str, int]] = [(each, each.owner, each.size.of(unit)) for each in results]
     held += [(None, owner, size) for owner, size in sorted(growing.items())]
-    in_turn = takewhile(lambda each: each is not None, eviction_order(held))
-    return [*forgotten, *(each for each in in_turn if each is not None)]
+    old = list[Item]()
+    newer = list[Item]()
+    for result in eviction_order(held):
+        if result is None:
+            break
+        # A flood of tiny sandboxes must cost only its own owner.
+        goes_early = result.is_old and not result.is_awaited and unit != "count"
+        (old if goes_early else newer).append(result)
+    # Likewise, a result that may not go yet shields the newer results of owners who hold less.
+    in_turn = takewhile(lambda each: is_urgent or not (each.is_fresh or each.is_awaited), newer)
+    return [*forgotten, *old, *last_copies, *in_turn]
 
 
 def _sparing(chosen: list[Item], shortage: Shortage, needed: int) -> list[Victim]:
-    """Spare what the last and perhaps very large result has made unnecessary: its owner's older ones, and logs."""
+    """Spare what the last and perhaps very large result has made unnecessary: old ones, its owner's, and logs."""
     if not chosen:
         return []
     unit = shortage.unit
@@ -140,12 +149,14 @@ def _sparing(chosen: list[Item], shortage: Shortage, needed: int) -> list[Victim
     for item in reversed(chosen):
         # The other owners held more when their turn came, and forgotten results are cheaper.
         is_peer_of_last = item.owner == last.owner and item.cost == last.cost
+        # A last copy is never spared, because it may share its blobs with a later one.
+        may_stay = item.cost.is_result and (is_peer_of_last or item.is_old or last.cost is Cost.LAST_COPY)
         size = item.size.of(unit)
         logs = item.logs.of(unit)
-        if is_peer_of_last and size <= surplus:
+        if may_stay and size <= surplus:
             surplus -= size
             continue
-        keeps_logs = is_peer_of_last and item.cost is Cost.RESULT and 0 < logs < size and logs <= surplus
+        keeps_logs = may_stay and item.cost is Cost.RESULT and 0 < logs < size and logs <= surplus
         surplus -= logs if keeps_logs else 0
         victims.append(Victim(item, shortage.cause, keeps_logs))
     return victims[::-1]

@@ -8,7 +8,16 @@ from typing import Literal, NamedTuple, TypeAlias
 from msgspec import Struct
 
 Kind: TypeAlias = Literal[
-    "running", "results", "local_results", "checkpoints", "weights", "uploads", "setups", "caches", "bundles"
+    "running",
+    "results",
+    "local_results",
+    "environments",
+    "checkpoints",
+    "weights",
+    "uploads",
+    "setups",
+    "caches",
+    "bundles",
 ]
 Unit: TypeAlias = Literal["bytes", "inodes", "count"]
 
@@ -20,15 +29,19 @@ class Cost(IntEnum):
     """What a failed setup or an interrupted transfer has left."""
     UNUSED = 1
     """No live job uses it, and it can be fetched or built again."""
-    SPARE = 2
+    ENVIRONMENT = 2
+    """The packages that an ended job has installed in its sandbox."""
+    SPARE = 3
     """A live job may need it here later, and it can be fetched again."""
-    FORGOTTEN = 3
+    FORGOTTEN = 4
     """A result that nobody can request, because the cluster no longer lists its job."""
-    RESULT = 4
+    LAST_COPY = 5
+    """The last copy of a recently used model, or of its engine. It outlasts the results that are old."""
+    RESULT = 6
     """A user made it, and it may be the only copy."""
-    KEPT = 5
+    KEPT = 7
     """A result that its owner keeps. Never removed."""
-    IN_USE = 6
+    IN_USE = 8
     """A replica needs it, or the node cannot find out whether one does. Never removed."""
 
     @property
@@ -61,6 +74,8 @@ class Item(Struct, frozen=True, kw_only=True, gc=False):
     owner: str = ""
     is_fresh: bool = False
     """For a result: its owner has had no time to collect or keep it."""
+    is_old: bool = False
+    """For a result: it goes before a model's last copy, and before any newer result."""
     is_awaited: bool = False
     """For a result: a live job takes it as an input."""
     logs: Size = Size()

@@ -26,6 +26,8 @@ ROOM_SHARE, ROOM_BYTES_MAX = 0.03, 8 * GIB
 ROOM_INODES_MAX, INODES_MIN = 100_000, 1000
 # A node that has reported a low disk needs this much more to open again, so that the condition does not flap.
 HYSTERESIS = 1.25
+# Batches prefer other nodes below this multiple of the level `room`.
+CROWDED_FACTOR = 2
 
 
 class Space(Struct, frozen=True, kw_only=True):
@@ -59,6 +61,11 @@ class Space(Struct, frozen=True, kw_only=True):
         """Return whether replicas would fail here at once."""
         factor = HYSTERESIS if was_low else 1.0
         return self.free_bytes < self.free_min_bytes * factor or self.free_inodes < self.inodes_min * factor
+
+    def is_crowded(self, *, was_crowded: bool) -> bool:
+        """Return whether a few more jobs would make room short."""
+        factor = CROWDED_FACTOR * (HYSTERESIS if was_crowded else 1.0)
+        return self.free_bytes < self.room_bytes * factor or self.free_inodes < self.room_inodes * factor
 
     def is_short(self, expected_bytes: int = 0) -> bool:
         """Return whether room is short, or will be once `expected_bytes` have been written."""

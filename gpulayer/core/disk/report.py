@@ -55,7 +55,7 @@ def report_of(name: str, space: Space, items: Sequence[Item]) -> Report:
 def _part_of(item: Item) -> str:
     if item.cost is Cost.KEPT:
         return "kept"
-    return "results" if item.kind == "local_results" else item.kind
+    return "results" if item.kind in ("local_results", "environments") else item.kind
 
 
 def rounded(report: Report) -> DiskUse:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.core.disk.budget import Shortage
 from gpulayer.core.disk.items import Cost, Item, Size
@@ -19,6 +20,8 @@ from gpulayer.model.units import Instant, format_bytes
 SANDBOXES_MAX = 100_000
 # A job may legitimately leave the disk short. Its owner then has this long to collect or keep its results.
 FRESH_SECONDS = 86400.0
+# A result of this age is worth less than a model that has been used since.
+OLD_SECONDS = 30 * 86400.0
 # Nobody can request the files of a job that the cluster no longer lists. They go this long after their attempt's end.
 FORGOTTEN_SECONDS = 7 * 86400.0
 # A running sandbox counts as growing for this long after it has gained this share.
@@ -35,6 +38,10 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     """For a kept job: the owner's --max-kept, as in ClusterPolicy.kept_mib."""
     is_awaited: bool = False
     """A live job takes inputs from it, or it starts again with its own files."""
+    may_lose_environment: bool = False
+    """No job needs the packages in its ended sandboxes. A leader of an earlier release never sets this."""
+    asks_if_empty: bool = False
+    """The node is to report if the job has left no files."""
 
 
 class Standings(Struct, frozen=True):
@@ -52,6 +59,8 @@ class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
     size: Size
     logs: Size
     """The part of `size` that gpulayer has written."""
+    packages: Size = Size()
+    """The part of `size` that installers have written."""
     is_being_read: bool = False
 
 
@@ -68,6 +77,27 @@ def standing_of(state: ClusterState, job: Job, awaited: Container[JobId] = ()) -
         kept_mib_max=state.policy.kept_mib(job.owner) if job.is_kept else None,
         is_awaited=job.id in awaited,
     )
+
+
+def may_lose_environment(job: Job, needed: Container[str]) -> bool:
+    """`needed` has the jobs whose files a live job uses. The tasks of an array end long before the array does."""
+    has_ended = not job.is_live or job.tasks is not None
+    return has_ended and not job.is_kept and job.spec.reuse is None and job.id not in needed
+
+
+def items_of_sandbox(sandbox: EndedSandbox, standings: Standings | None, now_utc: float) -> list[Item]:
+    """Return the sandbox's result, and its environments as a separate item if they may go first."""
+    result = result_of(sandbox, standings, now_utc)
+    packages = sandbox.packages
+    if standings is None or result.cost is not Cost.RESULT or not packages.inodes:
+        return [result]
+    if not standings.jobs[sandbox.job].may_lose_environment:
+        return [result]
+    rest = Size(sandbox.size.bytes - packages.bytes, sandbox.size.inodes - packages.inodes)
+    environments = Item(
+        kind="environments", name=sandbox.name, cost=Cost.ENVIRONMENT, size=packages, used_at_utc=sandbox.ended_at_utc
+    )
+    return [replace(result, size=rest), environments]
 
 
 def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float) -> Item:
@@ -91,6 +121,7 @@ def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float
         expires_at_utc=sandbox.ended_at_utc + FORGOTTEN_SECONDS if standing is None else None,
         owner=(standing and standing.owner) or sandbox.user,
         is_fresh=is_expected and now_utc - sandbox.ended_at_utc < FRESH_SECONDS,
+        is_old=now_utc - sandbox.ended_at_utc > OLD_SECONDS,
         is_awaited=standing is not None and standing.is_awaited,
     )
 
@@ -99,7 +130,13 @@ def local_result_of(name: str, size: Size, ended_at_utc: float, now_utc: float) 
     """No cluster lists a local run, but its owner has been told where the files are. So they never expire."""
     is_fresh = now_utc - ended_at_utc < FRESH_SECONDS
     return Item(
-        kind="local_results", name=name, cost=Cost.RESULT, size=size, used_at_utc=ended_at_utc, is_fresh=is_fresh
+        kind="local_results",
+        name=name,
+        cost=Cost.RESULT,
+        size=size,
+        used_at_utc=ended_at_utc,
+        is_fresh=is_fresh,
+        is_old=now_utc - ended_at_utc > OLD_SECONDS,
     )
 
 

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import islice
 
 from gpulayer.core.cluster.commands import Command, ForgetJobs
-from gpulayer.model.ids import RETRY_KEY_PREFIX, NodeId
+from gpulayer.core.cluster.retention import may_be_noted_as_empty
+from gpulayer.core.disk.results import awaited_jobs
+from gpulayer.core.views.needed_files import used_by_live_jobs
+from gpulayer.model.ids import RETRY_KEY_PREFIX, JobId, NodeId
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.fair_share import eviction_order
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.features import level_of
 from gpulayer.model.units import NEVER, Duration, Instant
 
 ENDED_JOBS_MAX = 10_000
+# This share of an owner's ended jobs, the latest, never goes early. Their logs may not have been read yet.
+LATEST_SHARE = 0.25
+# From this share of ENDED_JOBS_MAX on, the nodes report which jobs left no files.
+ASKING_SHARE = 0.5
 # Retention periods, in seconds of cluster time.
 ANSWERS_KEPT_SECONDS = 24 * 3600.0
 # Longer than all of a client's tries together.
@@ -80,13 +89,7 @@ def overdue(state: ClusterState) -> ForgetJobs:
 
     Ended jobs beyond ENDED_JOBS_MAX are taken from the owner who has the most, so that nobody can evict the others'.
     """
-    ended = sorted(
-        (max(job.ended_at_utc, job.retention.released_at_utc), job.id, job.owner)
-        for job in state.jobs.values()
-        if job.ended_at_utc is not None and not job.is_kept
-    )
-    surplus = min(FORGET_BATCH, len(ended) - ENDED_JOBS_MAX)
-    jobs = list(islice(eviction_order([(job, owner, 1) for _, job, owner in ended]), surplus)) if surplus > 0 else []
+    jobs = _surplus_jobs(state)
     answers = sorted(
         (answer.at_utc, key)
         for key, answer in state.answers.items()
@@ -104,6 +107,32 @@ def overdue(state: ClusterState) -> ForgetJobs:
         join_tokens=tuple(id for _, id in tokens),
         nodes=tuple(_long_lost(state)[: FORGET_BATCH - len(jobs) - len(answers) - len(tokens)]),
     )
+
+
+def _surplus_jobs(state: ClusterState) -> list[JobId]:
+    """Each owner loses the jobs that left no files first, and otherwise the oldest."""
+    ended = [job for job in state.jobs.values() if job.ended_at_utc is not None and not job.is_kept]
+    surplus = min(FORGET_BATCH, len(ended) - ENDED_JOBS_MAX)
+    if surplus <= 0:
+        return []
+    ended.sort(key=lambda job: (max(job.ended_at_utc or 0.0, job.retention.released_at_utc), job.id))
+    needed = used_by_live_jobs(state) | awaited_jobs(state)
+    totals = Counter(job.owner for job in ended)
+    seen = Counter[str]()
+    early = set()
+    for job in ended:
+        seen[job.owner] += 1
+        is_among_latest = seen[job.owner] > totals[job.owner] * (1 - LATEST_SHARE)
+        if not is_among_latest and job.id not in needed and job.retention.is_empty:
+            early.add(job.id)
+    ended.sort(key=lambda job: job.id not in early)
+    return list(islice(eviction_order([(job.id, job.owner, 1) for job in ended]), surplus))
+
+
+def asks_if_empty(state: ClusterState, job: Job) -> bool:
+    """Return whether the job's node is to search its sandbox. Until it reports, the job counts as having files."""
+    is_near_bound = len(state.jobs) > ENDED_JOBS_MAX * ASKING_SHARE
+    return is_near_bound and state.feature_level >= level_of("NoteEmptyJobs") and may_be_noted_as_empty(job)
 
 
 def _long_lost(state: ClusterState) -> list[NodeId]:

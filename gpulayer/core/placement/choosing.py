@@ -143,6 +143,16 @@ class NodeChoice:
             holders = self._index.with_image.get(image.key, set())
             if found := self._best_among(job, own, ("image", image.key), holders, holders.__contains__):
                 return found
+        found = self._best_anywhere(job, own)
+        if found and job.spec.kind == "batch" and not self._has_disk_room(found[0][1]):
+            with_room = self._best_among(job, own, ("disk", ""), self._index.state.nodes, self._has_disk_room)
+            return [place for place in with_room if not self._is_loan(job, place[1])] or found
+        return found
+
+    def _has_disk_room(self, node: NodeId) -> bool:
+        return not self._index.state.nodes[node].capabilities.is_disk_crowded
+
+    def _best_anywhere(self, job: Job, own: Mapping[NodeId, int]) -> Ranking:
         needs = job.spec.requirements
         found = self._best_unreserved(job, own)
         reserved = (node for node in self._reservations.by_node if node not in own and self._index.offer(needs, node))
@@ -173,7 +183,7 @@ class NodeChoice:
         candidates: Iterable[NodeId],
         has_it: Callable[[NodeId], bool],
     ) -> Ranking:
-        """Like `best`, among the nodes that have `what`: a stopped sandbox with a key, or an image."""
+        """Like `best`, among the nodes that have `what`: a stopped sandbox with a key, an image, or disk space."""
         needs = self._index.general(job.spec.requirements)
         nodes = self._index.state.nodes
         if (key := (*what, needs)) not in self._preferred:

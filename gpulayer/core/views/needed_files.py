@@ -50,6 +50,14 @@ def needed_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
     return found
 
 
+def used_by_live_jobs(state: ClusterState) -> set[str]:
+    """Return the jobs that a live job resumes, or whose sandbox it names."""
+    found = set[str]()
+    for job in state.live_jobs():
+        found.update(_SANDBOX_PATH.findall(_paths_of(job)), _resumed_by(state, job))
+    return found
+
+
 def _paths_of(job: Job) -> str:
     """Return the text in which a job may name a path that it depends on."""
     texts = [job.spec.workdir or ""]

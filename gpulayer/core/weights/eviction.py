@@ -21,7 +21,9 @@ class Needed(Struct, frozen=True, kw_only=True):
     required: frozenset[str] = frozenset()
     """Never deleted: a job runs or is about to run with it there, or it is one of the last copies of an upload."""
     wanted: frozenset[str] = frozenset()
-    """Of a live job. It is deleted last, and only for a required set."""
+    """Of a live job. It is not deleted for another spare copy."""
+    last_copies: frozenset[str] = frozenset()
+    """Of a recently used model, which relies on this node to keep it (last_copies.py)."""
 
 
 class StoredSet(NamedTuple):
@@ -57,6 +59,8 @@ def _unsized(stored: StoredSet, needed: Needed | None, now_utc: float) -> Item:
         cost = Cost.IN_USE
     elif is_upload:
         cost = Cost.RESULT
+    elif stored.key in needed.last_copies:
+        cost = Cost.LAST_COPY
     else:
         cost = Cost.SPARE if stored.key in needed.wanted else Cost.UNUSED
     return Item(

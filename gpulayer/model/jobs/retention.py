@@ -30,6 +30,8 @@ class Retention(Struct, frozen=True, kw_only=True):
     removed_at_utc: float = 0.0
     removed_from: str = ""
     """The name of the node that did so last."""
+    is_empty: bool = False
+    """The job is known to have left no files."""
 
 
 class Removal(Struct, frozen=True, kw_only=True):

@@ -169,6 +169,8 @@ class Capabilities(Struct, frozen=True, kw_only=True):
     """The sorted keys of the sets of weights that it has."""
     software: tuple[tuple[str, str], ...] | None = None
     """Sorted names (model/nodes/software.py), each with its version or "". None until the node reports them."""
+    is_disk_crowded: bool = False
+    """New files will soon displace old ones, so batches prefer other nodes."""
 
 
 class Block(Struct, frozen=True, kw_only=True):

@@ -363,6 +363,8 @@ _ROWS: tuple[Feature, ...] = (
     Feature(
         level=5, name="GPUs with an idle notebook", formats=("Accelerator.notebook_mib", "Requirements.is_from_shell")
     ),
+    Feature(level=5, name="preferring a disk with room", formats=("Capabilities.is_disk_crowded",)),
+    Feature(level=5, name="forgetting jobs without files first", formats=("NoteEmptyJobs", "Retention.is_empty")),
     # Add new features above this line.
 )
 

@@ -6,7 +6,9 @@ when core/disk/schedule.py says so, or when a store asks for room.
 
 from __future__ import annotations
 
+import math
 import os
+import sys
 import time
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
@@ -29,6 +31,7 @@ from gpulayer.core.disk.schedule import Schedule
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.jobs.retention import REMOVALS_MAX
 from gpulayer.node.disk import pruned_jobs, records
+from gpulayer.node.disk.empty_jobs import EmptyJobs
 from gpulayer.node.disk.stores import FileSystem, Stores
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.runtime.drive import now
@@ -46,6 +49,8 @@ CHOICES_MAX = 3
 AHEAD_BYTES = 4 * 2**30
 # A job that has just ended holds its sandboxes until the next sweep of checkpoints.
 RELEASE_SECONDS_MAX = 5.0
+# `job keep` waits this long for exact sizes. The walk goes on, so a repeated request gets them.
+KEEP_SECONDS_MAX = 2.0
 
 
 class _Survey(NamedTuple):
@@ -66,6 +71,7 @@ class DiskKeeper:
     ) -> None:
         self.reports: tuple[Report, ...] = ()
         self._stores = stores
+        self._empty_jobs = EmptyJobs(stores.sandboxes.root)
         self._node = node
         self._own_events = own_events
         self._free_min_bytes = free_min_bytes
@@ -85,6 +91,8 @@ class DiskKeeper:
     @property
     def freeable_bytes(self) -> int:
         """How much the node could remove for a replica that goes on writing."""
+        if not self.reports:
+            return sys.maxsize  # not known yet, so only storage.free_min stops a replica
         own = self._of_sandboxes()
         return 0 if own is None else own.freeable_now
 
@@ -103,6 +111,10 @@ class DiskKeeper:
     # --- in the background ------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            await self._poll(nursery)
+
+    async def _poll(self, nursery: trio.Nursery) -> None:
         schedule = Schedule()
         while True:
             await next_tick(FAST_POLL_SECONDS if schedule.is_filling else POLL_SECONDS)
@@ -114,7 +126,7 @@ class DiskKeeper:
             self._is_requested = False
             try:
                 async with self._lock:
-                    await self._round()
+                    await self._round(nursery)
             except OSError as error:  # a failing disk must not end the daemon (P10)
                 log.warning("disk.not_surveyed", reason=error.strerror, path=str(error.filename))
             schedule.surveyed(await self._read_spaces(), changes, now(), work_seconds=time.process_time() - began)
@@ -139,7 +151,7 @@ class DiskKeeper:
                 found[name] = space_of(path, self._free_min_bytes)
         return found
 
-    async def _round(self) -> None:
+    async def _round(self, nursery: trio.Nursery) -> None:
         survey = await self._survey()
         for choose in (_expired, self._for_shortages):
             for _ in range(CHOICES_MAX):
@@ -153,11 +165,11 @@ class DiskKeeper:
                     break
         await self._report(survey)
         if survey.standings is not None and survey.ended:
+            empty = self._empty_jobs
+            if empty.is_due() and (asked := await self._in_thread(empty.to_search, survey.ended, survey.standings)):
+                nursery.start_soon(empty.report, self._node(), asked)
             with suppress(OSError):
-                disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
-                for job, figures in (
-                    await self._in_thread(over_limit, survey.ended, survey.standings, disk_bytes)
-                ).items():
+                for job, figures in (await self._over_limit(survey.ended, survey.standings)).items():
                     await records.release(self._node(), job, figures)
 
     def _for_shortages(self, survey: _Survey) -> list[Victim]:
@@ -201,8 +213,7 @@ class DiskKeeper:
         async with self._lock:
             ended, _ = await self._in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
         known = await standings_of(node, {each.job for each in ended})
-        disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
-        found = await self._in_thread(over_limit, ended, Standings({**known.jobs, job: standing}), disk_bytes)
+        found = await self._over_limit(ended, Standings({**known.jobs, job: standing}), KEEP_SECONDS_MAX)
         self.survey_soon()
         return found.get(job, "")
 
@@ -233,6 +244,22 @@ class DiskKeeper:
         # A daemon that is stopping does not wait for a walk of the disk.
         return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True, limiter=self._one_thread)
 
+    async def _over_limit(
+        self, ended: list[EndedSandbox], standings: Standings, seconds_max: float = math.inf
+    ) -> dict[JobId, str]:
+        """Measure an owner's kept results again before they count as too large: files may have been deleted by hand."""
+        disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
+        found = await self._in_thread(over_limit, ended, standings, disk_bytes)
+        if not found:
+            return {}
+        owners = {standings.jobs[job].owner for job in found}
+        kept = {job for job, each in standings.jobs.items() if each.kept_at_utc is not None and each.owner in owners}
+        with trio.move_on_after(seconds_max):
+            await self._in_thread(self._stores.measure_again, [each.name for each in ended if each.job in kept])
+            ended, _ = await self._in_thread(self._stores.survey_sandboxes, self._node().replicas.supervisor.live)
+            found = await self._in_thread(over_limit, ended, standings, disk_bytes)
+        return found
+
     async def _survey(self, also: JobId | None = None) -> _Survey:
         node = self._node()
         live = node.replicas.supervisor.live
@@ -258,6 +285,8 @@ class DiskKeeper:
         """Remove the caches, and then the results that the leader allows. Return whether that was all of them."""
         node = self._node()
         live = node.replicas.supervisor.live
+        if not await records.may_lose_environments(node, victims, survey.ended):
+            return False
         if caches := [each for each in victims if not each.item.cost.is_result]:
             log.info("disk.freed", items=len(caches), bytes=sum(each.item.size.bytes for each in caches))
             await self._remove_in_thread(caches, live)

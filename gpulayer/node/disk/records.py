@@ -63,6 +63,16 @@ async def _needed_bundles(node: NodeFacade) -> list[str]:
     return list(json.loads(await ask_leader(node, head))["bundles"])
 
 
+async def may_lose_environments(node: NodeFacade, victims: Iterable[Victim], sandboxes: Iterable[EndedSandbox]) -> bool:
+    """Ask the leader again, because a job may have been kept while its sandbox was being measured."""
+    names = {each.item.name for each in victims if each.item.kind == "environments"}
+    if not names:
+        return True
+    jobs = {each.job for each in sandboxes if each.name in names}
+    standings = await _unless_leaderless(lambda: standings_of(node, jobs))
+    return standings is not None and all(each.may_lose_environment for each in standings.jobs.values())
+
+
 def grouped(
     victims: Iterable[Victim], sandboxes: Iterable[EndedSandbox], sets: Mapping[str, Stored]
 ) -> list[tuple[Removal, list[Victim]]]:

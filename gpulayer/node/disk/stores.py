@@ -11,10 +11,12 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import structlog
+
 from gpulayer.core.disk.budget import Victim
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.pruning import JobFiles
-from gpulayer.core.disk.results import EndedSandbox, Growth, Standings, result_of
+from gpulayer.core.disk.results import EndedSandbox, Growth, Standings, items_of_sandbox
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.locations import LOCAL_RESULTS_NAME
@@ -27,6 +29,8 @@ from gpulayer.runtime.storage.local_results import LocalResults
 from gpulayer.runtime.storage.removal import usage_below
 from gpulayer.runtime.weights import usage as weight_usage
 from gpulayer.runtime.weights.store import WeightStore
+
+log = structlog.get_logger()
 
 
 class Needs(NamedTuple):
@@ -94,7 +98,7 @@ class Stores:
         """Return all items by the number of their device. `reserved_mib` has every live attempt."""
         now_utc = time.time()
         setups = self.sandboxes.setups
-        in_sandboxes = [result_of(each, needs.standings, now_utc) for each in ended]
+        in_sandboxes = [item for each in ended for item in items_of_sandbox(each, needs.standings, now_utc)]
         in_sandboxes += self._in_use(others, reserved_mib, needs.standings, now)
         in_sandboxes += setups.items([self.sandboxes.path(each) for each in reserved_mib], now_utc)
         in_sandboxes += self.sandboxes.caches.items(partial(self.sandboxes.fate_of, reserved_mib.__contains__))
@@ -153,10 +157,16 @@ class Stores:
             found.setdefault(device, FileSystem(name, path)).items += items.get(name, ())
         return found
 
+    def measure_again(self, sandboxes: Iterable[str]) -> list[AttemptId]:
+        """Walk these ended sandboxes, and return those that differ from the latest survey."""
+        return [
+            each for each in map(attempt_id, sandboxes) if each is not None and not self._usage.is_as_surveyed(each)
+        ]
+
     def are_as_surveyed(self, victims: Sequence[Victim]) -> bool:
         """Measure the results among the victims again. They may have been changed by hand, or be being copied."""
-        attempts = (attempt_id(each.item.name) for each in victims if each.item.kind == "results")
-        changed = [each for each in attempts if each is not None and not self._usage.is_as_surveyed(each)]
+        names = {each.item.name for each in victims if each.item.kind in ("results", "environments")}
+        changed = self.measure_again(names)
         local = (victim.item for victim in victims if victim.item.kind == "local_results")
         changed_local = [item for item in local if not self._local_results.is_as_surveyed(item)]
         return not changed and not changed_local
@@ -171,6 +181,11 @@ class Stores:
                     if attempt is not None and attempt not in live and attempt not in self._checkpoints:
                         self._usage.remove(attempt, keeps_logs=keeps_logs)
                         has_removed_sandbox = True
+                case "environments":
+                    attempt = attempt_id(item.name)
+                    if attempt is not None and not self.is_any_in_use([attempt], live):
+                        log.info("disk.environment_removed", attempt=item.name, bytes=item.size.bytes)
+                        self._usage.remove_environments(attempt)
                 case "local_results":
                     self._local_results.remove(item)
                 case "weights" | "uploads":

@@ -123,6 +123,7 @@ class OwnRecord:
         self._meter = LoadMeter(data_dir)
         self._disks: tuple[DiskUse, ...] = ()
         self._freeable_mib = 0
+        self._is_disk_crowded = False
         self._gpu_load = GpuLoadMeter()
         self._room = ReservableSpace(host.disk_free_mib)
         self._declared_drivers = declared_drivers(config.accelerators)
@@ -183,6 +184,7 @@ class OwnRecord:
             drivers=tuple(sorted({**self._declared_drivers, **dict(host.drivers), **dict(inventory.drivers)}.items())),
             disk_mib=host.disk_mib,
             disk_usable_mib=self._config.disk_mib or self._room.mib,
+            is_disk_crowded=self._is_disk_crowded,
             volumes=self._volumes,
             gpus_excluded=len(inventory.excluded),
             numa=host.numa,
@@ -246,6 +248,9 @@ class OwnRecord:
         was_full = [each.is_full_of_kept for each in self._disks]
         self._disks = tuple(map(rounded, reports))
         self._freeable_mib = sum(sum(each.freeable.values()) for each in reports if each.name == "data") // 2**20
+        spaces = {each.name: each.space for each in reports}
+        space = spaces.get("sandboxes") or spaces.get("data")
+        self._is_disk_crowded = space is not None and space.is_crowded(was_crowded=self._is_disk_crowded)
         is_large_cluster = self._context.member_count() * LOAD_SECONDS_PER_NODE > LOAD_SECONDS
         if not is_large_cluster or was_full != [each.is_full_of_kept for each in self._disks]:
             self._load = replace(self._load or self._meter.measure(), disks=self._disks)

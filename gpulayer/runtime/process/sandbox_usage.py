@@ -16,13 +16,15 @@ from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.results import EndedSandbox
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.checkpoints.work_path import moved_work
+from gpulayer.runtime.process import saved_usage
 from gpulayer.runtime.process.reused_directories import without_readers
 from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.storage.installed_packages import package_directories, remove_packages
 from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree, usage_below
 
 log = structlog.get_logger()
 
-# An ended sandbox rarely changes, so it is measured again only after this long, and only this many in one call.
+# An ended sandbox rarely changes, so its saved size is checked only after this long, and only this many in one call.
 MEASURE_AGAIN_SECONDS = 3600.0
 MEASURED_AGAIN_MAX = 5000
 _WORK = "work"
@@ -45,6 +47,7 @@ class SandboxUsage:
         self._known: dict[str, _Measured] = {}
         self._irremovable: set[str] = set()
         """Left out of the surveys. The node would otherwise announce their removal again and again."""
+        self._with_irremovable_packages: set[str] = set()
 
     def survey(self, in_use: Container[AttemptId]) -> tuple[list[EndedSandbox], list[AttemptId]]:
         """Return the ended sandboxes, and the attempts of the others."""
@@ -79,17 +82,28 @@ class SandboxUsage:
     def is_as_surveyed(self, attempt: AttemptId) -> bool:
         """Measure a sandbox that is about to go. If it has changed, the next survey has the new figures."""
         before = self._known.get(str(attempt))
-        now = self._measure(attempt)
+        now = self._measure(attempt, trusts_saved=False)
         now = now._replace(sandbox=replace(now.sandbox, is_being_read=self._is_being_read(attempt)))
         self._known[str(attempt)] = now
         return before is not None and before.sandbox == now.sandbox
 
-    def _measure(self, attempt: AttemptId) -> _Measured:
+    def _usage_of_job(self, attempt: AttemptId, *, trusts_saved: bool) -> saved_usage.Usage:
+        path, *outside = self._sandboxes.directories(attempt)
+        roots = [path / each for each in _OF_THE_JOB if os.path.lexists(path / each)] + outside
+        stamp = saved_usage.stamp_of(roots)
+        saved = saved_usage.read(path)
+        if trusts_saved and saved is not None and saved.stamp == stamp:
+            return saved
+        packages = freed_by_removing(path / _WORK / each for each in package_directories(path / _WORK))
+        usage = saved_usage.Usage(stamp=stamp, files=Size(*freed_by_removing(roots)), packages=Size(*packages))
+        if usage != saved:
+            saved_usage.save(path, usage)
+        return usage
+
+    def _measure(self, attempt: AttemptId, *, trusts_saved: bool = True) -> _Measured:
         path = self._sandboxes.path(attempt)
         content = self._sandboxes.read_attempt(attempt) or {}
-        _, *outside = self._sandboxes.directories(attempt)
-        inside = [path / each for each in _OF_THE_JOB if os.path.lexists(path / each)]
-        files = freed_by_removing([*inside, *outside])
+        usage = self._usage_of_job(attempt, trusts_saved=trusts_saved)
         logs = freed_by_removing([path], without=_OF_THE_JOB)
         sandbox = EndedSandbox(
             name=str(attempt),
@@ -97,8 +111,9 @@ class SandboxUsage:
             job_name=str(content.get("job_name") or attempt.replica.job),
             user=str(content.get("user") or ""),
             ended_at_utc=self._sandboxes.ended_at_utc(attempt),
-            size=Size(files[0] + logs[0], files[1] + logs[1]),
+            size=Size(usage.files.bytes + logs[0], usage.files.inodes + logs[1]),
             logs=Size(*logs),
+            packages=Size() if str(attempt) in self._with_irremovable_packages else usage.packages,
         )
         return _Measured(sandbox, time.monotonic(), has_link=(path / _WORK).is_symlink())
 
@@ -129,6 +144,19 @@ class SandboxUsage:
         if any(os.path.lexists(each) for each in targets):
             log.warning("sandbox.not_removed", path=str(path), hint="remove what is left of it as root")
             self._irremovable.add(str(attempt))
+
+    def remove_environments(self, attempt: AttemptId) -> None:
+        """Remove the packages that the job has installed, unless a copy has just begun."""
+        path = self._sandboxes.path(attempt)
+        self._known.pop(str(attempt), None)
+        saved_usage.discard(path)
+        # Holding the lock would make a copy of the results fail, and a copy skips environments.
+        if self._is_being_read(attempt):
+            return
+        with suppress(OSError), saved_usage.keeping_time(path):
+            remove_packages(path / _WORK, path / _REMOVED)
+        if package_directories(path / _WORK):
+            self._with_irremovable_packages.add(str(attempt))
 
     def remove_unowned(self) -> None:
         """Remove the reused directories of the sandboxes that are gone."""

@@ -4,6 +4,7 @@
     bundle.done    the bundle that has been unpacked into work/; written by the daemon
     ready.done     its time is when a service was first ready; written by the daemon
     check.json     the stage of the newest run's health check; written by the daemon
+    usage.json     the size of the job's files; written by the daemon after the attempt's end
     shim.json, shim.sock, runs/, logs/   written by the shim
     sockets/       the sockets of a job that may use Slurm's commands (job_socket.py)
     work/          the default working directory; with --reuse, a link (reused_directories.py)

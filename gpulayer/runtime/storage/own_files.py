@@ -55,6 +55,15 @@ def own_files(sandbox: Path, workdir: str | None) -> OwnFiles:
     return found
 
 
+def has_left_no_files(sandbox: Path) -> bool:
+    """Return whether an ended batch has added nothing to its bundle and inputs. Its log files count as results."""
+    try:
+        prepared_at_ns = max(_written_at_ns(sandbox / name) for name in ("bundle.done", "inputs.done"))
+        return all(at_ns <= prepared_at_ns for at_ns in _changes(str(sandbox / "work"), with_logs=True))
+    except (OSError, GpulayerError):
+        return False
+
+
 def _is_shared(directory: str) -> bool:
     mounts = Path("/proc/self/mountinfo").read_text(errors="replace")
     return file_system_of(directory, mounts) in NETWORK_FILE_SYSTEMS
@@ -72,7 +81,7 @@ def _written_at_ns(path: Path) -> int:
     return path.stat().st_mtime_ns if path.exists() else 0
 
 
-def _changes(directory: str) -> Iterator[int]:
+def _changes(directory: str, *, with_logs: bool = False) -> Iterator[int]:
     """Yield when each file that counts was last changed, from the top down. Raises TimeoutError in a huge tree."""
     deadline = time.monotonic() + SEARCH_SECONDS_MAX
     with closing(TreeReader(directory)) as reader:
@@ -83,7 +92,7 @@ def _changes(directory: str) -> Iterator[int]:
             path = pending.popleft()
             with suppress(FileNotFoundError):  # the service is running
                 kind, status, _ = reader.entry(path)
-                if kind == "file" and not _is_log(path):
+                if kind == "file" and (with_logs or not _is_log(path)):
                     yield status.st_ctime_ns
                 if kind == "directory" and not _is_derived(reader.whole_path(path)):
                     pending += [f"{path}/{below}" for below in reader.names_in(path)]

@@ -8,12 +8,11 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.commands import KeepResults, SetOwnerLimits, StopJob
 from gpulayer.core.disk import results
 from gpulayer.core.disk.budget import Shortage, choose, expired, removable
-from gpulayer.core.disk.items import Cost, Item, Size
+from gpulayer.core.disk.items import Cost, Size
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.report import report_of
 from gpulayer.core.disk.results import (
     FORGOTTEN_SECONDS,
-    EndedSandbox,
     Growth,
     Standing,
     Standings,
@@ -24,25 +23,10 @@ from gpulayer.core.disk.results import (
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.model.scheduling.owner_limits import LIFTED
 from tests.core.cluster.states import CANCELLED, batch, service
+from tests.core.disk.items import MIB, gone, item, sandbox
 from tests.core.placement.shared_cluster import Shared
 from tests.sim import disk
 from tests.suite import simulator_seeds
-
-MIB = 2**20
-
-
-def item(name, size, cost=Cost.RESULT, at=0, **more):
-    kind = "results" if cost >= Cost.FORGOTTEN else "weights"
-    return Item(kind=kind, name=name, cost=cost, size=Size(size, 1), used_at_utc=at, owner=name[:3], **more)
-
-
-def gone(items, amount, **more):
-    victims = choose(items, [Shortage(cause="space", unit="bytes", amount=amount, **more)]).victims
-    return [each.item.name + " but its logs" * each.keeps_logs for each in victims]
-
-
-def sandbox(job, size=MIB, at=0.0):
-    return EndedSandbox(name=job, job=job, job_name=job, user="", ended_at_utc=at, size=Size(size, 1), logs=Size())
 
 
 @pytest.mark.randomized
@@ -66,9 +50,10 @@ def test_a_large_result_stays_on_a_disk_with_room():
 
 def test_items_go_in_the_order_of_their_cost():
     items = [item(cost.name, 10, cost, at=-cost) for cost in Cost]
-    assert gone(items, 50) == ["LEFTOVER", "UNUSED", "SPARE", "FORGOTTEN", "RESULT"]
-    assert gone(items, 51) == ["LEFTOVER", "UNUSED", "SPARE"], "the results would not suffice"
-    assert gone(items, 51, least=35) == ["LEFTOVER", "UNUSED", "SPARE", "FORGOTTEN"]
+    caches = ["LEFTOVER", "UNUSED", "ENVIRONMENT", "SPARE"]
+    assert gone(items, 70) == [*caches, "FORGOTTEN", "LAST_COPY", "RESULT"]
+    assert gone(items, 71) == caches, "the results would not suffice"
+    assert gone(items, 71, least=45) == [*caches, "FORGOTTEN"]
 
 
 def test_the_owner_who_holds_most_loses_the_oldest():

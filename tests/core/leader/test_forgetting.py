@@ -3,13 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import ForgetJobs, KeepResults, StopJob
+from gpulayer.core.cluster.commands import ForgetJobs, KeepResults, NoteEmptyJobs, ReplicaEnded, StopJob
 from gpulayer.core.leader import forgetting
 from gpulayer.core.leader.forgetting import FORGET_INTERVAL, Forgetting, overdue
 from gpulayer.model.ids import RETRY_KEY_PREFIX
 from gpulayer.model.units import NEVER
 from tests.core.cluster.founding import founded, token
-from tests.core.cluster.states import CANCELLED, admit, batch, submit
+from tests.core.cluster.states import CANCELLED, admit, batch, submit, succeeded
+from tests.core.placement.shared_cluster import Shared
 
 START, DAY, YEAR = founded().state.time_utc, 86400, 365 * 86400
 
@@ -132,3 +133,22 @@ def test_a_lost_node_stays_while_it_votes_or_holds_an_instance():
         assert overdue(replace(state, **{role: frozenset({"n-n1"})})).nodes == ()
     cluster.plan()
     assert overdue(replace(state, jobs=cluster.state.jobs)).nodes == ()
+
+
+@pytest.mark.parametrize(
+    ("empty", "level", "forgotten"), [("bcd", 5, "j-b"), ("d", 5, "j-a"), ("e", 5, "j-a"), ("bcd", 4, "j-a")]
+)
+def test_a_job_without_files_goes_first_unless_it_is_recent_or_of_a_smaller_owner(monkeypatch, empty, level, forgotten):
+    monkeypatch.setattr(forgetting, "ENDED_JOBS_MAX", 5)
+    cluster = Shared(1)
+    cluster.state = replace(cluster.state, feature_level=level)
+    for name in "efabcd":
+        cluster.start("bob" if name in "ef" else "ann", batch(name))
+        end = ReplicaEnded(job=f"j-{name}", replica=0, attempt=1, outcome=succeeded(), released=True)
+        assert not forgetting.asks_if_empty(cluster.state, cluster.state.jobs[end.job])
+        cluster.do(end)
+    asked = [job.id for job in cluster.state.jobs.values() if forgetting.asks_if_empty(cluster.state, job)]
+    if asked:
+        cluster.do(NoteEmptyJobs(jobs=("j-pruned", *(id for id in asked if id[-1] in empty))))
+    assert not forgetting.asks_if_empty(cluster.state, cluster.state.jobs[f"j-{empty[0]}"])
+    assert overdue(cluster.state).jobs == (forgotten,)

@@ -13,8 +13,10 @@ import pytest
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.process import sandbox_usage
+from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.process.sandbox_usage import SandboxUsage
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
+from gpulayer.runtime.storage.own_files import has_left_no_files
 from gpulayer.shim import notes
 from tests.runtime.process.attempts import DAY, an_attempt, remove_ended
 
@@ -130,3 +132,74 @@ def test_a_sandbox_that_cannot_be_removed_is_not_offered_again(tmp_path: Path) -
         assert (sandboxes.path(attempt).exists(), usage.survey(())) == (True, ([], []))
     finally:
         subprocess.run(["umount", sandboxes.work(attempt)], check=True)
+
+
+PACKAGES = "lib/python3.12/site-packages"
+
+
+def install(environment: Path) -> Path:
+    packages = environment / PACKAGES
+    packages.mkdir(parents=True)
+    (environment / "pyvenv.cfg").touch()
+    for number in range(20):
+        (packages / f"{number}.py").write_bytes(os.urandom(2**16))
+    return packages
+
+
+def test_a_restarted_daemon_walks_a_sandbox_again_only_before_a_removal(tmp_path: Path) -> None:
+    sandboxes = Sandboxes(tmp_path)
+    attempt = an_attempt()
+    packages = install(sandboxes.make(attempt, {}) / "work/.venv")
+    os.utime(sandboxes.path(attempt), (5, 5))
+    (first,), _ = SandboxUsage(sandboxes).survey(())
+    assert first.ended_at_utc == 5
+    (packages / "0.py").unlink()
+    usage = SandboxUsage(sandboxes)
+    assert usage.survey(())[0] == [first]
+    assert (usage.is_as_surveyed(attempt), usage.is_as_surveyed(attempt)) == (False, True)
+    for damaged in (b"", b"\0\xff", b'{"stamp": 1}'):
+        (sandboxes.path(attempt) / "usage.json").write_bytes(damaged)
+        assert SandboxUsage(sandboxes).survey(())[0][0].size.inodes == first.size.inodes - 1
+
+
+def test_only_installed_packages_go_with_an_environment(tmp_path: Path) -> None:
+    usage = SandboxUsage(sandboxes := Sandboxes(tmp_path))
+    work = sandboxes.work(attempt := ended(sandboxes, 1, at_utc=NOW))
+    packages = install(work / "project/.venv")
+    (cache := work / ".cache/uv").mkdir(parents=True)
+    for file in packages.iterdir():
+        os.link(file, cache / file.name)
+    staying = [install(tmp_path / "outside"), install(work / "layer"), work / "project/.venv/lib/model.pt"]
+    staying[-1].touch()
+    (work / "layer/pyvenv.cfg").unlink()
+    (work / "link").symlink_to(tmp_path / "outside")
+    (work / "hollow").mkdir()
+    (work / "hollow/pyvenv.cfg").touch()
+    (work / "hollow/lib").symlink_to(tmp_path / "outside/lib")
+    assert usage.survey(())[0][0].packages.bytes == 20 * 2**16
+
+    with kept_in_place(work):
+        usage.remove_environments(attempt)
+    assert packages.exists()
+    usage.remove_environments(attempt)
+    assert [each for each in (packages, cache, *staying) if each.exists()] == staying
+    assert SandboxUsage(sandboxes).survey(())[0][0].packages == (0, 0)
+
+
+@pytest.mark.parametrize(("where", "reuse"), [(".", None), (".venv", "key")])
+def test_an_environment_stays_if_it_is_the_working_directory_or_reused(
+    tmp_path: Path, where: str, reuse: str | None
+) -> None:
+    sandboxes = Sandboxes(tmp_path)
+    packages = install(sandboxes.make(an_attempt(), {}, reuse=reuse) / "work" / where)
+    SandboxUsage(sandboxes).remove_environments(an_attempt())
+    assert packages.exists()
+
+
+def test_a_batch_has_left_files_even_if_they_look_like_logs_or_cannot_be_read(tmp_path: Path) -> None:
+    assert not has_left_no_files(tmp_path)
+    install(tmp_path / "work/.venv")
+    (tmp_path / "work/logs").mkdir()
+    assert has_left_no_files(tmp_path)
+    (tmp_path / "work/logs/model.pt").touch()
+    assert not has_left_no_files(tmp_path)

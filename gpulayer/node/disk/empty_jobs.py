@@ -1,0 +1,60 @@
+"""Report the ended jobs that left no files, so that the cluster forgets those first (core/leader/forgetting.py).
+
+The leader asks only when its list is getting long. Neither a job's end nor the disk budget waits for a search.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+import trio
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.remote.retention import Query, to_leader
+from gpulayer.core.cluster.commands import NoteEmptyJobs
+from gpulayer.core.disk.results import EndedSandbox, Standings
+from gpulayer.model.errors import GpulayerError
+from gpulayer.runtime.storage.own_files import has_left_no_files
+
+log = structlog.get_logger()
+
+# A node adds at most one log entry in this time.
+REPORT_SECONDS = 60.0
+SEARCH_SECONDS_MAX = 10.0
+JOBS_MAX = 1000
+
+
+class EmptyJobs:
+    def __init__(self, sandboxes: Path) -> None:
+        self._sandboxes = sandboxes
+        self._with_files: set[str] = set()
+        self._not_before = -math.inf
+
+    def is_due(self) -> bool:
+        return trio.current_time() >= self._not_before
+
+    def to_search(self, ended: Iterable[EndedSandbox], standings: Standings) -> list[EndedSandbox]:
+        """Return the oldest sandboxes that the leader asks about, and that are not known to have files."""
+        asked = [each for each in ended if each.job in standings.jobs and standings.jobs[each.job].asks_if_empty]
+        self._with_files &= {each.name for each in asked}
+        unknown = (each for each in asked if each.name not in self._with_files)
+        return sorted(unknown, key=lambda each: each.ended_at_utc)[:JOBS_MAX]
+
+    async def report(self, node: NodeFacade, sandboxes: Iterable[EndedSandbox]) -> None:
+        self._not_before = trio.current_time() + REPORT_SECONDS
+        empty = []
+        with trio.move_on_after(SEARCH_SECONDS_MAX):
+            for each in sandboxes:
+                path = self._sandboxes / each.name
+                if await trio.to_thread.run_sync(has_left_no_files, path, abandon_on_cancel=True):
+                    empty.append(each.job)
+                else:
+                    self._with_files.add(each.name)
+        if empty:
+            with trio.move_on_after(REPORT_SECONDS), suppress(GpulayerError):  # the leader asks again
+                await to_leader(node, Query(empty=NoteEmptyJobs(jobs=tuple(empty))))
+                log.info("disk.empty_jobs", count=len(empty))

@@ -1,0 +1,116 @@
+"""Where environments, old results and a model's last copy come in the order of removal."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.commands import KeepResults, StopJob
+from gpulayer.core.disk.budget import Shortage, choose
+from gpulayer.core.disk.items import Cost, Size
+from gpulayer.core.disk.results import OLD_SECONDS, Standing, Standings, items_of_sandbox, may_lose_environment
+from gpulayer.core.placement.plan import plan
+from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
+from gpulayer.core.weights.last_copies import last_copies
+from gpulayer.core.weights.wants import Want
+from gpulayer.model.trees.weights import key_of
+from tests.core.cluster.states import CANCELLED, batch, service
+from tests.core.disk.items import gone, item, sandbox
+from tests.core.placement.shared_cluster import Shared, array
+
+MODEL, ENGINE = "hf://org/m@" + "a" * 40, "env://vllm==1"
+OLD, LAST = item("bob-old", 10, is_old=True), item("llm", 10, Cost.LAST_COPY)
+
+
+def test_a_last_copy_goes_between_old_and_new_results_and_only_if_that_helps():
+    items = [item("ann-new", 15, at=1), LAST, OLD]
+    assert [gone(items, amount) for amount in (10, 20, 35, 36)] == [
+        ["bob-old"],
+        ["bob-old", "llm"],
+        ["bob-old", "llm", "ann-new"],
+        [],
+    ]
+
+
+def test_an_old_result_stays_if_it_is_an_input_or_need_not_go():
+    assert gone([replace(OLD, is_awaited=True), LAST], 10) == ["llm"]
+    assert gone([OLD, item("llm", 50, Cost.LAST_COPY)], 20) == ["llm"]
+    assert gone([OLD, item("ann-new", 50)], 20) == ["ann-new"]
+
+
+def test_a_flood_takes_no_old_result_of_a_smaller_owner():
+    assert gone([OLD, item("eve-running", 50, Cost.IN_USE, growing=Size(50, 1))], 5) == []
+    items = [OLD, item("eve-1", 1, at=1), item("eve-2", 1, at=2)]
+    (victim,) = choose(items, [Shortage(cause="count", unit="count", amount=1)]).victims
+    assert victim.item.name == "eve-1"
+
+
+@pytest.mark.parametrize(
+    ("standings", "is_being_read", "expected"),
+    [
+        (Standings({"a": Standing(may_lose_environment=True)}), False, {Cost.RESULT: 3, Cost.ENVIRONMENT: 7}),
+        (Standings({"a": Standing(may_lose_environment=True)}), True, {Cost.IN_USE: 10}),
+        (Standings({"a": Standing()}), False, {Cost.RESULT: 10}),
+        (Standings(), False, {Cost.FORGOTTEN: 10}),
+        (None, False, {Cost.IN_USE: 10}),
+    ],
+)
+def test_an_environment_goes_early_only_with_the_leaders_consent(standings, is_being_read, expected):
+    ended = replace(sandbox("a", 10), packages=Size(7, 1), is_being_read=is_being_read)
+    assert {each.cost: each.size.bytes for each in items_of_sandbox(ended, standings, 0.0)} == expected
+
+
+def test_the_leader_consents_for_ended_jobs_and_tasks_that_nothing_needs():
+    cluster = Shared()
+    ended = [batch("plain"), batch("kept"), batch("input"), batch("reused", reuse="k")]
+    cluster.submit("ann", *ended, batch("live"), array("sweep"))
+    cluster.do(
+        *(StopJob(job=f"j-{spec.name}", reason=CANCELLED) for spec in ended), KeepResults(job="j-kept", kept=True)
+    )
+    assert {job.name for job in cluster.state.jobs.values() if may_lose_environment(job, {"j-input"})} == {
+        "plain",
+        "sweep",
+    }
+
+
+def with_capabilities(state, id, **changes):
+    node = state.nodes[id]
+    return replace(state, nodes={**state.nodes, id: replace(node, capabilities=replace(node.capabilities, **changes))})
+
+
+def test_one_node_keeps_a_recently_used_model_with_its_engine():
+    cluster = Shared(1, 1, 1)
+    cluster.submit("ann", service())
+    spec = cluster.job().spec
+    spec = replace(spec, requirements=replace(spec.requirements, weights=(MODEL, ENGINE)))
+    job = replace(cluster.job(), spec=spec, is_idle=True)
+    state = cluster.state
+    for id, held in {"n-n1": [ENGINE], "n-n2": [MODEL, ENGINE], "n-n3": [MODEL, ENGINE]}.items():
+        state = with_capabilities(state, id, weights=tuple(map(key_of, held)))
+
+    def counts(state, wants=()):
+        return [len(last_copies(state, [job], wants, id)) for id in sorted(state.nodes)]
+
+    assert counts(state) == [0, 2, 0]
+    assert counts(state, [Want(each, "n-n3", "ann", False, False) for each in (MODEL, ENGINE)]) == [0, 2, 2]
+    assert counts(replace(state, nodes={**state.nodes, "n-n2": replace(state.nodes["n-n2"], lost_at_utc=1.0)})) == [
+        0,
+        0,
+        2,
+    ]
+    assert counts(replace(state, time_utc=state.time_utc + OLD_SECONDS)) == [0, 0, 0]
+
+
+def test_being_the_last_copy_makes_no_upload_or_required_set_cheaper():
+    sets = [StoredSet("a", None, {}, 0.0), StoredSet("b", "ann", {}, 0.0), StoredSet("c", None, {}, 0.0)]
+    found = items_of(sets, Needed(required=frozenset("c"), last_copies=frozenset("abc")), (), 1e6)
+    assert {each.name: each.cost for each in found} == {"a": Cost.LAST_COPY, "b": Cost.RESULT, "c": Cost.IN_USE}
+
+
+@pytest.mark.parametrize(
+    ("spec", "nodes"),
+    [(array("a", 3), ["n-n2", "n-n2", "n-n1"]), (batch(gpus=1, node="n1"), ["n-n1"]), (service(gpus=1), ["n-n1"])],
+)
+def test_a_batch_prefers_a_disk_with_room_but_does_not_wait_for_one(spec, nodes):
+    cluster = Shared(2, 2)
+    cluster.submit("ann", spec)
+    state = with_capabilities(cluster.state, "n-n1", is_disk_crowded=True)
+    assert [each.node for each in plan(state, {}).placements] == nodes

@@ -1,0 +1,108 @@
+"""Real daemons on a disk that is full of old jobs: models and new results outlast what is cheaper to lose."""
+
+import os
+import shutil
+import time
+from contextlib import closing
+
+import pytest
+
+import gpulayer as gl
+from tests.fakes.hub import FakeHub
+from tests.integration.daemon import wait_for
+from tests.integration.small_disks import MIB, events, has_files, leave_free, result
+from tests.integration.small_disks import small_disks as small_disks
+
+PACKAGES = ".venv/lib/python3.12/site-packages"
+INSTALL = f"mkdir -p {PACKAGES}; touch .venv/pyvenv.cfg score; head -c {10 * MIB} /dev/zero > {PACKAGES}/torch.so"
+
+
+def sandbox_of(node, job):
+    return node.data_dir / "sandboxes" / f"{job.id}.0.1"
+
+
+def wait_for_room(node):
+    wait_for(lambda: shutil.disk_usage(node.data_dir).free > 21 * MIB)
+
+
+@pytest.mark.root
+def test_an_environment_goes_before_any_result_unless_it_is_kept_or_needed(small_disks):
+    node = small_disks()[1]
+    client = node.client()
+    model = result(client, "model", 60)
+    jobs = []
+    for options in ({}, {}, {"reuse": "key"}, {}):
+        jobs.append(client.submit(gl.batch(["sh", "-c", INSTALL], **options)))
+        jobs[-1].wait()
+    kept, named, _, plain = jobs
+    kept.keep()
+    node.batch([f"{sandbox_of(node, named)}/work/.venv/bin/python"], gpus=64)
+    node.wait_nothing_left()
+
+    leave_free(node, 14)
+    wait_for_room(node)
+    assert has_files(node, model)
+    assert [(sandbox_of(node, job) / "work" / PACKAGES).exists() for job in jobs] == [True, True, True, False]
+    assert (sandbox_of(node, plain) / "work/score").exists()
+    assert events(node, "results.removed") == []
+
+
+@pytest.mark.root
+@pytest.mark.full
+def test_the_last_copy_of_a_model_outlasts_old_results_but_not_new_ones(small_disks, tmp_path):
+    node = small_disks()[1]
+    old, new = (result(node.client(), name, 30) for name in ("old", "new"))
+    node.wait_nothing_left()
+    node.stop()
+    shutil.rmtree(sandbox_of(node, old) / "runs")
+    os.utime(sandbox_of(node, old), (time.time() - 31 * 86400,) * 2)
+    with closing(FakeHub()) as hub:
+        hub.add("org/model", {"model.safetensors": os.urandom(30 * MIB)})
+        node.start(env=hub.env(tmp_path / "hub"))
+        node.wait_ready(node.submit(["sleep", "600"], name="llm", port=False, weights=["hf://org/model"]))
+        assert node.cli("job", "scale", "llm", "0").returncode == 0
+        node.wait_nothing_left()
+        (weights,) = node.data_dir.glob("weights/sets/*.json")
+
+        leave_free(node, 14)
+        wait_for_room(node)
+        assert (has_files(node, old), weights.exists(), has_files(node, new)) == (False, True, True)
+        leave_free(node, 14)
+        wait_for_room(node)
+        assert (weights.exists(), has_files(node, new)) == (False, True)
+
+
+@pytest.mark.root
+@pytest.mark.full
+def test_tasks_prefer_the_node_with_room(small_disks):
+    leader, node = small_disks(2).all
+    leave_free(node, 25)
+    result(leader.client(), "pinned", 0, node="n2")
+
+    def nodes_of_tasks():
+        job = leader.batch(["sh", "-c", "echo $GPULAYER_NODE"], completions=2, cpus=0.1)
+        leader.wait_ended(job)
+        return {each.name for each in (leader, node) if list(each.data_dir.glob(f"sandboxes/{job}.*"))}
+
+    wait_for(lambda: nodes_of_tasks() == {"n1"})
+
+
+@pytest.mark.full
+def test_jobs_without_files_do_not_push_a_trained_model_off_the_list(daemon, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(
+        "from gpulayer.core.leader import forgetting\nforgetting.ENDED_JOBS_MAX = 5\nforgetting.FORGET_INTERVAL = 0.5\n"
+    )
+    client = daemon.client()
+    result(client, "model", 1)
+    for number in range(4):
+        client.submit(gl.batch(["echo", "fine"], name=f"check-{number}")).wait()
+    daemon.stop()
+    daemon.start(env={"PYTHONPATH": f"{tmp_path}:{os.getcwd()}"})
+
+    def listed():
+        return {job["name"] for job in daemon.cli_json("job", "list", "--all")}
+
+    wait_for(lambda: "disk.empty_jobs" in daemon.log_tail())
+    result(daemon.client(), "later", 1)
+    wait_for(lambda: len(listed()) == 5)
+    assert listed() == {"model", "check-1", "check-2", "check-3", "later"}
