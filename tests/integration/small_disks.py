@@ -17,18 +17,18 @@ CONFIG = '[storage]\nfree_min = "12MiB"\n'
 
 @pytest.fixture
 def small_disks(tmp_path):
-    """Return a function that starts a cluster whose last node has a disk of 200 MiB."""
+    """Return a function that starts a cluster whose last `small` nodes have a disk of 200 MiB."""
     require_root()
 
-    def start(count=1, options="size=200m", command=None):
-        hosts = Hosts(tmp_path, count, config=CONFIG)
+    def start(count=1, options="size=200m", command=None, config="", small=1):
+        hosts = Hosts(tmp_path, count, config=CONFIG + config)
         for each in hosts.all if command else ():
             each.command = list(command)
-        disk = hosts[count].data_dir
-        disk.mkdir(parents=True)
-        if subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", disk], check=False).returncode:
-            pytest.skip("cannot mount a file system")
-        stack.callback(subprocess.run, ["umount", "-l", disk], check=True)
+        for disk in (each.data_dir for each in hosts.all[-small:]):
+            disk.mkdir(parents=True)
+            if subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", disk], check=False).returncode:
+                pytest.skip("cannot mount a file system")
+            stack.callback(subprocess.run, ["umount", "-l", disk], check=True)
         stack.callback(hosts.end)
         return hosts.start()
 

@@ -34,7 +34,6 @@ from gpulayer.model.jobs.inputs import Input, WantedInputs
 from gpulayer.model.jobs.session import Frame, Kind
 from gpulayer.model.meter import Meter
 from gpulayer.runtime.storage.arrivals import Arrival
-from gpulayer.runtime.storage.room import space_of
 from gpulayer.runtime.storage.tree_clone import clone_tree
 
 # Each copy takes a process on the nodes that it reads.
@@ -65,18 +64,14 @@ async def provide_inputs(
     Raises GpulayerError, and Unreachable if another try may succeed.
     """
     store = node.restorer.store
-    has_spare_room = partial(store.has_room_to_restore, up_to=Cost.UNUSED)
-
-    def has_room(size: int) -> bool:
-        # A job that has its place may use the disk's reserve, as its own files may.
-        return store.has_room_to_restore(size) or space_of(store.arrivals.root).free_bytes > size
-
+    has_room = partial(store.has_room_to_restore, up_to=Cost.UNUSED) if is_a_guess else store.has_room_for_attempt
+    has_room_for_both = partial(store.has_room_to_restore, up_to=Cost.OLD_RESULT)
     async with store.arrivals.taken(wanted.key, meter) as arrival:
         with explained("write", str(arrival.path)):
             summary = await trio.to_thread.run_sync(_summary_in, arrival)
-            summary = summary or await _fetch(node, wanted, arrival, has_spare_room if is_a_guess else has_room)
+            summary = summary or await _fetch(node, wanted, arrival, has_room)
             if directory is not None:
-                keeps = wanted.is_shared and await trio.to_thread.run_sync(has_spare_room, summary.size)
+                keeps = wanted.is_shared and await trio.to_thread.run_sync(has_room_for_both, summary.size)
                 meter.become(Meter(total_bytes=summary.size))
                 await trio.to_thread.run_sync(_give_copy if keeps else _give_away, arrival, directory)
     return summary.skipped

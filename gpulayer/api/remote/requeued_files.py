@@ -19,7 +19,10 @@ async def provide_requeued_files(node: NodeFacade, attempt: AttemptId, holder: N
 
     Raises GpulayerError, and Unreachable if another try may succeed.
     """
-    tree = await trio.to_thread.run_sync(lambda: TreeReceiver(str(directory), name=".", is_for_its_job=True))
+    has_room = node.restorer.store.has_room_for_attempt
+    tree = await trio.to_thread.run_sync(
+        lambda: TreeReceiver(str(directory), name=".", is_for_its_job=True, has_room=has_room)
+    )
 
     def take(frames: list[Frame]) -> None:
         for frame in frames:

@@ -89,10 +89,11 @@ def _for_shortage(items: Sequence[Item], shortage: Shortage, freed: int, up_to: 
     caches = _first(_caches(items, up_to), unit, shortage.amount - freed)
     freed += _total(caches, unit)
     victims = [Victim(each, shortage.cause) for each in caches]
-    if freed >= shortage.amount or up_to < Cost.RESULT:
+    if freed >= shortage.amount or up_to <= Cost.SPARE:
         return Choice(victims, is_enough=freed >= shortage.amount)
 
     results = _results(items, unit, is_urgent=shortage.is_urgent(freed))
+    results = list(takewhile(lambda each: _rank(each) <= up_to, results))
     reachable = freed + _total(results, unit)
     if reachable >= shortage.amount:
         goal = shortage.amount - shortage.deferred
@@ -102,6 +103,10 @@ def _for_shortage(items: Sequence[Item], shortage: Shortage, freed: int, up_to: 
         goal = 0  # removing results would not help
     victims += _sparing(_first(results, unit, goal - freed), shortage, goal - freed)
     return Choice(victims, is_enough=reachable >= shortage.amount)
+
+
+def _rank(item: Item) -> Cost:
+    return Cost.OLD_RESULT if item.cost is Cost.RESULT and item.is_old and not item.is_awaited else item.cost
 
 
 def _caches(items: Iterable[Item], up_to: Cost) -> list[Item]:
@@ -131,7 +136,7 @@ def _results(items: Sequence[Item], unit: Unit, *, is_urgent: bool) -> list[Item
         if result is None:
             break
         # A flood of tiny sandboxes must cost only its own owner.
-        goes_early = result.is_old and not result.is_awaited and unit != "count"
+        goes_early = _rank(result) is Cost.OLD_RESULT and unit != "count"
         (old if goes_early else newer).append(result)
     # Likewise, a result that may not go yet shields the newer results of owners who hold less.
     in_turn = takewhile(lambda each: is_urgent or not (each.is_fresh or each.is_awaited), newer)

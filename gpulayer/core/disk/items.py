@@ -13,6 +13,7 @@ Kind: TypeAlias = Literal[
     "local_results",
     "environments",
     "checkpoints",
+    "arriving",
     "weights",
     "uploads",
     "setups",
@@ -35,13 +36,15 @@ class Cost(IntEnum):
     """A live job may need it here later, and it can be fetched again."""
     FORGOTTEN = 4
     """A result that nobody can request, because the cluster no longer lists its job."""
-    LAST_COPY = 5
-    """The last copy of a recently used model, or of its engine. It outlasts the results that are old."""
-    RESULT = 6
+    OLD_RESULT = 5
+    """Only a bound on what a writer may displace. The items have the cost RESULT, and `is_old`."""
+    LAST_COPY = 6
+    """The last copy of a recently used model or its engine, or the input of an array that is running here."""
+    RESULT = 7
     """A user made it, and it may be the only copy."""
-    KEPT = 7
+    KEPT = 8
     """A result that its owner keeps. Never removed."""
-    IN_USE = 8
+    IN_USE = 9
     """A replica needs it, or the node cannot find out whether one does. Never removed."""
 
     @property

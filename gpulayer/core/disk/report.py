@@ -13,7 +13,19 @@ from gpulayer.core.disk.levels import Space
 from gpulayer.model.nodes.disk import DiskPart, DiskUse
 
 MIB = 2**20
-PARTS = ("running", "checkpoints", "kept", "results", "uploads", "weights", "setups", "caches", "bundles", "other")
+PARTS = (
+    "running",
+    "checkpoints",
+    "arriving",
+    "kept",
+    "results",
+    "uploads",
+    "weights",
+    "setups",
+    "caches",
+    "bundles",
+    "other",
+)
 
 
 class Report(Struct, frozen=True, kw_only=True):

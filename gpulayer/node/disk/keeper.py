@@ -10,7 +10,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.remote.retention import standings_of
 from gpulayer.core.disk import budget
+from gpulayer.core.disk.arrivals import ArrivalCosts, Claim
 from gpulayer.core.disk.budget import Shortage, Victim
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.levels import Space
@@ -34,6 +35,7 @@ from gpulayer.node.disk import pruned_jobs, records
 from gpulayer.node.disk.empty_jobs import EmptyJobs
 from gpulayer.node.disk.stores import FileSystem, Stores
 from gpulayer.node.worker.node_events import NodeEvents
+from gpulayer.runtime.checkpoints.restore import arrival_key
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.storage.room import Demand, fits, space_of
 from gpulayer.runtime.ticks import next_tick
@@ -72,6 +74,7 @@ class DiskKeeper:
         self.reports: tuple[Report, ...] = ()
         self._stores = stores
         self._empty_jobs = EmptyJobs(stores.sandboxes.root)
+        self._arrival_costs = ArrivalCosts()
         self._node = node
         self._own_events = own_events
         self._free_min_bytes = free_min_bytes
@@ -138,7 +141,7 @@ class DiskKeeper:
         attempts = node.replicas.supervisor.attempts_changed, frozenset(node.replicas.orders())
         # Otherwise every node would open a link to a new leader at once, and the load could cause the next election.
         leader = node.cluster.leader if self._lacks_answer else None
-        return attempts, len(self._stores.weights.sets), leader
+        return attempts, len(self._stores.weights.sets), frozenset(node.prefetching.orders), leader
 
     async def _read_spaces(self) -> dict[str, Space]:
         # Another disk may be on a network, and hang. For the data directory alone, a thread would cost more than this.
@@ -277,7 +280,8 @@ class DiskKeeper:
         self._lacks_answer = needs.standings is None or lacks_weights or lacks_bundles
         orders = node.replicas.orders()
         reserved_mib = {id: orders[id].assignment.disk_mib if id in orders else 0 for id in others if id in live}
-        file_systems = await self._in_thread(self._stores.survey, ended, others, reserved_mib, needs, now())
+        costs = self._arrival_costs.of(_claims(node), now())
+        file_systems = await self._in_thread(self._stores.survey, ended, others, reserved_mib, needs, costs, now())
         self._paths = {each.name: each.path for each in file_systems.values()}
         return _Survey(ended, needs.standings, file_systems)
 
@@ -313,6 +317,18 @@ class DiskKeeper:
 
         self.reports = await self._in_thread(reports)
         self._on_report(self.reports)
+
+
+def _claims(node: NodeFacade) -> Iterator[Claim]:
+    statuses = node.replicas.agent.statuses()
+    for id, order in node.replicas.orders().items():
+        status = statuses.get(id)
+        has_started = status is not None and (status.pid is not None or status.last_exit is not None)
+        if order.spec.inputs:
+            inputs = order.spec.wanted_inputs(id.replica.job)
+            yield Claim(inputs.key, has_started, is_for_later_tasks=order.spec.completions is not None)
+        if order.assignment.checkpoints:
+            yield Claim(arrival_key(id.replica, order.assignment.checkpoints), has_started)
 
 
 def _expired(survey: _Survey) -> list[Victim]:

@@ -93,6 +93,7 @@ class Stores:
         others: Iterable[AttemptId],
         reserved_mib: Mapping[AttemptId, int],
         needs: Needs,
+        arrival_costs: Mapping[str, Cost],
         now: Instant,
     ) -> dict[int, FileSystem]:
         """Return all items by the number of their device. `reserved_mib` has every live attempt."""
@@ -102,6 +103,7 @@ class Stores:
         in_sandboxes += self._in_use(others, reserved_mib, needs.standings, now)
         in_sandboxes += setups.items([self.sandboxes.path(each) for each in reserved_mib], now_utc)
         in_sandboxes += self.sandboxes.caches.items(partial(self.sandboxes.fate_of, reserved_mib.__contains__))
+        in_sandboxes += self._checkpoints.arrivals.items(arrival_costs, now_utc)
         # The working directories below running/ count towards their sandboxes.
         copies = Size(*usage_below([self._checkpoints.root], without=("running",)))
         return self._grouped(
@@ -186,6 +188,8 @@ class Stores:
                     if attempt is not None and not self.is_any_in_use([attempt], live):
                         log.info("disk.environment_removed", attempt=item.name, bytes=item.size.bytes)
                         self._usage.remove_environments(attempt)
+                case "arriving":
+                    self._checkpoints.arrivals.remove(item.name)
                 case "local_results":
                     self._local_results.remove(item)
                 case "weights" | "uploads":

@@ -39,7 +39,7 @@ from gpulayer.runtime.process.adoption import exit_of, is_setup
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
 from gpulayer.runtime.storage.arrivals import Arrivals
 from gpulayer.runtime.storage.removal import make_writable, remove_tree
-from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits
+from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits, space_of
 from gpulayer.shim import linux
 
 T = TypeVar("T")
@@ -124,7 +124,15 @@ class CheckpointStore:
 
     def has_room_to_restore(self, size_bytes: int, up_to: Cost = Cost.RESULT) -> bool:
         path = self._sandboxes.root
-        return self._make_room(Demand(path=path, size_bytes=size_bytes, reserve_bytes=self._reserve_bytes, up_to=up_to))
+        reserve = self._reserve_bytes
+        if up_to < Cost.RESULT:
+            # Otherwise these files would leave room short, and the node would then remove more than `up_to` for them.
+            reserve = space_of(path, reserve).room_bytes
+        return self._make_room(Demand(path=path, size_bytes=size_bytes, reserve_bytes=reserve, up_to=up_to))
+
+    def has_room_for_attempt(self, size_bytes: int) -> bool:
+        """The files of a job that has its place may use the disk's reserve, as those that it writes may."""
+        return self.has_room_to_restore(size_bytes) or space_of(self._sandboxes.root).free_bytes > size_bytes
 
     def names(self) -> list[Name]:
         with suppress(FileNotFoundError):

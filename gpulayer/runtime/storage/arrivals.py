@@ -12,15 +12,16 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import trio
 
+from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.model.ids import JobId
 from gpulayer.model.meter import Meter
-from gpulayer.runtime.storage.removal import remove_tree
+from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree
 from gpulayer.shim import linux
 
 POLL_SECONDS = 0.02
@@ -95,6 +96,19 @@ class Arrivals:
                 with suppress(FileNotFoundError):
                     found[each.name] = 0.0 if each.name in self._taken else time.time() - each.stat().st_mtime
         return found
+
+    def items(self, costs: Mapping[str, Cost], now_utc: float) -> list[Item]:
+        """List them for the disk budget. Those without a cost are spare copies. Blocks."""
+        return [
+            Item(
+                kind="arriving",
+                name=key,
+                size=Size(*freed_by_removing([self.root / key])),
+                cost=Cost.IN_USE if key in self._taken else costs.get(key, Cost.SPARE),
+                used_at_utc=now_utc - seconds,
+            )
+            for key, seconds in self.ages().items()
+        ]
 
     def remove(self, key: str) -> bool:
         """Return False if a transfer has taken it. Blocks."""

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import KeepResults, StopJob
+from gpulayer.core.disk.arrivals import ArrivalCosts, Claim
 from gpulayer.core.disk.budget import Shortage, choose
 from gpulayer.core.disk.items import Cost, Size
 from gpulayer.core.disk.results import OLD_SECONDS, Standing, Standings, items_of_sandbox, may_lose_environment
@@ -114,3 +115,20 @@ def test_a_batch_prefers_a_disk_with_room_but_does_not_wait_for_one(spec, nodes)
     cluster.submit("ann", spec)
     state = with_capabilities(cluster.state, "n-n1", is_disk_crowded=True)
     assert [each.node for each in plan(state, {}).placements] == nodes
+
+
+@pytest.mark.parametrize("other", [LAST, item("ann-new", 10), item("ann-input", 10, is_old=True, is_awaited=True)])
+def test_a_writer_may_be_limited_to_old_results(other):
+    def victims(amount):
+        choice = choose([OLD, other], [Shortage(cause="space", unit="bytes", amount=amount)], Cost.OLD_RESULT)
+        return [each.item for each in choice.victims], choice.is_enough
+
+    assert (victims(10), victims(11)) == (([OLD], True), ([], False))
+
+
+def test_an_arrival_is_in_use_until_the_start_and_an_arrays_input_outlasts_a_gap_between_tasks():
+    costs = ArrivalCosts()
+    running = [Claim("single", has_started=True), Claim("array", has_started=True, is_for_later_tasks=True)]
+    assert costs.of([Claim("array", has_started=False), *running], 0) == {"array": Cost.IN_USE}
+    assert costs.of(running, 1) == costs.of([], 2) == {"array": Cost.LAST_COPY}
+    assert costs.of([], 100) == {}
