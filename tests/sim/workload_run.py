@@ -674,6 +674,8 @@ class Leading:
         member = gossip.member(node)
         is_alive = member is not None and member.state == "alive" and not gossip.is_stale(node)
         self._receive(node, record.facts, {id: said.status for id, said in record.replicas.items()}, is_alive)
+        if member is not None and member_view(member, record).outcomes:
+            self.look_at_members()
         self._look_at_places()
 
     def hear_self(self) -> None:

@@ -9,6 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.gossip.messages import MemberChanged
+from gpulayer.core.leader.node_loss import member_view
 from gpulayer.core.membership.access_control import prefers_leaders_registry
 from gpulayer.core.orders.messages import (
     OrdersAsked,
@@ -266,6 +267,8 @@ class Leadership:
             is_alive = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
             statuses = {attempt: reported.status for attempt, reported in record.replicas.items()}
             leader_loop.node_reported(node, record.facts, statuses, is_alive=is_alive, load=record.load)
+            if member is not None and member_view(member, record).outcomes:
+                leader_loop.members_changed()  # a peer may pass on a node's last outcomes after its death
 
     def defer_or_refuse(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:
         status = self._context.raft.status.value
