@@ -346,8 +346,8 @@ GUARDS = (
     Mutant(
         name="uploaded-weights-are-trusted",
         file="runtime/weights/uploads.py",
-        old="self._path(upload, file.digest), _check):",
-        new="self._path(upload, file.digest), _check, file.digest):",
+        old="_check, target.digest):",
+        new="_check, file.digest):",
         test="serving/test_weights.py::test_uploaded_weights_and_chunks_must_match_their_checksums",
         fails_at='"wrong_checksum"',
     ),
@@ -397,8 +397,8 @@ JOBS = (
     Mutant(
         name="input-is-left-out-silently",
         file="api/remote/inputs.py",
-        old="for path in left]",
-        new="for path in left if False]",
+        old="for path in paths[:SKIPPED_LISTED_MAX]]",
+        new="for path in paths[:0]]",
         test="integration/jobs/test_results.py::test_an_input_that_cannot_be_copied_is_skipped_and_named",
         fails_at="assert any(",
     ),
