@@ -10,7 +10,7 @@ an earlier release omits the keys that were added since. This module loads much 
 `TYPE_CHECKING` where start-up time matters.
 """
 
-from gpulayer.model.jobs.session import Collected, Copied, MissingTasks
+from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, MissingTasks
 from gpulayer.wire.api.current_problems import CurrentProblemJson
 from gpulayer.wire.api.jobs import (
     AutoscalingJson,
@@ -202,6 +202,7 @@ __all__ = [
     "ConnectivityJson",
     "ContainersJson",
     "Copied",
+    "CopyProgress",
     "CurrentProblemJson",
     "DescriptionJson",
     "DestinationJson",

@@ -44,10 +44,11 @@ from gpulayer.client.http_common import READY_SECONDS_MAX
 from gpulayer.client.model_calls import ModelRequest
 from gpulayer.client.session import Session
 from gpulayer.client.stream import OutageReporter
+from gpulayer.client.transfer import Opener
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
 from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.origin import NEEDS_ORIGIN
-from gpulayer.model.jobs.session import Collected, Copied
+from gpulayer.model.jobs.session import Collected, Copied, CopyProgress
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -484,14 +485,19 @@ class Job:
         attempt: int | None = None,
         exclude: str | Iterable[str] = (),
         overwrite: bool = False,
+        on_transfer: Callable[[CopyProgress], None] | None = None,
     ) -> Copied:
         """Copy a file or directory from a replica's working directory, also after the job has ended.
 
         If `destination` is a directory, the copy goes into it. The keyword arguments are the options of `job cp`.
         Returns the number of `files` and `bytes`, and the `skipped` paths.
+
+        An interrupted copy continues, also in a later call. `on_transfer` gets the progress several times a second.
         """
         return await self._in_thread(
-            lambda opener: hands_on.copy_from(opener, path, destination, replica, attempt, exclude, overwrite)
+            lambda opener: hands_on.copy_from(
+                opener, path, destination, replica, attempt, exclude, overwrite, on_transfer
+            )
         )
 
     async def collect(
@@ -502,6 +508,7 @@ class Job:
         exclude: str | Iterable[str] = (),
         overwrite: bool = False,
         on_progress: Callable[[int, int], None] | None = None,
+        on_transfer: Callable[[CopyProgress], None] | None = None,
     ) -> Collected:
         """Copy a file or directory of every task into `destination/INDEX/`, from its newest successful attempt.
 
@@ -509,7 +516,7 @@ class Job:
         result: it lists the tasks that could not be copied. `on_progress` gets the numbers of done and of all tasks.
         """
         return await self._in_thread(
-            lambda opener: hands_on.collect(opener, path, destination, exclude, overwrite, on_progress)
+            lambda opener: hands_on.collect(opener, path, destination, exclude, overwrite, on_progress, on_transfer)
         )
 
     async def copy_to(
@@ -519,18 +526,23 @@ class Job:
         *,
         replica: int | None = None,
         exclude: str | Iterable[str] = (),
+        on_transfer: Callable[[CopyProgress], None] | None = None,
     ) -> Copied:
         """Copy a local file or directory to a replica's working directory. The result is that of `copy_from`."""
-        return await self._in_thread(lambda opener: hands_on.copy_to(opener, source, path, replica, exclude))
+        return await self._in_thread(
+            lambda opener: hands_on.copy_to(opener, source, path, replica, exclude, on_transfer)
+        )
 
-    async def _in_thread(self, work: Callable[[hands_on.Opener], T]) -> T:
+    async def _in_thread(self, work: Callable[[Opener], T]) -> T:
         """Run a blocking session in a thread. Cancelling the task closes the session, which ends the thread."""
         transport = self._client._transport.blocking()
         opened = list[Session]()
         cancelled = threading.Event()
 
-        def open_session(kind: str, body: Mapping[str, object]) -> Session:
-            opened.append(session := Session(transport, f"{job_path(self.id)}/{kind}", body))
+        def open_session(kind: str, body: Mapping[str, object], resume_key: str = "") -> Session:
+            if cancelled.is_set():
+                raise InterruptedError  # a copy must not reconnect
+            opened.append(session := Session(transport, f"{job_path(self.id)}/{kind}", body, resume_key))
             if cancelled.is_set():
                 session.interrupt()
             return session

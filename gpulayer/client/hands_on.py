@@ -5,26 +5,29 @@ from __future__ import annotations
 import os
 import posixpath
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing
-from typing import Literal, TypeAlias, cast
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, closing, suppress
+from typing import Literal, TypeAlias
 
 from gpulayer.client import validation
+from gpulayer.client.copy_upload import Upload
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.session import Session
+from gpulayer.client.transfer import OnTransfer, Opener, Transfer
 from gpulayer.client.waits import seconds_at_most
 from gpulayer.files.collection import CollectionReceiver
-from gpulayer.files.tree_copy import frames_of, name_of
-from gpulayer.files.tree_receiver import TreeReceiver
-from gpulayer.model.errors import Refused, WaitTimeout
+from gpulayer.files.resume_frames import held_frames
+from gpulayer.files.staging import Staging, kept_note
+from gpulayer.files.tree_copy import name_of
+from gpulayer.files.tree_receiver import TreeReceiver, directory_for
+from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Collected, Copied, Frame, Kind, malformed
+from gpulayer.model.meter import Meter
 from gpulayer.system.files import with_slashes
 from gpulayer.wire.options.arguments import texts
 
 OUTPUT_BYTES_MAX = 256 * 2**20
 
-Opener: TypeAlias = Callable[[str, Mapping[str, object]], Session]
-"""Opens a session of one job, given the last part of its path and its body."""
 Path: TypeAlias = str | os.PathLike[str]
 
 
@@ -65,6 +68,7 @@ def copy_from(
     attempt: int | None,
     exclude: str | Iterable[str],
     overwrite: bool,
+    on_transfer: OnTransfer,
 ) -> Copied:
     remote = _remote(path)
     local = validation.path("destination", destination)
@@ -77,20 +81,37 @@ def copy_from(
         protect = "all"
     else:
         protect = "newer"
-    receiver = TreeReceiver(
-        local,
-        must_be_directory=with_slashes(local).endswith("/"),
-        name=name_of(remote),
-        protect=protect,
-    )
-    is_complete = False
-    with closing(receiver), closing(open_session("download", body)) as session:
-        while session.result is None:
-            for frame in session.poll()[0]:
-                is_complete = receiver.take(frame)
-    if not is_complete:
-        raise malformed("the copy ended early")
-    return receiver.result
+    parent = directory_for(local, must_be_directory=with_slashes(local).endswith("/"))
+    transfer = Transfer(on_transfer)
+    staging: Staging | None = None
+
+    def receive(session: Session) -> Copied:
+        nonlocal staging
+        resumes_in = None
+        if session.source:
+            key = session.source, posixpath.normpath(remote), os.path.realpath(local)
+            staging = staging or stack.enter_context(Staging(parent, key))
+            resumes_in = staging.of(session.source)
+            # Further sessions read the same files, even if the replica has started again.
+            body["replica"], body["attempt"] = map(int, session.source.split(".")[1:])
+            _send_held(session, staging)
+        transfer.meter.become(Meter())
+        tree = TreeReceiver(local, name=name_of(remote), protect=protect, resumes_in=resumes_in, meter=transfer.meter)
+        with closing(tree):
+            if not any(map(tree.take, transfer.frames(session))):
+                raise malformed("the copy ended early")
+        with suppress(Unreachable):  # the files are in place; END only says that the node has released the sandbox
+            while session.result is None:
+                session.poll()
+        return tree.result
+
+    with ExitStack() as stack:
+        return transfer.run(lambda: open_session("download", body, "1"), receive)
+
+
+def _send_held(session: Session, staging: Staging) -> None:
+    for frame in held_frames(staging.held()):
+        session.send(frame)
 
 
 def collect(
@@ -100,34 +121,54 @@ def collect(
     exclude: str | Iterable[str],
     overwrite: bool,
     report: Callable[[int, int], None] | None,
+    on_transfer: OnTransfer,
 ) -> Collected:
     remote = _remote(path)
     local = validation.path("destination", destination)
     patterns = _patterns(exclude)
-    with closing(CollectionReceiver(local, remote, patterns, overwrite=overwrite, report=report)) as receiver:
+    transfer = Transfer(on_transfer)
+    receiver = CollectionReceiver(local, remote, patterns, overwrite=overwrite, report=report, meter=transfer.meter)
+
+    def connect() -> Session:
         present = [{"job": job, "tasks": tasks} for job, tasks in receiver.present().items()]
-        with closing(open_session("collect", {"path": remote, "exclude": patterns, "present": present})) as session:
-            while session.result is None:
-                for frame in session.poll()[0]:
-                    receiver.take(frame)
-    return receiver.result
+        return open_session("collect", {"path": remote, "exclude": patterns, "present": present}, "1")
+
+    def receive(session: Session) -> None:
+        receiver.staging = staging if session.source else None
+        if session.source:
+            _send_held(session, staging)
+        try:
+            for frame in transfer.frames(session):
+                receiver.take(frame)
+        finally:
+            receiver.abandon()
+        if receiver.is_cut:
+            raise _HolderLost("a node that has results does not respond")
+
+    with closing(receiver), Staging(local, ("collect", posixpath.normpath(remote))) as staging:
+        with suppress(_HolderLost):
+            transfer.run(connect, receive)
+        staging.is_unfinished = receiver.has_unreachable
+    result = receiver.result
+    if staging.has_stayed and result["missing"]:
+        result["missing"][-1]["reason"] += f"; {kept_note(staging.path)}"
+    return result
+
+
+class _HolderLost(Unreachable):
+    """A node broke off during a collection. If it stays away, its tasks are reported as missing."""
 
 
 def copy_to(
-    open_session: Opener, source: Path, path: Path, replica: int | None, exclude: str | Iterable[str]
+    open_session: Opener,
+    source: Path,
+    path: Path,
+    replica: int | None,
+    exclude: str | Iterable[str],
+    on_transfer: OnTransfer,
 ) -> Copied:
-    local = validation.path("source", source)
-    remote = _remote(path)
-    name = name_of(with_slashes(os.path.splitdrive(local)[1]))
-    with closing(frames_of(local, name, may_grow=False, exclude=_patterns(exclude))) as frames:
-        frame = next(frames, None)  # a missing source fails before anything is sent
-        with closing(open_session("upload", {"path": remote, "replica": replica})) as session:
-            while session.result is None:
-                while frame is not None and session.can_send:
-                    session.send(frame)
-                    frame = next(frames, None)
-                session.poll()
-    return cast(Copied, session.result)
+    upload = Upload(validation.path("source", source), _remote(path), _patterns(exclude), Transfer(on_transfer))
+    return upload.run(open_session, replica)
 
 
 def _remote(path: Path) -> str:

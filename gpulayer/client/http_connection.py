@@ -36,6 +36,7 @@ class ResponseReader:
         self._ends_at_close = True
         self.status = 0
         self.daemon_version = ""
+        self.resume_source = ""
         self.parts: list[bytes] = []
         self.is_complete = False
         self.keeps_alive = False
@@ -68,6 +69,8 @@ class ResponseReader:
             self._ends_at_close = False
         elif name.lower() == b"gpulayer-version":
             self.daemon_version = value.decode("latin-1")
+        elif name.lower() == b"gpulayer-resume":
+            self.resume_source = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
         if not self.status and (status := self._parser.get_status_code()) >= 200:

@@ -14,7 +14,15 @@ from gpulayer.client.http_common import RESPONSE_SECONDS_MAX, encoded, error_in
 from gpulayer.client.http_connection import ResponseReader, request_head
 from gpulayer.client.transport import Transport
 from gpulayer.model.errors import Unreachable
-from gpulayer.model.jobs.session import HEARTBEAT_SECONDS, PAYLOAD_BYTES_MAX, WINDOW_BYTES, Frame, FrameReader, Kind
+from gpulayer.model.jobs.session import (
+    HEARTBEAT_SECONDS,
+    PAYLOAD_BYTES_MAX,
+    RESUME_HEADER,
+    WINDOW_BYTES,
+    Frame,
+    FrameReader,
+    Kind,
+)
 from gpulayer.system import waiting
 from gpulayer.wire.api.errors import error_from_json
 
@@ -26,7 +34,7 @@ _HEAD_BYTES_MAX = 16 * 1024
 class Session:
     """Opens a session, or raises the daemon's error. Call `poll` until `result` is set, and then `close`."""
 
-    def __init__(self, transport: Transport, path: str, body: Mapping[str, object]) -> None:
+    def __init__(self, transport: Transport, path: str, body: Mapping[str, object], resume_key: str = "") -> None:
         self.result: dict[str, Any] | None = None
         self._socket, headers = transport.connect()
         self._socket.setblocking(False)
@@ -50,6 +58,8 @@ class Session:
             "Content-Type": "application/json",
             "Transfer-Encoding": "chunked",
         }
+        if resume_key:
+            fields[RESUME_HEADER] = resume_key
         self._unsent = bytearray(request_head("POST", path, fields))
         self._write(encoded(body) + b"\n")
         self._last_seen_at = time.monotonic()
@@ -59,6 +69,11 @@ class Session:
         except BaseException:
             self.close()
             raise
+
+    @property
+    def source(self) -> str:
+        """The response's RESUME_HEADER."""
+        return self._response.resume_source
 
     @property
     def can_send(self) -> bool:

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
     from gpulayer.client.session import Session
-    from gpulayer.model.jobs.session import Collected, Copied
+    from gpulayer.model.jobs.session import Collected, Copied, CopyProgress
     from gpulayer.wire.api.jobs import JobJson, JobStatusJson
     from gpulayer.wire.api.responses.job_actions import CancelledJson, RerunJobJson, SubmittedJson
     from gpulayer.wire.api.responses.specification import Specification
@@ -463,16 +463,26 @@ class Job:
         attempt: int | None = None,
         exclude: str | Iterable[str] = (),
         overwrite: bool = False,
+        on_transfer: Callable[[CopyProgress], None] | None = None,
     ) -> Copied:
         """Copy a file or directory from a replica's working directory, also after the job has ended.
 
         If `destination` is a directory, the copy goes into it. The keyword arguments are the options of `job cp`.
         Returns the number of `files` and `bytes`, and the `skipped` paths.
+
+        An interrupted copy continues, also in a later call. `on_transfer` gets the progress several times a second.
         """
         from gpulayer.client.hands_on import copy_from
 
         return copy_from(
-            partial(open_session, self._client, self.id), path, destination, replica, attempt, exclude, overwrite
+            partial(open_session, self._client, self.id),
+            path,
+            destination,
+            replica,
+            attempt,
+            exclude,
+            overwrite,
+            on_transfer,
         )
 
     def collect(
@@ -483,6 +493,7 @@ class Job:
         exclude: str | Iterable[str] = (),
         overwrite: bool = False,
         on_progress: Callable[[int, int], None] | None = None,
+        on_transfer: Callable[[CopyProgress], None] | None = None,
     ) -> Collected:
         """Copy a file or directory of every task into `destination/INDEX/`, from its newest successful attempt.
 
@@ -491,7 +502,15 @@ class Job:
         """
         from gpulayer.client.hands_on import collect
 
-        return collect(partial(open_session, self._client, self.id), path, destination, exclude, overwrite, on_progress)
+        return collect(
+            partial(open_session, self._client, self.id),
+            path,
+            destination,
+            exclude,
+            overwrite,
+            on_progress,
+            on_transfer,
+        )
 
     def copy_to(
         self,
@@ -500,11 +519,12 @@ class Job:
         *,
         replica: int | None = None,
         exclude: str | Iterable[str] = (),
+        on_transfer: Callable[[CopyProgress], None] | None = None,
     ) -> Copied:
         """Copy a local file or directory to a replica's working directory. The result is that of `copy_from`."""
         from gpulayer.client.hands_on import copy_to
 
-        return copy_to(partial(open_session, self._client, self.id), source, path, replica, exclude)
+        return copy_to(partial(open_session, self._client, self.id), source, path, replica, exclude, on_transfer)
 
     def _watch_until(
         self, until: UntilReady | UntilEnded, result_of: Callable[[JobStatusJson], T | None], seconds: float | None
@@ -544,11 +564,11 @@ def request_json(client: Client, method: str, path: str, body: object = None) ->
     return client._call(Call(method=method, path=path, body=body, read=lambda document: document))
 
 
-def open_session(client: Client, job: str, kind: str, body: Mapping[str, object]) -> Session:
+def open_session(client: Client, job: str, kind: str, body: Mapping[str, object], resume_key: str = "") -> Session:
     """Open a session with a replica of a job, given by its name or id."""
     from gpulayer.client.session import Session  # most commands open no session
 
-    return Session(client._transport, f"{job_path(job)}/{kind}", body)
+    return Session(client._transport, f"{job_path(job)}/{kind}", body, resume_key)
 
 
 def new_files(job: Job) -> list[str]:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from gpulayer.files.environments import is_environment
 from gpulayer.files.git_tree import tracked_paths
+from gpulayer.files.held_files import STAGING_PREFIX
 from gpulayer.files.ignore_patterns import IgnorePatterns
 from gpulayer.files.text import refuse_wide_encoding
 from gpulayer.files.tree_reader import TreeReader
@@ -109,6 +110,7 @@ class Exclusions:
                 is_ignored = is_ignored or _is_ignored(marked, rules)
                 if (
                     name == ".git"
+                    or name.startswith(STAGING_PREFIX)
                     or is_environment(current)
                     or (is_ignored and not _is_spared(marked, part in self._tracked, rules))
                 ):
@@ -144,7 +146,7 @@ def _walk(
             directory = os.path.join(root, prefix)
             names = sorted(as_in_git(directory, name) for name in reader.names_in(prefix.removesuffix("/")))
             rules = [each for each in rules + _rules_in(directory) if uses_gitignore or not each.is_of_git]
-            for name in names:
+            for name in (each for each in names if not each.startswith(STAGING_PREFIX)):
                 path = prefix + name
                 whole_path = directory + name
                 try:

@@ -20,11 +20,13 @@ from contextlib import suppress
 from itertools import chain
 from typing import Literal, NamedTuple
 
+from gpulayer.files.staging import Staging
 from gpulayer.files.tree_copy import explained, name_of
 from gpulayer.files.tree_receiver import SKIPPED_LISTED_MAX, TreeReceiver
 from gpulayer.model import ranges
 from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.session import Collected, Frame, Kind, malformed
+from gpulayer.model.meter import Meter
 from gpulayer.system.files import changed_at_utc, lock
 
 JOURNAL = ".gpulayer-collected"
@@ -56,7 +58,19 @@ class CollectionReceiver:
         *,
         overwrite: bool = False,
         report: Callable[[int, int], None] | None = None,
+        meter: Meter | None = None,
     ) -> None:
+        self.staging: Staging | None = None
+        """If set, it keeps the tasks that are interrupted."""
+        self.has_unreachable = False
+        self.is_cut = False
+        """Whether a task whose node broke off is still unreachable."""
+        self._cut: set[int] = set()
+        self._copied_from: dict[int, str] = {}
+        """By task: the job from which this call has copied it."""
+        self._meter = meter or Meter()
+        self._resumed_bytes = 0
+        self._missing_count = 0
         self._root = destination
         self._name = name_of(path)
         self._overwrite = overwrite
@@ -94,7 +108,11 @@ class CollectionReceiver:
     def present(self) -> dict[str, str]:
         """Return the tasks that need no copy, by the job that they came from."""
         found = defaultdict(list)
+        for index, job in self._copied_from.items():
+            found[job].append(index)
         for index, copy in self._earlier.items():
+            if index in self._copied_from:
+                continue
             is_same = (copy.path, copy.exclude) == (self._path, self._exclude)
             if is_same and not self._overwrite and os.path.lexists(f"{self._root}/{index}/{self._name}"):
                 found[copy.job].append(index)
@@ -103,26 +121,49 @@ class CollectionReceiver:
     def take(self, frame: Frame) -> None:
         with explained("write", self._root):
             if frame.kind == Kind.PLAN:
-                self._total, self._present, self._jobs = frame.fields(tasks=int, present=int, jobs=dict)
-                (self._job_name,) = frame.fields(name=str)
-                self._report(self._present, self._total)
+                self._begin_session(*frame.fields(name=str, tasks=int, present=int, jobs=dict))
             elif frame.kind == Kind.TASK:
-                self._begin(*frame.fields(tasks=str, job=str, problem=str))
+                self._take_task(frame)
             elif self._tree is not None:
                 try:
                     if self._tree.take(frame):
                         self._commit(self._tree)
                 except Refused as error:
+                    self._discard()
                     self._begin(str(self._task[0]), "", f"{error.message}; {error.hint}")
 
-    def _begin(self, tasks: str, job: str, problem: str) -> None:
-        self._abandon()
+    def _begin_session(self, job_name: str, total: int, present: int, jobs: dict[str, str]) -> None:
+        self._job_name = job_name
+        self._total = total
+        self._present = max(0, present - self._copied)
+        self._jobs = jobs
+        self._missing.clear()
+        self._missing_count = 0
+        self.is_cut = self.has_unreachable = False
+        self._report(present, total)
+
+    def _take_task(self, frame: Frame) -> None:
+        tasks, job, problem = frame.fields(tasks=str, job=str, problem=str)
+        more = json.loads(frame.payload)  # a node before 0.6.0 sends neither `attempt` nor `interrupted`
+        if more.get("code") != "unreachable":
+            self._discard()
+        self._begin(tasks, job, problem, str(more.get("attempt", "")))
+        if more.get("interrupted"):
+            self._cut.add(self._task[0])
+        if more.get("code") == "unreachable":
+            self.has_unreachable = True
+            indices = ranges.parsed(tasks)
+            self.is_cut |= any(ranges.contains(indices, index) for index in self._cut)
+
+    def _begin(self, tasks: str, job: str, problem: str, attempt: str = "") -> None:
+        self.abandon()
         try:
             indices = ranges.parsed(tasks)
             self._task = indices[0], job
         except (ValueError, IndexError):
             raise malformed(f"{tasks!r:.80} names no tasks") from None
         if problem:
+            self._missing_count += ranges.count(indices)
             is_listed = problem in self._missing or len(self._missing) < REASONS_MAX
             self._missing.setdefault(problem if is_listed else "further reasons", []).append(indices)
             return
@@ -134,7 +175,23 @@ class CollectionReceiver:
             os.mkdir(target)
         elif not os.path.isdir(target):
             return self._begin(tasks, job, f"{target!r} exists, and is not a directory")
-        self._tree = TreeReceiver(target, name=self._name, protect=self._protected(indices[0]), protects_top=True)
+        later_tasks = max(0, self._total - self._present - self._copied - self._missing_count - 1)
+        expected_bytes = later_tasks * self._bytes // max(1, self._copied)
+        self._meter.become(Meter(self._bytes, self._bytes, self._resumed_bytes, expected_bytes))
+        self._tree = TreeReceiver(
+            target,
+            name=self._name,
+            protect=self._protected(indices[0]),
+            protects_top=True,
+            resumes_in=self._staging_for(attempt, target),
+            meter=self._meter,
+        )
+
+    def _staging_for(self, attempt: str, target: str) -> str | None:
+        # A task's directory may be a link to another disk, to which no file can be renamed.
+        if self.staging is None or not attempt or os.stat(target).st_dev != os.stat(self.staging.path).st_dev:
+            return None
+        return self.staging.of(attempt)
 
     def _protected(self, index: int) -> Literal["none", "newer", "all"]:
         if self._overwrite:
@@ -155,7 +212,7 @@ class CollectionReceiver:
         return all(changed_at_utc(os.lstat(each)) <= copy.at_utc for each in chain([target], below))
 
     def _commit(self, tree: TreeReceiver) -> None:
-        self._abandon()
+        self.abandon()
         (index, job), partial = self._task, f"{self._root}/{_PARTIAL}"
         if self._is_new and os.path.lexists(target := f"{self._root}/{index}"):
             os.rename(f"{target}/{self._name}", f"{partial}/{_PARTIAL}")
@@ -165,17 +222,23 @@ class CollectionReceiver:
         copy = _Copy(job, self._job_name, self._path, self._exclude, time.time(), self._is_merged)
         self._journal.write(b"\n" + json.dumps([index, self._name, *copy]).encode())
         self._copied, self._files, self._bytes = self._copied + 1, self._files + tree.files, self._bytes + tree.size
+        self._copied_from[index] = job
+        self._resumed_bytes = self._meter.resumed_bytes
         self._skipped += [posixpath.normpath(f"{index}/{each}") for each in tree.skipped]
         del self._skipped[SKIPPED_LISTED_MAX:]
         self._report(self._present + self._copied, self._total)
 
-    def _abandon(self) -> None:
+    def _discard(self) -> None:
+        if self._tree is not None:
+            self._tree.discard()
+
+    def abandon(self) -> None:
         if self._tree is not None:
             self._tree.close()
             self._tree = None
 
     def close(self) -> None:
-        self._abandon()
+        self.abandon()
         shutil.rmtree(f"{self._root}/{_PARTIAL}", ignore_errors=True)
         self._journal.close()
 

@@ -13,10 +13,13 @@ from contextlib import suppress
 
 from gpulayer.system.files import O_BINARY, O_NOFOLLOW, PRIVATE_DIRECTORY_MODE
 
+STAGING_PREFIX = ".gpulayer-copy-"
+"""Begins the name of an unfinished copy's directory, which bundles and other copies leave out."""
+
 
 def label_of(path: str, size: int, mtime_ns: int) -> str:
     """`path` is below the top of the tree, and empty for a tree that is one file."""
-    described = f"{size} {mtime_ns} {path}".encode(errors="surrogatepass")
+    described = f"{size} {mtime_ns // 100} {path}".encode(errors="surrogatepass")  # Windows stores no finer time
     return hashlib.blake2s(described, digest_size=12).hexdigest()
 
 

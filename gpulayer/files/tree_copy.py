@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from gpulayer.files.environments import is_environment
-from gpulayer.files.held_files import label_of
+from gpulayer.files.held_files import STAGING_PREFIX, label_of
 from gpulayer.files.tree_reader import TreeEntry, TreeReader
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, StorageFailed
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, malformed
@@ -172,7 +172,8 @@ class _DirectorySender(NamedTuple):
                     yield _skipped(sent_as)
                 elif found.kind == "directory":
                     # The last name is pushed first, so that the names are sent in their order.
-                    pending += [f"{path}/{each}" if path else each for each in reversed(self.reader.names_in(path))]
+                    names = [each for each in self.reader.names_in(path) if not each.startswith(STAGING_PREFIX)]
+                    pending += [f"{path}/{each}" if path else each for each in reversed(names)]
                     mode = mode_on_linux(whole_path, found.status)
                     entry = CopiedEntry(sent_as, "directory", 0, mode, found.status.st_mtime_ns, "")
                     entry.tree_bytes = 0 if path else self._tree_bytes()
@@ -200,7 +201,7 @@ class _DirectorySender(NamedTuple):
             with suppress(OSError):  # the copy itself reports what it cannot read
                 for name, found in self.reader.statuses_in(directory):
                     path = f"{directory}/{name}" if directory else name
-                    if self.exclude and is_excluded(path, self.exclude):
+                    if name.startswith(STAGING_PREFIX) or (self.exclude and is_excluded(path, self.exclude)):
                         continue
                     if stat.S_ISREG(found.st_mode):
                         total += found.st_size

@@ -16,8 +16,9 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Literal, NamedTuple
 
-from gpulayer.files.held_files import HeldFiles
+from gpulayer.files.held_files import STAGING_PREFIX, HeldFiles
 from gpulayer.files.large_files import Appender
+from gpulayer.files.resume_frames import unpacked
 from gpulayer.files.tree_copy import (
     DANGLING_HINT,
     LARGE_BYTES,
@@ -66,6 +67,20 @@ def held_in(staging: str) -> dict[str, int]:
         return held.sizes()
 
 
+def directory_for(destination: str, *, must_be_directory: bool = False, written_as: str | None = None) -> str:
+    """Return the directory that a copy arrives in. `written_as` is the destination before its links were resolved."""
+    whole_path = os.path.abspath(destination)
+    if os.path.isdir(destination):
+        return whole_path
+    parent = os.path.dirname(whole_path)
+    if os.path.isdir(parent) and not must_be_directory:
+        return parent
+    if dangling := dangling_link(written_as or destination):
+        raise NotFound(f"cannot write {written_as or destination!r}: {dangling}", hint=DANGLING_HINT)
+    missing = destination if must_be_directory else parent
+    raise NotFound(f"the directory {missing!r} does not exist", hint="create it, or choose another destination")
+
+
 class TreeReceiver:
     """Writes a tree into `destination` if that is a directory, and otherwise as `destination`. Call `close`."""
 
@@ -78,7 +93,6 @@ class TreeReceiver:
         protect: Literal["none", "newer", "all"] = "none",
         protects_top: bool = False,
         is_for_its_job: bool = False,
-        written_as: str | None = None,
         resumes_in: str | None = None,
         meter: Meter | None = None,
         has_room: Callable[[int], bool] | None = None,
@@ -88,7 +102,6 @@ class TreeReceiver:
 
         `protect` selects the existing files that the files of a directory may not replace if they differ. With
         `protects_top`, it also applies to a tree that is a single file. `is_for_its_job` is as in `frames_of`.
-        `written_as` is the destination before its links were resolved, for messages.
 
         `resumes_in` is a staging directory on the destination's file system, which stays if the copy is interrupted.
         `passed` gets the files that the sender passes.
@@ -104,16 +117,9 @@ class TreeReceiver:
         self._protects_top = protects_top
         self._destination = os.path.abspath(destination)
         self._is_into = os.path.isdir(destination)
-        parent = self._destination if self._is_into else os.path.dirname(self._destination)
-        if not os.path.isdir(parent) or (must_be_directory and not self._is_into):
-            if dangling := dangling_link(written_as or destination):
-                raise NotFound(f"cannot write {written_as or destination!r}: {dangling}", hint=DANGLING_HINT)
-            missing = destination if must_be_directory else parent
-            raise NotFound(f"the directory {missing!r} does not exist", hint="create it, or choose another destination")
+        parent = directory_for(destination, must_be_directory=must_be_directory)
         with explained("write", parent):
-            self._staging = resumes_in or os.path.join(
-                os.path.realpath(parent), f".gpulayer-copy-{os.urandom(6).hex()}"
-            )
+            self._staging = resumes_in or os.path.join(os.path.realpath(parent), STAGING_PREFIX + os.urandom(6).hex())
             self._tree = f"{self._staging}/{_STAGED_TOP}"
             os.makedirs(self._staging, PRIVATE_DIRECTORY_MODE, exist_ok=resumes_in is not None)
             self._held = None if resumes_in is None else HeldFiles(f"{resumes_in}/held")
@@ -125,10 +131,13 @@ class TreeReceiver:
         self._writer: TreeWriter | None = None
         """Creates the entries below the top, once the top has arrived as a directory."""
         self._entries = 0
+        self._tree_bytes = 0
         self._file: _OpenFile | None = None
 
     def take(self, frame: Frame) -> bool:
         """Handle the next frame, and return whether the copy is complete and in place."""
+        if frame.kind == Kind.PACKED:
+            return any(map(self.take, unpacked(frame)))
         with explained("write", self._destination):
             if frame.kind == Kind.DATA:
                 if self._file is None or len(frame.payload) > self._file.entry.size - self._file.content.at:
@@ -153,6 +162,11 @@ class TreeReceiver:
             self._file = None
         if self._held is None or self._is_complete:
             shutil.rmtree(self._staging, ignore_errors=True)
+
+    def discard(self) -> None:
+        """Close, and keep nothing for a later try."""
+        self._held = None
+        self.close()
 
     def _add(self, entry: CopiedEntry) -> None:
         name = entry.path
@@ -194,9 +208,13 @@ class TreeReceiver:
 
     def _create(self, entry: CopiedEntry, below_top: str | None) -> None:
         mode = mode_here(entry.mode)
-        is_valid_file = 0 <= entry.start <= entry.size and entry.path != "." and abs(entry.mtime_ns) < 2**63
+        is_valid_file = 0 <= entry.start <= entry.size < 2**63 and entry.path != "." and abs(entry.mtime_ns) < 2**63
         if below_top is None:
-            self._ask_for_room(entry.tree_bytes)
+            if not 0 <= entry.tree_bytes < 2**63:
+                raise malformed("the size of the tree is out of range")
+            self._tree_bytes = entry.tree_bytes
+            self.meter.total_bytes += entry.tree_bytes
+            self._ask_for_room(entry.tree_bytes - sum(self._held_sizes.values()))
             # The top gets its own name only when the whole tree moves into place.
             writer = TreeWriter(self._staging)
             path = _STAGED_TOP
@@ -217,9 +235,7 @@ class TreeReceiver:
         else:
             raise malformed(f"the entry {entry.path!r:.200} is not a file, a directory or a link")
 
-    def _ask_for_room(self, tree_bytes: int) -> None:
-        self.meter.total_bytes += tree_bytes
-        lacking = tree_bytes - sum(self._held_sizes.values())
+    def _ask_for_room(self, lacking: int) -> None:
         if self._has_room is not None and lacking > 0 and not self._has_room(lacking):
             raise OSError(errno.ENOSPC, f"the disk has no room for {format_bytes(lacking)}")
 
@@ -233,6 +249,8 @@ class TreeReceiver:
         self._file = _OpenFile(entry, Appender(fd, entry.start), path, held_as)
         if entry.start and entry.start > self._held_sizes.get(entry.label, 0):
             raise malformed("a file lacks its beginning")
+        if is_large and not self._tree_bytes:  # a sender before 0.6.0 announces no total
+            self._ask_for_room(entry.size)
         if is_large and entry.size - entry.start > shutil.disk_usage(self._staging).free:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         self.size += entry.size

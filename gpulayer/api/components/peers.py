@@ -12,6 +12,7 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.replica import ReplicaStatus
 from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.nodes.record import TaskStates
+from gpulayer.runtime.net.channels import Channel
 from gpulayer.wire.peer.messages import RequestHead
 
 
@@ -28,6 +29,10 @@ class PeerAnswer(Protocol):
 
     async def send(self, data: bytes, *, is_last: bool) -> None:
         """Send more of a duplex request's body. Raises Unreachable."""
+        ...
+
+    def hand_over(self) -> Channel:
+        """Continue in threads, after a response with CHANNEL_HEADER (api/http/handover.py)."""
         ...
 
 

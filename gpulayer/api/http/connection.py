@@ -18,7 +18,9 @@ from urllib.parse import unquote
 import trio
 from starlette.types import ASGIApp, Message, Scope
 
+from gpulayer.api.http.handover import HAND_OVER
 from gpulayer.api.http.request_parser import HEADER_BYTES_MAX, ParsedRequest, RequestParser
+from gpulayer.runtime.net.channels import SharedSocket
 from gpulayer.runtime.net.tls import Tls
 
 # The time allowed for a request header, including the next one on a kept-alive connection.
@@ -68,6 +70,13 @@ class Connection:
     def abort(self) -> None:
         self.is_broken = True
         self._plain.socket.close()  # wakes the tasks that wait for it
+
+    def hand_over(self) -> SharedSocket:
+        """Give the socket to threads. No further request follows."""
+        self.is_broken = True
+        if isinstance(self._channel, Tls):
+            return self._channel.shared()
+        return SharedSocket(self._plain.socket.fileno(), None)
 
     async def read(self) -> bool:
         """Parse more input. Returns False at its end."""
@@ -136,7 +145,12 @@ class _RequestCycle:
             "query_string": query,
             "headers": self._request.headers,
             "state": state,
+            HAND_OVER: self._hand_over,
         }
+
+    def _hand_over(self) -> _HttpChannel:
+        connection = self._connection
+        return _HttpChannel(connection.hand_over(), connection.parser, self._request, self._is_read, self._is_chunked)
 
     async def receive(self) -> Message:
         """Return more of the body. After its end, wait until the client disconnects or the response is complete."""
@@ -207,6 +221,38 @@ class _RequestCycle:
         if not head.count(b"\r") == head.count(b"\n") == len(lines) - 1:
             raise ValueError("a response header contains a line break")
         return head + b"\r\n\r\n"
+
+
+class _HttpChannel:
+    """The rest of a request and of its response, as a Channel."""
+
+    def __init__(
+        self, shared: SharedSocket, parser: RequestParser, request: ParsedRequest, is_read: bool, is_chunked: bool
+    ) -> None:
+        self.socket = shared
+        self._parser = parser
+        self._request = request
+        self._is_read = is_read
+        self._is_chunked = is_chunked
+
+    def receive(self) -> bytes:
+        while self._is_read:  # until the client disconnects
+            self.socket.receive()
+        request = self._request
+        while not request.body and not request.is_complete:
+            if self._parser.error is not None:
+                raise ConnectionError("the request's body is malformed")
+            self._parser.feed(self.socket.receive())
+        data = b"".join(request.body)
+        request.body = []
+        self._is_read = not data
+        return data
+
+    def send(self, data: bytes) -> None:
+        self.socket.send(b"%x\r\n%b\r\n" % (len(data), data) if self._is_chunked else data)
+
+    def close(self) -> None:
+        self.socket.close()
 
 
 @lru_cache(maxsize=1)

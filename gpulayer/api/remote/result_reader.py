@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from gpulayer.files.resume_frames import packed
 from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, task_frame
@@ -38,7 +39,7 @@ def main(request: dict[str, Any]) -> None:
                 problem = "the directory has expired, was removed for lack of room, or --reuse has passed it on"
                 _write(task_frame(index, problem=problem, code="expired"))
                 continue
-            arguments = index, job, workdir or str(sandbox / "work"), alias_of(sandbox), request
+            arguments = index, name, workdir or str(sandbox / "work"), alias_of(sandbox), request
             if not has_account:
                 _send(*arguments)
                 continue
@@ -50,7 +51,7 @@ def main(request: dict[str, Any]) -> None:
     _output.flush()
 
 
-def _send_as(sandbox: Path, index: str, job: str, root: str, alias: Alias | None, request: dict[str, Any]) -> None:
+def _send_as(sandbox: Path, index: str, attempt: str, root: str, alias: Alias | None, request: dict[str, Any]) -> None:
     code = 1
     try:
         try:
@@ -58,28 +59,31 @@ def _send_as(sandbox: Path, index: str, job: str, root: str, alias: Alias | None
         except (OSError, ValueError) as error:
             _write(task_frame(index, problem=f"cannot switch to the job's account: {error}"))
         else:
-            _send(index, job, root, alias, request)
+            _send(index, attempt, root, alias, request)
         _output.flush()
         code = 0
     finally:
         os._exit(code)
 
 
-def _send(index: str, job: str, root: str, alias: Alias | None, request: dict[str, Any]) -> None:
+def _send(index: str, attempt: str, root: str, alias: Alias | None, request: dict[str, Any]) -> None:
     path = request["path"]
-    _write(task_frame(index, job=job))
+    job = attempt.partition(".")[0]
+    held = request["held"].get(attempt) or request["held"].get(f"{job}.{index}")
+    _write(task_frame(index, job=job, attempt=attempt))
     try:
         source = inside(root, path, alias)
-        for frame in frames_of(
+        frames = frames_of(
             source,
             name_of(path),
             may_grow=True,
             exclude=request["exclude"],
             alias=alias,
             is_for_its_job=request["is_for_its_job"],
-            held=request["held"].get(f"{job}.{index}"),
+            held=held,
             pass_file=_pass_file if request["passes_files"] else None,
-        ):
+        )
+        for frame in packed(frames) if held and not request["passes_files"] else frames:
             _write(frame)
     except NotFound:
         _write(task_frame(index, problem=f"{path!r} does not exist", code="no_path"))

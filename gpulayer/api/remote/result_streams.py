@@ -53,7 +53,7 @@ class ReadRequest(Struct, frozen=True):
     """By job id."""
     is_for_its_job: bool = False
     held: Mapping[str, Mapping[str, int]] = {}
-    """By JOB.INDEX, what the receiver has from an earlier try (files/held_files.py)."""
+    """By attempt or by JOB.INDEX, what the receiver has from an earlier try (files/held_files.py)."""
 
 
 class Sink(NamedTuple):
@@ -126,7 +126,7 @@ def serve_results(root: Path, link: BlobLink) -> None:
 def _output(root: Path, asked: ReadRequest, passed: deque[int] | None) -> Generator[bytes, None, None]:
     """Yield the reader's output, and empty pieces while it is silent. Raises Refused."""
     request = msgspec.to_builtins(asked) | {"root": str(root), "passes_files": passed is not None}
-    process, output = _start_reader()
+    process, output = start_helper("gpulayer.api.remote.result_reader")
     try:
         assert process.stdin is not None
         with suppress(BrokenPipeError), process.stdin:
@@ -153,14 +153,15 @@ def _output(root: Path, asked: ReadRequest, passed: deque[int] | None) -> Genera
             process.wait(KILL_SECONDS_MAX)
 
 
-def _start_reader() -> tuple[subprocess.Popen[bytes], socket.socket]:
+def start_helper(module: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start a process whose standard output is a socket, and return the other end too."""
     try:
         ours, theirs = socket.socketpair()
         with ours, theirs:
             theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * PIECE_BYTES)
             ours.settimeout(POLL_SECONDS)
             process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "gpulayer.api.remote.result_reader"],
+                [sys.executable, "-P", "-m", module],
                 stdin=subprocess.PIPE,
                 stdout=theirs.fileno(),
                 stderr=subprocess.DEVNULL,

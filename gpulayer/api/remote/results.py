@@ -21,7 +21,7 @@ from gpulayer.api.remote.result_streams import ReadRequest, Sink, peer_head, rea
 from gpulayer.core.results import CollectionPlan, Kept, Source, choose, plan_of
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
-from gpulayer.model.errors import GpulayerError, NotFound
+from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.session import Frame, Kind, task_frame
 from gpulayer.runtime.process.sandboxes import Sandboxes, has_exited_well
@@ -167,11 +167,17 @@ async def _read(
             raise
         seen = node.peers.table().nodes.get(holder)
         problem = f"the copy from {seen.name if seen else holder} broke off: {error.message}"
-        await _report(sink, (each.attempt.replica.index for each in sources[finished:]), problem, "unreachable")
+        await _report(
+            sink,
+            (each.attempt.replica.index for each in sources[finished:]),
+            problem,
+            "unreachable",
+            is_cut=isinstance(error, Unreachable),
+        )
 
 
-async def _report(sink: Sink, indices: Iterable[int], problem: str, code: str) -> None:
+async def _report(sink: Sink, indices: Iterable[int], problem: str, code: str, *, is_cut: bool = False) -> None:
     listed = sorted(indices)
     for start in range(0, len(listed), TASKS_PER_FRAME_MAX):
         tasks = ranges.formatted(ranges.of(listed[start : start + TASKS_PER_FRAME_MAX]))
-        await sink.emit([task_frame(tasks, problem=problem, code=code)])
+        await sink.emit([task_frame(tasks, problem=problem, code=code, is_cut=is_cut)])

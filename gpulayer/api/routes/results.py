@@ -1,9 +1,9 @@
 """Collect one path from every task of a batch job, and serve the other nodes' part of that (api/remote/results.py)."""
 
+from itertools import chain
 from typing import Annotated, TypeVar
 
 import msgspec
-import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
@@ -12,12 +12,13 @@ from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
 from gpulayer.api.remote import results
 from gpulayer.api.remote.result_streams import READ_PATH, ReadRequest, Sink, read_from
-from gpulayer.api.sessions.duplex import Duplex, SessionResponse
+from gpulayer.api.sessions.copy_stream import CopyResponse, CopyStream, in_thread
 from gpulayer.core.results import RUNS_MAX
+from gpulayer.files.resume_frames import read_held
 from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
-from gpulayer.model.jobs.session import MEDIA_TYPE
+from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
 from gpulayer.runtime.process.sandboxes import attempt_id
 from gpulayer.wire.api.fields import Json, invalid
 from gpulayer.wire.api.schema import doc
@@ -64,15 +65,17 @@ async def collect_results(request: Request, body: CollectBody) -> Response:
     if "\0" in body.path or ".." in body.path.split("/"):
         raise invalid("path", "it leaves the working directory", "use a path below that directory")
     present = {each.job: ranges.parsed(each.tasks) for each in body.present}
+    source = plan.runs[0].job if request.headers.get(RESUME_HEADER) else ""
 
-    async def work(duplex: Duplex) -> Json:
-        await results.collect(node, plan, body.path, _sink_of(duplex), exclude=body.exclude, present=present)
+    async def work(stream: CopyStream) -> Json:
+        held = (await in_thread(lambda: read_held(chain.from_iterable(stream.batches())))).trees if source else {}
+        await results.collect(node, plan, body.path, Sink(stream.send, held), exclude=body.exclude, present=present)
         return {}
 
     first = AttemptId(ReplicaId(plan.runs[0].job, 0), 1)
     text = f"copied {body.path[:200]!r} from every task"
     node.replicas.report_access(first, "replica.copied_from", text, by=caller.name, is_frequent=False)
-    return SessionResponse(work)
+    return CopyResponse(work, source)
 
 
 @operation("POST", results.PLAN_PATH, role="peer", raw_body="internal")
@@ -94,16 +97,12 @@ async def peer_result_read(request: Request) -> Response:
     if not all(map(attempt_id, asked.sandboxes)):
         raise InvalidRequest("malformed peer request: a name is not a sandbox", hint="upgrade the older node")
 
-    async def work(duplex: Duplex) -> Json:
+    async def work(stream: CopyStream) -> Json:
         node = node_of(request)
-        await read_from(node, node.node_id, asked, _sink_of(duplex))
+        await read_from(node, node.node_id, asked, Sink(stream.send))
         return {}
 
-    return SessionResponse(work)
-
-
-def _sink_of(duplex: Duplex) -> Sink:
-    return Sink(lambda frames: trio.from_thread.run(duplex.send, *frames) if frames else None)
+    return CopyResponse(work)
 
 
 def _decoded(request: Request, kind: type[T]) -> T:

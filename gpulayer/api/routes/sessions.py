@@ -7,10 +7,8 @@ import json
 import os
 import shlex
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
-from typing import Annotated, TypeAlias
+from typing import Annotated, Literal, TypeAlias, TypeVar
 
 import msgspec
 import trio
@@ -21,13 +19,16 @@ from starlette.responses import Response
 
 from gpulayer.api.http.access import not_own
 from gpulayer.api.http.caller import ACTOR, Caller
+from gpulayer.api.http.handover import CHANNEL_HEADER
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of, caller_of_request, node_of, views_of
 from gpulayer.api.remote.results import successful_attempts
 from gpulayer.api.routes.endpoints import ask_leader_about, known_job_for
 from gpulayer.api.routes.logs import ATTEMPTS_KEPT
-from gpulayer.api.sessions import work
+from gpulayer.api.sessions import copies, work
+from gpulayer.api.sessions.account_copy import CopyRequest
 from gpulayer.api.sessions.attach import attach
+from gpulayer.api.sessions.copy_stream import CopyRelayResponse, CopyResponse, CopyStream
 from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
 from gpulayer.api.sessions.streams import relay_streams
 from gpulayer.core.views.resolve import check_replica, resolve_job
@@ -35,9 +36,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Re
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, program_name
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
 from gpulayer.model.jobs.limits import STRING_BYTES_MAX
-from gpulayer.model.jobs.session import MEDIA_TYPE
-from gpulayer.runtime.checkpoints.work_path import alias_of
-from gpulayer.runtime.process.reused_directories import kept_in_place
+from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
 from gpulayer.runtime.process.sandbox_account import account_in
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.api.fields import Json, invalid
@@ -136,7 +135,9 @@ class _FoundJob(Struct, frozen=True, kw_only=True):
     workdir: str | None = None
 
 
-_Begin: TypeAlias = Callable[[_Place], Awaitable[Callable[[Duplex], Awaitable[Json]]]]
+_Stream = TypeVar("_Stream")
+_Work: TypeAlias = Callable[[_Stream], Awaitable[Json]]
+_Begin: TypeAlias = Callable[[_Place], Awaitable[_Work[_Stream]]]
 
 
 @_session("/v1/jobs/{job}/exec")
@@ -146,7 +147,7 @@ async def exec_in_replica(request: Request, body: ExecBody) -> Response:
         raise invalid("command", "it names no program", 'use a list such as ["nvidia-smi"]')
     terminal = None if body.term is None else (body.term, body.rows, body.columns)
 
-    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+    async def begin(place: _Place) -> _Work[Duplex]:
         where = await _surroundings(request, place)
         # Only the program: its arguments may be secret.
         what = "opened a terminal" if terminal else f"ran {program_name(body.command[0])[:80]!r}"
@@ -160,7 +161,7 @@ async def exec_in_replica(request: Request, body: ExecBody) -> Response:
 async def attach_to_terminal(request: Request, body: AttachBody) -> Response:
     """Attach to the terminal of an interactive job, in place of any other client."""
 
-    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+    async def begin(place: _Place) -> _Work[Duplex]:
         where = await _surroundings(request, place, code="replica_ended")
         if (terminal := where.terminal) is None:
             hint = f"use gpulayer job shell {place.name}"
@@ -175,7 +176,7 @@ async def attach_to_terminal(request: Request, body: AttachBody) -> Response:
 async def attach_to_streams(request: Request, body: AttemptBody) -> Response:
     """Attach to the standard streams of a job from `gpulayer run`, in place of any other client."""
 
-    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+    async def begin(place: _Place) -> _Work[Duplex]:
         supervisor = node_of(request).replicas.supervisor
         _announce(request, place, "replica.exec", "attached to the command", is_frequent=True)
         return partial(relay_streams, supervisor.streams_of(place.attempt), supervisor.sandbox_path(place.attempt))
@@ -188,46 +189,46 @@ async def attach_to_streams(request: Request, body: AttemptBody) -> Response:
 async def download_files(request: Request, body: DownloadBody) -> Response:
     """Copy a file or directory from a replica, also after it has ended."""
 
-    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
-        copy = await _prepare_copy(request, place, body.path, body.exclude)
+    async def begin(place: _Place) -> _Work[CopyStream]:
+        copy = await _prepare_copy(request, place, "download", body.path, body.exclude)
         _announce(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
         return copy
 
-    return await _on_its_node(request, body.replica, begin, needs_workdir=True, attempt=body.attempt, source=body.path)
+    return await _copy_on_its_node(request, body.replica, begin, attempt=body.attempt, source=body.path)
 
 
 @_session("/v1/jobs/{job}/files")
 async def list_files(request: Request, body: CopyBody) -> Response:
     """List one directory of a replica, also after it has ended."""
 
-    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
-        send_entries = await _prepare_copy(request, place, body.path, (), only_lists=True)
+    async def begin(place: _Place) -> _Work[CopyStream]:
+        send_entries = await _prepare_copy(request, place, "list", body.path)
 
-        async def run(duplex: Duplex) -> Json:
-            return {**await send_entries(duplex), "node": node_of(request).node_name}
+        async def run(stream: CopyStream) -> Json:
+            return {**await send_entries(stream), "node": node_of(request).node_name}
 
         return run
 
-    return await _on_its_node(request, body.replica, begin, needs_workdir=True, source=body.path)
+    return await _copy_on_its_node(request, body.replica, begin, source=body.path)
 
 
 @_session("/v1/jobs/{job}/upload")
 async def upload_files(request: Request, body: CopyBody) -> Response:
     """Copy a file or directory to a replica."""
 
-    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
-        copy = await _prepare_copy(request, place, body.path, None)
+    async def begin(place: _Place) -> _Work[CopyStream]:
+        copy = await _prepare_copy(request, place, "upload", body.path)
         _announce(request, place, "replica.copied_to", f"copied files to {body.path[:200]!r} in the replica")
         return copy
 
-    return await _on_its_node(request, body.replica, begin, needs_workdir=True)
+    return await _copy_on_its_node(request, body.replica, begin)
 
 
 @_session("/v1/jobs/{job}/forward")
 async def forward_port(request: Request, body: ForwardBody) -> Response:
     """Relay one TCP connection to a port on a replica's node."""
 
-    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+    async def begin(place: _Place) -> _Work[Duplex]:
         where = await _surroundings(request, place)
         if (port := body.port or where.port) is None:
             raise Refused(f"{place.name} has no port of its own", hint="name one, as in 8888:6006")
@@ -244,55 +245,85 @@ async def forward_port(request: Request, body: ForwardBody) -> Response:
 async def _on_its_node(
     request: Request,
     replica: int | None,
-    begin: _Begin,
+    begin: _Begin[Duplex],
     *,
-    needs_workdir: bool = False,
     attempt: int | None = None,
     source: str | None = None,
 ) -> Response:
-    """Serve a session on the replica's node. `source` is the path of a download, and is used only in a hint."""
-    node = node_of(request)
+    """Serve a session on the replica's node."""
+    place = await _place_of(request, replica, attempt, source, needs_workdir=False)
+    if _is_here(request, place):
+        return SessionResponse(_attended(request, place, await begin(place)))
+    return RelayResponse(node_of(request), place.node, _relayed(request, place))
+
+
+async def _copy_on_its_node(
+    request: Request,
+    replica: int | None,
+    begin: _Begin[CopyStream],
+    *,
+    attempt: int | None = None,
+    source: str | None = None,
+) -> Response:
+    place = await _place_of(request, replica, attempt, source, needs_workdir=True)
+    key = request.headers.get(RESUME_HEADER, "")
+    if _is_here(request, place):
+        return CopyResponse(_attended(request, place, await begin(place)), str(place.attempt) if key else "")
+    head = _relayed(request, place, CHANNEL_HEADER, (RESUME_HEADER, key))
+    return CopyRelayResponse(node_of(request), place.node, head)
+
+
+def _is_here(request: Request, place: _Place) -> bool:
+    return PEER_REQUEST in request.scope or place.node == node_of(request).node_id
+
+
+async def _place_of(
+    request: Request, replica: int | None, attempt: int | None, source: str | None, *, needs_workdir: bool
+) -> _Place:
+    """Find the attempt on a reachable node. `source` is the path of a download, and is used only in a hint."""
     if PEER_REQUEST in request.scope:
-        return await _serve(request, msgspec.json.decode(request.headers[_PLACE_HEADER], type=_Place), begin)
+        return msgspec.json.decode(request.headers[_PLACE_HEADER], type=_Place)
     current = views_of(request).now()
     place = await _locate(
         current, request.path_params["job"], replica, caller_of_request(request), needs_workdir, source
     )
     if attempt is not None and attempt != place.attempt.attempt:
         place = await _other_attempt(current, place, attempt)
-    if place.node == node.node_id:
-        return await _serve(request, place, begin)
+    if _is_here(request, place):
+        return place
     seen = current.table.nodes[place.node]
     if seen.state not in ("alive", "suspect"):
         raise Unreachable(f"{place.name} is on {seen.name}, which is {seen.state_text}", hint="see gpulayer node list")
-    head = RequestHead(
+    return place
+
+
+def _relayed(request: Request, place: _Place, *more: tuple[str, str]) -> RequestHead:
+    return RequestHead(
         method="POST",
         path=request.scope["raw_path"].decode("ascii"),
         query="",
-        headers=(("content-type", "application/json"), (_PLACE_HEADER, json.dumps(msgspec.to_builtins(place)))),
+        headers=(("content-type", "application/json"), (_PLACE_HEADER, json.dumps(msgspec.to_builtins(place))), *more),
         role="node",
         body=body_of(request) + b"\n",
         is_duplex=True,
         user=caller_of_request(request).name,
     )
-    return RelayResponse(node, place.node, head)
 
 
-async def _serve(request: Request, place: _Place, begin: _Begin) -> Response:
-    """Run a session on this node. An interactive job counts as attended for as long as it lasts."""
-    run = await begin(place)
+def _attended(request: Request, place: _Place, run: _Work[_Stream]) -> _Work[_Stream]:
+    """Make an interactive job count as attended for as long as a session lasts."""
     where = node_of(request).replicas.supervisor.surroundings(place.attempt)
     if where is None or (terminal := where.terminal) is None:
-        return SessionResponse(run)
+        return run
 
-    async def attended(duplex: Duplex) -> Json:
+    async def attended(stream: _Stream) -> Json:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(terminal.attend)
-            result = await run(duplex)
+            result = await run(stream)
             nursery.cancel_scope.cancel()
         return result
 
-    return SessionResponse(attended)
+    return attended
 
 
 async def _locate(
@@ -415,9 +446,13 @@ async def _surroundings(request: Request, place: _Place, code: str | None = None
 
 
 async def _prepare_copy(
-    request: Request, place: _Place, path: str, exclude: tuple[str, ...] | None, *, only_lists: bool = False
-) -> Callable[[Duplex], Awaitable[Json]]:
-    """Return a download or listing, or with `exclude` None an upload. Without a sandbox, the account is unknown."""
+    request: Request,
+    place: _Place,
+    action: Literal["list", "download", "upload"],
+    path: str,
+    exclude: tuple[str, ...] = (),
+) -> _Work[CopyStream]:
+    """Raises NotFound without a sandbox, because the account is then unknown."""
     node = node_of(request)
     where = node.replicas.supervisor.surroundings(place.attempt)
     sandbox = node.replicas.supervisor.sandbox_path(place.attempt)
@@ -426,29 +461,14 @@ async def _prepare_copy(
         account = await trio.to_thread.run_sync(account_in, sandbox, abandon_on_cancel=True)
         kept = root if account is None else str(sandbox / "work")  # the daemon stays out of an account's --workdir
         exists = await trio.to_thread.run_sync(os.path.isdir, kept, abandon_on_cancel=True)
-    except ValueError:
+        device = (await trio.to_thread.run_sync(os.stat, sandbox, abandon_on_cancel=True)).st_dev
+    except (OSError, ValueError):
         exists = False
     if not exists:
         hint = "it has not started, its files were removed (see gpulayer job status), or --reuse has passed them on"
         raise NotFound(f"the directory of {place.name} does not exist on {node.node_name}", hint=hint)
-    if account is not None:
-        return partial(_copy, partial(work.copy_as, str(sandbox), exclude, root, path, only_lists=only_lists), kept)
-    copy = work.upload if exclude is None else partial(work.download, exclude)
-    if only_lists:
-        copy = work.list_files
-    alias = await trio.to_thread.run_sync(alias_of, sandbox, abandon_on_cancel=True)
-    return partial(_copy, partial(copy, root, path, alias), kept)
-
-
-async def _copy(copy: Callable[[Duplex], Awaitable[Json]], root: str, duplex: Duplex) -> Json:
-    """Copy files while the directory can be neither removed nor taken over by another replica."""
-    with ExitStack() as stack:
-        try:
-            await trio.to_thread.run_sync(stack.enter_context, kept_in_place(Path(root)))
-        except OSError as error:
-            message = f"cannot open the replica's directory: {error.strerror}"
-            raise NotFound(message, hint="it is being removed, or --reuse has passed it on") from error
-        return await copy(duplex)
+    asked = CopyRequest(action, str(sandbox), root, path, exclude, request.headers.get(RESUME_HEADER, ""), device)
+    return partial(copies.copy, asked, node.restorer.store, kept, account is not None)
 
 
 def _announce(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:

@@ -1,8 +1,9 @@
-"""The process that lists files, or reads or writes those of one `job cp`, as the job's account.
+"""List, read or write the files of one `job cp`. Blocks. For a job with an account, this module runs as a process.
 
-The first argument is the request in JSON. Standard input and output carry the session's frames, and the last frame of
-the output is END, with the result or an error. A thread of the daemon would not do: a job's symlink to /proc/self would
-lead it to the daemon's memory and descriptors.
+A thread of the daemon would not do there: a job's symlink to /proc/self would lead it to the daemon's memory and
+descriptors. The first line of standard input is the request. Standard output is a socket that carries the session's
+frames in both directions, and the process's last frame is END, with the result or an error. A PLAN frame asks the
+daemon for room, and a further line of input is the response.
 """
 
 from __future__ import annotations
@@ -10,67 +11,111 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from gpulayer.api.sessions.listing import list_directory
+from gpulayer.files.resume_frames import batched, held_frames, packed, read_held
+from gpulayer.files.staging import Staging
 from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
-from gpulayer.files.tree_receiver import TreeReceiver
-from gpulayer.model.errors import GpulayerError, Refused
-from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind, malformed
+from gpulayer.files.tree_receiver import TreeReceiver, directory_for
+from gpulayer.model.errors import GpulayerError, Refused, Unreachable
+from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind
 from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.process.sandbox_account import enter_sandbox
 
+# The session that a client has lost may take this long to end here.
+LOCK_SECONDS_MAX = 15.0
 
-def main(request: dict[str, Any]) -> None:
+
+class CopyRequest(NamedTuple):
+    action: Literal["list", "download", "upload"]
+    sandbox: str
+    root: str
+    path: str
+    exclude: Sequence[str]
+    resume_key: str
+    """Empty for a client that cannot continue a copy."""
+    device: int
+    """The file system of the sandboxes. Removing files there makes no room for a --workdir on another."""
+
+
+class CopyIo(NamedTuple):
+    frames: Iterator[Frame]
+    send: Callable[[Sequence[Frame]], None]
+    has_room: Callable[[int], bool]
+
+
+def serve_copy(request: CopyRequest, alias: Alias | None, io: CopyIo) -> dict[str, Any]:
+    if request.action == "list":
+        listing = list_directory(request.root, request.path, alias)
+        io.send(listing.frames)
+        return {"complete": listing.is_complete}
+    path = inside(request.root, request.path, alias)
+    if request.action == "upload":
+        return _receive(request, path, io)
+    held = read_held(io.frames).trees.get(Path(request.sandbox).name) if request.resume_key else None
+    name = name_of(request.path)
+    with closing(frames_of(path, name, may_grow=True, exclude=request.exclude, alias=alias, held=held)) as frames:
+        for batch in batched(packed(frames) if held else frames):
+            io.send(batch)
+    return {}
+
+
+def _receive(request: CopyRequest, destination: str, io: CopyIo) -> dict[str, Any]:
+    written_as = os.path.join(request.root, request.path)
+    parent = directory_for(destination, must_be_directory=request.path.endswith("/"), written_as=written_as)
+    attempt = Path(request.sandbox).name
+    key = (attempt, destination, request.resume_key) if request.resume_key else None
+    with Staging(parent, key, lock_seconds=LOCK_SECONDS_MAX) as staging:
+        if request.resume_key:
+            kept_in = os.path.relpath(staging.path, os.path.realpath(request.root)) if staging.can_stay else ""
+            io.send(list(held_frames(staging.held(), kept_in)))
+        has_room = io.has_room if os.stat(parent).st_dev == request.device else None
+        with closing(TreeReceiver(destination, resumes_in=staging.of(attempt), has_room=has_room)) as receiver:
+            if not any(map(receiver.take, io.frames)):
+                raise Unreachable("the copy is incomplete")
+    return dict(receiver.result)
+
+
+def main(request: CopyRequest) -> None:
     try:
-        alias = alias_of(Path(request["sandbox"]))
+        alias = alias_of(Path(request.sandbox))
         _become(request)
-        path = inside(request["root"], request["path"], alias)
-        if request.get("only_lists"):
-            result = _list(alias, request)
-        elif request["exclude"] is None:
-            result = _receive(path, request)
-        else:
-            result = _send(path, alias, request)
+        result = serve_copy(request, alias, CopyIo(_input(), _write, _has_room))
     except GpulayerError as error:
         result = {"error": {"kind": error.default_code, "code": error.code, "text": error.message, "hint": error.hint}}
-    sys.stdout.buffer.write(Frame.of(Kind.END, result).encoded())
-    sys.stdout.buffer.flush()
+    _write([Frame.of(Kind.END, result)])
 
 
-def _become(request: dict[str, Any]) -> None:
+def _become(request: CopyRequest) -> None:
     try:
-        enter_sandbox(Path(request["sandbox"]))
+        enter_sandbox(Path(request.sandbox))
     except (OSError, ValueError) as error:
         text = f"cannot switch to the replica's account: {error}"
         raise Refused(text, hint="run gpulayer doctor on the replica's node") from error
 
 
-def _list(alias: Alias | None, request: dict[str, Any]) -> dict[str, Any]:
-    listing = list_directory(request["root"], request["path"], alias)
-    for frame in listing.frames:
-        sys.stdout.buffer.write(frame.encoded())
-    return {"complete": listing.is_complete}
-
-
-def _send(source: str, alias: Alias | None, request: dict[str, Any]) -> dict[str, Any]:
-    for frame in frames_of(source, name_of(request["path"]), may_grow=True, exclude=request["exclude"], alias=alias):
-        sys.stdout.buffer.write(frame.encoded())
-    return {}
-
-
-def _receive(destination: str, request: dict[str, Any]) -> dict[str, Any]:
+def _input() -> Iterator[Frame]:
     reader = FrameReader()
-    written_as = os.path.join(request["root"], request["path"])
-    receiver = TreeReceiver(destination, must_be_directory=request["path"].endswith("/"), written_as=written_as)
-    with closing(receiver):
-        while data := os.read(0, PAYLOAD_BYTES_MAX):
-            if any(receiver.take(frame) for frame in reader.feed(data)):
-                return dict(receiver.result)
-    raise malformed("the copy is incomplete")
+    while data := os.read(1, PAYLOAD_BYTES_MAX):
+        yield from reader.feed(data)
+
+
+def _write(frames: Sequence[Frame]) -> None:
+    try:
+        sys.stdout.buffer.write(b"".join(frame.encoded() for frame in frames))
+        sys.stdout.buffer.flush()
+    except OSError as error:
+        raise Unreachable("the session has ended") from error
+
+
+def _has_room(size: int) -> bool:
+    _write([Frame.of(Kind.PLAN, {"bytes": size})])
+    return sys.stdin.readline() != "false\n"
 
 
 if __name__ == "__main__":
-    main(json.loads(sys.argv[1]))
+    main(CopyRequest(*json.loads(sys.stdin.readline())))

@@ -93,17 +93,21 @@ class SessionResponse(Response):
 
         await send(_START)
         async with trio.open_nursery() as nursery:
-            _cancel_when_interrupted(nursery, scope)
+            cancel_when_interrupted(nursery, scope)
             cancel_after(nursery, lambda: duplex.read(receive))
             nursery.start_soon(beat)
-            try:
-                result = await self._work(duplex)
-            except* GpulayerError as group:
-                error = _first(group)
-                result = {"error": error_to_json(error), "status": status_of(error)}
-            await duplex.send(Frame.of(Kind.END, result))
+            await duplex.send(await last_frame(self._work(duplex)))
             await _linger(send)
             nursery.cancel_scope.cancel()
+
+
+async def last_frame(work: Awaitable[Json]) -> Frame:
+    try:
+        result = await work
+    except* GpulayerError as group:
+        error = _first(group)
+        result = {"error": error_to_json(error), "status": status_of(error)}
+    return Frame.of(Kind.END, result)
 
 
 class RelayResponse(Response):
@@ -118,15 +122,18 @@ class RelayResponse(Response):
         async with self._node.peers.ask(self._owner, self._head) as answer:
             if answer.status != 200:
                 raise error_in(b"".join([part async for part in answer.parts()]), answer.status)
-            await send(_START)
-            async with trio.open_nursery() as nursery:
-                _cancel_when_interrupted(nursery, scope)
-                cancel_after(nursery, lambda: _pass_input(receive, answer))
-                with suppress(Unreachable):  # the client notices that END is missing
-                    async for part in answer.parts():
-                        await send({"type": "http.response.body", "body": part, "more_body": True})
-                await _linger(send)
-                nursery.cancel_scope.cancel()
+            await self.relay(answer, scope, receive, send)
+
+    async def relay(self, answer: PeerAnswer, scope: Scope, receive: Receive, send: Send) -> None:
+        await send(_START)
+        async with trio.open_nursery() as nursery:
+            cancel_when_interrupted(nursery, scope)
+            cancel_after(nursery, lambda: _pass_input(receive, answer))
+            with suppress(Unreachable):  # the client notices that END is missing
+                async for part in answer.parts():
+                    await send({"type": "http.response.body", "body": part, "more_body": True})
+            await _linger(send)
+            nursery.cancel_scope.cancel()
 
 
 async def _pass_input(receive: Receive, answer: PeerAnswer) -> None:
@@ -140,7 +147,7 @@ async def _linger(send: Send) -> None:
     await trio.sleep(LINGER_SECONDS)
 
 
-def _cancel_when_interrupted(nursery: trio.Nursery, scope: Scope) -> None:
+def cancel_when_interrupted(nursery: trio.Nursery, scope: Scope) -> None:
     cancel_after(nursery, scope["state"]["shutdown"].wait)
     if WAIT_FOR_REVOCATION in scope:
         cancel_after(nursery, scope[WAIT_FOR_REVOCATION])

@@ -6,7 +6,7 @@ import os
 import re
 import time
 from contextlib import suppress
-from typing import Annotated
+from typing import Annotated, Self
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -17,10 +17,12 @@ from gpulayer.cli.render import note, print_json
 from gpulayer.client.sync import Job
 from gpulayer.files.tree_copy import is_excluded, name_of
 from gpulayer.model.errors import GpulayerError, InvalidRequest
+from gpulayer.model.jobs.session import CopyProgress
 from gpulayer.model.units import counted
 from gpulayer.system.files import with_slashes
 from gpulayer.system.host import IS_WINDOWS
 
+LINE_SECONDS_MIN, LINE_SECONDS_MAX = 5.0, 30.0
 _REMOTE = re.compile(r"([^/:.][^/:]*):(.*)", re.DOTALL)
 
 
@@ -49,7 +51,7 @@ def job_cp(
     the source is copied into it, and DIR/. copies only a directory's contents. A copy that fails changes nothing.
 
     'JOB.*:PATH' collects every task that has succeeded into DESTINATION/INDEX/, and exits with 1 if any is missing.
-    Repeat it to resume.
+    Repeat any interrupted copy to continue it.
 
     Parameters
     ----------
@@ -83,18 +85,54 @@ def job_cp(
     job = connection.client().job(name)
     if remote_source and attempt is None and not json:
         _note_earlier_attempts(job, replica)
-    if remote_source:
-        copied = job.copy_from(
-            path, destination, replica=replica, attempt=attempt, exclude=exclude, overwrite=overwrite
-        )
-    else:
-        copied = job.copy_to(source, path, replica=replica, exclude=exclude)
+    with _Progress() as progress:
+        if remote_source:
+            copied = job.copy_from(
+                path,
+                destination,
+                replica=replica,
+                attempt=attempt,
+                exclude=exclude,
+                overwrite=overwrite,
+                on_transfer=progress.show,
+            )
+        else:
+            copied = job.copy_to(source, path, replica=replica, exclude=exclude, on_transfer=progress.show)
     if json:
         print_json(copied)
     else:
         note(f"copied {counted(copied['files'], 'file')}, {copied['bytes']:,} bytes")
         _note_skipped(copied["skipped"], exclude, top_names=1)
     return 0
+
+
+class _Progress:
+    """Shows a bar on a terminal, and occasional lines elsewhere. After a failure, it names the files that stay."""
+
+    def __init__(self) -> None:
+        self._bar = ProgressBar()
+        self._started_at = time.monotonic()
+        self._due_at = self._started_at + (0.2 if self._bar.is_terminal else LINE_SECONDS_MIN)
+        self._subject = "copying"
+
+    def count_tasks(self, done: int, total: int) -> None:
+        self._subject = f"collected {done} of {counted(total, 'task')}"
+
+    def show(self, progress: CopyProgress) -> None:
+        now = time.monotonic()
+        text = f"{self._subject}: {progress['text']}"
+        fraction = progress["done_bytes"] / progress["total_bytes"] if progress["total_bytes"] else None
+        if now >= self._due_at and not self._bar.show(fraction, text):
+            note(text)
+            self._due_at = now + min(LINE_SECONDS_MAX, now - self._started_at)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._bar.clear()
+        for text in getattr(error, "__notes__", ()):
+            note(text)
 
 
 def _note_earlier_attempts(job: Job, index: int | None) -> None:
@@ -129,18 +167,15 @@ def _listed(paths: list[str]) -> str:
 
 
 def _collect(job: Job, path: str, destination: str, exclude: tuple[str, ...], *, overwrite: bool, json: bool) -> int:
-    bar = ProgressBar()
-    shown_at = time.monotonic()
-
-    def show(done: int, total: int) -> None:
-        nonlocal shown_at
-        if time.monotonic() - shown_at >= (0.2 if bar.is_terminal else 5.0):
-            shown_at, text = time.monotonic(), f"collected {done} of {counted(total, 'task')}"
-            if not bar.show(done / max(1, total), text):
-                note(text)
-
-    found = job.collect(path, destination, exclude=exclude, overwrite=overwrite, on_progress=show)
-    bar.clear()
+    with _Progress() as progress:
+        found = job.collect(
+            path,
+            destination,
+            exclude=exclude,
+            overwrite=overwrite,
+            on_progress=progress.count_tasks,
+            on_transfer=progress.show,
+        )
     if json:
         print_json(found)
         return int(bool(found["missing"]))

@@ -17,6 +17,9 @@ from typing import Any, NamedTuple, TypedDict
 from gpulayer.model.errors import InvalidRequest
 
 MEDIA_TYPE = "application/vnd.gpulayer.session"
+RESUME_HEADER = "gpulayer-resume"
+"""In a request, any text that identifies the client's side of a copy. In the response, the attempt, or for a collection
+the job. If both have it, the receiver of the copy begins with HELD frames."""
 PAYLOAD_BYTES_MAX = 256 * 1024
 WINDOW_BYTES = 4 * 2**20
 HEARTBEAT_SECONDS = 5.0
@@ -41,6 +44,10 @@ class Kind(IntEnum):
     """JSON: the size of a collection (files/collection.py)."""
     TASK = 8
     """JSON: the task whose tree follows, or the `tasks` that have a `problem`."""
+    HELD = 9
+    """Compressed JSON: the files that the receiver has from an interrupted copy (files/resume_frames.py)."""
+    PACKED = 10
+    """Compressed ENTRY frames, only for a receiver that holds files."""
 
 
 _KINDS = tuple(Kind)
@@ -82,6 +89,16 @@ class Copied(TypedDict):
     """The first paths that were excluded, were virtual environments or had vanished."""
 
 
+class CopyProgress(TypedDict):
+    """How far a copy has come."""
+
+    done_bytes: int
+    total_bytes: int
+    """0 while it is unknown, and an estimate for a collection."""
+    text: str
+    """The share, the rate and the time left, for display."""
+
+
 class MissingTasks(TypedDict):
     """Tasks that a collection lacks for the same reason."""
 
@@ -106,8 +123,13 @@ class Collected(TypedDict):
     """The first 100 paths that were left out, such as `3/out/link`."""
 
 
-def task_frame(tasks: str, *, job: str = "", problem: str = "", code: str = "") -> Frame:
-    return Frame.of(Kind.TASK, {"tasks": tasks, "job": job, "problem": problem, "code": code})
+def task_frame(
+    tasks: str, *, job: str = "", problem: str = "", code: str = "", attempt: str = "", is_cut: bool = False
+) -> Frame:
+    return Frame.of(
+        Kind.TASK,
+        {"tasks": tasks, "job": job, "problem": problem, "code": code, "attempt": attempt, "interrupted": is_cut},
+    )
 
 
 class FrameReader:

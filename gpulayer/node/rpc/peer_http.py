@@ -18,11 +18,13 @@ from msgspec import Struct
 from starlette.types import ASGIApp, Message, Scope
 
 from gpulayer.api.http.caller import ACTOR
+from gpulayer.api.http.handover import CHANNEL_HEADER, HAND_OVER
 from gpulayer.api.http.request_context import PEER_REQUEST
 from gpulayer.core.fair_slots import LIMIT_CODE, FairSlots
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.nodes.member import Run
+from gpulayer.runtime.net.channels import PeerChannel
 from gpulayer.runtime.net.frame_stream import FrameStream, LinkEnded
 from gpulayer.wire.peer.messages import Goodbye, RequestHead, RequestPart, ResponseHead, ResponsePart
 
@@ -167,6 +169,11 @@ class _Answer:
     async def send(self, data: bytes, *, is_last: bool) -> None:
         await self.stream.send_frame(RequestPart(data=data, is_last=is_last))
 
+    def hand_over(self) -> PeerChannel:
+        channel = self.stream.channel()
+        channel.socket.limit_silence(SILENCE_SECONDS_MAX)
+        return channel
+
     async def _next(self) -> ResponsePart:
         with trio.move_on_after(SILENCE_SECONDS_MAX):
             frame = await self.stream.receive_frame()
@@ -260,6 +267,8 @@ async def _read(
                 elif isinstance(frame, RequestHead):
                     is_duplex = frame.is_duplex
                     sender.send_nowait(frame)
+                    if is_duplex and CHANNEL_HEADER in frame.headers:
+                        return  # the handler either takes the link over, or refuses the request
                 else:
                     return
     except (LinkEnded, trio.WouldBlock):
@@ -312,7 +321,11 @@ class _RequestCycle:
             "server": None,
             "state": {"shutdown": shutdown},
             PEER_REQUEST: head,
+            HAND_OVER: self._hand_over if head.is_duplex and CHANNEL_HEADER in head.headers else None,
         }
+
+    def _hand_over(self) -> PeerChannel:
+        return self._stream.channel()
 
     async def _receive(self) -> Message:
         if not self._is_read:

@@ -19,6 +19,7 @@ from msgspec import Struct
 from gpulayer.core.orders.messages import BEFORE_ALL
 from gpulayer.model.errors import PermissionDenied, Unreachable
 from gpulayer.model.nodes.address import Address
+from gpulayer.runtime.net.channels import PAUSE_SECONDS_MAX, PeerChannel
 from gpulayer.runtime.net.tls import BlockingTls, Tls
 from gpulayer.runtime.pki.x509 import Identity, identity_of, member_as_of
 from gpulayer.shim import linux
@@ -217,6 +218,12 @@ class FrameStream:
         self.set_write_timeout(timeout_seconds)
         self._is_broken = True
         return self._tls.blocking(timeout_seconds)
+
+    def channel(self) -> PeerChannel:
+        """Hand the connection to a sending and a receiving thread. It carries no more frames. Raises OSError."""
+        self.set_write_timeout(PAUSE_SECONDS_MAX)
+        self._is_broken = True
+        return PeerChannel(self._tls.shared(), self.reader.rest())
 
     def close(self) -> None:
         """Close immediately, without a goodbye."""

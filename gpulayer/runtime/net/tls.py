@@ -14,6 +14,7 @@ from typing import cast
 
 import trio
 
+from gpulayer.runtime.net.channels import SharedSocket, TlsState
 from gpulayer.shim.linux import TCP_USER_TIMEOUT
 
 # One socket read takes up to four TLS records.
@@ -142,6 +143,10 @@ class Tls:
         if found < 0:
             raise trio.ClosedResourceError
         return found
+
+    def shared(self) -> SharedSocket:
+        """Like `blocking`, for one sending and one receiving thread."""
+        return SharedSocket(self.plain.socket.fileno(), TlsState(self._machine, self._incoming, self._outgoing))
 
     def blocking(self, timeout_seconds: float) -> BlockingTls:
         """Move the session and its socket to a thread. Nothing may be unsent, and this object becomes unusable."""

@@ -58,6 +58,10 @@ class FrameReader:
             self._start = 0
         self._buffer += data
 
+    def rest(self) -> bytes:
+        """Return the bytes after the last frame, for a link that continues with another protocol."""
+        return bytes(self._buffer[self._start :])
+
     def next_frame(self) -> PeerFrame | None:
         """Return the next frame, or None if it is incomplete. Raises DecodeError."""
         if not self.has_header:
