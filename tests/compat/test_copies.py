@@ -20,7 +20,9 @@ def test_files_are_copied_in_a_mixed_cluster(release, tmp_path):
     try:
         hosts.start()
         for holder in hosts.all:
-            assert holder.cli("submit", "--name", f"on-{holder.name}", "--node", holder.name, "--", "true").returncode == 0
+            assert (
+                holder.cli("submit", "--name", f"on-{holder.name}", "--node", holder.name, "--", "true").returncode == 0
+            )
             holder.wait_ended(f"on-{holder.name}")
         upgrade(hosts[2])
         wait_for(lambda: all(each["state"] == "alive" for node in hosts.all for each in node.call("GET", "/v1/nodes")))

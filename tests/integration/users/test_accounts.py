@@ -326,3 +326,25 @@ def test_each_run_has_an_empty_dev_shm_that_only_its_sessions_share(site):
     wait_for(lambda: daemon.output(job) == ["up", "up"], what=lambda: daemon.output(job))
     host = site.alice.run("stat -c %d /dev/shm", workdir="/dev/shm")
     assert host == [str(os.stat("/dev/shm").st_dev)]
+
+
+@pytest.mark.full
+def test_an_interrupted_upload_belongs_to_the_account_and_continues(site, tmp_path, monkeypatch):
+    def interrupt(progress):
+        if progress["done_bytes"] > 20 * 2**20:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("gpulayer.client.transfer.REPORT_SECONDS", 0)
+    job = site.daemon.client().job(site.alice.submit(SLEEP))
+    work = Path(running(site.daemon, job.id)["sandbox"], "work")
+    (tmp_path / "large").write_bytes(content := os.urandom(32 * 2**20))
+    with pytest.raises(KeyboardInterrupt):
+        job.copy_to(tmp_path / "large", on_transfer=interrupt)
+    assert [each.stat().st_uid for each in work.glob(".gpulayer-copy-*")] == [site.ids["alice"].uid]
+    seen = []
+    job.copy_to(tmp_path / "large", on_transfer=seen.append)
+    assert next(each["done_bytes"] for each in seen if each["done_bytes"]) > 12 * 2**20
+    assert (work / "large").read_bytes() == content
+    os.truncate(tmp_path / "large", 2**43)
+    assert "no room for" in site.daemon.cli("job", "cp", str(tmp_path / "large"), f"{job.id}:").stderr
+    assert not list(work.glob(".gpulayer-copy-*"))
