@@ -28,6 +28,7 @@ from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, waiting_for
 from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, Refused, Unreachable, WaitTimeout
+from gpulayer.model.jobs.save_time import save_seconds_max
 from gpulayer.model.units import format_duration
 
 if TYPE_CHECKING:
@@ -314,6 +315,8 @@ class _Stopper:
             self.time_is_over = self._timeout()
         elif not _is_output_closed():
             grace = format_duration(self._spec.stop_grace_seconds)
+            if save_seconds_max(self._spec, None):
+                grace += " unless it is saving"
             first = "" if self._spec.pre_stop is None else "--pre-stop, then "
             with suppress(OSError):  # stderr may be closed
                 note(

@@ -8,6 +8,7 @@
     streams, stream_*    the standard streams of `gpulayer run`, and their client
     pre_stop    the command between a stop request and the stop signal
     ordered_stop    the stop target `top`: a job's program first, and then its other processes
+    saves       whether a stopping run is writing a save
     deadline    $GPULAYER_DEADLINE and its file
     requests    validation of attempt.json and of requests
     channel     the unix socket, carrying JSON lines

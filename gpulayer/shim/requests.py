@@ -15,6 +15,7 @@ from gpulayer.shim.account import parse_account
 from gpulayer.shim.containers import Container
 from gpulayer.shim.device_filter import DeviceRange
 from gpulayer.shim.limits import Group
+from gpulayer.shim.saves import SaveRules
 from gpulayer.shim.streams import WantedStreams
 
 Json: TypeAlias = dict[str, Any]
@@ -49,6 +50,7 @@ class Attempt(NamedTuple):
     has_private_shm: bool
     stops_top_first: bool
     work_mount: tuple[str, ...]
+    save: SaveRules | None
 
 
 class PreStopCommand(NamedTuple):
@@ -95,6 +97,17 @@ def _attempt(content: Json) -> Attempt:
         has_private_shm=content.get("private_shm") is True,
         stops_top_first=content.get("stop_target") == "top",
         work_mount=tuple(map(str, content.get("work_mount", ()))),
+        save=_save_rules(field(content, "save", dict)) if "save" in content else None,
+    )
+
+
+def _save_rules(content: Json) -> SaveRules:
+    return SaveRules(
+        directory=field(content, "directory", str),
+        seconds_max=seconds(content, "seconds_max", 0.0),
+        overtime_seconds=seconds(content, "overtime_seconds", 0.0),
+        pause_seconds=seconds(content, "pause_seconds", 0.0),
+        follows_first_rank=content.get("follows_first_rank") is True,
     )
 
 

@@ -25,7 +25,7 @@ import time
 from functools import partial
 from typing import Any, TypeAlias
 
-from gpulayer.shim import deadline, launch, limits, linux, log_format, notes, pre_stop, requests, results, tree
+from gpulayer.shim import deadline, launch, limits, linux, log_format, notes, pre_stop, requests, results, saves, tree
 from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, listen
 from gpulayer.shim.container_run import ContainerRun
 from gpulayer.shim.log_writer import LogWriter
@@ -124,6 +124,7 @@ class Shim:
 
         self._kill_at: float | None = None
         """The monotonic time at which the grace period ends and SIGKILL starts."""
+        self._save = None if self._attempt.save is None else saves.SaveTime(self._attempt.save)
         self._is_killing = False
         self._sweep_at: float | None = None
         self._sweep_pause_seconds = SWEEP_PAUSE_SECONDS[0]
@@ -164,7 +165,8 @@ class Shim:
             linux.raw_signal.signal(number, linux.raw_signal.SIG_DFL)
         self._epoll.close()
         self._shared.buffer.release()  # unmaps it
-        if self._terminating:
+        may_have_thread = self._save is not None and self._save.watch is not None  # a spare must be able to fork
+        if self._terminating or may_have_thread:
             self.spare_fd = -1
 
     def _remove_traces(self) -> None:
@@ -203,6 +205,8 @@ class Shim:
         self._stop_if_unattended()
         if self._streams is not None:
             self._streams.poll()
+        if self._save is not None and (_is_due(self._save.poll_at, now) or _is_due(self._kill_at, now)):
+            self._wait_for_save(self._save, now)
         if not self._is_killing and _is_due(self._kill_at, now):
             self._begin_killing(now)
         elif _is_due(self._sweep_at, now):
@@ -280,7 +284,8 @@ class Shim:
         terminal_at = None if self._terminal is None else self._terminal.poll_at
         slow_at = None if self._sync is None else self._sync.slow_at
         streams_at = None if self._streams is None else self._streams.link.poll_at
-        wanted = (self._sweep_at, self._unkillable_at, poll_at, terminal_at, slow_at, streams_at)
+        save_at = None if self._save is None else self._save.poll_at
+        wanted = (self._sweep_at, self._unkillable_at, poll_at, terminal_at, slow_at, streams_at, save_at)
         times = [at for at in wanted if at is not None]
         if self._kill_at is not None and not self._is_killing:
             times.append(self._kill_at)
@@ -330,6 +335,8 @@ class Shim:
                     return self._start(connection, request)
                 case "stop":
                     return self._stop_on_request(request)
+                case "limit_save":
+                    return self._limit_save(request)
                 case "pids":
                     return {"ok": True, "pids": [_shown(stat) for stat in self._tree()]}
                 case "log":
@@ -369,6 +376,8 @@ class Shim:
         self._owes_gone = self._owes_exit or not self._is_tree_gone()
         if self._sync is not None:
             self._sync.slow_at = time.monotonic()  # this daemon may have missed the event
+        if self._save is not None:
+            self._save.is_announced = False
         return {
             "ok": True,
             "protocol": PROTOCOL,
@@ -520,6 +529,14 @@ class Shim:
         self._stop(f"stop:{reason}", Stop(number, grace), reason)
         return {"ok": True}
 
+    def _limit_save(self, request: Json) -> Json:
+        if self._save is not None:
+            if request.get("seconds") is not None:
+                self._save.limit(requests.seconds(request, "seconds", 0.0))
+            if request.get("is_first_rank_gone") is True:
+                self._save.follows_first_rank = False
+        return {"ok": True}
+
     def _quit(self, connection: Connection, request: Json) -> Json:
         self._handle_children()
         if self._run is not None or not self._is_tree_gone():
@@ -648,6 +665,8 @@ class Shim:
         if not self._is_tree_gone() or (self._run is not None and not self._run.has_exited):
             return
         was_stopping = self._kill_at is not None
+        if self._save is not None:
+            self._save.end()
         self._kill_at = self._sweep_at = self._unkillable_at = None
         self._is_killing = False
         self._sweep_pause_seconds = SWEEP_PAUSE_SECONDS[0]
@@ -684,6 +703,8 @@ class Shim:
         run = self._run
         if run is not None and reason == "shutdown":
             run.record_before_shutdown()
+        if self._save is not None and (reason in URGENT_REASONS or stop.signal == signal.SIGKILL):
+            self._save.limit(0.0 if stop.signal == signal.SIGKILL else stop.grace_seconds)
         if self._is_tree_gone():
             return
         if run is not None and not run.has_exited:
@@ -712,6 +733,8 @@ class Shim:
     def _signal_stop(self, stop: Stop) -> None:
         self._kill_within(0.0 if stop.signal == signal.SIGKILL else stop.grace_seconds)
         if self._run is not None and self._run.takes_signals:
+            if self._save is not None and self._run.is_last:
+                self._save.begin()
             self._run.note_writer(stop.signal)
             self._run.send(stop.signal)
         else:
@@ -720,6 +743,29 @@ class Shim:
     def _kill_within(self, seconds: float) -> None:
         kill_at = time.monotonic() + seconds
         self._kill_at = kill_at if self._kill_at is None else min(self._kill_at, kill_at)
+
+    def _wait_for_save(self, save: saves.SaveTime, now: float) -> None:
+        """Postpone SIGKILL by one poll if the run is writing a save, and has time left for it."""
+        if save.watch is None or save.watch.is_over:
+            return
+        save.watch.pids = [stat.pid for stat in self._tree()]
+        save.poll_at = now + saves.POLL_SECONDS
+        seconds = save.until - now
+        if (timeout_at := self._deadline_boottime()) is not None:
+            seconds = min(seconds, timeout_at + save.rules.overtime_seconds - linux.boot_time())
+        # After this time, the replica may be running elsewhere.
+        lease_ends = (self._lease_until_boottime or math.inf) + self._attempt.stop_grace_seconds
+        left = min(seconds, lease_ends - linux.boot_time())
+        if left > 0 and save.spares_run(now):
+            if _is_due(self._kill_at, now):
+                self._kill_at = now + min(saves.POLL_SECONDS, left)
+            if not save.is_announced:
+                save.is_announced = True
+                self._channel.broadcast({"event": "saving", "run": self._last_run, "seconds": seconds})
+        elif _is_due(self._kill_at, now):
+            why = "its time to save is over" if save.watch.is_saving(now) else "it is not writing a save"
+            self._log.note(log_format.SUPERVISOR, self._last_run, f"killing the run: {why}")
+            save.end()
 
     def _begin_killing(self, now: float) -> None:
         if self._run is not None:

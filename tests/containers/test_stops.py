@@ -5,6 +5,7 @@ import time
 import pytest
 
 from tests.containers.stopping import stopped
+from tests.integration.slow_saves import SLOW_SAVER
 
 pytestmark = pytest.mark.full
 
@@ -25,3 +26,7 @@ def test_a_container_reads_its_deadline(node, image):
     line = "echo $GPULAYER_DEADLINE; cat $GPULAYER_DEADLINE_FILE"
     first, second = node.cli("submit", "--image", image, "--timeout", "1h", "--", "sh", "-c", line).stdout.split()
     assert time.time() < int(first) == int(second) <= time.time() + 3600
+
+
+def test_a_save_outlasts_the_default_grace_period(node, image):
+    assert "saved" in stopped(node, image, SLOW_SAVER, checkpoint="ckpt")[1]

@@ -287,6 +287,7 @@ class Agent:
                 reason=assignment.withdrawn or _END_KNOWN,
                 drain_seconds=drain.timeout_of(order),
                 grace_seconds_max=assignment.grace_seconds_max,
+                is_first_rank_gone=order.is_first_rank_gone,
             )
             effects += self._deliver(attempt, withdrawn, now)
         else:

@@ -333,6 +333,7 @@ class Placement(Struct, frozen=True, kw_only=True):
     weighed: str = ""
     """The score and runner-up nodes, encoded by placement/score.py."""
     borrowed_from: JobId | None = None
+    planned_save_seconds: float = 0.0
     displaces: tuple[JobId, ...] = ()
     """The models in use whose last room it takes."""
 

@@ -145,11 +145,15 @@ def overdue_drains(state: ClusterState, now_utc: float) -> list[StopDrained]:
         instances = (
             instance for job in state.job_table.active.values() for each in job.replicas for instance in each.instances
         )
-        left |= {instance.node for instance in instances if instance.node in due and instance.grace_seconds_max is None}
+        left |= {instance.node for instance in instances if instance.node in due and _outlasts_deadline(instance)}
     return [
         StopDrained(node=node, by_utc=state.nodes[node].drained_by_utc, grace_seconds_max=grace)
         for node in sorted(left)
     ]
+
+
+def _outlasts_deadline(instance: Assignment) -> bool:
+    return instance.grace_seconds_max is None or instance.grace_seconds_max > DEADLINE_GRACE_SECONDS
 
 
 def _marked(state: ClusterState, node: Node, kind: str, text: str) -> Applied:

@@ -12,6 +12,7 @@ from gpulayer.core.cluster.commands import Clear, Defragment, MakeRoom, Reserve
 from gpulayer.core.cluster.instances import node_name, with_job
 from gpulayer.core.cluster.moves import moved_for
 from gpulayer.core.cluster.preemption import has_quota_after, stopped_for
+from gpulayer.core.cluster.save_limits import cut_for_claims
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.state.cluster import Claim, ClusterState, Job, Reservation
 from gpulayer.model.state.event import Event
@@ -45,6 +46,7 @@ def clear(state: ClusterState, command: Clear) -> Applied:
     if any(_is_taken(after, each, command.victims) for each in command.claims):
         return rejected(state, "refused", f"the room for {job.name} has meanwhile been given to another job")
     after = with_job(after, with_claims(after, after.jobs[job.id], command.claims))
+    after = cut_for_claims(after, job.id)
     return Applied(state=after, result=Accepted(job=job.id, name=job.name), events=(*stopped.events, *moved.events))
 
 

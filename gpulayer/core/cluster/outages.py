@@ -20,6 +20,7 @@ from gpulayer.core.cluster.troubles import schedule_of
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.declarations import LOST_AFTER_SECONDS
 from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.save_time import extra_seconds
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -66,7 +67,8 @@ def awaiting(state: ClusterState, job: Job, replica: Replica, instance: Assignme
     # It may have succeeded within its timeout. But a schedule skips its runs for as long as this one lasts.
     ends_at_timeout = schedule_of(state, job) is not None or state.feature_level < _LEVEL
     if spec.timeout_seconds is not None and ends_at_timeout:
-        until_utc = min(until_utc, instance.placed_at_utc + spec.timeout_seconds + spec.stop_seconds)
+        stop_seconds = spec.stop_seconds + extra_seconds(spec, instance.planned_save_seconds)
+        until_utc = min(until_utc, instance.placed_at_utc + spec.timeout_seconds + stop_seconds)
     if until_utc <= state.time_utc:
         return None
     return replace(replica, assignment=None, lost=(instance,), outage=why, retry_at_utc=until_utc)

@@ -276,6 +276,7 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: Clu
         carried_restarts=replica.carried_restarts,
         placed_at_utc=state.time_utc if state.feature_level >= level_of("Assignment.placed_at_utc") else 0.0,
         borrowed_from=placement.borrowed_from,
+        planned_save_seconds=placement.planned_save_seconds,
         gate=gates.first_state(state, job),
         sandbox_mib_max=int(state.policy.limit(job.owner, "max_sandbox_mib") or 0),
         checkpoints=checkpoints.sources(state, replica, placement.node),

@@ -15,6 +15,7 @@ from gpulayer.core.cluster.claims import with_claims
 from gpulayer.core.cluster.commands import Claimed, Clear, Preemption
 from gpulayer.core.cluster.gangs import regrouped
 from gpulayer.core.cluster.instances import node_name, running, stopped_there, with_job, with_replica
+from gpulayer.core.cluster.save_limits import cut_for_claims, cut_for_preemption
 from gpulayer.core.cluster.scaling import without_replicas
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment, Reason
@@ -56,6 +57,7 @@ def preempt(
         served.add(other.id)
     for id in sorted(served) if claims else ():
         state = with_job(state, with_claims(state, state.jobs[id], (each.claim for each in claims if each.job == id)))
+        state = cut_for_claims(state, id)
     return with_gangs_stopped(state, victims), events
 
 
@@ -127,6 +129,8 @@ def preempted(state: ClusterState, instance: Assignment, by: JobId, text: str) -
     job = state.jobs[instance.replica.job]
     other = state.jobs[by]
     index = instance.replica.index
+    job = cut_for_preemption(job, instance, other, state.time_utc)
+    instance = job.replica(index).instance(instance.attempt) or instance
     replica = stopped_there(job.replica(index), instance, Reason(code="preempted", text=text))
     replica = replace(replica, preemptions=replica.preemptions + 1, preempted_by=other.name)
     name = f"{job.name}.{index}"

@@ -21,6 +21,7 @@ from gpulayer.model.ids import NAME_PATTERN, JobId
 from gpulayer.model.jobs.access_options import access_of
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.job_numbers import block_size, numbered
+from gpulayer.model.jobs.save_time import save_seconds_max
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.shared_map import shared
 from gpulayer.model.state.cluster import AwaitedTasks, ClusterState, IdempotentResult, Job, Replica, Tasks
@@ -32,6 +33,7 @@ from gpulayer.model.units import counted
 BATCH_UPDATES = ("parallelism", "priority", "preemptible", "timeout_seconds")
 _NUMBERS_LEVEL = level_of("Job.number")
 _ACCESS_LEVEL = level_of("Job.declared_access")
+_SAVES_LEVEL = level_of("Job.save_seconds_max")
 _OUTAGES_LEVEL = level_of("Job.outlasts_outages")
 
 
@@ -77,6 +79,9 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         job = replace(job, outlasts_outages=True)
     if spec.kind == "service" and state.feature_level >= _ACCESS_LEVEL:
         job = replace(job, declared_access=tuple(sorted(access_of(spec))))
+    if spec.can_resume and state.feature_level >= _SAVES_LEVEL:
+        limit = state.policy.limit(command.owner, "max_stop_grace_seconds")
+        job = replace(job, save_seconds_max=save_seconds_max(spec, limit))
     if command.begin_utc > 0:
         job = replace(job, begin_utc=command.begin_utc)
     return job if command.resumes is None else resumed(state, command, job)

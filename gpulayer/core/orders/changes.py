@@ -58,9 +58,15 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
             secrets=assigned_secrets(state, job, job.spec_of(instance.revision)),
             owner=job.owner if job.spec.slurm or _has_cache(job.spec_of(instance.revision)) else "",
             job_number=job.number,
+            save_seconds_max=job.save_seconds_max,
+            is_first_rank_gone=_saves_as_gang(job) and not job.replicas[0].instances,
         )
         for instance in replica.instances
     ]
+
+
+def _saves_as_gang(job: Job) -> bool:
+    return bool(job.save_seconds_max) and job.spec.nodes is not None
 
 
 def _has_cache(spec: JobSpec) -> bool:
@@ -124,6 +130,7 @@ def _compare(
         and old.name == new.name
         and old.is_live == new.is_live
         and not new.spec.has_groups  # a rank's order also depends on its head
+        and not _saves_as_gang(new)
     )
     old_replicas = {each.index: each for each in old.replicas} if old is not None else {}
     new_replicas = {each.index: each for each in new.replicas} if new is not None else {}

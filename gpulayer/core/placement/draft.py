@@ -55,6 +55,7 @@ class Placed(Struct, frozen=True, kw_only=True):
     next_best: tuple[tuple[NodeId, int], ...]
     """The runner-up nodes, best first, each with its `loss_milli`."""
     borrowed_from: JobId | None = None
+    planned_save_seconds: float = 0.0
     displaces: tuple[JobId, ...] = ()
 
 
@@ -562,12 +563,16 @@ class Draft:
             next_best=tuple((other, found.loss_milli) for found, other in others),
             borrowed_from=lender or self.owners.lender(job, 1, starts_now=True),
         )
+        if job.save_seconds_max:
+            seconds = self.reservations.save_seconds(job, node, access[0], placed.borrowed_from)
+            placed = replace(placed, planned_save_seconds=seconds)
         instance = replace(
             job.assignment_on(node, found.devices),
             replica=ReplicaId(job.id, replica),
             attempt=placed.attempt,
             placed_at_utc=self.site.view.at_utc,
             borrowed_from=placed.borrowed_from,
+            planned_save_seconds=placed.planned_save_seconds,
         )
         self._instances.setdefault(node, []).append(instance)
         displaced = self.reservations.model_rooms.displaced(job, node, self._instances)

@@ -15,6 +15,7 @@ from gpulayer.core.placement.model_rooms import MODEL_ROOMS_LEVEL
 from gpulayer.core.placement.places import ROUNDING_SECONDS, Place, start_by_utc
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
 from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.save_time import extra_seconds
 from gpulayer.model.state.cluster import Claim, ClusterState, Job, Reservation
 
 # After this long, a reservation that leaves room idle is announced to the jobs concerned.
@@ -95,6 +96,7 @@ class Promises:
     def _seconds_left(self, release: Release) -> float:
         """Without a measurement or a time limit, a request waits only for work that has just begun."""
         until_limit = release.at_utc - self._now_utc
+        until_limit -= extra_seconds(release.job.spec, release.instances[0].planned_save_seconds)  # rarely used up
         if (measured := measured_seconds_left(release.job, release.instances[0], self._now_utc)) is not None:
             return min(measured, until_limit)
         has_just_begun = age_seconds(release.job, release.instances[0], self._now_utc) < JUST_BEGUN_SECONDS

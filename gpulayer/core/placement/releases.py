@@ -38,6 +38,7 @@ from gpulayer.core.placement.queue import run_seconds_max
 from gpulayer.core.placement.view import View
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.jobs.save_time import extra_seconds
 from gpulayer.model.scheduling import pool
 from gpulayer.model.scheduling.outlook import How
 from gpulayer.model.scheduling.queue_view import YieldOffer
@@ -186,7 +187,7 @@ class Releases:
         if other.spec.kind == "batch":
             if (seconds := run_seconds_max(other)) is None or start_by_utc == UNKNOWN:
                 return unknown._replace(loss=(guessed_seconds + (seconds or GUESSED_SECONDS_MIN)) * need.wait_cost)
-            at_utc = start_by_utc + seconds + HANDOVER_SECONDS
+            at_utc = start_by_utc + seconds + extra_seconds(other.spec, other.save_seconds_max) + HANDOVER_SECONDS
             return unknown._replace(at_utc=at_utc, earliest_utc=at_utc, latest_utc=at_utc)
         times = self._yield_times(other.spec.priority) if pool.would_be_surplus(other) else None
         if times is None or times.busy is None:
@@ -262,6 +263,7 @@ class Releases:
         limit = other.spec.timeout_seconds
         if limit is not None and instance.placed_at_utc:
             at_utc = self._view.started_at_utc(instance) + limit + other.spec.stop_seconds + HANDOVER_SECONDS
+            at_utc += extra_seconds(other.spec, instance.planned_save_seconds)
             if at_utc > self._now_utc:
                 return Release("ends", other, (instance,), at_utc, at_utc, at_utc)
         unknown = Release("ends", other, (instance,), UNKNOWN, UNKNOWN, UNKNOWN)
@@ -277,7 +279,16 @@ class Releases:
         instances = pool.preempted_together(other, instance)
         # Other work can be preempted only until its files have arrived.
         is_certain = other.spec.preemptible
-        return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, seconds, loss, is_certain)
+        longest = seconds + extra_seconds(other.spec, self._save_seconds(other, instances))
+        return Release("preempted", other, instances, now_utc, now_utc, now_utc, seconds, longest, loss, is_certain)
+
+    def _save_seconds(self, other: Job, instances: Sequence[Assignment]) -> float:
+        """Return the time to allow for a victim's save."""
+        if not other.save_seconds_max:
+            return 0.0
+        job = self._need.job
+        of_loans = [instance.planned_save_seconds for instance in instances if instance.borrowed_from == job.id]
+        return min(other.save_seconds_max, pool.patience_with_saves(job), *of_loans)
 
     def _lost_work(self, other: Job, replica: Replica, instance: Assignment) -> float:
         instances = pool.preempted_together(other, instance)

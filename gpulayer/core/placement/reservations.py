@@ -24,6 +24,7 @@ from gpulayer.core.placement.queue import run_seconds_max
 from gpulayer.core.placement.releases import HANDOVER_SECONDS, UNKNOWN, Release
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, DeviceShare
+from gpulayer.model.jobs.save_time import extra_seconds
 from gpulayer.model.scheduling.pool import start_seconds, would_be_surplus
 from gpulayer.model.scheduling.quota import Limited
 from gpulayer.model.state.cluster import Job
@@ -82,11 +83,25 @@ class PlannedReservation:
             seconds = start_seconds(job) + job.spec.drain_seconds + job.spec.stop_seconds
         elif job.spec.preemptible:
             seconds = job.spec.stop_seconds
+            # A job that was recalled early, to have time to save, would otherwise borrow that very time.
+            if job.save_seconds_max and self.needed_at_utc != UNKNOWN and self._has_recalled(job):
+                seconds += extra_seconds(job.spec, job.save_seconds_max)
         else:
             return False
         if self.needed_at_utc == UNKNOWN:
             return seconds <= SHORT_SECONDS
         return seconds + LOAN_SECONDS_MIN <= self.loan_seconds
+
+    def _has_recalled(self, job: Job) -> bool:
+        return any(replica.preempted_by == self.job.name for replica in job.replicas)
+
+    def save_seconds(self, borrower: Job) -> float:
+        """Return the time that the loan leaves for a borrower's last save."""
+        if self.needed_at_utc == UNKNOWN:
+            return borrower.save_seconds_max
+        if self.ends_in_time(borrower):
+            return self.loan_seconds - (run_seconds_max(borrower) or 0.0) + borrower.spec.stop_grace_seconds
+        return max(0.0, self.loan_seconds - borrower.spec.stop_seconds) / 2
 
     def stand_ins(self) -> list[Assignment]:
         """Return an instance for each rank, as it will be placed."""
@@ -203,6 +218,16 @@ class Reservations:
             [each for each in lasting if each is not lender],
             lender=None if lender is None else lender.job.id,
         )
+
+    def save_seconds(self, job: Job, node: NodeId, access: Access, lender: JobId | None) -> float:
+        """Return how long a new instance's last save may take without delaying a job from which it borrows."""
+        seconds = job.save_seconds_max
+        for other in self.by_job.values():
+            lends_room = node in other.rooms and other not in access.binding
+            lends_limits = other.job.owner == job.owner and bool(other.place.for_limits) and other.ends_in_time(job)
+            if other.binds(job) and (lends_room or lends_limits or other.job.id == lender):
+                seconds = min(seconds, other.save_seconds(job))
+        return seconds
 
     def awaited_by_others(self, job: Job) -> set[AttemptId]:
         return {id for reservation in self.by_job.values() if reservation.binds(job) for id in reservation.awaited}

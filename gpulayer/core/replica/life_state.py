@@ -163,6 +163,10 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     """The latest time at which the run gets SIGKILL, once it is being stopped."""
     cut_at: Instant = NEVER
     """When the assignment's limit expires, if the shim would wait longer."""
+    is_saving: bool = False
+    is_host_stopping: bool = False
+    save_limit: msg.LimitSave = msg.LimitSave()
+    """The limit that the shim was last sent."""
     streaks: Streaks = Streaks()
     history: tuple[tuple[Instant, str], ...] = ()
 

@@ -122,6 +122,9 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
             return "unready", reason, process
         case Stopping(process=process, reason=reason, drain=Drain() as draining):
             return "stopping", draining.reason(reason), process
+        case Stopping(process=process, reason=reason, exit=None) if life.is_saving and stuck is None:
+            text = f"saving its checkpoint ({reason.text or reason.code})"
+            return "stopping", Reason(code="saving", text=text), process
         case Stopping(process=process, reason=reason, exit=exit):
             return "stopping", stuck or reason, process if exit is None else None
         case BackingOff() if life.is_held:

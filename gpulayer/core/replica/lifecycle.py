@@ -85,12 +85,14 @@ from gpulayer.core.replica.transitions.stopping import (
     on_host_stopping,
     on_not_clear,
     on_restart_requested,
+    on_saving,
     on_unkillable,
     on_unlisted,
     on_warning,
     on_withdrawn,
     with_hold,
     with_kill_time,
+    with_save_limit,
 )
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.units import NEVER, Instant
@@ -210,6 +212,8 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
             return on_unkillable(life, pids)
         case msg.SyncingResults(run=run):
             return replace(life, syncing_run=run), []
+        case msg.Saving(seconds=seconds):
+            return on_saving(life, seconds, now), []
         case msg.DevicesNotClear(text=text):
             return on_not_clear(life, text)
         case msg.RunWarning(warning=warning):
@@ -220,7 +224,8 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
             is_launching = isinstance(phase := life.phase, Launching)
             return replace(life, phase=replace(phase, delay=delay)) if is_launching else life, []
         case msg.Withdrawn(reason=reason, drain_seconds=seconds, grace_seconds_max=limit):
-            life = replace(life, grace_seconds_max=limit)
+            order = replace(life.order, is_first_rank_gone=event.is_first_rank_gone)
+            life = replace(life, order=order, grace_seconds_max=limit)
             return on_drained(life, reason, seconds, now) if seconds else on_withdrawn(life, reason, now)
         case msg.Unlisted():
             return on_unlisted(life, now)
@@ -257,7 +262,7 @@ def deadline(life: Lifecycle) -> Instant:
 
 def _finish_step(before: Lifecycle, stepped: Step, now: Instant) -> Step:
     """Finish a step: append its announcements to the history and assert the invariants."""
-    life, effects = with_next_image(*with_checks(*with_hold(*with_kill_time(*stepped, now))))
+    life, effects = with_next_image(*with_checks(*with_hold(*with_kill_time(*with_save_limit(*stepped), now))))
     announced = tuple((now, effect.text) for effect in effects if isinstance(effect, msg.Announce))
     life = replace(life, history=(before.history + announced)[-HISTORY_MAX:])
     life.check()
@@ -280,6 +285,7 @@ def _run_of(
     | msg.ShimDied
     | msg.Unkillable
     | msg.SyncingResults
+    | msg.Saving
     | msg.RunWarning
     | msg.DevicesNotClear,
 ) -> int:

@@ -134,6 +134,13 @@ class StartDelayed(Struct, frozen=True, kw_only=True):
     reason: Reason | None
 
 
+class Saving(Struct, frozen=True, kw_only=True):
+    """The stopping run is writing a save, for which it has at most `seconds` left."""
+
+    run: int
+    seconds: float
+
+
 class SyncingResults(Struct, frozen=True, kw_only=True):
     """The run has exited with 0. RunExited follows once its files are on disk."""
 
@@ -147,6 +154,7 @@ class Withdrawn(Struct, frozen=True, kw_only=True):
     drain_seconds: float = 0.0
     """How long the run may finish its requests first."""
     grace_seconds_max: float | None = None
+    is_first_rank_gone: bool = False
     """The assignment's limit on the duration of the stop."""
 
 
@@ -184,6 +192,7 @@ ReplicaEvent: TypeAlias = (
     | ShimDied
     | Unkillable
     | SyncingResults
+    | Saving
     | DevicesNotClear
     | RunWarning
     | PullProgressed
@@ -220,6 +229,13 @@ class StopRun(Struct, frozen=True, kw_only=True):
     signal: str
     grace_seconds: float
     why: str
+
+
+class LimitSave(Struct, frozen=True, kw_only=True):
+    """Shorten the time for which the shim spares a stopping run that saves."""
+
+    seconds: float | None = None
+    is_first_rank_gone: bool = False
 
 
 class WatchConnections(Struct, frozen=True, kw_only=True):
@@ -296,7 +312,7 @@ class Announce(Struct, frozen=True, kw_only=True):
 Owed: TypeAlias = Report | ReportReleased | ReportRefused | ReportAccepted
 """A report that is repeated until it is committed."""
 ReplicaEffect: TypeAlias = (
-    StartRun | StopRun | SetCheck | SetHold | PullNext | WatchConnections | Note | Owed | Discard | Announce
+    StartRun | StopRun | LimitSave | SetCheck | SetHold | PullNext | WatchConnections | Note | Owed | Discard | Announce
 )
 
 # --- adoption ---------------------------------------------------------------------------------------------------
@@ -357,6 +373,9 @@ class Order(Struct, frozen=True, kw_only=True):
     owner: str = ""
     """Set only for a cache or a cached setup, whose keys have it, and for a job with a socket, which acts for it."""
     job_number: int = 0
+    save_seconds_max: float = 0.0
+    is_first_rank_gone: bool = False
+    """For a rank with time to save: rank 0 no longer needs it, as it would in a barrier."""
 
 
 class OrdersChanged(Struct, frozen=True, kw_only=True):

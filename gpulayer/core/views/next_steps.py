@@ -34,7 +34,9 @@ def next_step(
         return f"rescheduled once {view.node} confirms that it has not started it"
     step = next_while_waiting(replica, view.reason, now_utc) or _next(job.spec_of(view.revision), view, now_utc)
     if view.state == "waiting" and (kill_at_utc := _last_kill_at_utc(replica.others, statuses)):
-        return f"its previous instance is stopping, and is killed {_time_left(kill_at_utc, now_utc)}; {step}"
+        reasons = (statuses[instance.id].reason for instance in replica.others if instance.id in statuses)
+        doing = "saving its checkpoint" if any(reason and reason.code == "saving" for reason in reasons) else "stopping"
+        return f"its previous instance is {doing}, and is killed {_time_left(kill_at_utc, now_utc)}; {step}"
     return step
 
 

@@ -256,7 +256,14 @@ class JobFields(Struct, frozen=True, kw_only=True):
         str, option("signal", "Signal that asks a run to stop.", group="stopping", choices=SIGNALS, jobs_may_set=True)
     ] = "TERM"
     stop_grace_seconds: Annotated[
-        float, option("seconds", "Time between the stop signal and KILL.", group="stopping", jobs_may_set=True)
+        float,
+        option(
+            "seconds",
+            "Time between the stop signal and KILL.",
+            group="stopping",
+            default_text="10s, which a save to --checkpoint extends to at most 15m",
+            jobs_may_set=True,
+        ),
     ] = 10.0
     check: Annotated[
         HealthCheck | None,

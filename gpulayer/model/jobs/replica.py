@@ -112,6 +112,7 @@ REASON_CODES: tuple[str, ...] = (
     "silent_start",
     "shutdown",
     "syncing",
+    "saving",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
 DRAIN_REASONS = ("replaced", "scaled_down", "moved", "yielded")
@@ -321,6 +322,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """Its inputs or its checkpoint are on their way, so its GPUs are only reserved (core/cluster/gates.py)."""
     first_rank_source: Saved | None = None
     """Where rank 0 looks first for its checkpoint, so that this rank can fetch its files at the same time."""
+    planned_save_seconds: float = 0.0
+    """The time that plans allow for its save after a timeout or a recall (model/jobs/save_time.py)."""
 
     def host(self, advertise: str) -> str:
         """Return the address on which it must listen."""

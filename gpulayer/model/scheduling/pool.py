@@ -260,6 +260,14 @@ def may_preempt(job: Job, victim: Job, instance: Assignment, *, has_requests: bo
     return victim.spec.priority < job.spec.priority or instance.borrowed_from == job.id
 
 
+def patience_with_saves(job: Job) -> float:
+    """Return how long a job can wait for a victim's save. A waking model must still start within its hold."""
+    if not job.is_waking:
+        return math.inf
+    hold_seconds = job.spec.hold_timeout_seconds
+    return max(0.0, min(hold_seconds / 2, hold_seconds - 2 * start_seconds(job)))
+
+
 def preempted_together(job: Job, instance: Assignment) -> tuple[Assignment, ...]:
     """Return the instances that stop if this one is preempted, including itself."""
     if job.spec.has_groups:

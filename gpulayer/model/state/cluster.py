@@ -352,6 +352,8 @@ class Job(Struct, frozen=True, kw_only=True):
     """The options of access that a complete specification has turned on (model/jobs/access_options.py)."""
     outlasts_outages: bool = False
     """It is a batch from feature level 4 or later, and so has the times of core/cluster/outages.py."""
+    save_seconds_max: float = 0.0
+    """How long after the stop signal it may still write a save (model/jobs/save_time.py)."""
     interruptions: tuple[Interruption, ...] = ()
     """The latest ones, oldest first."""
     use: ResourceUse | None = None

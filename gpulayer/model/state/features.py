@@ -365,6 +365,17 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=5, name="preferring a disk with room", formats=("Capabilities.is_disk_crowded",)),
     Feature(level=5, name="forgetting jobs without files first", formats=("NoteEmptyJobs", "Retention.is_empty")),
+    Feature(
+        level=5,
+        name="time to save",
+        formats=(
+            "Job.save_seconds_max",
+            "Assignment.planned_save_seconds",
+            "Placement.planned_save_seconds",
+            "Order.save_seconds_max",
+            "Order.is_first_rank_gone",
+        ),
+    ),
     # Add new features above this line.
 )
 

@@ -35,7 +35,7 @@ from gpulayer.runtime.process.run_timeout import RunTimeout
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.session_command import KEEPER_SECONDS_MAX, Surroundings
 from gpulayer.runtime.process.shim_connection import QUIT_SECONDS_MAX, RECONNECT_PAUSE_SECONDS, UNREACHABLE_SECONDS_MAX
-from gpulayer.runtime.process.shim_link import Json, ShimGone, ShimProcess, ShimSilent
+from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimProcess, ShimSilent
 from gpulayer.runtime.storage.own_files import note_first_ready
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim import tree
@@ -95,6 +95,8 @@ class AttemptShell:
                             await self._set_hold(effect, order)
                         case StopRun():
                             await self._stop_run(effect)
+                        case messages.LimitSave():
+                            await self._limit_save(effect)
                         case Note(text=text):
                             await self._notes.write(self._connection.link, text)
                         case Discard():
@@ -380,6 +382,12 @@ class AttemptShell:
                 await self._connection.kill(link.shim)
             return
         self._context.start_soon(self._tracker.sweep, run)
+
+    async def _limit_save(self, effect: messages.LimitSave) -> None:
+        if (link := await self._connection.living_link()) is not None:
+            fields = {"seconds": effect.seconds, "is_first_rank_gone": effect.is_first_rank_gone}
+            with suppress(ShimGone, ShimSilent):  # the lifecycle also enforces the assignment's limit
+                await link.request("limit_save", timeout_seconds=REPLY_SECONDS_MAX, extra=fields)
 
     async def _discard(self, *, keep_spare: bool) -> None:
         services = self._services

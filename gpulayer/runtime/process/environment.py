@@ -255,8 +255,13 @@ def _launcher_variables(order: Order, host: str, interface: GangInterface | None
     gpus = len(order.assignment.devices)
     found = {}
     # torchrun would kill its workers 30 s after the stop signal, whatever the grace period.
-    if spec.stop_grace_seconds > TORCHRUN_GRACE_SECONDS:
-        found["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(math.ceil(spec.stop_grace_seconds))
+    grace_seconds = spec.stop_grace_seconds
+    # It also waits that long for the peers of a crashed worker, so it keeps its default where the signal bypasses it.
+    is_bypassed = spec.stops_top_first and os.path.basename("".join(spec.argv[:1])) == "torchrun"
+    if not is_bypassed:
+        grace_seconds = max(grace_seconds, order.save_seconds_max)
+    if grace_seconds > TORCHRUN_GRACE_SECONDS:
+        found["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(math.ceil(grace_seconds))
     if assignment.gang is None and spec.kind == "batch" and gpus:
         found |= _rendezvous(Gang(peers=(host,), master_port=_own_master_port(assignment)), 0, processes=gpus)
     if assignment.gang is not None:

@@ -29,7 +29,7 @@ class RunOrigin:
     def variables(self, order: Order) -> dict[str, str]:
         if (state := self._load(order)) is None:
             return {}
-        checkpoint = _checkpoint_path(order)
+        checkpoint = checkpoint_in_place(order)
         return state.variables if checkpoint is None else state.variables | {"GPULAYER_CHECKPOINT": checkpoint}
 
     def start_fields(self, order: Order, *, is_setup: bool) -> Json:
@@ -39,7 +39,7 @@ class RunOrigin:
         if origin is None or state is None:
             return {}
         fields: Json = {"umask": state.umask, "open_files": state.open_files}
-        if (checkpoint := _checkpoint_path(order)) is not None:
+        if (checkpoint := checkpoint_in_place(order)) is not None:
             fields["new_directory"] = checkpoint
         if origin.streams is not None and not is_setup:
             fields["streams"] = asdict(origin.streams)
@@ -54,7 +54,7 @@ class RunOrigin:
         return self._state
 
 
-def _checkpoint_path(order: Order) -> str | None:
+def checkpoint_in_place(order: Order) -> str | None:
     spec = order.spec
     if spec.origin is None or spec.origin.checkpoint is None or spec.workdir is None:
         return None

@@ -19,6 +19,7 @@ from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names, gpu_names_in_cont
 from gpulayer.core.replica.messages import Order, StartRefused, StartRun
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId
+from gpulayer.model.jobs import save_time
 from gpulayer.model.jobs.image import IMAGE_FAILURES
 from gpulayer.model.jobs.replica import LOOPBACK, Reason
 from gpulayer.model.nodes.accounts import reuse_key
@@ -42,13 +43,14 @@ from gpulayer.runtime.process.run_gate import pass_gate
 from gpulayer.runtime.process.run_image import RunImage
 from gpulayer.runtime.process.run_inputs import place_inputs
 from gpulayer.runtime.process.run_notes import RunNotes
-from gpulayer.runtime.process.run_origin import RunOrigin
+from gpulayer.runtime.process.run_origin import RunOrigin, checkpoint_in_place
 from gpulayer.runtime.process.run_requeue import earlier_files, place_requeued_files
 from gpulayer.runtime.process.run_setup import prepare_setup, setup_directories, setup_line, with_setup
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.run_work_path import PATH_IN_USE, choose_work_path, make_temporary_directory
 from gpulayer.runtime.process.sandbox_account import hand_over
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimLink, ShimSilent, SpawnFailed
+from gpulayer.shim.saves import SaveRules
 
 # The shim syncs the run marker before exec, and the disk may be slow. A slower start is aborted, not retried.
 START_SECONDS_MAX = 60.0
@@ -356,6 +358,7 @@ class RunStarter:
             "stop_signal": spec.stop_signal,
             "stop_grace_seconds": spec.stop_grace_seconds,
             **({"stop_target": "top"} if spec.stops_top_first else {}),
+            **({"save": _save_rules(order, str(context.directory))._asdict()} if order.save_seconds_max else {}),
             "stop_after_seconds": spec.stop_after_seconds,
             "cgroup": context.cgroup,
             **({"limits": limits} if limits else {}),
@@ -519,3 +522,15 @@ class RunStarter:
             return GpuNames(rocm_ids=tuple(inventory.rocm_id(share.uuid) for share in shares))
         found = [inventory.cuda_index(share.uuid) for share in shares]
         return gpu_names(order.spec, found, kinds=kinds, default=services.gpu_ids, node_name=services.node_name)
+
+
+def _save_rules(order: Order, sandbox: str) -> SaveRules:
+    spec = order.spec
+    is_gang = (spec.nodes or 1) > 1
+    return SaveRules(
+        directory=checkpoint_in_place(order) or f"{sandbox}/work/{spec.checkpoint}",
+        seconds_max=order.save_seconds_max,
+        overtime_seconds=spec.stop_seconds + save_time.extra_seconds(spec, order.assignment.planned_save_seconds),
+        pause_seconds=save_time.GANG_PAUSE_SECONDS if is_gang else save_time.PAUSE_SECONDS,
+        follows_first_rank=is_gang and order.assignment.replica.index > 0,
+    )

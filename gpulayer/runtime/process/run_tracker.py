@@ -180,6 +180,8 @@ class RunTracker:
                 self._on_exit(run, event)
             case "gone":
                 self._on_gone(run)
+            case "saving":
+                self._emit(messages.Saving(run=run.number, seconds=adoption.number(event.get("seconds"), 0.0)))
             case "syncing":
                 self._emit(messages.SyncingResults(run=run.number))
                 if self._context.shares:

@@ -27,6 +27,7 @@ from gpulayer.core.replica.messages import (
     Discard,
     FoundAttempt,
     FoundRun,
+    LimitSave,
     Note,
     Order,
     PullNext,
@@ -245,7 +246,7 @@ class Supervisor:
         """Queue an effect without blocking. Reports and announcements are ignored; the daemon routes those."""
         if isinstance(effect.effect, StartRun) and not self.starts_runs:
             return
-        if isinstance(effect.effect, StartRun | StopRun | SetHold | Note | Discard):
+        if isinstance(effect.effect, StartRun | StopRun | LimitSave | SetHold | Note | Discard):
             self._attempt(effect.attempt).enqueue(effect.effect, effect.order)
         elif isinstance(effect.effect, SetCheck) and effect.attempt in self._attempts:
             self._attempts[effect.attempt].set_check(effect.effect, effect.order)

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.replica import lifecycle
-from gpulayer.core.replica.messages import FoundAttempt, StopRun, Withdrawn
+from gpulayer.core.replica.messages import FoundAttempt, HostStopping, LimitSave, StopRun, Withdrawn
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.shim.pre_stop import URGENT_REASONS
 from tests.core.replica.story import CANCELLED, Story, found_run, order, service
@@ -78,3 +78,15 @@ def test_a_limit_reaches_a_run_that_the_previous_daemon_began_to_stop(outcome_kn
     found = FoundAttempt(attempt=ordered.assignment.id, shim_alive=True, first_started_seconds_ago=100.0, last=last)
     _, effects = lifecycle.adopt(ordered, found, 1000.0, advertise="10.0.0.5")
     assert [each.signal for each in effects if isinstance(each, StopRun)] == ["KILL"]
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+@pytest.mark.parametrize(("save_seconds", "limits"), [(900.0, [LimitSave(seconds=10.0)]), (0.0, [])])
+def test_a_shutdown_limits_a_save_once(is_stopping, save_seconds, limits):
+    story = running(stop_grace_seconds=10.0)
+    story.life = replace(story.life, order=replace(story.life.order, save_seconds_max=save_seconds))
+    if is_stopping:
+        story.observe(Withdrawn(reason=CANCELLED))
+    story.observe(HostStopping())
+    assert story.asked(LimitSave) == limits
+    assert story.observe(HostStopping()) == []

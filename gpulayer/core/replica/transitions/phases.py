@@ -37,7 +37,8 @@ def proceed(life: Lifecycle, now: Instant) -> Step:
         case Starting(process=process) | Ready(process=process) | Unready(process=process) if life.timeout_at <= now:
             phase = Stopping(process=process, reason=reasons.timed_out(life.spec), cancelled=False)
             seconds = life.spec.stop_grace_seconds + pre_stop_seconds(life)
-            return replace(life, phase=phase, kill_at=Instant(life.timeout_at + seconds)), []
+            kill_at = life.kill_at if life.is_saving else Instant(life.timeout_at + seconds)
+            return replace(life, phase=phase, kill_at=kill_at), []
         case Starting(process=process, ready_at=ready_at) if ready_at <= now:
             return become_ready(life, process, process.started_at_utc + READY_WITHOUT_PORT_AFTER, now)
         case Starting(process=process, reason=seen, start_deadline=start_deadline) if start_deadline <= now:
