@@ -22,6 +22,7 @@ from gpulayer.client.calls import Call, Feed
 from gpulayer.client.connection_routes import Route, Routes, wrong_authority
 from gpulayer.client.http_common import (
     CONNECT_SECONDS_MAX,
+    LISTING_REPEATS_MAX,
     RESPONSE_BYTES_MAX,
     RESPONSE_SECONDS_MAX,
     NoResponse,
@@ -35,7 +36,7 @@ from gpulayer.client.http_common import (
 )
 from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamState
 from gpulayer.client.transport import Transport, pid_behind
-from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
+from gpulayer.model.errors import STILL_LISTING, GpulayerError, PermissionDenied, Unreachable
 
 T = TypeVar("T")
 
@@ -58,6 +59,15 @@ class AsyncTransport:
 
     async def call(self, call: Call[T]) -> T:
         """Send a request and return its result. Raises the error that the response describes."""
+        for _ in range(LISTING_REPEATS_MAX):
+            try:
+                return await self._call_once(call)
+            except GpulayerError as error:
+                if error.code != STILL_LISTING:
+                    raise
+        return await self._call_once(call)
+
+    async def _call_once(self, call: Call[T]) -> T:
         async with self.open(call, call.path) as response:
             with self._awaiting_response():
                 content = await _whole(response, RESPONSE_SECONDS_MAX)

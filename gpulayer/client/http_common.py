@@ -17,6 +17,8 @@ from gpulayer.system.host import IS_LINUX, reason_of
 CONNECT_SECONDS_MAX = 5.0
 # A write commits within milliseconds. Half a minute allows for a stalled disk.
 RESPONSE_SECONDS_MAX = 30.0
+# How often a request is repeated while the daemon lists a repository. That covers more than three hours.
+LISTING_REPEATS_MAX = 500
 # Callers of a readiness probe prefer a quick no to a long wait.
 READY_SECONDS_MAX = 5.0
 # The status of a job with 10,000 replicas has about 10 MB.

@@ -18,6 +18,7 @@ from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.client.calls import Call, Feed
 from gpulayer.client.connection_routes import Route, Routes, wrong_authority
 from gpulayer.client.http_common import (
+    LISTING_REPEATS_MAX,
     RESPONSE_BYTES_MAX,
     RESPONSE_SECONDS_MAX,
     NoResponse,
@@ -31,7 +32,7 @@ from gpulayer.client.http_common import (
 )
 from gpulayer.client.http_connection import HttpConnection
 from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamState
-from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
+from gpulayer.model.errors import STILL_LISTING, GpulayerError, PermissionDenied, Unreachable
 from gpulayer.system.host import needs_linux
 
 T = TypeVar("T")
@@ -47,6 +48,15 @@ class Transport:
 
     def call(self, call: Call[T]) -> T:
         """Send a request and return its result. Raises the error that the response describes."""
+        for _ in range(LISTING_REPEATS_MAX):
+            try:
+                return self._call_once(call)
+            except GpulayerError as error:
+                if error.code != STILL_LISTING:
+                    raise
+        return self._call_once(call)
+
+    def _call_once(self, call: Call[T]) -> T:
         opened = self.open(call, call.path)
         try:
             content = opened.read_all(RESPONSE_BYTES_MAX)

@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
+# The code of a refusal after which a client repeats its request. The daemon has already waited.
+STILL_LISTING = "hub_listing"
+
 
 class GpulayerError(Exception):
     """The base class of every error that users see.

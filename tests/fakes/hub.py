@@ -86,6 +86,7 @@ class FakeHub(ThreadingHTTPServer):
         self.bytes_per_second = None
         """The limit of each connection."""
         self.has_ranges = True
+        self.seconds_per_page = 0
         self.storage = None
         """Another hub, to which files are redirected."""
         self.tokens_seen = set()
@@ -170,6 +171,7 @@ class _Handler(BaseHTTPRequestHandler):
             return self._json({}, 404, "EntryNotFound")
         if query.get("recursive", "").lower() != "true":
             entries = [each for each in entries if "/" not in each["path"].removeprefix(prefix)]
+        time.sleep(self.server.seconds_per_page)
         end = int(query.get("cursor", 0)) + PAGE
         following = f"{self.server.url}{address.path}?{urlencode(query | {'cursor': end})}"
         return self._json(

@@ -19,8 +19,8 @@ async def download(hub, target):
     reference = parse_reference("hf://org/m@main")
     (file,) = (await client.list(reference, "secret")).files
 
-    async def on_done(done):
-        assert done == file
+    async def on_done(done, digest):
+        assert (done, digest) == (file, file.digest)
 
     await client.download(reference, "secret", [(file, target)], on_done)
 

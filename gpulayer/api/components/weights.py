@@ -18,7 +18,6 @@ from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.weights import Manifest, key_of
 from gpulayer.runtime.drive import now
-from gpulayer.runtime.weights.hub import Listing
 from gpulayer.wire.peer.weights import HeldSet
 
 MANIFESTS_MAX = 256
@@ -38,8 +37,6 @@ class WeightDirectory:
         self.transfers = Transfers()
         self.pulls: dict[str, Pull] = {}
         self.manifests: dict[str, Manifest] = {}
-        self.listings: dict[object, tuple[float, Listing]] = {}
-        """Recent responses of the hub, with their expiry."""
         self.described: dict[str, HeldSet] = {}
         """By key, the sets that nodes hold."""
         self.finding = trio.Lock()

@@ -23,7 +23,6 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.state.features import level_of
 from gpulayer.model.trees.weights import TOKEN_SECRET, Manifest, Pack, Reference, key_of, parse_reference
-from gpulayer.runtime.drive import now
 from gpulayer.runtime.weights.hub import OUTAGES, Listing, Token
 from gpulayer.wire.peer.messages import RequestHead
 from gpulayer.wire.peer.weights import NEEDED_PATH, SETS_PATH
@@ -32,9 +31,6 @@ T = TypeVar("T")
 
 PEER_SECONDS_MAX = 8.0
 HOLDERS_ASKED_MAX = 3
-# The jobs of a sweep share one request to the hub.
-LISTING_SECONDS = 10.0
-LISTINGS_MAX = 16
 # A node's record reaches the leader within this time of its upload's end.
 UPLOAD_KNOWN_SECONDS = 3.0
 _PACKS_LEVEL = level_of("Manifest.packs")
@@ -116,14 +112,7 @@ def not_uploaded() -> Refused:
 
 
 async def listing_of(node: NodeFacade, reference: Reference, token: Token, describe: str | None = None) -> Listing:
-    listings = node.weight_directory.listings
-    key = (reference, token, describe)
-    for old in [each for each, (until, _) in listings.items() if until < now()] or list(listings)[:-LISTINGS_MAX]:
-        del listings[old]
-    if key not in listings:
-        found = await node.weights.hub.list(reference, token, describe=describe)
-        listings[key] = now() + LISTING_SECONDS, found
-    return listings[key][1]
+    return await node.weights.listings.get(reference, token, describe)
 
 
 async def pinned_reference(node: NodeFacade, text: str, owner: str, *, is_user: bool) -> str:

@@ -32,7 +32,7 @@ _POLL_SECONDS = 0.2
 # The next run does not depend on these ends of a run.
 _PASSING = ("restart_requested", "interrupted", "port_taken")
 # A transfer that has failed for one of these reasons needs no person.
-_PASSING_TRANSFER_FAILURES = ("hub_unreachable", "hub_rate_limited", "unreachable", "no_leader")
+_PASSING_TRANSFER_FAILURES = ("hub_unreachable", "hub_rate_limited", "hub_listing", "unreachable", "no_leader")
 # An engine is in these states for as long as it loads, and the steps show that.
 _ROUTINE = ("not_listening", "check_pending")
 

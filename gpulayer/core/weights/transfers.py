@@ -154,7 +154,7 @@ class Transfers:
         # A full disk stays full, and meanwhile the job should get its weights elsewhere.
         step = max(failures, 3 if failure.code in NODE_FAILURES else 1)
         retry_at = now + RETRY_SECONDS[min(step, len(RETRY_SECONDS)) - 1]
-        if failure.code == "hub_rate_limited":
+        if failure.code in ("hub_rate_limited", "hub_listing"):
             failures = progress.failures
             retry_at = now + RATE_LIMITED_RETRY_SECONDS
         self.progress[reference, node] = Progress(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import subprocess
@@ -36,7 +37,8 @@ INDEX_SECONDS_MAX = 5.0
 _CHOOSES_SOURCE = re.compile(r"(UV|PIP)_(.*INDEX(_URL)?|FIND_LINKS|OFFLINE|TORCH_BACKEND)")
 # Of NVIDIA's driver, on Linux and in WSL.
 _DRIVER_FILES = ("proc/driver/nvidia", "dev/nvidiactl", "dev/dxg")
-INSTALL_SECONDS_MAX = 3600.0
+# An installation fails when it has written nothing for one to two of these periods.
+STALL_SECONDS = 600.0
 _NO_PYTHON_HINT = (
     "let the node reach uv's Python downloads or a mirror (UV_PYTHON_INSTALL_MIRROR under [env]), "
     "or install Python 3.12 with its headers under /usr or /usr/local"
@@ -62,24 +64,38 @@ async def suits_cpu_torch(name: str, env: Mapping[str, str]) -> bool:
     return False
 
 
-async def install(name: str, directory: Path, env: Mapping[str, str]) -> None:
-    """Raises Refused or OSError. `name` is that of an env:// reference."""
+def cache_of(directory: Path) -> Path:
+    """Return where an installation keeps its packages until it succeeds, so that a retry needs only the others."""
+    return directory.with_suffix(".cache")
+
+
+def _remove_unfinished_downloads(cache: Path) -> None:
+    for path in cache.glob(".tmp*"):
+        if path.is_dir():
+            remove_tree(path)
+
+
+async def install(name: str, directory: Path, env: Mapping[str, str], written_bytes: Callable[[], int]) -> None:
+    """Raises Refused or OSError. `name` is that of an env:// reference. `written_bytes` may block."""
     await trio.to_thread.run_sync(remove_tree, directory)
     if (program := find_uv(env)) is None:
         hint = "install uv on the node, or the engine itself, or podman or Docker"
         raise Refused("the node has no uv with which to install it", hint=hint, code="install_failed")
-    # The cache is on the same disk, so that files are linked instead of copied, and it is removed afterwards.
-    cache = directory.with_suffix(".cache")
+    # The cache is on the same disk, so that files are linked instead of copied.
+    cache = cache_of(directory)
+    await trio.to_thread.run_sync(_remove_unfinished_downloads, cache)
     of_pip = {ours: env[its] for its, ours in _PIP_SETTINGS.items() if env.get(its)}
     own = {"UV_CACHE_DIR": str(cache), "UV_PYTHON_INSTALL_DIR": f"{directory}/python", "NO_COLOR": "1"}
-    uv = partial(_run_uv, program, {**of_pip, **env, **own})
+    uv = partial(_run_uv, program, {**of_pip, **env, **own}, written_bytes)
     environment = ENVIRONMENTS.get(name, Environment())
     try:
         await _create(uv, directory, is_built_in=name in ENVIRONMENTS)
         await uv("pip", "install", *await _options(environment, directory, env), "--", *packages_of(name))
-    finally:
-        with trio.CancelScope(shield=True):
+    except Refused as error:
+        if os.strerror(errno.ENOSPC) in error.message:
             await trio.to_thread.run_sync(remove_tree, cache)
+        raise
+    await trio.to_thread.run_sync(remove_tree, cache)
     for server in _SERVERS:
         await _copy(files(__package__) / server, directory / server)
     await trio.to_thread.run_sync(os.sync)
@@ -125,19 +141,32 @@ async def _copy(source: Traversable, target: Path) -> None:
     await trio.Path(target).chmod(0o644)
 
 
-async def _run_uv(program: str, env: Mapping[str, str], *arguments: str) -> None:
-    problem = f"it took more than {INSTALL_SECONDS_MAX:g}s"
+async def _cancel_at_stall(scope: trio.CancelScope, written_bytes: Callable[[], int]) -> None:
+    before = None
+    while (written := await trio.to_thread.run_sync(written_bytes)) != before:
+        before = written
+        await trio.sleep(STALL_SECONDS)
+    scope.cancel()
+
+
+async def _run_uv(program: str, env: Mapping[str, str], written_bytes: Callable[[], int], *arguments: str) -> None:
+    problem = f"it has made no progress for {STALL_SECONDS:g}s"
     settings = " ".join(value for name, value in env.items() if name.startswith("UV_"))
     mirrors = re.findall(r"https?://[^\s,]+", settings)
-    with trio.move_on_after(INSTALL_SECONDS_MAX), ExitStack() as cleanup:
-        done = await trio.run_process(
-            ["sh", "-c", 'umask 022; exec "$@"', "sh", program, "--quiet", *arguments],
-            env=await trio.to_thread.run_sync(child_environment, env, mirrors, cleanup),
-            cwd="/",
-            capture_stdout=True,
-            stderr=subprocess.STDOUT,
-            check=False,
-        )
+    command = ["sh", "-c", 'umask 022; exec "$@"', "sh", program, "--quiet", *arguments]
+    done = None
+    with ExitStack() as cleanup:
+        env = await trio.to_thread.run_sync(child_environment, env, mirrors, cleanup)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_cancel_at_stall, nursery.cancel_scope, written_bytes)
+                done = await trio.run_process(
+                    command, env=env, cwd="/", capture_stdout=True, stderr=subprocess.STDOUT, check=False
+                )
+                nursery.cancel_scope.cancel()
+        except* OSError as errors:
+            problem = str(errors.exceptions[0])
+    if done is not None:
         if not done.returncode:
             return
         problem = printable(" ".join(done.stdout[:2000].decode(errors="replace").split())[:400])

@@ -23,9 +23,11 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.trees.weights import File, Manifest, Pack, key_of, parse_reference
 from gpulayer.runtime.net.blob_links import BlobLink, BlobLinks, LinkBroken
+from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.runtime.storage.room import MakeRoom
 from gpulayer.runtime.weights import environments, release_files
 from gpulayer.runtime.weights.hub import Hub
+from gpulayer.runtime.weights.listings import Listings
 from gpulayer.runtime.weights.neighbours import clone_environment
 from gpulayer.runtime.weights.pack_store import SYNC_BYTES
 from gpulayer.runtime.weights.release_site import ReleaseSite
@@ -81,6 +83,7 @@ class WeightFetcher:
     ) -> None:
         self.store = store
         self.hub = Hub(env)
+        self.listings = Listings(self.hub, self.start_soon)
         self.releases = ReleaseSite(env)
         self.warmer = WeightWarmer(store)
         self._links = links
@@ -228,6 +231,7 @@ class WeightFetcher:
         # A clone shares its files, and so needs no room for them.
         await self.make_room(fetch.manifest, is_required=fetch.order.is_required)
         if await self.in_thread(clone_environment, self.store.root, fetch.manifest.key, _check):
+            await self.in_thread(remove_tree, environments.cache_of(self.store.directory(fetch.manifest.key)))
             return
         self.start_soon(self._measure, fetch)
         if await environments.suits_cpu_torch(parse_reference(fetch.manifest.reference).name, self._env):
@@ -238,10 +242,14 @@ class WeightFetcher:
         await self._install_with(fetch, {}, EXPECTED_BYTES)
 
     async def _install_with(self, fetch: _Fetch, settings: Mapping[str, str], expected_bytes: int) -> None:
+        written_bytes = partial(self.store.installed_bytes, fetch.manifest.key)
+        expected_bytes = max(0, expected_bytes - await self.in_thread(written_bytes))  # by an earlier try
         await self.make_room(fetch.manifest, is_required=fetch.order.is_required, extra_bytes=expected_bytes)
         with _storage_errors():
             packages = parse_reference(fetch.manifest.reference).name
-            await environments.install(packages, self.store.directory(fetch.manifest.key), {**self._env, **settings})
+            await environments.install(
+                packages, self.store.directory(fetch.manifest.key), {**self._env, **settings}, written_bytes
+            )
 
     async def _measure(self, fetch: _Fetch) -> None:
         """Keep the size of an installation current, for its progress."""
@@ -283,8 +291,10 @@ class WeightFetcher:
             hint = "start the nodes that are down, or upload the same files again with gpulayer model pull DIRECTORY"
             raise Refused("no reachable node has the uploaded files", hint=hint)
 
-        async def on_done(file: File) -> None:
-            is_good = await self.in_thread(self.store.accept, file, fetch.manifest, self._partial(fetch, file), _check)
+        async def on_done(file: File, digest: str | None = None) -> None:
+            is_good = await self.in_thread(
+                self.store.accept, file, fetch.manifest, self._partial(fetch, file), _check, digest
+            )
             self._count(fetch, file, is_good=is_good, is_from_hub=True)
 
         targets = [(file, self._partial(fetch, file)) for file in fetch.missing.values()]

@@ -26,7 +26,7 @@ from gpulayer.system.outbound import child_environment
 Token: TypeAlias = str | None
 """An owner's token; "" for none at all; None for the daemon's own, if it has one."""
 
-# Below a client's timeout of 30 s.
+# For each step of a listing. Below a client's timeout of 30 s.
 RESOLVE_SECONDS_MAX = 25.0
 RESOLVES_AT_ONCE = 4
 RESPONSE_BYTES_MAX = 32 * 2**20
@@ -68,31 +68,33 @@ class Hub:
 
     async def list(self, reference: Reference, token: Token, *, describe: str | None = None) -> Listing:
         """`describe` asks for the model's facts too, and names a quantization or is empty."""
-        with trio.move_on_after(RESOLVE_SECONDS_MAX):
+        with trio.move_on_after(RESOLVE_SECONDS_MAX) as silence:
             async with self._resolves, aclosing(self._ask(reference, token, describe=describe)) as responses:
                 async for response in responses:
+                    if "progress" in response:
+                        silence.deadline = trio.current_time() + RESOLVE_SECONDS_MAX
+                        continue
                     try:
                         return msgspec.convert(response, Listing)
                     except msgspec.ValidationError as error:
                         raise _failure({"error": "malformed", "text": str(error)}, reference, self._endpoint) from None
         problem = {"error": "hub_unreachable", "text": f"no response within {RESOLVE_SECONDS_MAX:g}s"}
-        late = _failure(problem, reference, self._endpoint)
-        if reference.is_data_set:
-            late.hint += "; if the data set has very many files, name one of its directories"
-        raise late
+        raise _failure(problem, reference, self._endpoint)
 
     async def download(
         self,
         reference: Reference,
         token: Token,
         targets: Sequence[tuple[File, Path]],
-        on_done: Callable[[File], Awaitable[None]],
+        on_done: Callable[[File, str | None], Awaitable[None]],
     ) -> None:
+        """`on_done` also gets the digest of what was written, if that is known without reading it again."""
         left = {file.digest: file for file, _ in targets}
         wanted = [(file.digest, file.path, file.size, str(path)) for file, path in targets]
         async with aclosing(self._ask(reference, token, download=wanted)) as responses:
             async for response in responses:
-                await on_done(left.pop(response["done"]))
+                if "done" in response:
+                    await on_done(left.pop(response["done"]), response["digest"])
                 if not left:
                     return
 

@@ -12,7 +12,7 @@ import re
 import shutil
 import sys
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from functools import partial
@@ -36,16 +36,19 @@ from gpulayer.model.trees.weights import (
     validate_files,
 )
 from gpulayer.runtime.weights.hub_ranges import WINDOW_BYTES, ReadRange, in_parallel
+from gpulayer.runtime.weights.pack_files import hasher_of
 
 FILES_AT_ONCE = 4
 # With their directories.
 LISTED_MAX = 2 * PACKED_FILES_MAX
+PROGRESS_ENTRIES, PROGRESS_BYTES = 50, 2**18
 # Tries without any progress. The leader retries later.
 TRIES = 3
 SILENCE_SECONDS_MAX = 30.0
 # The wait after a 429 that names none, and the longest that is believed. The hub's windows last five minutes.
 LIMIT_SECONDS, LIMIT_SECONDS_MAX = 30, 3600
 _Token = str | bool | None
+_responding = threading.Lock()
 
 
 class RateLimited(Exception):
@@ -122,6 +125,8 @@ def _files_among(entries: Iterable[object]) -> list[File]:
     for count, each in enumerate(entries):
         if count >= LISTED_MAX:
             raise InvalidRequest("it has too many files to list", hint="name one of its directories")
+        if count % PROGRESS_ENTRIES == 0:
+            _respond({"progress": True})
         if isinstance(each, hub.RepoFile):
             files.append((each.path, each.size, each.lfs.sha256 if each.lfs else each.blob_id))
     return msgspec.convert(files, list[File])
@@ -174,21 +179,34 @@ def _ranges_of(url: str, token: _Token) -> ReadRange:
     return read
 
 
-def download(reference: Reference, token: _Token, path: str, size: int, target: str) -> None:
-    """Append the rest of a file to `target`, in order, so that peers can copy it meanwhile."""
-    if size > constants.MAX_HTTP_DOWNLOAD_SIZE:  # only Xet serves it, and not in order
-        found = hub.hf_hub_download(
-            reference.repository,
-            path,
-            repo_type=_type_of(reference),
-            revision=reference.revision,
-            token=token,
-            local_dir=f"{target}.xet",
-        )
-        os.replace(found, target)
-        shutil.rmtree(f"{target}.xet")
-        return
-    _append(reference, token, path, size, target, 0)
+def download(reference: Reference, token: _Token, file: File, target: str) -> str | None:
+    """Append the rest of a file to `target`, in order, so that peers can copy it meanwhile. Return its digest."""
+    hasher = hasher_of(file.digest, file.size)
+    with suppress(FileNotFoundError), open(target, "rb") as earlier:
+        while piece := earlier.read(2**20):
+            hasher.update(piece)
+    try:
+        _append(reference, token, file.path, file.size, target, 0, hasher.update)
+    except errors.HfHubHTTPError:
+        # A hub may serve such a file only through Xet, which neither resumes nor writes in order.
+        if file.size <= constants.MAX_HTTP_DOWNLOAD_SIZE or os.path.getsize(target):
+            raise
+        _download_with_xet(reference, token, file.path, target)
+        return None
+    return hasher.hexdigest()
+
+
+def _download_with_xet(reference: Reference, token: _Token, path: str, target: str) -> None:
+    found = hub.hf_hub_download(
+        reference.repository,
+        path,
+        repo_type=_type_of(reference),
+        revision=reference.revision,
+        token=token,
+        local_dir=f"{target}.xet",
+    )
+    os.replace(found, target)
+    shutil.rmtree(f"{target}.xet")
 
 
 def download_pack(reference: Reference, token: _Token, files: Sequence[File], target: str) -> None:
@@ -201,7 +219,15 @@ def download_pack(reference: Reference, token: _Token, files: Sequence[File], ta
         begin += each.size
 
 
-def _append(reference: Reference, token: _Token, path: str, size: int, target: str, begin: int) -> None:
+def _append(
+    reference: Reference,
+    token: _Token,
+    path: str,
+    size: int,
+    target: str,
+    begin: int,
+    on_written: Callable[[bytes], None] = lambda _: None,
+) -> None:
     """Complete a file that begins at byte `begin` of `target`."""
     failures = 0
     with open(target, "ab", buffering=0) as file:
@@ -209,7 +235,9 @@ def _append(reference: Reference, token: _Token, path: str, size: int, target: s
             try:
                 for piece in _fast_content(reference, token, path, start - begin, size):
                     while piece:
-                        piece = piece[file.write(piece) :]
+                        count = file.write(piece)
+                        on_written(piece[:count])
+                        piece = piece[count:]
                 if file.tell() < begin + size:
                     raise ConnectionError(f"{path} ended after {file.tell() - begin} of {size} bytes")
             except Exception as error:
@@ -248,7 +276,19 @@ def _text_of(error: Exception) -> str:
 
 
 def _respond(response: object) -> None:
-    print(json.dumps(msgspec.to_builtins(response)), flush=True)
+    with _responding:
+        print(json.dumps(msgspec.to_builtins(response)), flush=True)
+
+
+def _joined_with_progress(pieces: Iterable[bytes]) -> bytes:
+    content = bytearray()
+    report_at = 0
+    for piece in pieces:
+        content += piece
+        if len(content) > report_at:
+            report_at = len(content) + PROGRESS_BYTES
+            _respond({"progress": True})
+    return bytes(content)
 
 
 def _download_all(reference: Reference, token: _Token, wanted: Sequence[tuple[str, str, int, str]]) -> None:
@@ -260,14 +300,13 @@ def _download_all(reference: Reference, token: _Token, wanted: Sequence[tuple[st
     futures = {}
     for digest, path, size, target in wanted:
         if path:
-            futures[pool.submit(download, reference, token, path, size, target)] = digest
+            futures[pool.submit(download, reference, token, File(path, size, digest), target)] = digest
         elif digest in files_of:
             futures[pool.submit(download_pack, reference, token, files_of[digest], target)] = digest
         else:
             raise ValueError("it now lists other files for the same commit")
     for future in as_completed(futures):
-        future.result()
-        _respond({"done": futures[future]})
+        _respond({"done": futures[future], "digest": future.result()})
 
 
 def _serve(request: dict[str, Any]) -> None:
@@ -290,7 +329,10 @@ def _serve(request: dict[str, Any]) -> None:
         content = partial(_content, reference._replace(revision=found["commit"]), token)
         sizes = {file.path: file.size for file in selected}
         facts = describe(
-            sizes, lambda *part: b"".join(content(*part)), request["describe"], is_filtered=bool(reference.patterns)
+            sizes,
+            lambda *part: _joined_with_progress(content(*part)),
+            request["describe"],
+            is_filtered=bool(reference.patterns),
         )
         found["facts"] = msgspec.to_builtins(facts)
     _respond(found)
