@@ -50,6 +50,8 @@ export async function request(method, path, { body, headers, signal, keepalive }
     const response = await open(method, path, { body, headers, keepalive, signal: AbortSignal.any(signals) });
     return response.status === 204 ? null : await response.json();
   } catch (error) {
+    // The node has waited for the hub, and its listing continues.
+    if (error.code === "hub_listing") return request(method, path, { body, headers, signal, keepalive });
     throw asApiError(error);
   }
 }

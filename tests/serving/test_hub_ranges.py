@@ -1,5 +1,6 @@
 """A large file comes over several connections, from wherever the hub keeps it."""
 
+import hashlib
 import os
 import random
 from contextlib import closing
@@ -8,7 +9,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from gpulayer.model.trees.weights import parse_reference
+from gpulayer.model.trees.weights import File, parse_reference
 from gpulayer.runtime.weights.hub import Hub
 from gpulayer.runtime.weights.hub_ranges import CONNECTIONS, WINDOW_BYTES
 from tests.fakes.hub import FakeHub
@@ -38,3 +39,22 @@ def test_a_download_resumes_in_ranges_and_keeps_the_token_from_the_storage(tmp_p
     assert (is_intact, storage.tokens_seen, hub.requests < CONNECTIONS) == (True, {None}, True)
     if has_ranges:
         assert (storage.requests, storage.bytes_of("org/m")) == (CONNECTIONS + 1, len(content) - 1234)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("refusal", [None, (400, {})])
+def test_a_huge_file_needs_xet_only_if_the_hub_refuses_it(tmp_path, monkeypatch, refusal):
+    from gpulayer.runtime.weights import hub_child
+
+    content = bytes(5000)
+    file = File("weights.bin", len(content), hashlib.sha256(content).hexdigest())
+    through_xet = []
+    with closing(FakeHub()) as hub:
+        hub.add("org/m", {file.path: content})
+        hub.refusal = refusal
+        monkeypatch.setattr(hub_child.constants, "MAX_HTTP_DOWNLOAD_SIZE", 10)
+        monkeypatch.setattr(hub_child, "build_hf_headers", lambda token: {})
+        monkeypatch.setattr(hub_child, "_url_of", lambda _, path: f"{hub.url}/org/m/resolve/main/{path}")
+        monkeypatch.setattr(hub_child, "_download_with_xet", lambda *arguments: through_xet.append(arguments))
+        digest = hub_child.download(parse_reference("hf://org/m@main"), False, file, str(tmp_path / "part"))
+    assert (digest, len(through_xet)) == ((None, 1) if refusal else (file.digest, 0))

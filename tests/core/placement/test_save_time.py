@@ -6,9 +6,11 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.commands import DrainNode, SetOwnerLimits, StopJob
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.leader.plan_commands import as_command
-from gpulayer.core.placement.plan import plan
+from gpulayer.core.placement.plan import Planner, plan
+from gpulayer.core.placement.view import View
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Decision
 from gpulayer.model.scheduling.owner_limits import EVERYONE
+from gpulayer.model.scheduling.queue_view import Demand
 from tests.core.cluster.batches import Batches
 from tests.core.cluster.states import CANCELLED, batch, service, submit
 
@@ -104,7 +106,9 @@ def test_a_waking_model_cuts_a_save_and_a_deadline_cuts_it_further(is_stopping):
     cluster.do(submit(service("llm", gpus=1, expose=True, min_replicas=0, max_replicas=1)))
     woken = replace(cluster["llm"], autoscaling=Autoscaling(decision=Decision(was=0, replicas=1, cause="request")))
     cluster.state = replace(cluster.state, jobs=cluster.state.job_table.with_jobs([woken]))
-    run(cluster)
+    now_utc = cluster.state.time_utc
+    view = View(now_utc, offers_of=lambda job: (), demands=[Demand(job="j-llm", cause="requests", since_utc=now_utc)])
+    cluster.do(as_command(Planner().plan(cluster.state, {}, view=view)))
     assert instance(cluster).grace_seconds_max == 300
     cluster.do(DrainNode(node="n-n0", by_utc=cluster.state.time_utc))
     cluster.do(*overdue_drains(cluster.state, cluster.state.time_utc))
