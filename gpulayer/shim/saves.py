@@ -24,6 +24,8 @@ from gpulayer.shim import tree
 POLL_SECONDS = 0.25
 ENTRIES_MAX = 100_000
 TEMPORARY_GROWTH_BYTES = 2**20
+# The clock of file times. It is some milliseconds behind the exact one.
+_CLOCK_REALTIME_COARSE = 5
 # As in core/replica/checkpoint_files.py, which a shim cannot import.
 _LOG_SUFFIXES = (".log", ".txt", ".csv", ".jsonl", ".out", ".err", ".wandb", ".lock")
 
@@ -90,7 +92,7 @@ class SaveWatch:
         self.pids: list[int] = []
         """The run's processes, which the shim keeps current."""
         self.is_over = False
-        self._began_ns = time.time_ns()
+        self._began_ns = time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
         self._seen_at: float | None = None
         self._files: dict[_FileId, tuple[int, int]] | None = None
         self._changed: set[_FileId] = set()

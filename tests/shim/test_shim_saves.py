@@ -30,7 +30,7 @@ def stopping(new_attempt, tmp_path):
         attempt = new_attempt(stop_grace_seconds=GRACE, timeout_seconds=timeout_seconds, save=rules._asdict())
         program = f"""import os, signal, time
 signal.pthread_sigmask(signal.SIG_BLOCK, [15])
-idle = open('{directory}/idle.db', 'w')
+idle = open('{directory}/idle.db', 'w'); time.sleep(0.05)
 print(file=open('up', 'w'), flush=True); os.chdir('{directory}'); signal.sigwait([15])
 {on_signal}"""
         assert attempt.start(sys.executable, "-c", program, is_last=True)["ok"]

@@ -102,7 +102,7 @@ def reserve(state: ClusterState, command: Reserve) -> tuple[ClusterState, list[E
     if job is None or (reservation is not None and not job.unplaced):
         return state, []
     was_announced = job.reservation is not None and job.reservation.is_announced
-    state = with_job(state, replace(job, reservation=reservation))
+    state = cut_for_claims(with_job(state, replace(job, reservation=reservation)), job.id)
     if reservation is None or not reservation.is_announced or was_announced:
         return state, []
     others = [state.jobs[id] for id in command.in_the_way if id in state.jobs]

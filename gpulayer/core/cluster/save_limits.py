@@ -29,13 +29,14 @@ def cut_for_preemption(victim: Job, instance: Assignment, by: Job, now_utc: floa
 
 
 def cut_for_claims(state: ClusterState, id: JobId) -> ClusterState:
-    """Limit the saves that are already under way in the room that a waking model has claimed."""
+    """Limit the saves that are already under way in the room that a waking model has claimed or reserved."""
     model = state.jobs[id]
     if (seconds := pool.patience_with_saves(model)) == math.inf:
         return state
+    rooms = model.claims if model.reservation is None else (*model.claims, *model.reservation.rooms)
     for job in [job for job in state.job_table.active.values() if job.save_seconds_max]:
         for instance in [instance for replica in job.replicas for instance in replica.instances]:
-            if instance.withdrawn and any(_is_in_room(instance, claim) for claim in model.claims):
+            if instance.withdrawn and any(_is_in_room(instance, room) for room in rooms):
                 state = with_job(state, _cut(state.jobs[job.id], instance, seconds))
     return state
 

@@ -113,3 +113,12 @@ def test_a_waking_model_cuts_a_save_and_a_deadline_cuts_it_further(is_stopping):
     cluster.do(DrainNode(node="n-n0", by_utc=cluster.state.time_utc))
     cluster.do(*overdue_drains(cluster.state, cluster.state.time_utc))
     assert instance(cluster).grace_seconds_max == 10
+
+
+@pytest.mark.parametrize("loan", [None, 7200.0])
+def test_a_borrower_keeps_its_time_if_the_room_is_needed_before_any_promise(loan):
+    cluster, _ = lending(loan)
+    run(cluster, train(preemptible=True))
+    cluster.end("first")
+    run(cluster)
+    assert (instance(cluster).withdrawn.code, instance(cluster).grace_seconds_max) == ("preempted", None)
