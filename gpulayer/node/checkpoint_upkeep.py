@@ -6,7 +6,7 @@ A running attempt is copied at its job's interval, and once more after it has en
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
 
@@ -20,7 +20,7 @@ from gpulayer.core.replica.checkpoint_fate import Standing, is_place
 from gpulayer.core.replica.checkpoint_files import QUIET_SECONDS_MIN, CheckpointEntry, quiet_seconds
 from gpulayer.core.replica.unfinished_saves import Settled
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Saved
 from gpulayer.model.meter import Meter, MeterReader
 from gpulayer.model.units import format_duration
@@ -38,6 +38,8 @@ log = structlog.get_logger()
 
 SWEEP_SECONDS = 2.0
 COPIES_AT_ONCE_MAX = 2
+# After this long, a copy goes to the next node.
+RECEIVER_DOWN_SECONDS_MAX = 20.0
 # The job's log gets a warning when no copy has succeeded for two intervals, and at least this long.
 WARN_AFTER_SECONDS = 10.0
 HAND_OVER_POLL_SECONDS = 0.25
@@ -161,7 +163,8 @@ class CheckpointUpkeep:
             self._sending[replica] = self._restorer.name_of(target), reader
             try:
                 async with self._restorer.links.to(target) as link:
-                    problem = await link.run(partial(transfer.push, link, tree, settled, name, keep, reader.meter))
+                    push = partial(transfer.push, link, tree, settled, name, keep, reader.meter)
+                    problem = await self._while_alive(target, partial(link.run, push))
             except (GpulayerError, LinkBroken):
                 problem = "the node is unreachable"
             except Changed:
@@ -183,6 +186,27 @@ class CheckpointUpkeep:
                 return
             problems.append(f"{self._restorer.name_of(target)}: {problem}")
         raise _NotCopied("; ".join(problems) or "no other node is available")
+
+    async def _while_alive(self, target: NodeId, push: Callable[[], Awaitable[str]]) -> str:
+        """Raise LinkBroken once the receiver is down. The link itself cannot tell that from a slow disk."""
+
+        async def watch() -> None:
+            alive_at = trio.current_time()
+            while trio.current_time() < alive_at + RECEIVER_DOWN_SECONDS_MAX:
+                await trio.sleep(SWEEP_SECONDS)
+                seen = self._node.peers.table().nodes.get(target)
+                if seen is not None and seen.state == "alive":
+                    alive_at = trio.current_time()
+            raise LinkBroken("the receiver is down")
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(watch)
+                problem = await push()
+                nursery.cancel_scope.cancel()
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None
+        return problem
 
     async def _copy_ended(self, name: Name, standing: Standing) -> None:
         id = name.attempt

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, rejected
 from gpulayer.core.cluster.commands import CheckpointCopied
-from gpulayer.core.cluster.instances import failed_on, with_replica
+from gpulayer.core.cluster.instances import failed_on, with_instance, with_replica
 from gpulayer.core.cluster.termination import by_policy, finish
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Assignment, Outcome, Reason, Saved
@@ -66,7 +66,13 @@ def copied(state: ClusterState, command: CheckpointCopied) -> Applied:
     has_newer = any(e.job == copy.job and (e.attempt, e.serial) > (copy.attempt, copy.serial) for e in older)
     if copy.writer != sandbox.writer or has_newer:
         return rejected(state, "refused", f"{job.name}.{replica.index} has a newer checkpoint")
-    return finish(state, with_replica(job, replace(replica, checkpoints=(sandbox, copy))), ())
+    replica = replace(replica, checkpoints=(sandbox, copy))
+    if copy.is_final and state.feature_level >= level_of("FilesArrived"):
+        # The sandbox's host may now be switched off. An attempt that is still starting must not use an older copy then.
+        for instance in replica.instances:
+            if instance.gate == "closed" and instance.checkpoints[:1] == (sandbox,):
+                replica = with_instance(replica, replace(instance, checkpoints=replica.checkpoints))
+    return finish(state, with_replica(job, replica), ())
 
 
 def after_refusal(state: ClusterState, job: Job, instance: Assignment, reason: Reason) -> tuple[Job, tuple[Event, ...]]:

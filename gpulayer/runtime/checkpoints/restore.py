@@ -86,6 +86,11 @@ class Restorer:
                 return True
         return False
 
+    async def wait_for_first_rank(self, order: Order) -> None:
+        """Wait until rank 0 has its checkpoint. While `restore` waits for that, this node refuses a drain's copy."""
+        with suppress(Unusable):  # `restore` reports it
+            await _Choice(self._sources(), self.name_of).first_rank(order)
+
     async def restore(self, order: Order, owner: tuple[int, int] | None, report: Report, meter: Meter) -> Reason | None:
         """Return why the attempt cannot start on this node, or None."""
         own = order.assignment

@@ -34,6 +34,8 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
         restoring = Reason(code="restoring", text="restoring its checkpoint")
         if order.assignment.checkpoints:
             context.emit(StartDelayed(run=run, reason=restoring))
+            await services.checkpoints.wait_for_first_rank(order)
+            order = services.order(id) or order  # a final copy may have been made since the run began
         owner = None if account is None else (account.uid, account.gid)
         restore = partial(services.checkpoints.restore, order, owner, restored)
         if failure := await context.with_progress(run, restoring, restore):

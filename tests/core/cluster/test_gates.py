@@ -89,3 +89,15 @@ def test_a_new_attempt_becomes_the_checkpoint_only_when_it_is_prepared_and_the_c
     cluster.do(prepared(attempt=2))
     sandbox, kept = cluster["g"].replica(0).checkpoints
     assert (sandbox.attempt, sandbox.serial, kept) == (2, 0, copy)
+
+
+@pytest.mark.parametrize(("level", "is_final", "learns"), [(5, True, True), (5, False, False), (4, True, False)])
+def test_a_starting_attempt_learns_of_the_final_copy(level, is_final, learns):
+    cluster = started(batch("g", checkpoint="c", retries=1))
+    cluster.state = replace(cluster.state, feature_level=level)
+    cluster.do(prepared())
+    cluster.end("g", outcome=failed())
+    cluster.end_backoff("g")
+    copy = Saved(node="n-n1", attempt=1, serial=1, at_utc=1.0, is_final=is_final)
+    cluster.do(CheckpointCopied(job="j-g", replica=0, copy=copy))
+    assert (copy in cluster["g"].replica(0).assignment.checkpoints) == learns
