@@ -59,6 +59,7 @@ from gpulayer.core.cluster import (
     submission,
     token_counts,
     updates,
+    used_models,
 )
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected
@@ -190,6 +191,7 @@ HANDLERS = dict(
         _handles(cmd.WithdrawUnaccepted, replica_reports.withdraw_unaccepted),
         _handles(cmd.ReplicaAccepted, replica_reports.replica_accepted),
         _handles(cmd.ImagePulled, images.image_pulled),
+        _handles(cmd.KeepModels, used_models.keep_models),
         _handles(cmd.FilesArrived, gates.files_arrived),
         _handles(cmd.ReplicaPrepared, gates.replica_prepared),
         _handles(cmd.FilesFound, returned_copies.files_found),

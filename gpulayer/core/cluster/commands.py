@@ -22,6 +22,7 @@ from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.jobs.schedule import Schedule, Span
 from gpulayer.model.jobs.secret import Sealed
+from gpulayer.model.jobs.used_models import ModelPin, UseStage
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Shutdown
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.scheduling.autoscaling import Decision, Measurements, StartFailure, Surplus, Use
@@ -548,6 +549,27 @@ class FilesArrived(Struct, frozen=True, kw_only=True):
     attempt: int
 
 
+class ModelUser(Struct, frozen=True, kw_only=True):
+    job: JobId
+    stage: UseStage = ""
+    waits: Reason | None = None
+    """With the code `dependency_failed`, it ends the job."""
+
+
+class ModelKept(Struct, frozen=True, kw_only=True):
+    job: JobId
+    pin: ModelPin | None = None
+    charged_to: tuple[str, ...] = ()
+    starts_again: bool = False
+
+
+class KeepModels(Struct, frozen=True, kw_only=True):
+    """Change which models stay loaded for jobs, and which of those jobs may start."""
+
+    users: tuple[ModelUser, ...] = ()
+    models: tuple[ModelKept, ...] = ()
+
+
 class CheckpointCopied(Struct, frozen=True, kw_only=True):
     """Report that another node has stored a whole copy of a replica's checkpoint."""
 
@@ -1013,6 +1035,7 @@ Command: TypeAlias = (
     | ReplicaPrepared
     | FilesFound
     | FilesArrived
+    | KeepModels
     | NoteShutdown
     | CheckpointCopied
     | MarkLost

@@ -22,6 +22,7 @@ from gpulayer.model.jobs.access_options import access_of
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.job_numbers import block_size, numbered
 from gpulayer.model.jobs.save_time import save_seconds_max
+from gpulayer.model.jobs.used_models import NOT_LOADED
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.shared_map import shared
 from gpulayer.model.state.cluster import AwaitedTasks, ClusterState, IdempotentResult, Job, Replica, Tasks
@@ -82,6 +83,8 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
     if spec.can_resume and state.feature_level >= _SAVES_LEVEL:
         limit = state.policy.limit(command.owner, "max_stop_grace_seconds")
         job = replace(job, save_seconds_max=save_seconds_max(spec, limit))
+    if spec.used_models:
+        job = replace(job, models_wait=NOT_LOADED)
     if command.begin_utc > 0:
         job = replace(job, begin_utc=command.begin_utc)
     return job if command.resumes is None else resumed(state, command, job)

@@ -328,7 +328,7 @@ class Autoscaler:
             is_wanted = service.was_refused or any(load.held for load in loads)
         else:  # with a hold timeout of 0, a request is refused at once
             is_wanted = bool(in_flight or service.sample.arrived)
-        if not is_wanted:
+        if not is_wanted and service.job.pin is None:
             return None
         service.wanted_until = max(service.wanted_until, now + ABANDONED_SECONDS)
         service.load = replace(service.load, in_flight=in_flight)
@@ -364,6 +364,8 @@ class Autoscaler:
         """Return whether a woken service without room would start for nobody."""
         assert self._state is not None
         job = service.job
+        if job.pin is not None:
+            return False
         if now < service.wanted_until or job.stand_in_job is not None or job.postponed_revision is not None:
             return False
         if job.reservation is None or now >= service.wanted_until + RESERVED_SECONDS:
@@ -487,6 +489,8 @@ def _replicas_needed(service: _Service, replicas: _Replicas) -> int:
     has_run = replicas.ready or service.start_seconds is not None or service.record.decision is not None
     if replicas.starting or job.rollout is not None or not has_run:
         need = max(need, 1)  # finish the start or the update, which shows whether the revision works
+    if job.pin is not None:
+        need = max(need, 1)
     if need:
         need += replicas.ended  # they are part of the size, but serve nothing
     need = within_range(job.spec, need)

@@ -26,6 +26,7 @@ from gpulayer.core.leader.readiness import Readiness
 from gpulayer.core.leader.rollout import Rollouts
 from gpulayer.core.leader.shutdown_notes import ShutdownNotes
 from gpulayer.core.leader.stand_ins import StandIns
+from gpulayer.core.leader.used_models import UsedModels
 from gpulayer.core.placement.what_if import WhatIf
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -69,6 +70,7 @@ class Duties:
         group_moves = GroupMoves(self._ready, fits_instead=self._fits_instead)
         failed_moves = FailedMoves(planning.traffic.failing)
         shutdowns = ShutdownNotes()
+        used_models = UsedModels(planning, self._ready)
         stand_ins = StandIns(planning, self._ready)
         # Their commands are proposed in this order. The last report of a node that is not alive counts as none.
         self._duties = (
@@ -103,6 +105,7 @@ class Duties:
                     report.node, report.statuses if report.is_alive else {}, now
                 ),
             ),
+            _Duty(used_models, used_models.due, follow=used_models.follow, observe=used_models.observe),
             _Duty(stand_ins, stand_ins.due, follow=stand_ins.follow, observe=stand_ins.observe),
             _Duty(device_faults, device_faults.due, follow=device_faults.follow),
             _Duty(backoffs, lambda _, now: backoffs.due(now), follow=backoffs.follow),

@@ -104,6 +104,10 @@ class Planning:
     def view(self, state: ClusterState, now: Instant) -> View:
         return View(state.time_utc) if self._utc_offset is None else self.traffic.view(state, now, self.now_utc(now))
 
+    def queued_jobs(self) -> list[Job]:
+        self._planner.index.follow(self._state)
+        return list(self._planner.index.queue.jobs.values())
+
     def closed_nodes(self) -> Mapping[NodeId, str]:
         """Return why nodes are unschedulable. One that gossip has not seen may have died while joining."""
         reported = self.closed_nodes_reported
@@ -126,7 +130,9 @@ class Planning:
     def _notice_scaling(self, before: ClusterState) -> None:
         """Forget recent plans when a job is scaled or requeued, or a group restarts: no node has refused it."""
         changes = differences(before.jobs, self._state.jobs) if self._tried else ()
-        if any(old and new and _has_new_demand(old, new) for old, new in changes):
+        if before.claimed_at != self._state.claimed_at or any(
+            old and new and _has_new_demand(old, new) for old, new in changes
+        ):
             self._tried.clear()
 
     def observe_loads(self, event: LoadObserved, now: Instant) -> None:

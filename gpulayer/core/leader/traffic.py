@@ -20,6 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from gpulayer.core.leader.reports import SETTLE_SECONDS, SILENT_GRACE_SECONDS, LoadObserved, is_serving
+from gpulayer.core.placement.needs import waiting_since_utc
 from gpulayer.core.placement.view import View
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, ReplicaStatus
@@ -215,6 +216,8 @@ class Traffic:
             return Demand(job=job.id, cause="requests", since_utc=now_utc + since - now)
         if job.stand_in is not None and job.stand_in_job and self.unused_seconds(job.id, now) < pool.REFUSED_SECONDS:
             return Demand(job=job.id, cause="requests", since_utc=job.stand_in.since_utc)
+        if job.pin is not None and job.spec.min_replicas == 0:
+            return Demand(job=job.id, cause="first_start", since_utc=waiting_since_utc(job))
         if job.spec.min_replicas == 0 and not job.attempts and not job.is_waking:
             return Demand(job=job.id, cause="first_start", since_utc=job.submitted_at_utc)
         if job.spec.min_replicas == 0 and job.id in self._started_at:

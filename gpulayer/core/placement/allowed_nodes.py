@@ -12,7 +12,8 @@ from collections.abc import Hashable
 from msgspec.structs import replace
 
 from gpulayer.core.placement.fit import gpus_of, suits
-from gpulayer.core.placement.refusal import NotChosen, PinnedElsewhere, Refusal, TooManyGpus
+from gpulayer.core.placement.refusal import NotChosen, NotPlaceable, PinnedElsewhere, Refusal, TooManyGpus
+from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.quota import limits_of
@@ -21,6 +22,19 @@ from gpulayer.model.units import MILLI
 
 
 def refusal_of(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> Refusal | None:
+    if (refusal := refusal_by_options(state, spec, owner, node)) is not None:
+        return refusal
+    if (nodes := _nodes_beside_its_jobs(state, spec, owner)) and node.id not in nodes:
+        return NotPlaceable(node=node.name, reason="a job that uses this model needs its room")
+    return None
+
+
+def _nodes_beside_its_jobs(state: ClusterState, spec: JobSpec, owner: str) -> tuple[NodeId, ...]:
+    models = state.live_jobs_named(spec.name) if spec.min_replicas == 0 else ()
+    return next((each.pin.nodes for each in models if each.pin and each.owner == owner), ()) if models else ()
+
+
+def refusal_by_options(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> Refusal | None:
     if spec.node is not None and spec.node != node.name:
         return PinnedElsewhere(node=node.name, pinned=spec.node)
     if not spec.is_chosen(node.name):
@@ -38,7 +52,7 @@ def is_allowed(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> bo
 
 def restriction_of(state: ClusterState, spec: JobSpec, owner: str) -> Hashable:
     """Return None if every node is allowed. Otherwise it is equal for equal requirements with the same nodes."""
-    parts = *spec.node_names, _has_fixed_size(state, spec, owner)
+    parts = *spec.node_names, _nodes_beside_its_jobs(state, spec, owner), _has_fixed_size(state, spec, owner)
     return parts if any(parts) else None
 
 

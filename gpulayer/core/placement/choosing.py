@@ -170,7 +170,7 @@ class NodeChoice:
             named = (index.by_name[name] for name in names if name in index.by_name)
             unreserved = (node for node in named if node not in own and node not in self._reservations.by_node)
             return self.ranked(job, own, unreserved)[: 1 + NEXT_BEST]
-        most = len(state.nodes) if spec.requirements.exclusive else 1 + NEXT_BEST + len(spec.exclude_node)
+        most = len(state.nodes) if spec.requirements.exclusive or job.pin else 1 + NEXT_BEST + len(spec.exclude_node)
         places = index.best(spec.requirements, most)
         allowed = (place for place in places if is_allowed(state, spec, job.owner, state.nodes[place[1]]))
         return list(islice(allowed, 1 + NEXT_BEST))

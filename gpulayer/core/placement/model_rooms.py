@@ -159,6 +159,8 @@ class ModelRooms:
 
     def _gives_way(self, instance: Assignment, job: Job) -> bool:
         other = self._state.jobs[instance.replica.job]
+        if pool.is_pinned_against(job, other, instance):
+            return False
         is_running = instance in self._index.held_on(instance.node)
         is_surplus = pool.surplus(other, during_updates=True) > 0 if is_running else pool.would_be_surplus(other)
         may_yield = other.spec.min_replicas == 0 or instance.has_yielded or is_surplus

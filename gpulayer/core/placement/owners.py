@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import cached_property
+from itertools import product
 
 from msgspec.structs import replace
 
@@ -143,12 +144,23 @@ class Owners:
         return None
 
     @cached_property
+    def _charged(self) -> Counter[tuple[str, Limited]]:
+        """What each owner's jobs keep of the models of others."""
+        charged = Counter[tuple[str, Limited]]()
+        for model in self._index.queue.charged.values():
+            spec = model.intended_spec
+            for owner, resource in product(model.charged_to, LIMITED):
+                charged[owner, resource] += spec.ranks * getattr(spec.requirements, resource)
+        return charged
+
+    @cached_property
     def _permanent(self) -> Counter[tuple[str, Limited]]:
         """What each owner's started services never give up."""
-        held = Counter[tuple[str, Limited]]()
+        held = self._charged.copy()
         for job in self._state.job_table.active.values():
             if job.spec.kind == "service" and job.attempts and not job.is_parked:
                 replicas = (job.spec.min_replicas or 0) if job.spec.is_autoscaled else job.size
+                replicas = max(replicas, 1 if job.pin else 0)
                 for resource in LIMITED:
                     held[job.owner, resource] += replicas * job.spec.ranks * getattr(job.spec.requirements, resource)
         return held
@@ -173,7 +185,8 @@ class Owners:
 
     def _used(self, owner: str, resource: Limited) -> int:
         key = owner, resource
-        return self._index.used_by.get(key, 0) + self._placed.get(key, 0) + self._claimed.get(key, 0)
+        held = self._index.used_by.get(key, 0) + self._charged.get(key, 0)
+        return held + self._placed.get(key, 0) + self._claimed.get(key, 0)
 
     def _against_limits(
         self, job: Job, replicas: int, reservations: Collection[PlannedReservation]

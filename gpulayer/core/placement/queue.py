@@ -98,6 +98,8 @@ class Queue:
         """The services that a request can wake on GPUs."""
         self.warm: set[JobId] = set()
         """The services that keep spare replicas."""
+        self.charged: dict[JobId, Job] = {}
+        """The models that count against the limits of other owners too."""
         self.preemptible_priorities = Counter[int]()
         """How many preemptible jobs of each priority hold resources."""
         self.surplus_priorities = Counter[int]()
@@ -125,6 +127,8 @@ class Queue:
             self.claimants[job.id] = job
         if job.reservation is not None:
             self.reserving[job.id] = job
+        if job.charged_to:
+            self.charged[job.id] = job
         if job.waiting_replicas():
             self.jobs[job.id] = job
             self._families.setdefault(family_of(job), Family()).change(job, is_added=True)
@@ -137,7 +141,7 @@ class Queue:
     def _remove(self, job: Job) -> None:
         self._count_running(job, -1)
         self.warm.discard(job.id)
-        for each in (self.claimants, self.reserving, self.services, self.models, self._digested):
+        for each in (self.claimants, self.reserving, self.services, self.models, self.charged, self._digested):
             each.pop(job.id, None)
         self._digest ^= self._digests.pop(job.id, 0)
         if self.jobs.pop(job.id, None) is not None:

@@ -319,6 +319,8 @@ class Releases:
     def _yields(self, other: Job, replica: Replica, instance: Assignment) -> Iterator[Release]:
         if not other.spec.is_autoscaled or self._state.feature_level < CLAIMS_LEVEL:
             return
+        if pool.is_pinned_against(self._need.job, other, instance):
+            return
         now_utc = self._now_utc
         is_borrower = instance.borrowed_from == self._need.job.id
         stop_seconds_max = other.spec.stop_seconds + other.spec.drain_seconds

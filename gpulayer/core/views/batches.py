@@ -105,6 +105,8 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
     if each := next((each for each in job.awaited_tasks if ranges.contains(each.indices, replica.index)), None):
         text = f"waiting for task {replica.index} of {each.name} to succeed"
         return Reason(code="dependency", text=text, hint=f"see `gpulayer job status {each.name}`")
+    if job.models_wait is not None:
+        return job.models_wait
     if replica.retry_at_utc and replica.last_failure is not None:
         if job.waits_for_image(replica) or replica.last_failure.code in ("checkpoint_unavailable", "requeued"):
             return replica.last_failure

@@ -19,6 +19,7 @@ from gpulayer.model.jobs.limits import PORTS_MAX, REPLICAS_MAX, TOGETHER_MAX
 from gpulayer.model.jobs.options import Option, Since, option, options_of
 from gpulayer.model.jobs.origin import Origin
 from gpulayer.model.jobs.requirements import Requirements
+from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.serving.gateway import HOLD_SECONDS, Policy
 
 JobKind = Literal["service", "batch"]
@@ -729,6 +730,7 @@ class JobFields(Struct, frozen=True, kw_only=True):
     """Not an option: each secret's name, with the index of this revision's version (core/cluster/secrets.py)."""
     inputs: tuple[Input, ...] = ()
     """Not an option: the paths that a request gave in `after` and `after_any`."""
+    used_models: tuple[UsedModel, ...] = ()
     git: str | None = None
     """Not an option: the state of the bundle's directory (model/jobs/git.py)."""
     indices: Annotated[

@@ -86,7 +86,28 @@ def wakes_on_gpus(job: Job) -> bool:
     """Return whether a service can lose all its GPUs, and a request would then need them back."""
     has_never_started = job.failed_start is not None and measured_start(job) is None
     is_off = job.is_parked or job.stopping is not None or has_never_started or job.awaited or job.begin_utc
-    return job.spec.min_replicas == 0 and job.spec.requirements.gpus_milli > 0 and not is_off
+    return job.spec.min_replicas == 0 and job.spec.requirements.gpus_milli > 0 and not is_off and job.pin is None
+
+
+def can_be_pinned(job: Job) -> bool:
+    """Return whether only a pin would keep a replica of this service."""
+    return job.spec.min_replicas == 0 and job.stopping is None and not job.is_parked
+
+
+def first_instance(job: Job) -> Assignment | None:
+    """Return the head of the replica that a pin keeps."""
+    return next((own for each in job.wanted if (own := each.assignment) and not own.withdrawn), None)
+
+
+def is_pinned_against(job: Job, model: Job, instance: Assignment) -> bool:
+    """Return whether jobs use a model's instance, and `job` does not outrank them."""
+    if model.pin is None or job.spec.priority > model.pin.priority:
+        return False
+    is_user = any(each.job == model.id for each in job.spec.used_models)
+    if instance.borrowed_from == job.id and job.reservation is not None and not is_user:
+        return False
+    head = first_instance(model)
+    return head is None or head.replica.index == model.head_of(instance.replica.index)
 
 
 def lacks_room(job: Job) -> bool:
@@ -215,7 +236,7 @@ def surplus(job: Job, *, during_updates: bool = False) -> int:
 
 def would_be_surplus(job: Job) -> bool:
     """Return whether the service's next replica would be above its minimum."""
-    if not job.spec.is_autoscaled or job.starts_together:
+    if not job.spec.is_autoscaled or job.starts_together or (job.pin and first_instance(job) is None):
         return False
     return sum(each.assignment is not None for each in job.wanted) >= replica_range(job.spec)[0]
 
@@ -253,7 +274,7 @@ def may_preempt(job: Job, victim: Job, instance: Assignment, *, has_requests: bo
         # Unlike the tasks of an array, a replica that has started may wait for the others.
         peers = () if victim.tasks is not None else (each for replica in victim.replicas for each in replica.instances)
         return all(each.awaits_files or each.gate != "open" for each in peers)
-    if not victim.spec.preemptible or victim.id == job.id:
+    if not victim.spec.preemptible or victim.id == job.id or is_pinned_against(job, victim, instance):
         return False
     if victim.spec.priority == job.spec.priority and has_requests and victim.spec.kind == "batch":
         return True

@@ -28,6 +28,7 @@ from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import Secret
+from gpulayer.model.jobs.used_models import ModelPin, UseStage
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.autoscaling import Autoscaling, StartFailure
 from gpulayer.model.scheduling.policy import ClusterPolicy, PastUse
@@ -368,6 +369,12 @@ class Job(Struct, frozen=True, kw_only=True):
     paused_rollout: Rollout | None = None
     """The update of a service without replicas. It goes on with the next replica."""
     set_aside: tuple[SetAside, ...] = ()
+    use_stage: UseStage = ""
+    models_wait: Reason | None = None
+    """While it is set, the job stays out of the queue because of the models that it uses."""
+    pin: ModelPin | None = None
+    charged_to: tuple[str, ...] = ()
+    """The other owners against whose limits one of this model's replicas counts, because their jobs use it."""
 
     @property
     def stand_in_job(self) -> JobId | None:
@@ -462,7 +469,7 @@ class Job(Struct, frozen=True, kw_only=True):
         if not self.spec.keep_warm or self.autoscaling is None or self.rollout is not None or self.stopping is not None:
             return 0
         least = 1 if self.spec.min_replicas is None else self.spec.min_replicas
-        return max(0, min(self.autoscaling.spare, self.size - least))
+        return max(0, min(self.autoscaling.spare, self.size - max(least, 1 if self.pin else 0)))
 
     @property
     def failed_start(self) -> StartFailure | None:
@@ -592,7 +599,7 @@ class Job(Struct, frozen=True, kw_only=True):
 
     def waiting_replicas(self) -> list[int]:
         """Return the indexes of the replicas that need a placement and are not blocked."""
-        if self.stopping is not None or self.awaited or self.begin_utc:
+        if self.stopping is not None or self.awaited or self.begin_utc or self.models_wait:
             return []
         if self.spec.has_groups:
             return self._waiting_ranks()

@@ -334,6 +334,11 @@ _ROWS: tuple[Feature, ...] = (
         name="fetching files before taking GPUs",
         formats=("FilesArrived", "Assignment.awaits_files", "Assignment.first_rank_source"),
     ),
+    Feature(
+        level=5,
+        name="jobs that use models",
+        formats=("JobSpec.used_models", "KeepModels", "Job.use_stage", "Job.models_wait", "Job.pin", "Job.charged_to"),
+    ),
     Feature(level=5, name="waiting for a reboot", formats=("NoteShutdown", "Node.shutdown")),
     # Not gated: older nodes ignore these fields.
     Feature(

@@ -1,0 +1,32 @@
+"""The models that a batch names with `--uses`, and how they are kept loaded for it (core/leader/used_models.py)."""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.jobs.replica import Reason
+
+USED_MODELS_MAX = 8
+NOT_LOADED = Reason(code="dependency", text="waiting for its models")
+
+UseStage: TypeAlias = Literal["", "charged", "pinned"]
+"""A job's models first count against its owner's limits. They are pinned once the owner is within those."""
+
+
+class UsedModel(Struct, frozen=True, kw_only=True, order=True):
+    name: str
+    job: JobId
+    revision: int
+    """The newest one at the submit. It may still be waiting for its weights."""
+
+
+class ModelPin(Struct, frozen=True, kw_only=True):
+    """One replica of a model stays, for the jobs that use it."""
+
+    priority: int
+    """The highest of those jobs. Only work above it may take the replica."""
+    nodes: tuple[NodeId, ...] = ()
+    """If set, it starts only there, because elsewhere it has left no room for those jobs."""
