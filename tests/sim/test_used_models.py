@@ -68,7 +68,7 @@ def test_a_set_that_never_fits_is_described_with_its_numbers_and_holds_nothing()
     use(world, "trainer", ["policy"], nodes=2, replicas=2)
     world.run(60)
     text = obstacle_to_use(world.state, world.job("trainer")).text
-    assert "the job 1 on each of 2 nodes, policy 2; they never fit together on nodes with 2 + 2 GPUs" in text
+    assert "1 on each of 2 nodes for the job, 2 for policy; they never fit together on nodes with 2 + 2 GPUs" in text
     assert (world.job("policy").pin, world.job("trainer").models_wait.text) == (None, text)
 
 
@@ -143,7 +143,13 @@ def check_users(world, limits, seen):
     for owner, most in limits.items():
         kept = {each.job for job in users if job.owner == owner for each in job.spec.used_models}
         of_others = sum(state.jobs[id].spec.requirements.gpus_milli for id in kept if state.jobs[id].owner != owner)
-        is_moving = any(each.makes_room_for for each in state.instances())
+        # A model that moves for another job runs twice for a while, above any limit.
+        is_moving = any(
+            each.others and each.assignment
+            for job in state.live_jobs()
+            for each in job.replicas
+            if job.moved_at_utc and job.owner == owner
+        )
         assert is_moving or held_by_owner(state)[owner] + of_others <= most, f"{owner} at {world.now:.0f} s"
     ready = {id.replica.job for id, each in world.instances.items() if each.status.state == "ready"}
     for id in world.instances.keys() - seen:

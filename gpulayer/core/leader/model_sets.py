@@ -29,7 +29,16 @@ def kind_of(job: Job) -> Hashable:
     """Jobs of one kind are admitted alike."""
     spec = job.spec
     models = tuple(each.job for each in spec.used_models)
-    return job.owner, models, spec.requirements, job.at_once, spec.shares_nodes, spec.same, spec.node_names
+    return (
+        job.owner,
+        models,
+        spec.requirements,
+        job.at_once,
+        spec.shares_nodes,
+        spec.same,
+        spec.node_names,
+        spec.preemptible,
+    )
 
 
 class ModelSets:
@@ -53,7 +62,8 @@ class ModelSets:
         self._leaves_room: dict[tuple[Hashable, JobId], bool] = {}
 
     def add(self, job: Job) -> None:
-        self._admitted.setdefault(kind_of(job), job)
+        if job.unplaced or kind_of(job) not in self._admitted:
+            self._admitted[kind_of(job)] = job
         for model in self._models_of(job):
             self.models.setdefault(model.id, model)
             self.owners.setdefault(model.id, set()).add(job.owner)
@@ -130,8 +140,9 @@ class ModelSets:
         own = self._models_of(job)
         further = [model for model in own if model.id not in self.models]
         kept = list(self.models.values())
-        # A running job needs no further room, unless it has tasks to come.
-        jobs = [job, *(each for each in self._admitted.values() if each.unplaced and further)]
+        # A running job needs no further room, unless it has tasks to come or a model may preempt it.
+        others = (each for each in self._admitted.values() if each.unplaced or each.spec.preemptible)
+        jobs = [job, *(others if further else ())]
         is_allowed = self._are_within_limits([*kept, *further], jobs, job)
         if is_allowed and (self._fits([*kept, *further], jobs) or self._rearrange(kept, further, jobs)):
             return None

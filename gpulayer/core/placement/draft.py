@@ -33,7 +33,7 @@ from gpulayer.core.placement.view import View
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.replica import Assignment, DeviceShare
-from gpulayer.model.scheduling.pool import yields_between_runs
+from gpulayer.model.scheduling.pool import first_instance, yields_between_runs
 from gpulayer.model.state.cluster import Claim, Job, without_claims
 
 # A plan is one log entry, which is limited to 1 MiB and 1,000 events (one per placement).
@@ -307,6 +307,9 @@ class Draft:
         """
         if self.result_of(job) in (Result.SERVED, Result.NOTHING):
             return
+        if self._is_losing_a_model(job):
+            self._results[job.id] = Result.SERVED  # unlike NOTHING, this says nothing about similar jobs
+            return
         if self._awaits_second_node(job):
             job = replace(job, spec=replace(job.spec, spread="node"))
             self.rooms.look_again_at(job.submitted_at_utc + FETCH_SECONDS)
@@ -335,6 +338,13 @@ class Draft:
             self._make_room(job, progress.rest, progress.refused_count, progress.own, standing)
         elif progress.together and progress.stop is not _Stop.NO_ROOM:
             self.together.append(job.id)
+
+    def _is_losing_a_model(self, job: Job) -> bool:
+        """Return whether a model that the job uses has just been stopped. The job is about to leave the queue."""
+        if not job.use_stage:
+            return False
+        models = filter(None, (self._state.jobs.get(each.job) for each in job.spec.used_models))
+        return any(head is None or head.id in self.site.stopped for head in map(first_instance, models))
 
     def _awaits_second_node(self, job: Job) -> bool:
         """Return whether a new service's replicas would all share one node, only because it got the weights first."""

@@ -107,15 +107,19 @@ def obstacle_to_use(state: ClusterState, job: Job) -> Reason | None:
     """Return why a job could never run beside its models, even if the cluster had no other work."""
     live = (model for each in job.spec.used_models if (model := state.jobs.get(each.job)) and model.is_live)
     models = [replace(as_intended(model), pin=None) for model in live]
-    charged = [model for model in models if model.spec.min_replicas == 0 or model.owner == job.owner]
-    for resource, most in limits_of(state, job.owner).items():
-        needed = sum(amount_for_one(each, resource) for each in (job, *charged))
-        if charged and needed > most:
-            return Reason(
-                code="quota",
-                text=f"{_listed(job, charged, resource)}, but the limit of {job.owner} is {_amount(most, resource)}",
-                hint=f"request less, or ask an administrator to run `{command_to_allow(job.owner, resource, needed)}`",
-            )
+    charged = {
+        owner: [model for model in models if model.owner == owner] for owner in sorted(each.owner for each in models)
+    }
+    charged[job.owner] = [job, *(each for each in models if each.spec.min_replicas == 0 or each.owner == job.owner)]
+    for owner, counted in charged.items():
+        for resource, most in limits_of(state, owner).items():
+            needed = sum(amount_for_one(each, resource) for each in counted)
+            if len(counted) > 1 and needed > most:
+                return Reason(
+                    code="quota",
+                    text=f"{_listed(counted, resource)}, but the limit of {owner} is {_amount(most, resource)}",
+                    hint=f"request less, or ask an administrator to run `{command_to_allow(owner, resource, needed)}`",
+                )
     nodes = [_as_healthy(node) for node in state.nodes.values()]
     search = Arrangement(replace(state, nodes={node.id: node for node in nodes}), nodes, ())
     if not models or search.find(models, [job]) or search.has_given_up:
@@ -124,7 +128,7 @@ def obstacle_to_use(state: ClusterState, job: Job) -> Reason | None:
     shown = " + ".join(map(format_gpus, sizes[:NODES_SHOWN])) + (" + …" if sizes[NODES_SHOWN:] else "")
     return Reason(
         code="never_fits",
-        text=f"{_listed(job, models, 'gpus_milli')}; they never fit together on nodes with {shown} GPUs",
+        text=f"{_listed([job, *models], 'gpus_milli')}; they never fit together on nodes with {shown} GPUs",
         hint="request fewer GPUs, serve smaller models, or add a node",
     )
 
@@ -135,14 +139,14 @@ def _as_healthy(node: Node) -> Node:
     return replace(node, capabilities=replace(node.capabilities, accelerators=devices), blocks=())
 
 
-def _listed(job: Job, models: Sequence[Job], resource: Limited) -> str:
+def _listed(jobs: Sequence[Job], resource: Limited) -> str:
     def size(each: Job) -> str:
         if each.spec.nodes in (None, 1):
             return _amount(amount_for_one(each, resource), resource)
         return f"{_amount(getattr(each.spec.requirements, resource), resource)} on each of {each.spec.nodes} nodes"
 
-    others = ", ".join(f"{model.name} {size(model)}" for model in models)
-    return f"{_TITLES[resource]} needed at once: the job {size(job)}, {others}"
+    sizes = ", ".join(f"{size(each)} for {'the job' if each.spec.kind == 'batch' else each.name}" for each in jobs)
+    return f"{_TITLES[resource]} needed at once: {sizes}"
 
 
 def _amount(amount: int, resource: Limited) -> str:

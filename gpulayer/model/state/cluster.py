@@ -440,6 +440,11 @@ class Job(Struct, frozen=True, kw_only=True):
         )
 
     @property
+    def newest_revision(self) -> int:
+        """The revision that a job with `--uses` waits for."""
+        return self.revision
+
+    @property
     def open_rollout(self) -> Rollout | None:
         return self.rollout or self.paused_rollout
 
