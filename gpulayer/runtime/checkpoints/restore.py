@@ -102,7 +102,8 @@ class Restorer:
             if failure := await self._restore(order, owner, report, replace(self._sources(), arrival=arrival)):
                 return failure
             self.store.note_fetched(stored_name(own.replica, own.checkpoints[0]).attempt)
-            await trio.to_thread.run_sync(arrival.remove)
+            with suppress(OSError):  # the sweep tries again
+                await trio.to_thread.run_sync(arrival.remove)
         return None
 
     async def _restore(
