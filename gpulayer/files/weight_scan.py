@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import BinaryIO, NamedTuple
 from urllib.parse import quote, unquote
 
+from gpulayer.files.held_files import STAGING_PREFIX
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees.weights import PACKED_FILES_MAX, File, Reference, parse_reference, validate_files
 from gpulayer.system.files import LITTER, is_link, with_slashes
@@ -57,7 +58,9 @@ def sizes_in(reference: Reference) -> dict[str, int]:
             # The directory of a single file may be a whole home directory.
             wanted = (name for name in directories if reference.may_select_below(prefix + name))
             directories[:] = sorted(
-                name for name in wanted if name not in _SKIPPED and not _leads_back(root, parent, name)
+                name
+                for name in wanted
+                if name not in _SKIPPED and not name.startswith(STAGING_PREFIX) and not _leads_back(root, parent, name)
             )
             for name in sorted(set(names) - set(LITTER)):
                 if reference.selects(prefix + name) and stat.S_ISREG((found := os.stat(f"{parent}/{name}")).st_mode):

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gpulayer.files.model_files import describe
+from gpulayer.files.staging import Staging
 from gpulayer.files.weight_scan import sizes_in
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees.weights import Reference
@@ -239,3 +240,9 @@ def test_any_damage_gives_facts_or_a_clear_error(config, at, noise):
         except InvalidRequest as error:
             is_handled = bool(error.hint)
         assert is_handled
+
+
+def test_an_unfinished_copy_is_no_part_of_a_model(tmp_path):
+    (tmp_path / "config.json").write_text("{}")
+    with Staging(str(tmp_path), ["key"]):
+        assert sizes_in(Reference("file", str(tmp_path))) == {"config.json": 2}

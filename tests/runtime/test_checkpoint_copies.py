@@ -9,10 +9,11 @@ import msgspec
 import pytest
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry
+from gpulayer.files.staging import Staging
 from gpulayer.runtime.checkpoints import transfer
 from gpulayer.runtime.checkpoints.store import CheckpointStore, parsed_name
 from gpulayer.runtime.checkpoints.transfer import DAMAGED, CheckpointOffer, Request, Wanted
-from gpulayer.runtime.checkpoints.tree import Damaged
+from gpulayer.runtime.checkpoints.tree import Damaged, Tree
 from gpulayer.runtime.net.blob_links import LinkBroken
 
 FIRST, SECOND = parsed_name("j-a.0.1.5"), parsed_name("j-a.0.1.6")
@@ -81,3 +82,9 @@ def test_a_copy_without_checksums_can_be_read_and_is_replaced_by_one_that_has_th
     push(store, b"data" + DIGEST)
     (store.root / f"{FIRST}.sums").unlink()
     assert (read(store, FIRST), push(store, b"data" + DIGEST, SECOND)) == (b"data", (b"model",))
+
+
+def test_an_unfinished_upload_is_no_part_of_a_checkpoint(tmp_path):
+    (tmp_path / "model").touch()
+    with Staging(str(tmp_path), ["key"]), closing(Tree(tmp_path)) as tree:
+        assert [entry.path for entry in tree.entries] == [b"model"]

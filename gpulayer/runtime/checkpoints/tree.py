@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Literal
 
 from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, ENTRIES_MAX, CheckpointEntry
+from gpulayer.files.held_files import STAGING_PREFIX
 from gpulayer.files.large_files import Appender
 from gpulayer.files.tree_reader import DIRECTORY_FLAGS, TreeReader
 from gpulayer.files.tree_writer import TreeWriter
@@ -76,6 +77,8 @@ class Tree:
 
     def _list(self, reader: TreeReader, directory: str, depth: int) -> None:
         for name in reader.names_in(directory):
+            if name.startswith(STAGING_PREFIX):
+                continue
             if len(self.entries) >= ENTRIES_MAX or depth >= DEPTH_MAX:
                 raise OSError(errno.EFBIG, f"it has more than {ENTRIES_MAX} entries or {DEPTH_MAX} levels")
             path = f"{directory}/{name}" if directory else name
