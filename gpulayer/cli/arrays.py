@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from gpulayer.cli.outlook import OutlookNews
 from gpulayer.cli.render import note, reason_sentence, terminal_width
+from gpulayer.cli.transfer_news import TransferNews
 from gpulayer.model import ranges
 from gpulayer.model.units import format_duration
 
@@ -41,6 +42,7 @@ class ArrayProgress:
         self._printed = ""
         self._reason_code = ""
         self._outlook = OutlookNews("gpulayer: ")
+        self._transfers = TransferNews()
         self._failed: set[int] = set()
         self._lock = threading.Lock()
         self._has_ended = threading.Event()
@@ -74,6 +76,8 @@ class ArrayProgress:
                 self._note(f"hint: {reason['hint']}")
         for line in self._outlook.lines(status):
             self._note(line)
+        if transfer := self._transfers.of_job(status):
+            self._note(f"gpulayer: {transfer}")
 
     def _report_failure(self, task: ReplicaJson) -> None:
         if task["index"] not in self._failed and len(self._failed) < _FAILURES_SHOWN_MAX:

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from gpulayer.cli.outlook import OutlookNews
 from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, reason_code, reason_sentence
+from gpulayer.cli.transfer_news import TransferNews
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job, fetched_fraction
 from gpulayer.client.waits import describe_replicas
 from gpulayer.model.errors import GpulayerError
+from gpulayer.model.meter import without_transfer
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
@@ -64,10 +66,10 @@ def waiting_line(replica: ReplicaJson | SuccessorInstance) -> ProgressLine:
     """Describe why a replica is not placed, unless it is about to be, or that its image or weights are on their way."""
     reason = replica["reason"]
     if reason and reason["code"] in ("pulling", "fetching"):  # the reminders show its further progress
-        return ProgressLine(reason_sentence(reason), topic=reason["code"])
+        return ProgressLine(without_transfer(reason_sentence(reason)), topic=reason["code"])
     if replica["state"] != "waiting" or not reason or reason["code"] in _NORMAL_START_REASONS:
         return ProgressLine()
-    sentence = reason_sentence(reason)
+    sentence = without_transfer(reason_sentence(reason))
     if reason["code"] == "never_fits":
         return ProgressLine(sentence, reason["hint"], is_warning=True)
     if reason["code"] in ("retrying", "dependency", "deferred"):
@@ -93,6 +95,7 @@ class _Progress(ABC):
         self._news_at = time.monotonic()
         self._is_late = False
         self._outlook = OutlookNews(self.prefix)
+        self._transfers = TransferNews()
         self._bar = ProgressBar()
         self._lock = threading.Lock()
         self._has_ended = threading.Event()
@@ -137,6 +140,9 @@ class _Progress(ABC):
             self._print_news(indexes, line)
         for text in self._outlook.lines(status):
             note(text)
+        if transfer := self._transfers.of_job(status):
+            self._news_at = time.monotonic()
+            note(self.prefix + transfer)
         for replica in status["replicas"]:
             warning = replica["warning"]
             if warning and warning["code"] in _GPU_WARNINGS and warning["text"] not in self._warnings:
@@ -178,7 +184,7 @@ class _Progress(ABC):
                     self._is_late = True
                     self._report(self._latest)
                 held = [replica for replica in self._latest["replicas"] if self._is_held(replica)]
-                text = describe_replicas(held)
+                text = without_transfer(describe_replicas(held))
                 quiet_seconds = time.monotonic() - max(self._news_at, reminded_at)
                 if held and quiet_seconds >= (_REPEAT_SECONDS if text == reminder else _REMIND_SECONDS):
                     reminder, reminded_at = text, time.monotonic()
@@ -299,7 +305,7 @@ class ServiceProgress(_Progress):
             case "starting" if reason_code(reason) == "pulling":
                 return waiting_line(replica)
             case "assigned" | "starting" if reason:
-                return ProgressLine(reason_sentence(reason), reason["hint"])
+                return ProgressLine(without_transfer(reason_sentence(reason)), reason["hint"])
             case "backing_off":
                 self._placed[replica["index"]] = replica["attempt"]
                 # Its hint follows its last output.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from dataclasses import dataclass
 
@@ -9,6 +10,9 @@ from gpulayer.model.units import format_bytes, format_duration
 
 # The rate is the mean over about this long.
 RATE_SECONDS = 10.0
+_TRANSFER = re.compile(
+    r"(?:^|; )((?:copying|fetching|restoring) its (?:inputs|checkpoint)[^:;]*: (?:\d|starting)[^;]*)"
+)
 
 
 @dataclass(slots=True)
@@ -53,6 +57,15 @@ class MeterReader:
         since, moved_then = readings[0]
         rate = (moved - moved_then) / (now - since) if now > since else 0.0
         return progress_text(meter.done_bytes, meter.total_bytes + meter.expected_bytes, rate)
+
+
+def transfer_in(text: str) -> str:
+    """Return the clause with the progress of inputs or a checkpoint, if a reason's text has one."""
+    return found[1] if (found := _TRANSFER.search(text)) else ""
+
+
+def without_transfer(text: str) -> str:
+    return _TRANSFER.sub("", text)
 
 
 def progress_text(done_bytes: int, total_bytes: int, bytes_per_second: float) -> str:

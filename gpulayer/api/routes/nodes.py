@@ -18,9 +18,10 @@ from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_repli
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.meter import transfer_in
 from gpulayer.model.nodes.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS, BLOCK_SECONDS_MAX
 from gpulayer.model.nodes.node_view import NodeView, Table
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import DURATION_MAX, counted
 from gpulayer.wire.api.jobs import reason_to_json
 from gpulayer.wire.api.nodes import blocks_to_json
@@ -218,6 +219,20 @@ def _resolve(request: Request) -> tuple[NodeFacade, NodeId]:
     return node, _named(node, request)
 
 
+def _saving(current: ClusterView, job: Job, index: int, node: NodeId) -> Reason | None:
+    statuses = (current.statuses.get(each.id) for each in job.replica(index).instances if each.node == node)
+    is_saving = any(status and status.reason and status.reason.code == "saving" for status in statuses)
+    return Reason(code="saving", text="saving its checkpoint") if is_saving else None
+
+
+def _checkpoint_here(current: ClusterView, job: Job, index: int) -> Reason:
+    """Add the progress of the next attempt's fetch, or else of a copy."""
+    statuses = (current.statuses.get(instance.id) for instance in job.replica(index).instances)
+    fetches = (transfer_in(status.reason.text) for status in statuses if status and status.reason)
+    progress = next(filter(None, fetches), "") or current.node.prefetching.reported(job.id)
+    return replace(_CHECKPOINT_HERE, text=f"{_CHECKPOINT_HERE.text}; {progress}") if progress else _CHECKPOINT_HERE
+
+
 def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJson:
     """Describe a node's restrictions and the replicas that remain on it."""
     node = current.state.nodes[named]
@@ -234,7 +249,8 @@ def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJso
             if view.index in here:
                 draining = (each.reason for each in view.draining if each.node == node.name)
                 own = view.reason if view.node == node.name and view.reason and view.reason.code == "draining" else None
-                waits = own or next(draining, None) or current.reason_to_move(job, view.index)
+                saving = _saving(current, job, view.index, named)
+                waits = own or next(draining, None) or saving or current.reason_to_move(job, view.index)
                 left.append(
                     {
                         "job": job.id,
@@ -254,7 +270,7 @@ def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJso
                     "replica": replica.index,
                     "kind": job.spec.kind,
                     "stopping": True,
-                    "waits_for": reason_to_json(_CHECKPOINT_HERE),
+                    "waits_for": reason_to_json(_checkpoint_here(current, job, replica.index)),
                 }
             )
     left.sort(key=lambda each: (each["name"], each["replica"]))

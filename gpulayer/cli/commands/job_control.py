@@ -7,7 +7,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from gpulayer.cli.commands.jobs import check_replica, job_handle, replica_count
@@ -16,8 +16,9 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
 from gpulayer.cli.set_aside import set_aside_lines
+from gpulayer.cli.transfer_news import TransferNews
 from gpulayer.client.sync import Client, Job
-from gpulayer.client.waits import ENDED_STATES, UntilEnded, ended
+from gpulayer.client.waits import ENDED_STATES, UntilEnded, ended, forgotten
 from gpulayer.model.errors import (
     GpulayerError,
     InvalidRequest,
@@ -73,7 +74,7 @@ def job_wait(*job: str, timeout: str | None = None, json: Json = False, connecti
     for handle in handles:
         until = UntilEnded(handle.name, seconds)
         try:
-            status = handle.wait(max(0.0, deadline - time.monotonic()))
+            status = _wait_showing_transfers(handle, max(0.0, deadline - time.monotonic()))
         except WaitTimeout:
             status = handle.status()
         statuses.append(status)
@@ -93,6 +94,17 @@ def job_wait(*job: str, timeout: str | None = None, json: Json = False, connecti
         note(f"gpulayer: {error.message}")
     if failed or late:
         raise [*failed, *late][0]
+
+
+def _wait_showing_transfers(job: Job, seconds: float) -> JobStatusJson:
+    transfers = TransferNews()
+    with closing(job.watch(seconds)) as statuses:
+        for status in statuses:
+            if status["state"] in ENDED_STATES:
+                return status
+            if line := transfers.of_job(status):
+                note(line)
+    raise forgotten(job.name)
 
 
 @Help(

@@ -11,6 +11,7 @@ from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json, NodeName
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json, print_line, reason_sentence
+from gpulayer.cli.transfer_news import TransferNews
 from gpulayer.client.stream import OUTAGE_REPORTED_AFTER_SECONDS, RECONNECT_SECONDS_MAX
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Unreachable
@@ -216,6 +217,7 @@ def node_remove(
 
 def _wait_until_empty(client: Client, state: NodeCareJson) -> NodeCareJson:
     reported: list[str] = []
+    transfers = TransferNews()
     while state["left"]:
         lines = why_left(state)
         if lines != reported:
@@ -225,6 +227,8 @@ def _wait_until_empty(client: Client, state: NodeCareJson) -> NodeCareJson:
                 + "; ".join(lines[:5])
                 + (" …" if len(lines) > 5 else "")
             )
+        if line := transfers.line((left["name"], reason_sentence(left["waits_for"])) for left in state["left"]):
+            note(line)
         time.sleep(POLL_SECONDS)
         state = _poll_drain(client, state["id"])
     return state
@@ -261,6 +265,8 @@ def _why_left(left: RemainingReplica, until: str) -> str:
         return f"is draining: {reason_sentence(waits_for)}"
     if waits_for is not None and waits_for["code"] == "checkpoint_unavailable":
         return "has stopped, and its checkpoint is being copied to another node"
+    if waits_for is not None and waits_for["code"] == "saving":
+        return "is saving its checkpoint"
     if left["stopping"]:
         return "is stopping"
     if waits_for is not None and waits_for["code"] == "queued":

@@ -154,8 +154,8 @@ class Withdrawn(Struct, frozen=True, kw_only=True):
     drain_seconds: float = 0.0
     """How long the run may finish its requests first."""
     grace_seconds_max: float | None = None
-    is_first_rank_gone: bool = False
     """The assignment's limit on the duration of the stop."""
+    is_first_rank_gone: bool = False
 
 
 class Unlisted(Struct, frozen=True, kw_only=True):
