@@ -10,9 +10,11 @@ from typing import Any
 from gpulayer.cli.check_options import options_of_table, without_replaced
 from gpulayer.cli.job_options import FLAGS
 from gpulayer.cli.render import note
+from gpulayer.files.weight_scan import means_job_path
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.secret import merged_references
+from gpulayer.model.trees.job_paths import parse_job_path
 from gpulayer.system.host import IS_WINDOWS
 from gpulayer.wire.api.fields import nearest
 from gpulayer.wire.options.lists import REPEATED
@@ -128,9 +130,7 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
     if keys.get("command") and not IS_WINDOWS:  # no node has the home directory of Windows
         keys["command"][0] = _with_home(keys["command"][0])
     if "weights" in keys:
-        keys["weights"] = [
-            each if "://" in each else os.path.join(directory, _with_home(each)) for each in keys["weights"]
-        ]
+        keys["weights"] = [_weights_beside(directory, text) for text in keys["weights"]]
     if "env_file" in keys:
         keys["env_file"] = [os.path.join(directory, _with_home(item)) for item in keys["env_file"]]
     for key in keys.keys() & FLAGS.keys():
@@ -140,6 +140,12 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
         if FLAGS[key].option.kind in ("directory", "bundle") and keys[key]:
             keys[key] = os.path.join(directory, _with_home(keys[key]))
     return keys
+
+
+def _weights_beside(directory: str, text: str) -> str:
+    if means_job_path(text, directory):
+        return parse_job_path(text).reference
+    return text if "://" in text else os.path.join(directory, _with_home(text))
 
 
 def _with_home(path: str) -> str:

@@ -101,6 +101,10 @@ def _print_serving(found: JobStatusJson, addresses: Sequence[str]) -> None:
         print_line(f"gateway: {_gateway_text(gateway)}")
     for line in addresses:
         print_line(line)
+    if (pending := found.get("pending_weights")) and reason_text(pending) != reason_text(found["reason"]):
+        print_line(f"next revision: {reason_text(pending)}")
+    if dropped := found.get("dropped_update"):
+        print_line(f"update dropped: {reason_text(dropped)}")
     if back := found["rolled_back"]:
         print_line(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
     if scaling := found.get("autoscaling"):  # absent from a 0.1.0 daemon's response

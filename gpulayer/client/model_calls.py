@@ -77,7 +77,7 @@ def model(
     """Describe a model to serve. `client.submit` chooses its engine, GPUs and context, as `gpulayer serve` does.
 
     - `source` is "ORG/NAME[@REVISION][:QUANTIZATION]" on the hub, its address there, or the path of a directory or a
-      GGUF file.
+      GGUF file. "JOB:PATH" waits for that job, and serves its files.
     - `engine` is "NAME[==VERSION][:SOURCE]", or a .toml file that declares one. `arguments` are passed to it.
     - `families` is a .toml file that describes further families of models.
     - `lora` lists adapters, or maps the names under which they are served to them.
@@ -156,12 +156,11 @@ def _is_path(source: _Path) -> bool:
 def _source(key: str, source: _Path) -> dict[str, Any]:
     """Describe a local model here, because the cluster cannot read it."""
     from gpulayer.client.validation import path
-    from gpulayer.model.serving.model_names import parse_model_name
     from gpulayer.model.trees.weights import parse_reference
     from gpulayer.wire.options.arguments import text
 
     if not _is_path(source):
-        return {"model": str(parse_model_name(text(key, source), key))}
+        return {"model": _remote_model(key, text(key, source))}
     from gpulayer.files.model_files import describe
     from gpulayer.files.weight_scan import opened, reference_of, sizes_in
 
@@ -188,6 +187,18 @@ def _source(key: str, source: _Path) -> dict[str, Any]:
             f"{given}: {error.message.removeprefix('weights: ')}", hint=error.hint, field=key
         ) from None
     return {"model": str(reference), "facts": to_builtins(facts)}
+
+
+def _remote_model(key: str, text: str) -> str:
+    from gpulayer.model.serving.model_names import parse_model_name
+    from gpulayer.model.trees.job_paths import has_short_form, is_job_path
+
+    try:
+        return str(parse_model_name(text, key))
+    except InvalidRequest:
+        if has_short_form(text) or is_job_path(text):
+            return text  # only the cluster knows whether there is such a job
+        raise
 
 
 def _engine(name: str) -> dict[str, Any]:

@@ -40,10 +40,16 @@ def path(key: str, value: Any, what: str = "a path") -> str:
 def _weights(key: str, value: Any) -> tuple[str, ...]:
     if value == ():
         return ()
-    from gpulayer.files.weight_scan import reference_of
-
     several = value if isinstance(value, Iterable) and not isinstance(value, str | bytes | Mapping) else [value]
-    return checked_weights([reference_of(path(key, each)) for each in several])
+    return checked_weights([_weight_reference(key, each) for each in several])
+
+
+def _weight_reference(key: str, value: Any) -> str:
+    from gpulayer.files.weight_scan import means_job_path, reference_of
+    from gpulayer.model.trees.job_paths import parse_job_path
+
+    text = path(key, value)
+    return parse_job_path(text).reference if isinstance(value, str) and means_job_path(text) else reference_of(text)
 
 
 def _with_script_for_linux(argv: tuple[str, ...]) -> tuple[str, ...]:

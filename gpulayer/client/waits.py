@@ -27,6 +27,7 @@ class UntilReady:
         self._job_name = job_name
         self._seconds = seconds
         self._status: JobStatusJson | None = None
+        self._awaits_weights = False
 
     def endpoints(self, status: JobStatusJson) -> list[str] | None:
         """Return the endpoints once every replica is ready, and None before. Raises JobEnded."""
@@ -39,7 +40,13 @@ class UntilReady:
                     "its end"
                 )
             raise error
-        if not is_all_ready(status):
+        if status.get("pending_weights"):
+            self._awaits_weights = True
+            return None
+        if self._awaits_weights and (dropped := status["dropped_update"]):
+            message = f"the update of {self._job_name} was dropped, because {dropped['text']}"
+            raise JobEnded(message, hint=dropped["hint"], state=status["state"])
+        if not is_all_ready(status) or (self._awaits_weights and status["rollout"]):
             return None
         return [replica["endpoint"] for replica in status["replicas"] if replica["endpoint"]]
 
@@ -122,6 +129,8 @@ def waiting_for(status: JobStatusJson | None) -> str:
     """Describe the first few replicas that are not ready."""
     if status is None:
         return "the daemon sent no status"
+    if pending := status.get("pending_weights"):
+        return pending["text"]
     return describe_replicas([each for each in status["replicas"] if each["state"] != "ready" or each["successor"]])
 
 

@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote
 
 from gpulayer.files.held_files import STAGING_PREFIX
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.trees.job_paths import has_short_form
 from gpulayer.model.trees.weights import PACKED_FILES_MAX, File, Reference, parse_reference, validate_files
 from gpulayer.system.files import LITTER, is_link, with_slashes
 
@@ -32,6 +33,13 @@ def reference_of(text: str, base: str = "") -> str:
         path, patterns = os.path.dirname(path), glob.escape(os.path.basename(path)).replace(",", "?")
     path = "/" + with_slashes(path).removeprefix("/")  # a drive follows a slash, as in file:///C:/models
     return str(parse_reference(f"file://{quote(os.fsencode(path))}{patterns and f'#{patterns}'}"))
+
+
+def means_job_path(text: str, base: str = "") -> bool:
+    """Return whether a text is JOB:PATH. A local file of that name wins."""
+    if not has_short_form(text):
+        return False
+    return not any(os.path.lexists(os.path.join(base, path)) for path in (text, text.rsplit("#", 1)[0]))
 
 
 def directory_of(reference: Reference) -> str:

@@ -100,6 +100,7 @@ from gpulayer.runtime.storage.peer_cache import PeerCache
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 from gpulayer.runtime.timing import gossip_profile
 from gpulayer.runtime.weights.fetcher import WeightFetcher
+from gpulayer.runtime.weights.imports import WeightImports
 from gpulayer.runtime.weights.store import WeightStore
 from gpulayer.runtime.weights.uploads import WeightUploads
 from gpulayer.wire.peer.messages import CatalogGiven, KeysGiven
@@ -309,6 +310,7 @@ class Daemon:
                 self._chunks, config.name, self._peers.table, partial(ask_node, self._peers), self._blobs
             ),
             weights=self._weights,
+            weight_imports=WeightImports(self._weights),
             weight_uploads=WeightUploads(self._weights),
             disk=self._disk,
             events=self._events,

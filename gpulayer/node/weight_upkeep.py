@@ -14,6 +14,7 @@ from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.node.leader.engine_trials import EngineTrials
+from gpulayer.node.leader.job_weights import JobWeights
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.peer.weights import FETCH_PATH, FetchOrder, FetchReport
@@ -32,6 +33,7 @@ class WeightUpkeep:
         self._directory = node.weight_directory
         self._sent: dict[NodeId, tuple[Sequence[Task], float]] = {}
         self._trials = EngineTrials(node)
+        self._job_weights = JobWeights(node)
         self._asking: set[NodeId] = set()
         self._has_manifest: dict[NodeId, set[str]] = {}
 
@@ -41,6 +43,7 @@ class WeightUpkeep:
             while True:
                 if not node.cluster.leads:
                     self._sent.clear()
+                    self._job_weights.stop()
                     self._directory.transfers.progress.clear()
                     self._directory.pulls.clear()
                     await next_tick(REPEAT_SECONDS)
@@ -57,6 +60,7 @@ class WeightUpkeep:
         directory = self._directory
         directory.follow(node.cluster.state)
         self._trials.round(nursery)
+        self._job_weights.round(nursery)
         if not (directory.jobs or directory.pulls or self._sent or directory.transfers.progress):
             return
         alive = {id for id, each in node.peers.table().nodes.items() if each.state in ("alive", "suspect")}

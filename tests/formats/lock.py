@@ -32,7 +32,9 @@ _WEIGHTS = (
     r"9_][A-Za-z0-9_.-]{0,95})(?:@([A-Za-z0-9_][A-Za-z0-9_./-]*))?()(?:#([^\\x00-\\x1f,]+(?:,[^\\x00-\\x1f,]+)*))?"
     r"|file://(/[^\\x00-\\x1f#]*)()()(?:#([^\\x00-\\x1f,]+(?:,[^\\x00-\\x1f,]+)*))?|upload://([A-Za-z0-9_.%~-]*/[A"
     r"-Za-z0-9_.-]+)@([0-9a-f]{64})()()|env://([A-Za-z0-9_][A-Za-z0-9_.-]{0,95}(?:\\[[a-z,-]+\\])?==[0-9][A-Za-z0-"
-    r'9.]*(?:,[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}(?:\\[[a-z,-]+\\])?==[0-9][A-Za-z0-9.]*)*)()()())$"'
+    r"9.]*(?:,[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}(?:\\[[a-z,-]+\\])?==[0-9][A-Za-z0-9.]*)*)()()()"
+    r"|job://([a-z0-9-]{1,63}(?:\\.[0-9]{1,6})?)()((?:/(?:\\.{0,2}[^./#\\x00-\\x1f]|\\.\\.\\.)[^/#\\x00-\\x1f]*)*)"
+    r'/?(?:#([^\\x00-\\x1f,]+(?:,[^\\x00-\\x1f,]+)*))?)$"'
 )
 # Released lines that now accept more, such as a higher bound or a new default for an argument: `file: key` -> value.
 RELAXED = {
@@ -84,6 +86,7 @@ def violations(current: Description, directory: Path = DIRECTORY) -> list[str]:
     known = {entry.key for entry in current["cbor"]} | {entry.needs_level for entry in current["gossip"]}
     known.add("JobSpec.has_groups")  # a combination of two released fields
     known.add("SetOwnerLimits.keeps_inside")  # a new value of a released field
+    known.add("Requirements.has_job_paths")  # likewise
     known.add("Manifest.packs")  # sent as JSON (wire/peer/weights.py)
     known |= {"SetOwnerLimits.changes=max_kept_mib", "SetOwnerLimits.changes=max_gpus"}  # keys of a mapping
     known.add("SetOwnerLimits.changes=outside_tokens_per_month")

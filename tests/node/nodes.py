@@ -115,6 +115,7 @@ class Node:
             restorer=None,
             bundles=None,
             weights=None,
+            weight_imports=None,
             weight_uploads=None,
             disk=SimpleNamespace(reports=()),
             events=None,

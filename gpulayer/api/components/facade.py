@@ -27,6 +27,7 @@ from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 from gpulayer.runtime.watch import Watch
 from gpulayer.runtime.weights.fetcher import WeightFetcher
+from gpulayer.runtime.weights.imports import WeightImports
 from gpulayer.runtime.weights.uploads import WeightUploads
 
 
@@ -72,6 +73,7 @@ class NodeFacade:
     bundles: BundleFetcher
     uploads: Uploads = field(default_factory=Uploads)
     weights: WeightFetcher
+    weight_imports: WeightImports
     weight_uploads: WeightUploads
     weight_directory: WeightDirectory = field(default_factory=WeightDirectory)
     disk: Disk

@@ -16,6 +16,7 @@ from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.model.trees.weights import Manifest, key_of
 from gpulayer.runtime.drive import now
 from gpulayer.wire.peer.weights import HeldSet
@@ -90,7 +91,8 @@ class WeightDirectory:
         found: dict[str, list[Job]] = {}
         for job in self.jobs.values():
             for reference in {each for spec in live_specs(job) for each in spec.requirements.weights}:
-                found.setdefault(reference, []).append(job)
+                if not is_job_path(reference):
+                    found.setdefault(reference, []).append(job)
         return found
 
     def needed(self, wants: list[Want], node: NodeId) -> Needed:

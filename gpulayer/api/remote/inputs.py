@@ -124,15 +124,34 @@ async def _fetch(node: NodeFacade, wanted: WantedInputs, arrival: Arrival, has_r
     return summary
 
 
+async def fetch_one_result(
+    node: NodeFacade, arrival: Arrival, wanted: Input, plan: CollectionPlan, exclude: tuple[str, ...]
+) -> tuple[Path, list[str]]:
+    """Copy a path of a plan's only task into an arrival. Return the copy, and the paths that were left out."""
+    await trio.to_thread.run_sync(arrival.prepare)
+    receiver = _InputReceiver(arrival, 0, wanted, plan, False, node.restorer.store.has_room_for_attempt)
+    await _receive(node, receiver, exclude)
+    skipped = [path for task in receiver.finished.values() for path in task.skipped]
+    return arrival.path / "tree" / wanted.name / wanted.path, skipped
+
+
 def _contains(outer: str, inner: str) -> bool:
     return outer == "." or inner.startswith(f"{outer}/")
 
 
-async def _receive(node: NodeFacade, receiver: _InputReceiver) -> None:
+async def _receive(node: NodeFacade, receiver: _InputReceiver, exclude: tuple[str, ...] = ()) -> None:
     try:
         sink = await trio.to_thread.run_sync(receiver.resume)
         path = receiver.wanted.path
-        await collect(node, receiver.plan, path, sink, present=receiver.present(), any_outcome=receiver.any_outcome)
+        await collect(
+            node,
+            receiver.plan,
+            path,
+            sink,
+            exclude=exclude,
+            present=receiver.present(),
+            any_outcome=receiver.any_outcome,
+        )
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(receiver.close)

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.remote.stored_models import stored_model
-from gpulayer.api.remote.weight_sets import listing_of, pinned_reference, token_of
+from gpulayer.api.remote.weight_sets import cannot_wait, listing_of, pinned_reference, token_of
 from gpulayer.core.serving.command import Part
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.jobs.job import JobSpec
@@ -25,14 +25,19 @@ class ModelSource(Struct, frozen=True):
     model: Annotated[
         str,
         Meta(min_length=1, max_length=REFERENCE_CHARS_MAX),
-        doc("ORG/NAME[@REVISION][:QUANTIZATION], or its address on the hub."),
+        doc("ORG/NAME[@REVISION][:QUANTIZATION], its address on the hub, or JOB:PATH."),
     ]
     name: Annotated[str | None, doc("The name in requests. Default: `model` without its revision.")] = None
     facts: Annotated[dict[str, Any] | None, doc("For a client's directory, given as file://: its description.")] = None
 
     @property
-    def is_local(self) -> bool:
+    def is_on_client(self) -> bool:
         return self.model.startswith("file://")
+
+    @property
+    def is_local(self) -> bool:
+        """Whether `facts` describe it. The leader adds those of a job's files."""
+        return self.model.startswith(("file://", "job://"))
 
 
 class Found(NamedTuple):
@@ -82,6 +87,8 @@ async def _from_hub(node: NodeFacade, caller: Caller, name: ModelName, *, with_c
 def local_part(source: ModelSource, *, with_code: bool = False) -> Part:
     """Return a model that the client has described, and will upload."""
     reference = parse_reference(source.model)
+    if reference.scheme == "job" and source.facts is None:
+        raise cannot_wait()
     try:
         facts = msgspec.convert(source.facts, ModelFacts)
     except msgspec.ValidationError as error:

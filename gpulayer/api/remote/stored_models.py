@@ -34,7 +34,7 @@ async def stored_model(
                 continue
             # Another copy may have the wanted quantization, or the files that this one leaves out.
             with suppress(GpulayerError):
-                facts = await _describe(node, manifest, name.quantization)
+                facts = await describe_stored(node, manifest, name.quantization)
                 has_its_code = not facts.has_code or any(file.path.endswith(".py") for file in manifest.files)
                 if has_its_code or not with_code:
                     return reference, replace(facts, patterns=parse_reference(reference).patterns)
@@ -75,7 +75,7 @@ async def _stored_references(node: NodeFacade) -> set[str]:
     return set(known.values())
 
 
-async def _describe(node: NodeFacade, manifest: Manifest, quantization: str) -> ModelFacts:
+async def describe_stored(node: NodeFacade, manifest: Manifest, quantization: str) -> ModelFacts:
     files = {file.path: file for file in manifest.files}
     holders = [each for each in holders_of(node, manifest.reference) if each != node.node_id]
 

@@ -106,6 +106,11 @@ async def manifest_of(node: NodeFacade, reference: str, token: Token) -> Manifes
     return node.weight_directory.remember((await listing_of(node, parsed, token)).manifest(parsed))
 
 
+def cannot_wait() -> InvalidRequest:
+    hint = "use it with serve, submit or job update; gpulayer model list then shows a lasting upload:// reference"
+    return InvalidRequest("JOB:PATH cannot be used in a description, a schedule or a pull", hint=hint, field="weights")
+
+
 def not_uploaded() -> Refused:
     hint = "start the nodes that are down, or upload the same files again with gpulayer model pull DIRECTORY"
     return Refused("no reachable node has the uploaded files", hint=hint, code="weights_unavailable")
@@ -133,6 +138,8 @@ async def _pinned(node: NodeFacade, text: str, owner: str, *, is_user: bool) -> 
         case "file":
             hint = "upload it first, as the CLI and the Python client do"
             raise InvalidRequest(f"weights: {text:.200} is a client's directory", hint=hint, field="weights")
+        case "job":
+            raise cannot_wait()
         case "env" if is_user and reference.name not in ENVIRONMENTS and release_in(text) not in PINS:
             text = f"weights: the role user cannot install {reference.name:.200} on the nodes"
             raise PermissionDenied(text, hint="install it with --setup, or use an image", field="weights")

@@ -16,6 +16,7 @@ from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.core.cluster.submission import new_job, obstacle_to_wait
 from gpulayer.core.placement.allowed_nodes import sized_for_limit
 from gpulayer.core.placement.explainer import Explainer, ReplicaExplained, Verdict
+from gpulayer.core.placement.fit import without_weights
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.placement.refusal import Preempting, Refusal, code_of
 from gpulayer.core.placement.refusal_text import explain as explain_refusal
@@ -26,6 +27,7 @@ from gpulayer.core.views.dependencies import with_dependency_ids
 from gpulayer.core.views.outlook import with_outlook
 from gpulayer.core.views.resolve import resolve_job_or_replica
 from gpulayer.core.views.status_types import ReplicaView
+from gpulayer.core.weights.job_sources import resolve_sources
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
@@ -76,6 +78,7 @@ def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
         raise Refused(message, hint=f"use at most {len(state.nodes)}, or join more nodes", field="nodes")
     spec = with_gpu_models(state, spec)
     spec = sized_for_limit(state, spec, owner)
+    spec = resolve_sources(state, spec, owner)
     if not spec.dependencies:
         return spec
     try:
@@ -117,7 +120,8 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     state = node.cluster.state
     job = _as_submitted(state, spec, owner)
     has_to_wait = bool(job.awaited) or (job.tasks is not None and not job.startable_tasks)
-    independent = replace(_as_submitted(state, replace(spec, after_each=()), owner), awaited=())
+    fetched = without_weights(spec) if job.is_placeholder else spec
+    independent = replace(_as_submitted(state, replace(fetched, after_each=()), owner), awaited=())
     explained = Explainer(node.planner).explain(state, independent if has_to_wait else job, node.closed_nodes.now())
     fits, verdict_text = _verdict(state, job, explained)
     # With `after`, the queue will be another one by the time that the job joins it.
@@ -187,6 +191,8 @@ def _first_names(names: Collection[str]) -> str:
 
 
 def _effect_of_dependencies(state: ClusterState, job: Job) -> str:
+    if job.pending is not None:
+        return f"wait for the weights from {state.jobs[job.pending.sources[0]].name}"
     if ended := [name for id, name in job.awaited if not state.jobs[id].is_live]:
         return f"fail, because {ended[0]} did not succeed"
     if not job.awaited:

@@ -59,6 +59,7 @@ from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.scheduling.reserved_rooms import rooms_held_by
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.wire.api.description import Utc
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.job_spec import (
@@ -204,11 +205,11 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
         if isinstance(allowed := admitted(node.cluster.state, caller.name, spec), Rejected):
             raise error_of(allowed)
         spec = allowed
-        local = [each for each in spec.requirements.weights if each.startswith("file://")]
+        local = [each for each in spec.requirements.weights if each.startswith(("file://", "job://"))]
         return dry_run(node, await with_pinned_weights(node, spec, caller.name, local), caller.name)
     await check_bundle(request, spec)
     if key not in node.cluster.state.answers:
-        spec = await with_pinned_weights(node, spec, caller.name)
+        spec = await with_pinned_weights(node, spec, caller.name, list(filter(is_job_path, spec.requirements.weights)))
     command = SubmitJob(
         job=new_job_id(),
         spec=with_git(request, spec),

@@ -38,6 +38,7 @@ from gpulayer.api.routes.model_services import (
     service_for,
 )
 from gpulayer.api.routes.user_jobs import for_user
+from gpulayer.api.routes.waiting_models import default_name, placeholder_plan
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.serving import llama_releases
 from gpulayer.core.serving.addressing import names_and_rest
@@ -48,16 +49,27 @@ from gpulayer.core.serving.model_job import TRUST_OPTION, name_for
 from gpulayer.core.serving.plan import ModelOrder, ModelPlan, plan_for
 from gpulayer.core.serving.suggestions import suggestions_for
 from gpulayer.core.views.open_replicas import notes_on_open_port
+from gpulayer.core.weights.job_sources import resolve_model, resolve_source
 from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.access_options import kept_access
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.scheduling.pool import measured_start
 from gpulayer.model.serving.fallback import builds_in, digest_of, other_build
 from gpulayer.model.serving.model_names import parse_model_name
-from gpulayer.model.serving.plan_record import VARIABLE, Builds, PlanRecord, engine_of, record_in
-from gpulayer.model.state.cluster import Job
+from gpulayer.model.serving.plan_record import (
+    BASE_SUFFIX,
+    VARIABLE,
+    Builds,
+    PlanRecord,
+    engine_of,
+    record_in,
+    waiting_request,
+)
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.model.trees.weights import parse_reference
 from gpulayer.model.units import MILLI
 from gpulayer.wire.api.description import Owner
@@ -115,8 +127,8 @@ class ModelPlanRequestBody(ModelSource, frozen=True):
 
     def local_references(self) -> list[str]:
         """Return the weights on the client's machine, in the order in which the job has them."""
-        found = [local_part(self, with_code=self.with_code).reference] if self.is_local else []
-        found += [local_part(each).reference for each in self.lora if each.is_local]
+        found = [local_part(self, with_code=self.with_code).reference] if self.is_on_client else []
+        found += [local_part(each).reference for each in self.lora if each.is_on_client]
         return found + [each for each in self.options.get("weights") or () if each.startswith("file://")]
 
 
@@ -134,6 +146,77 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
         raise InvalidRequest("merge: only an update can be merged", hint="also set update", field="merge")
     if body.unset and not body.merge:
         raise InvalidRequest("unset: only a merge can remove a setting", hint="also set merge", field="unset")
+    body = _with_job_ids(node.cluster.state, caller, body)
+    if any(is_job_path(source.model) for source in (body, *body.lora)):
+        plan = await _plan_for_job_paths(node, caller, body)
+    else:
+        plan = await plan_request(node, caller, body, must_exist=caller != caller_of_request(request))
+    if body.merge and (service := plan["service"]):
+        _check_no_other_update_waits(node.cluster.state.jobs.get(JobId(service["id"])), body)
+    return plan
+
+
+def _check_no_other_update_waits(job: Job | None, body: ModelPlanRequestBody) -> None:
+    """A merge builds on the revision that serves, and so would lose the settings of a pending one."""
+    if job is None or job.pending is None:
+        return
+    waiting = waiting_request(job.pending.spec) or {}
+    request = msgspec.json.decode(msgspec.json.encode(body))
+    if waiting | {"name": body.name} != request:
+        hint = f"give all options without --update, or use gpulayer job update {job.name}"
+        raise Refused(f"{job.name} still waits for weights from another job", hint=hint)
+
+
+def _with_job_ids(state: ClusterState, caller: Caller, body: ModelPlanRequestBody) -> ModelPlanRequestBody:
+    """Tie each JOB:PATH to the job that has the name now, and name the adapters among them."""
+    adapters = []
+    for adapter in body.lora:
+        model = resolve_model(state, adapter.model, caller.name, caller.user)
+        if is_job_path(model):
+            adapter = ModelSource(model, adapter.name or default_name(state, model))
+        adapters.append(adapter)
+    options = dict(body.options)
+    weights = _given({"weights": options.get("weights")}).requirements.weights
+    if any(map(is_job_path, weights)):
+        options["weights"] = [resolve_source(state, reference, caller.name, caller.user) for reference in weights]
+    model = resolve_model(state, body.model, caller.name, caller.user)
+    return replace(body, model=model, lora=tuple(adapters), options=options)
+
+
+async def _plan_for_job_paths(node: NodeFacade, caller: Caller, body: ModelPlanRequestBody) -> ModelPlanJson:
+    """Check what can be checked without the files, and return a placeholder."""
+    state = node.cluster.state
+    references = [body.model, *(adapter.model for adapter in body.lora), *(body.options.get("weights") or ())]
+    awaited = tuple(filter(is_job_path, references))
+    require_level(node, Requirements(weights=awaited), state.feature_level)
+    given = given_in(body, caller)
+    require_pinned_node(state, given)
+    _engine_of(body)
+    families_of(body.families)
+    own = own_models(state, caller) if body.update else []
+    if is_job_path(body.model) and body.name is None:
+        name = body.options.get("name") or default_name(state, body.model)
+        body = replace(body, name=next((job.spec.models[0] for job in own if body.merge and job.name == name), name))
+    request = msgspec.to_builtins(body)
+    is_served = any(
+        _kept_plan(job, body, request_digest(request)) and not awaits_release(node, job.spec) for job in own
+    )
+    if is_served and not body.merge and not body.local_references():
+        return await plan_request(node, caller, body)
+    model, *adapters = [
+        str(source.name) if is_job_path(source.model) else (await part_of(node, caller, source)).part.name
+        for source in (body, *body.lora)
+    ]
+    renamed = names_and_rest(body.arguments, is_public=given.public)[0] if body.declaration is None else []
+    names = [*given.models, *renamed] or [model]
+    weights = [*awaited, *body.local_references()]
+    return placeholder_plan(state, caller, request, [*names, *adapters], weights)
+
+
+async def plan_request(
+    node: NodeFacade, caller: Caller, body: ModelPlanRequestBody, *, must_exist: bool = False
+) -> ModelPlanJson:
+    """Plan a new job, or the update of the caller's. With `must_exist`, only the latter."""
     own = own_models(node.cluster.state, caller) if body.update else []
     may_name_job = body.merge and not body.is_local and body.options.get("name") in (None, body.model)
     if may_name_job and (job := job_called(own, body.model)):
@@ -168,7 +251,7 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
         plan["service"] = service
         if not service["restarts"]:
             plan["spec"] = with_record_of(job.spec, plan["spec"])
-    elif caller != caller_of_request(request):
+    elif must_exist:
         raise no_model_of(caller.name, spec.name)
     else:
         plan["notes"] += notes_on_copies(state, caller, spec)
@@ -206,7 +289,7 @@ def _usual_name(body: ModelPlanRequestBody) -> str:
 async def _merged_plan(node: NodeFacade, caller: Caller, job: Job, body: ModelPlanRequestBody) -> ModelPlanJson:
     """Plan an update that changes only what the request names."""
     record = record_in(dict(job.spec.env))
-    if record is None:
+    if record is None or record.waiting:
         hint = "serve it once with all its options, and without --update"
         raise Refused(f"{job.name} has no record of its plan", hint=hint)
     request = msgspec.to_builtins(body)
@@ -228,7 +311,7 @@ async def _merged_plan(node: NodeFacade, caller: Caller, job: Job, body: ModelPl
         whole = _as_body(source | wanted)
         uploads = [each for each in job.spec.requirements.weights if each.startswith("upload://")]
         if body.is_local:
-            uploads[0] = whole.local_references()[0]
+            uploads[0] = local_part(whole, with_code=whole.with_code).reference
         plan = _plan_of_job(job, record, uploads, whole.options)
     else:
         require_known_inputs(job, record, request)
@@ -361,6 +444,10 @@ async def new_plan(
     disks = {peer.name: peer.load.disks for peer in node.peers.table().nodes.values() if peer.load is not None}
     order = order._replace(version=version, has_older_nodes=has_older_nodes, disks=disks)
     plan = plan_for(order, list(node.cluster.state.nodes.values()))
+    if adapters and plan.job["model"][:2] == [adapters[0].name + BASE_SUFFIX, adapters[0].name]:
+        # Clients take a job's first name for its model.
+        base, adapter, *others = plan.job["model"]
+        plan = plan._replace(model=adapter, job=plan.job | {"model": [adapter, base, *others]})
     with_options = overridden(plan.job, options)
     ungrouped = spec_from_json({key: value for key, value in with_options.items() if key != "same"})
     record = PlanRecord(

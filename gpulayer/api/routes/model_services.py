@@ -125,7 +125,7 @@ def _check_not_in_the_way(
 
 def dropped_settings(job: Job, spec: JobSpec, request: Mapping[str, object]) -> list[Dropped]:
     """Return the settings that a replacement loses. Raises Refused if that would open the model to everyone."""
-    if (record := record_in(dict(job.spec.env))) is None:
+    if (record := record_in(dict(job.spec.env))) is None or record.waiting:
         return []
     dropped = dropped_by(request, settings_of(job.spec, record), job.spec, spec)
     key = next((each.name for each in dropped if each.is_engine_key), None)
@@ -151,6 +151,8 @@ def compared(
     if isinstance(allowed, Rejected):
         raise error_of(allowed)
     changes, restarts = changes_between(job.spec, allowed, ships_bundle=ships_bundle)
+    if job.pending is not None and not changes:
+        changes = ["weights: no longer waiting for those of another job"]
     return {
         "id": job.id,
         "name": job.name,

@@ -22,11 +22,13 @@ from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.submission import BATCH_UPDATES
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.weights.job_sources import resolve_sources
 from gpulayer.core.weights.wants import live_specs
 from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.serving.fallback import BUILD_REPLACED
 from gpulayer.model.state.cluster import Job, PastRevision
+from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.wire.api.fields import Json, merged
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
 from gpulayer.wire.api.jobs import image_digest, reason_to_json
@@ -103,7 +105,8 @@ def _earlier(job: Job, number: int | None) -> PastRevision:
             is_now = "the current revision" if number == job.revision else "unknown or no longer retained"
             raise NotFound(f"revision {number} of {job.name} is {is_now}", hint=hint)
         return found
-    if job.postponed_revision is not None:  # it runs as it did before that update
+    has_pending_update = job.pending is not None and not job.is_placeholder
+    if has_pending_update or job.postponed_revision is not None:  # it runs as it did before that update
         return PastRevision(number=job.revision, spec=job.spec, since_utc=0.0)
     failed = job.past[-1].failed if job.past else None
     if failed is not None and failed.code != BUILD_REPLACED:
@@ -141,6 +144,8 @@ async def _updated(
     require_secrets(node, job.owner, spec)
     await check_bundle(request, spec)
     checked = {each for earlier in live_specs(job) for each in earlier.requirements.weights}
+    spec = resolve_sources(node.cluster.state, spec, job.owner)
+    checked.update(filter(is_job_path, spec.requirements.weights))
     spec = await with_pinned_weights(node, spec, job.owner, checked)
     if spec.expose_port != job.spec.expose_port:
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
@@ -169,7 +174,7 @@ async def _updated(
         "name": job.name,
         "revision": now.revision,
         "was": job.revision,
-        "changed": _changed(job.spec, now.spec),
+        "changed": _changed(job.spec, spec if spec.requirements.has_job_paths else now.spec),
         "warning": warning_of(node, now.spec, job.name, job.owner),
     }
 

@@ -16,6 +16,7 @@ from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
 from gpulayer.api.http.upload_relay import UPLOAD_HEADERS
+from gpulayer.api.remote.job_weights import follow_import
 from gpulayer.api.remote.weight_names import references_named
 from gpulayer.api.remote.weight_sets import ask, holders_of, needed_by, pinned_reference
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
@@ -47,7 +48,7 @@ from gpulayer.wire.api.responses.models import (
     WeightUploadJson,
 )
 from gpulayer.wire.api.schema import doc
-from gpulayer.wire.peer.weights import FETCH_PATH, NEEDED_PATH, SETS_PATH, FetchOrder, HeldSet
+from gpulayer.wire.peer.weights import FETCH_PATH, IMPORT_PATH, NEEDED_PATH, SETS_PATH, FetchOrder, HeldSet, ImportOrder
 
 _Reference = Annotated[str, Meta(min_length=1, max_length=REFERENCE_CHARS_MAX)]
 
@@ -318,6 +319,12 @@ def _encoded(value: object) -> Response:
 async def peer_fetch_weights(request: Request) -> Response:
     """Take the leader's orders to fetch weights, and report on each."""
     return _encoded(await node_of(request).weights.follow(msgspec.json.decode(body_of(request), type=list[FetchOrder])))
+
+
+@operation("POST", IMPORT_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_import_weights(request: Request) -> Response:
+    """Take the leader's order to store a job's files as weights, and report on it."""
+    return _encoded(await follow_import(node_of(request), msgspec.json.decode(body_of(request), type=ImportOrder)))
 
 
 @operation("GET", SETS_PATH, role="peer", served_by="any_node")

@@ -99,8 +99,8 @@ def serve(
     Parameters
     ----------
     source
-        ORG/NAME[@REVISION] on the hub, ORG/NAME:Q4_K_M for one GGUF quantization, an address on the hub, or a local
-        directory or GGUF file.
+        ORG/NAME[@REVISION] on the hub, ORG/NAME:Q4_K_M for one GGUF quantization, an address on the hub, a local
+        directory or GGUF file, or JOB:PATH, which waits for that job's success.
     arguments
         Further arguments of the engine, after --.
     engine
@@ -159,6 +159,7 @@ def serve(
         if update:
             note("note: a model without a daemon has no earlier options for --update to keep")
         return _serve_locally(without_update(request), connection, wait_seconds, dry_run=dry_run, json=json)
+    _warn_of_early_upload(request)
     client = connection.client()
     if dry_run:
         return _print_plan(_plan_of_dry_run(client, request, wait_seconds), json=json)
@@ -196,6 +197,15 @@ def _serve_locally(
     return submit_request(
         request.job(plan), connection, None, wait_seconds, detach=False, json=json, follow_start=follow
     )
+
+
+def _warn_of_early_upload(request: ModelRequest) -> None:
+    options = request.body["options"]
+    awaited = options.get("after") or options.get("after_any")
+    if awaited and any("facts" in source for source in (request.body, *request.body["lora"])):
+        job = awaited[0].partition(":")[0]
+        note(f"warning: the local files are uploaded as they are now, and not after {job}")
+        note(f"hint: to serve what that job writes, name it as {job}:PATH")
 
 
 def _note_plan(plan: ModelPlanJson) -> None:

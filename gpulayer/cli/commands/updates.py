@@ -20,6 +20,7 @@ from gpulayer.cli.job_options import (
 )
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.parameter import Parameter
+from gpulayer.cli.pending_weights import wait_for_weights
 from gpulayer.cli.preflight import comma_notes, secret_notes
 from gpulayer.cli.render import Row, ago, note, note_hint, print_json, print_table, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter
@@ -271,7 +272,15 @@ def _followed(
     if response["warning"]:
         note(f"warning: {reason_sentence(response['warning'])}")
         note_hint(response["warning"]["hint"])
-    if response["revision"] == response["was"] and not response["changed"]:
+    awaits_weights = response["revision"] == response["was"] and "weights" in response["changed"]
+    if awaits_weights and not detach:
+        wait_seconds = wait_for_weights(job, wait_seconds)
+        response["revision"] = job.status()["revision"]
+    if awaits_weights:
+        summary = f"updating {response['name']} to the weights of another job"
+    elif before.get("pending_weights") and not job.status()["pending_weights"] and not response["changed"]:
+        summary = f"{response['name']} no longer waits for the weights of another job"
+    elif response["revision"] == response["was"] and not response["changed"]:
         summary = f"{response['name']} is unchanged (revision {response['revision']})"
     elif response["revision"] == response["was"]:
         summary = f"scaling {response['name']}, which keeps revision {response['revision']}"

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.model_access import ModelAccess, access_to, access_to_own_models, access_without_key
+from gpulayer.cli.pending_weights import wait_for_weights
 from gpulayer.cli.preflight import secret_notes
 from gpulayer.cli.render import note, print_json, print_line
 from gpulayer.cli.serving.report import dropped_json, print_access
@@ -18,7 +19,9 @@ from gpulayer.client.model_calls import update_for
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, JobEnded
+from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.serving.stand_in import cpu_sizes_of
+from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.system import console
 from gpulayer.wire.api.job_spec import spec_from_json
 
@@ -89,6 +92,11 @@ def warn_of_dropped(plan: ModelPlanJson, source: str, owner: str | None) -> None
 def _brought_in_line(client: Client, job: Job, service: ServedModelJson, request: JobRequest) -> Change:
     before = job.status()
     arguments = update_for(service, request)
+    if arguments is not None and request.spec.requirements.has_job_paths:
+        note(f"{job.name} stays as it is until the new weights are there")
+        client.on_upload = UploadPrinter()
+        job.update(**arguments, min_healthy=0.0)
+        return Change(before)
     revision = 0
     is_stopped = before["state"] in ("idle", "parked")
     if service["changes"]:
@@ -157,6 +165,9 @@ def follow(
 ) -> None:
     """Wait for the model, and print how to call it. Without a `change`, this command has submitted the job."""
     try:
+        if any(map(is_job_path, plan["spec"].get("weights", ()))):
+            wait_seconds = wait_for_weights(job, wait_seconds)
+            plan, change = _as_settled(job, plan, change)
         status, state = _wait_until_callable(client, job, change, wait_seconds)
     except StartFailed as failure:
         for line in failure.error_lines:
@@ -174,6 +185,22 @@ def follow(
     print_access(
         access, plan, status, f"{plan['model']} {state} at {access.base_url}, as the job {job.name}", json=json
     )
+
+
+def _as_settled(job: Job, plan: ModelPlanJson, change: Change | None) -> tuple[ModelPlanJson, Change | None]:
+    """Return what the leader has made of a placeholder. An idle model is started, as after any change."""
+    spec = dict(job.spec())
+    status = job.status()
+    del spec["revision"]
+    if record := record_in(job.spec()["env"]):
+        plan = plan | {"model": record.model, "engine": record.engine, "task": record.task, "spec": spec}
+        note(f"{record.model}: {record.task} with {record.engine}")
+    if change is None or status["revision"] == change.before["revision"]:
+        return plan, change
+    is_idle = status["state"] == "idle"
+    if is_idle:
+        job.scale(1)
+    return plan, Change(change.before, status["revision"], is_started=is_idle)
 
 
 def _wait_until_callable(

@@ -296,6 +296,16 @@ class ReplaceEngine(Struct, frozen=True, kw_only=True):
     spec: JobSpec | None = None
 
 
+class SettleWeights(Struct, frozen=True, kw_only=True):
+    """Replace a job's pending specification with `spec`, or else record why not. dependency_failed gives it up."""
+
+    job: JobId
+    asked_at_index: int
+    revision: int
+    reason: Reason
+    spec: JobSpec | None = None
+
+
 class KeepEngine(Struct, frozen=True, kw_only=True):
     """Record that a model has been ready, so that no later failure replaces its engine."""
 
@@ -1095,6 +1105,7 @@ Command: TypeAlias = (
     | CountTokens
     | ReplaceEngine
     | KeepEngine
+    | SettleWeights
     | StartStandIn
     | EndStandIn
     | RewindTime

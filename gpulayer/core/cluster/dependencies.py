@@ -1,12 +1,16 @@
-"""Make a singleton wait for its owner's earlier jobs, and each task of an array for the same task of another array."""
+"""Make a singleton wait for earlier jobs, a task for the same task of another array, and a job for its weights."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.model import ranges
 from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.pending_weights import PendingWeights, sources_of
 from gpulayer.model.jobs.replica import Outcome, Reason
 from gpulayer.model.state.cluster import AwaitedTasks, ClusterState, Job, Replica, Tasks
 
@@ -78,3 +82,50 @@ def _never_started(tasks: Tasks, indices: ranges.Ranges, awaited: AwaitedTasks) 
         records = (*records, Replica(index=indices[0], outcome=Outcome(result="failed", reason=why)))
     failed = ranges.joined((tasks.failed, indices))
     return replace(tasks, pending=ranges.without(tasks.pending, indices), failed=failed, records=records)
+
+
+def pending_for(state: ClusterState, spec: JobSpec, revision: int) -> PendingWeights:
+    names = ", ".join(state.jobs[id].name for id in sources_of(spec) if id in state.jobs)
+    reason = Reason(code="dependency", text=f"waiting for the weights from {names}")
+    return PendingWeights(spec=spec, revision=revision, asked_at_index=state.index, reason=reason)
+
+
+def with_pending(state: ClusterState, job: Job, pending: PendingWeights | None) -> Job:
+    """Replace a job's pending weights. A placeholder awaits their sources until it has the files."""
+    earlier = job.pending.sources if job.pending else ()
+    job = replace(job, pending=pending, dropped_update=None)
+    if not job.is_placeholder:
+        return job
+    live = {id for id in (*job.spec.after, *job.spec.after_any) if id in state.jobs and state.jobs[JobId(id)].is_live}
+    awaited = {id: name for id, name in job.awaited if id not in earlier or id in live}
+    for id in pending.sources if pending else ():
+        awaited[id] = state.jobs[id].name if id in state.jobs else id
+    return replace(job, awaited=tuple(awaited.items()))
+
+
+def keep_pending_ahead(state: ClusterState, job: Job) -> tuple[ClusterState, Job]:
+    """Give a pending revision the next number, if another revision has taken its own."""
+    if job.pending is None or job.is_placeholder or job.pending.revision > job.revision:
+        return state, job
+    state = renumber_users(state, job.id, job.pending.revision, job.revision + 1)
+    return state, replace(job, pending=replace(job.pending, revision=job.revision + 1))
+
+
+def users_of(state: ClusterState, model: Job) -> Iterator[tuple[Job, int]]:
+    """Yield the live jobs that name a model with `--uses`, each with the revision that it was submitted for."""
+    if model.spec.kind == "service":
+        users = (job for job in state.live_jobs() if job.spec.used_models and job.stopping is None)
+        for job in sorted(users, key=lambda job: (job.submitted_at_index, job.id)):
+            yield from ((job, used.revision) for used in job.spec.used_models if used.job == model.id)
+
+
+def renumber_users(state: ClusterState, model: JobId, old: int, new: int) -> ClusterState:
+    """Make the jobs that wait for one revision of a model wait for another."""
+    for job in list(state.live_jobs()):
+        models = tuple(
+            replace(used, revision=new) if (used.job, used.revision) == (model, old) else used
+            for used in job.spec.used_models
+        )
+        if models != job.spec.used_models:
+            state = with_job(state, replace(job, spec=replace(job.spec, used_models=models)))
+    return state

@@ -53,6 +53,10 @@ def _check_job(job: Job) -> None:
     if job.spec.nodes is not None and job.stopping is None:
         for first in job.replicas[:: job.spec.nodes]:
             _check_gang(job, first)
+    if job.is_placeholder:
+        assert job.awaited, f"{job.id} is queued without its weights"
+    elif job.pending is not None:
+        assert job.pending.revision == job.revision + 1, f"{job.id}: its pending revision is not the next"
     if job.awaited or job.begin_utc:
         assert not job.attempts, f"{job.id} started before its dependencies or its time"
     for position, replica in enumerate(job.replicas):

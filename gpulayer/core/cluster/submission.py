@@ -8,7 +8,14 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
-from gpulayer.core.cluster.dependencies import awaiting, following, predecessor_of, with_dependent
+from gpulayer.core.cluster.dependencies import (
+    awaiting,
+    following,
+    pending_for,
+    predecessor_of,
+    with_dependent,
+    with_pending,
+)
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.keys import with_keys_bound
 from gpulayer.core.cluster.owner_limits import obstacle_to_queue, within_limits
@@ -21,6 +28,7 @@ from gpulayer.model.ids import NAME_PATTERN, JobId
 from gpulayer.model.jobs.access_options import access_of
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.job_numbers import block_size, numbered
+from gpulayer.model.jobs.pending_weights import sources_of
 from gpulayer.model.jobs.save_time import save_seconds_max
 from gpulayer.model.jobs.used_models import NOT_LOADED
 from gpulayer.model.scheduling.autoscaling import within_range
@@ -155,6 +163,8 @@ def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Range
     for other in (state.jobs[JobId(each)] for each in spec.after_each):
         awaited = AwaitedTasks(job=other.id, name=other.name, indices=indices or spec.task_indices)
         job = following(other, replace(job, awaited_tasks=(*job.awaited_tasks, awaited)))
+    if job.is_placeholder:
+        job = with_pending(state, job, pending_for(state, spec, job.revision))
     return awaiting(job, predecessor_of(state, job))
 
 
@@ -162,7 +172,7 @@ def obstacle_to_wait(state: ClusterState, spec: JobSpec) -> Rejected | None:
     """Return why a job cannot wait for the jobs whose ids are in `spec.dependencies`."""
     if spec.after_each and spec.completions is None:
         return Rejected(code="invalid_request", message="after_each: the job is not an array", hint="use after")
-    for id in spec.dependencies:
+    for id in (*spec.dependencies, *sources_of(spec)):
         other = state.jobs.get(JobId(id))
         if other is None:
             return Rejected(code="not_found", message=f"after: job {id} not found", hint="see gpulayer job list --all")

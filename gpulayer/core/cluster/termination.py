@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import arrays
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of
 from gpulayer.core.cluster.claims import inheriting, trimmed
-from gpulayer.core.cluster.dependencies import behind_next_predecessor, following
+from gpulayer.core.cluster.dependencies import behind_next_predecessor, following, keep_pending_ahead
 from gpulayer.core.cluster.gangs import regrouped
 from gpulayer.core.cluster.instances import describe_outcome, with_job, withdraw_all
 from gpulayer.core.cluster.retries import retried
@@ -86,6 +86,7 @@ def overall(job: Job) -> Outcome:
 def finish(state: ClusterState, job: Job, events: tuple[Event, ...]) -> Applied:
     """Store the changed job, and end it if it is stopping and holds no resources."""
     result = Accepted(job=job.id, name=job.name)
+    state, job = keep_pending_ahead(state, job)
     collected = list(events)
     changed: dict[JobId, None] = {}
     while True:  # not recursive, because a chain of dependencies may be thousands of jobs long
@@ -130,6 +131,8 @@ def _told(state: ClusterState, job: Job, dependent: Job) -> tuple[ClusterState, 
 def after_end_of(state: ClusterState, ended: Job, dependent: Job) -> tuple[Job, tuple[Event, ...]]:
     """Stop waiting for a job that has ended, or fail the job that needed it to succeed."""
     assert ended.outcome is not None
+    if dependent.pending is not None and dependent.is_placeholder and ended.id in dependent.pending.sources:
+        return dependent, ()  # SettleWeights ends this wait
     if ended.outcome.result == "succeeded" or ended.id not in dependent.spec.after:
         return replace(dependent, awaited=tuple(each for each in dependent.awaited if each[0] != ended.id)), ()
     how = "failed" if ended.outcome.result == "failed" else f"was {ended.outcome.result}"

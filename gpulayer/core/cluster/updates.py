@@ -370,7 +370,7 @@ def _revised(
     alike = _revisions_that_run_alike(revised) if adopts else set()
     proven_up_to = _last_proven_revision(state, job, rollout)
     replicas = tuple(_with_revision(replica, revised, alike, proven_up_to) for replica in job.replicas)
-    revised = replace(revised, replicas=replicas, rollout=rollout)
+    revised = replace(revised, replicas=replicas, rollout=rollout, dropped_update=None)
     if not _needs_rollout(state, job, revised, alike, proven_up_to):
         revised = replace(revised, rollout=None, paused_rollout=_rollout_to_pause(state, job, rollout, alike))
     return replace(judged(revised, state.nodes), past=_remembered(revised))

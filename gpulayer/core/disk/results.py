@@ -66,7 +66,8 @@ class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
 
 def awaited_jobs(state: ClusterState) -> set[JobId]:
     requeued = {job.id for job in state.live_jobs() if job.spec.slurm and any(each.requeues for each in job.replicas)}
-    return requeued | {each.job for job in state.live_jobs() for each in job.spec.inputs}
+    sources = {id for job in state.live_jobs() if job.pending for id in job.pending.sources}
+    return requeued | sources | {each.job for job in state.live_jobs() for each in job.spec.inputs}
 
 
 def standing_of(state: ClusterState, job: Job, awaited: Container[JobId] = ()) -> Standing:

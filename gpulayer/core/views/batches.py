@@ -96,6 +96,8 @@ def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
     """Return why an unplaced replica is not in the queue, if it waits for something other than resources."""
     if job.begin_utc:
         return Reason(code="deferred", text=f"waiting until {format_time(job.begin_utc, seen_from_utc=0)}")
+    if job.pending is not None and job.is_placeholder:
+        return job.pending.reason
     if job.awaited:
         names = ", ".join(name for _, name in job.awaited[:_NAMED_MAX])
         more = f" and {len(job.awaited) - _NAMED_MAX} more" if len(job.awaited) > _NAMED_MAX else ""

@@ -11,7 +11,9 @@ from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.inputs import Input
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.trees.job_paths import is_job_path, parse_job_path
 
 
 def with_dependency_ids(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
@@ -47,4 +49,13 @@ def spec_of_rerun(state: ClusterState, job: Job, owner: str) -> JobSpec:
             message = f"after: job {each.name} has been removed, so {each.path!r} cannot be copied from it"
             raise NotFound(message, hint="submit both jobs again", field="after")
         inputs.append(replace(each, job=JobId(latest[0])))
-    return replace(job.spec, after=after, after_any=after_any, after_each=after_each, inputs=tuple(inputs))
+    weights = list(job.spec.requirements.weights)
+    for position, reference in enumerate(weights):
+        if is_job_path(reference):
+            path = parse_job_path(reference)
+            latest = dependencies_of_rerun(state, job, (path.job,), owner) or (path.job,)
+            weights[position] = path._replace(job=JobId(latest[0])).reference
+    spec = replace(job.spec, requirements=replace(job.spec.requirements, weights=tuple(weights)))
+    if spec.requirements.weights != job.spec.requirements.weights and waiting_request(spec) is not None:
+        raise InvalidRequest(f"{job.name} has waited for an earlier run's files", hint="run gpulayer serve again")
+    return replace(spec, after=after, after_any=after_any, after_each=after_each, inputs=tuple(inputs))

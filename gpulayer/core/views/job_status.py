@@ -108,6 +108,8 @@ def job_view(
         rollout=job.rollout if job.stopping is None else None,
         rolled_back=_rolled_back(job),
         is_on_cpu=job.stand_in_job is not None,
+        pending_weights=job.pending.reason if job.pending and job.stopping is None else None,
+        dropped_update=job.dropped_update,
         tasks=tasks_view(job),
         failed_start=reason_of_failed_start(job) if state in ("idle", "waiting") else None,
         retention=job.retention,

@@ -29,6 +29,7 @@ def needed_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
             ids.append(job.id)
         if job.is_live:
             ids += [source.job for source in job.spec.inputs]
+            ids += job.pending.sources if job.pending else ()
             ids += _resumed_by(state, job)
         if job.id in staying and job.spec.reuse is not None:
             keys.append(job.spec.reuse)

@@ -141,6 +141,8 @@ class JobView(Struct, frozen=True, kw_only=True):
     rollout: Rollout | None = None
     rolled_back: RolledBack | None = None
     is_on_cpu: bool = False
+    pending_weights: Reason | None = None
+    dropped_update: Reason | None = None
     tasks: TasksView | None = None
     owner: str = ""
     failed_start: Reason | None = None

@@ -47,8 +47,10 @@ class Want(NamedTuple):
 
 
 def live_specs(job: Job) -> Iterator[JobSpec]:
-    """Yield the revisions of a live job that run, or that it may be rolled back to."""
+    """Yield the revisions of a live job that run, that are pending, or that it may be rolled back to."""
     yield job.spec
+    if job.pending is not None:
+        yield job.pending.spec
     yield from (past.spec for past in job.past)
 
 
@@ -170,6 +172,8 @@ class Wants:
             chosen = self._best(job, nodes, COPIES, [upload])
             is_safe = sum(node in holders for node in chosen) >= COPIES
             self._want(job, chosen if is_safe else [*chosen, *holders], is_required=True, references=[upload])
+        if job.is_placeholder:
+            return
         if job.spec.kind == "service" and not (job.is_parked or job.stopping) and job.spec.requirements.weights:
             count = max(WAKING_COPIES, 2 * (job.spec.max_replicas or 0)) if job.spec.is_autoscaled else COPIES
             weights = job.spec.requirements.weights

@@ -180,11 +180,11 @@ class Requirements(Struct, frozen=True, kw_only=True):
         option(
             "weights",
             "Files that are fetched to the node before a replica is placed there: "
-            "hf://ORG/NAME[@REVISION][#PATTERN,…] or hf://datasets/OWNER/NAME[@REVISION][/PATH]. "
+            "hf://ORG/NAME[@REVISION][#PATTERN,…], hf://datasets/OWNER/NAME[@REVISION][/PATH] or job://JOB/PATH. "
             "The job finds the first in $GPULAYER_WEIGHTS.",
             cli_help="Files that are fetched to the node before a replica is placed there: "
-            "hf://ORG/NAME[@REVISION][#PATTERN,…], hf://datasets/OWNER/NAME[@REVISION][/PATH], or a local directory. "
-            "The job finds the first in $GPULAYER_WEIGHTS.",
+            "hf://ORG/NAME[@REVISION][#PATTERN,…], hf://datasets/OWNER/NAME[@REVISION][/PATH], a local directory, "
+            "or JOB:PATH, which waits for that job. The job finds the first in $GPULAYER_WEIGHTS.",
             group="files",
             since=Since(2, "weights"),
         ),
@@ -218,6 +218,11 @@ class Requirements(Struct, frozen=True, kw_only=True):
     """Not an option. The owner of a job that was submitted with the role `user`, whose account it runs as."""
     is_from_shell: bool = False
     """Not an option. The job is from `gpulayer run`."""
+
+    @property
+    def has_job_paths(self) -> bool:
+        """Whether some of its weights are still to come from another job."""
+        return any(reference.startswith("job://") for reference in self.weights)
 
     @property
     def may_join_notebook(self) -> bool:

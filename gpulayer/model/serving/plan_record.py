@@ -15,6 +15,8 @@ from msgspec import Struct
 from gpulayer.model.jobs.job import JobSpec
 
 VARIABLE = "SERVE_PLAN"
+# An adapter NAME that is served without naming its base model gets that as NAME-base.
+BASE_SUFFIX = "-base"
 
 
 class OtherBuild(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -96,6 +98,8 @@ class PlanRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Set for a built-in engine on GPUs and for llama.cpp, unless the user's options provide it."""
     given: Given | None = None
     """Since release 0.6.0."""
+    waiting: dict[str, Any] | None = None
+    """In a placeholder: the request, which is planned once another job has produced its files."""
 
     def encoded(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -106,6 +110,11 @@ def record_in(env: Mapping[str, str]) -> PlanRecord | None:
         return msgspec.json.decode(env.get(VARIABLE, ""), type=PlanRecord)
     except (msgspec.DecodeError, RecursionError):
         return None
+
+
+def waiting_request(spec: JobSpec) -> dict[str, Any] | None:
+    record = record_in(dict(spec.env))
+    return None if record is None or spec.kind != "service" else record.waiting
 
 
 def engine_of(spec: JobSpec) -> str | None:

@@ -23,6 +23,7 @@ from gpulayer.model.jobs.batch import PARALLELISM_MAX
 from gpulayer.model.jobs.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import TOGETHER_MAX
+from gpulayer.model.jobs.pending_weights import PendingWeights
 from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Reason, Saved, SetAside
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
@@ -321,7 +322,7 @@ class Job(Struct, frozen=True, kw_only=True):
     awaited: tuple[tuple[JobId, str], ...] = ()
     """The id and name of each job in `spec.after` that has not succeeded, and in `spec.after_any` that is live.
 
-    A singleton also awaits its latest live predecessor.
+    A singleton also awaits its latest live predecessor, and a placeholder the sources of its weights.
     """
     dependents: tuple[JobId, ...] = ()
     """The jobs that were submitted to start after this one."""
@@ -375,6 +376,14 @@ class Job(Struct, frozen=True, kw_only=True):
     pin: ModelPin | None = None
     charged_to: tuple[str, ...] = ()
     """The other owners against whose limits one of this model's replicas counts, because their jobs use it."""
+    pending: PendingWeights | None = None
+    dropped_update: Reason | None = None
+    """Why its last pending revision was given up. The next revision clears it."""
+
+    @property
+    def is_placeholder(self) -> bool:
+        """Whether it has never started, because it waits for its first weights from another job."""
+        return self.spec.requirements.has_job_paths
 
     @property
     def stand_in_job(self) -> JobId | None:
@@ -442,7 +451,7 @@ class Job(Struct, frozen=True, kw_only=True):
     @property
     def newest_revision(self) -> int:
         """The revision that a job with `--uses` waits for."""
-        return self.revision
+        return self.revision if self.pending is None else self.pending.revision
 
     @property
     def open_rollout(self) -> Rollout | None:

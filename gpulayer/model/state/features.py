@@ -381,6 +381,11 @@ _ROWS: tuple[Feature, ...] = (
             "Order.is_first_rank_gone",
         ),
     ),
+    Feature(
+        level=5,
+        name="weights from other jobs",
+        formats=("Requirements.has_job_paths", "SettleWeights", "Job.pending", "Job.dropped_update"),
+    ),
     # Add new features above this line.
 )
 
@@ -423,7 +428,7 @@ def _formats_used(value: object, field_name: str = "") -> Iterator[str]:
     if isinstance(value, Struct):
         tag = wire_name(type(value))
         yield tag
-        for name in ("has_groups", "keeps_inside"):  # properties that are newer than the fields behind them
+        for name in ("has_groups", "keeps_inside", "has_job_paths"):  # properties that are newer than their fields
             if getattr(value, name, False):
                 yield f"{tag}.{name}"
         for field in wire_fields(type(value)):

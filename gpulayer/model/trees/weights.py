@@ -4,6 +4,7 @@
     hf://datasets/OWNER/NAME[@REVISION][/PATH][#PATTERN,…]    the same for a data set, or a part of it
     file:///DIRECTORY[#PATTERN,…]           a directory of the client, which uploads it before it submits
     upload://OWNER/NAME@DIGEST              such a directory, once the cluster has it
+    job://JOB[.N][/PATH][#PATTERN,…]        a job's result, which becomes an upload once that job has succeeded
     env://PACKAGE==VERSION,…                a Python environment, which each node installs by itself
     env://llama.cpp-VARIANT==BUILD          a release of llama.cpp (core/serving/llama_releases.py)
 
@@ -32,6 +33,8 @@ PACKS_MAX = 4000
 # A node's record and its entry in the log list its keys.
 SETS_PER_NODE_MAX = 256
 TOKEN_SECRET = "HF_TOKEN"
+JOB_PREFIX = "job://"
+JOB_PATTERN = r"[a-z0-9-]{1,63}(?:\.[0-9]{1,6})?"
 
 _PART = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}"
 _PATTERNS = r"(?:#([^\x00-\x1f,]+(?:,[^\x00-\x1f,]+)*))?"
@@ -47,6 +50,7 @@ _FORMS = (
     ("file", rf"(/[^\x00-\x1f#]*)()(){_PATTERNS}"),
     ("upload", r"([A-Za-z0-9_.%~-]*/[A-Za-z0-9_.-]+)@([0-9a-f]{64})()()"),
     ("env", rf"({_PACKAGE}(?:,{_PACKAGE})*)()()()"),
+    ("job", rf"({JOB_PATTERN})()((?:/{_DATA_SEGMENT})*)/?{_PATTERNS}"),
 )
 REFERENCE_PATTERN = "(?:" + "|".join(f"{scheme}://{form}" for scheme, form in _FORMS) + ")"
 _WILDCARD = re.compile(r"[*?\[]")
@@ -54,7 +58,7 @@ _DIGEST = re.compile("[0-9a-f]{40}|[0-9a-f]{64}")
 
 
 class Reference(NamedTuple):
-    scheme: Literal["hf", "file", "upload", "env"]
+    scheme: Literal["hf", "file", "upload", "env", "job"]
     name: str
     revision: str = ""
     patterns: tuple[str, ...] = ()
@@ -134,7 +138,7 @@ def parse_reference(text: str) -> Reference:
     if found is None:
         raise InvalidRequest(
             f"weights: {text!r:.120} is not a reference to weights",
-            hint="use hf://ORG/NAME[@REVISION][#PATTERN,…], hf://datasets/OWNER/NAME, or a local directory",
+            hint="use hf://ORG/NAME[@REVISION][#PATTERN,…], hf://datasets/OWNER/NAME, JOB:PATH, or a local directory",
             field="weights",
         )
     patterns = tuple(found[4].split(",")) if found[4] else ()

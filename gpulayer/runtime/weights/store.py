@@ -380,13 +380,16 @@ class WeightStore:
         """Return the keys and the digests that belong to a complete or an arriving set."""
         return {*(each.key for each in list(self._arriving.values())), *self.sets, *self._live_blobs()}
 
+    def prepare(self) -> None:
+        for directory in (self.root, *(self.root / name for name in ("blobs", "partial", "sets"))):
+            directory.resolve().mkdir(mode=0o700, parents=True, exist_ok=True)
+
     def demand(self, manifest: Manifest, *, is_required: bool, extra_bytes: int = 0) -> tuple[Demand, str]:
         """Return the room that an arriving set needs beside those that already have room, and what to say without it.
 
         `extra_bytes` may be negative, to leave out transfers that could be stopped.
         """
-        for directory in (self.root, *(self.root / name for name in ("blobs", "partial", "sets"))):
-            directory.resolve().mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.prepare()
         arriving = [
             each for token, each in self._arriving.copy().items() if token in self._admitted or each.key == manifest.key
         ]

@@ -31,6 +31,8 @@ export function summaryTab({ id }, signal) {
     if (isExposed && job.gateway.models.length) routes ??= poll(signal, `/v1/routes?job=${id}`, SERIES_SECONDS);
     return [
       job.rollout && rollout(job),
+      job.pending_weights && job.state !== "waiting" && h("div.notice", "Next revision: ", reason(job.pending_weights)),
+      job.dropped_update && h("div.notice.warn", "The update was dropped: ", reason(job.dropped_update)),
       job.rolled_back &&
         h(
           "div.notice.warn",

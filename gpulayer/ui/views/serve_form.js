@@ -10,8 +10,8 @@ import { showStart } from "./serve_progress.js";
 
 const SUGGESTIONS_SECONDS = 120;
 const HUB_SECRET = "HF_TOKEN";
-// A name on the hub can end in .gguf too, but only after ORG/.
-const LOCAL_PATH = /^(?:[/~.]|file:|[a-z]:\\|[^/]*\.gguf$)/i;
+// A name on the hub can end in .gguf too, but only after ORG/. So can JOB:PATH.
+const LOCAL_PATH = /^(?:[/~.]|file:|[a-z]:\\|[^/:]*\.gguf$)/i;
 // By the name of the option that each sets.
 const AUDIENCES = {
   "": "As before, or me and admins' keys",
@@ -60,7 +60,8 @@ async function carryOut({ spec, service }, key) {
     if (mustStop) await scale(1);
   }
   // `gpulayer serve` parks a model that has failed to start.
-  if (before.state === "parked") await scale(1);
+  const waitsForJob = spec.weights.some((reference) => reference.startsWith("job://"));
+  if (before.state === "parked" && !waitsForJob) await scale(1);
   return service.id;
 }
 
@@ -165,7 +166,7 @@ export function serveForm(signal) {
       suggested.length > 0 && h("div.suggestions", suggested.map(suggestion)),
       h(
         "div.fields.wide",
-        field("model", "Model", { placeholder: "Qwen/Qwen3-8B", required: true }),
+        field("model", "Model", { placeholder: "Qwen/Qwen3-8B or JOB:PATH", required: true }),
         field("audience", "Who may use it", {}, "select", audiences),
         field("token", "Hugging Face token", token),
         field("gpus", "GPUs per replica", { type: "number", step: "any", min: 0, placeholder: "as needed" }),

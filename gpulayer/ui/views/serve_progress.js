@@ -102,6 +102,8 @@ export function servedModelView(id, signal) {
     ];
     return [
       h("div.heading", h("h1", job.gateway.models[0]), jobBadge(job), accessBadge(job), h("div.buttons", buttons)),
+      job.pending_weights && job.state !== "waiting" && h("div.notice", "Next revision: ", reason(job.pending_weights)),
+      job.dropped_update && h("div.notice.warn", "The update was dropped: ", reason(job.dropped_update)),
       job.rolled_back && h("div.notice.warn", "The change failed and was undone: ", reason(job.rolled_back.reason)),
       isStopped && h("div.notice", reason(job.reason) || "The model is stopped."),
       !isStopped && (isUsable ? access(job) : progress(job, weights.data?.weights ?? [])),

@@ -329,6 +329,8 @@ class JobStatusJson(JobFields):
     on_replica_end: Literal["stop", "keep"]
     rollout: Annotated[RolloutSettings | None, doc("Set while an update is in progress.")]
     rolled_back: Annotated[RolledBack | None, doc("The failed revision, after an automatic rollback.")]
+    pending_weights: Annotated[ReasonJson | None, doc("Set while it, or its next revision, waits for JOB:PATH.")]
+    dropped_update: Annotated[ReasonJson | None, doc("Why a revision that waited for JOB:PATH was given up.")]
     on_cpu: Annotated[bool, doc("It is a model that answers on a CPU until a GPU is free.")]
     task_indices: Annotated[TaskIndicesJson | None, doc("An array's indices in each state, such as 0-4,7.")]
     replicas: Annotated[list[ReplicaJson], doc("For an array: the tasks in progress, and the latest that failed.")]
@@ -543,6 +545,8 @@ def full_status(
             "back_to": rollout.back_to,
         },
         "rolled_back": None if back is None else {"revision": back.revision, "reason": reason_to_json(back.reason)},
+        "pending_weights": reason_to_json(view.pending_weights),
+        "dropped_update": reason_to_json(view.dropped_update),
         "on_cpu": view.is_on_cpu,
         "task_indices": None if view.tasks is None else _task_indices(view.tasks),
         "replicas": [

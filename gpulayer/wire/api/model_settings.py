@@ -18,7 +18,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.secret import merged_references
 from gpulayer.model.serving.engine_arguments import merge_arguments, name_of, names_in, options_in, without_options
 from gpulayer.model.serving.fallback import builds_in
-from gpulayer.model.serving.plan_record import VARIABLE, Given, PlanRecord
+from gpulayer.model.serving.plan_record import BASE_SUFFIX, VARIABLE, Given, PlanRecord
 from gpulayer.wire.api.description import short_json
 from gpulayer.wire.api.fields import Json, merged, nearest
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
@@ -105,6 +105,8 @@ def own_names(spec: JobSpec, record: PlanRecord) -> list[str]:
     """Return the model's names without those of its adapters."""
     adapters = (record.given or _presumed(spec, record)).adapters
     first, *others = spec.models
+    if first in adapters and others[:1] == [first + BASE_SUFFIX]:
+        first, *others = others
     return [first, *(name for name in others if {name, name.removeprefix(f"{first}:")}.isdisjoint(adapters))]
 
 

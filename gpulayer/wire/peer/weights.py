@@ -6,12 +6,14 @@ from typing import ClassVar
 
 from msgspec import Struct
 
-from gpulayer.model.ids import NodeId
+from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.redaction import WithSecrets
+from gpulayer.model.serving.model_facts import ModelFacts
 from gpulayer.model.trees.weights import Manifest
 
 FETCH_PATH = "/v1/local/weight-fetches"
+IMPORT_PATH = "/v1/local/weight-imports"
 SETS_PATH = "/v1/local/weights"
 NEEDED_PATH = "/v1/local/needed-weights"
 
@@ -39,3 +41,27 @@ class HeldSet(Struct, frozen=True, kw_only=True):
     reference: str
     size_bytes: int
     is_private: bool
+
+
+class ImportOrder(Struct, frozen=True, kw_only=True):
+    """Store a job's files as an upload of `owner`. The leader repeats it until the report is final."""
+
+    reference: str
+    """job://, with the job's id."""
+    name: str
+    owner: str
+    user: str | None
+    waiting_job: JobId
+    is_model: bool
+    """Take only the files that an engine reads."""
+    with_code: bool = False
+
+
+class ImportReport(Struct, frozen=True, kw_only=True):
+    """Empty while the node is at work."""
+
+    upload: str = ""
+    facts: ModelFacts | None = None
+    failure: Reason | None = None
+    may_pass: bool = False
+    """Another try may not have the failure."""

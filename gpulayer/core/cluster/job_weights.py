@@ -1,0 +1,177 @@
+"""Hold a specification with JOB:PATH weights until the leader has those files (node/leader/job_weights.py).
+
+    SubmitJob ──> a placeholder, out of the queue ── SettleWeights ──> the same revision, with real weights, or failed
+    UpdateJob ──> pending, beside what serves ────── SettleWeights ──> the next revision, or dropped
+
+A job has at most one pending specification. No node is ever assigned one with a job:// reference.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import updates
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.commands import ParkJob, SettleWeights, UpdateJob
+from gpulayer.core.cluster.dependencies import pending_for, renumber_users, users_of, with_pending
+from gpulayer.core.cluster.exposure import exposure_conflict
+from gpulayer.core.cluster.instances import with_job, withdraw_all
+from gpulayer.core.cluster.scaling import changeable, park_job, resized
+from gpulayer.core.cluster.secrets import pinned
+from gpulayer.core.cluster.submission import admitted
+from gpulayer.core.cluster.termination import finish
+from gpulayer.core.cluster.used_models import fail_user
+from gpulayer.model.jobs.access_options import declared_after
+from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.pending_weights import sources_of
+from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.scheduling.autoscaling import within_range
+from gpulayer.model.serving.plan_record import waiting_request
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
+
+_SUPERSEDED = Reason(code="dependency_failed", text="a later update has replaced it")
+
+
+def update_job(state: ClusterState, command: UpdateJob) -> Applied:
+    """Apply any update of a service."""
+    job = changeable(state, command.job)
+    # This also validates a specification that has to wait.
+    updated = updates.update_job(state, command)
+    if isinstance(job, Rejected) or isinstance(updated.result, Rejected):
+        return updated
+    needs = command.spec.requirements
+    if job.pending is not None and command.is_patch and needs.weights == job.intended_spec.requirements.weights:
+        return _patch(state, job, command, updated)
+    if needs.has_job_paths:
+        return _postpone(state, job, command)
+    if job.pending is None:
+        return updated
+    dropped = _drop(state, job, _SUPERSEDED)
+    return _after(dropped, _give_spec(dropped.state, with_pending(state, job, None), command))
+
+
+def _patch(state: ClusterState, job: Job, command: UpdateJob, updated: Applied) -> Applied:
+    """Change single options now, and keep the pending specification from undoing that."""
+    assert job.pending is not None
+    before = job.intended_spec
+    changed = [name for name, option in OPTIONS.items() if option.value_in(before) != option.value_in(command.spec)]
+    if any(not OPTIONS[name].in_place for name in changed):
+        message = f"{job.name} waits for weights from another job, so only options that need no restart can change"
+        return rejected(state, "refused", message, "repeat the command that names those weights, with this option")
+    if job.is_placeholder:
+        updated = _give_spec(state, job, command)
+    job = updated.state.jobs[job.id]
+    assert job.pending is not None
+    pending = replace(job.pending, patched=tuple(sorted({*job.pending.patched, *changed})), asked_at_index=state.index)
+    return replace(updated, state=with_job(updated.state, replace(job, pending=pending)))
+
+
+def _postpone(state: ClusterState, job: Job, command: UpdateJob) -> Applied:
+    earlier = Applied(state=state, result=Accepted())
+    if job.pending is not None and job.pending.sources != sources_of(command.spec):
+        if own := [user for user in _waiting_users(state, job) if user.owner == job.owner]:
+            message = f"{own[0].name} still waits for the weights that {job.name} was last given"
+            return rejected(state, "refused", message, "wait until that job has started, or choose another --name")
+        earlier = _drop(state, job, _SUPERSEDED)
+    pending = replace(
+        pending_for(state, command.spec, job.revision if job.is_placeholder else job.revision + 1),
+        max_unavailable=command.max_unavailable,
+        min_healthy_seconds=command.min_healthy_seconds,
+        scales=command.scales,
+        unparks=job.is_parked and waiting_request(command.spec) is not None,
+    )
+    job = with_pending(state, job, pending)
+    if job.is_placeholder:
+        return _after(earlier, _give_spec(earlier.state, job, command))
+    text = f"revision {pending.revision} of {job.name} is {pending.reason.text}"
+    return _after(earlier, finish(earlier.state, job, (event_of(state, "job.update_pending", text, job=job.id),)))
+
+
+def settle_weights(state: ClusterState, command: SettleWeights) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None or job.stopping is not None or job.pending is None:
+        return rejected(state, "refused", f"job {command.job} waits for no weights")
+    if (job.pending.asked_at_index, job.revision) != (command.asked_at_index, command.revision):
+        return rejected(state, "refused", f"{job.name} has been updated meanwhile")
+    if command.spec is not None:
+        return _arrive(state, job, command.spec)
+    if command.reason.code == "dependency_failed":
+        return _fail(state, job, command.reason)
+    return finish(state, replace(job, pending=replace(job.pending, reason=command.reason)), ())
+
+
+def _arrive(state: ClusterState, job: Job, spec: JobSpec) -> Applied:
+    pending = job.pending
+    assert pending is not None
+    released = with_pending(state, job, None)
+    if job.spec.kind == "batch":
+        needs = replace(job.spec.requirements, weights=spec.requirements.weights)
+        return finish(state, replace(released, spec=replace(job.spec, requirements=needs)), ())
+    command = UpdateJob(
+        job=job.id,
+        spec=spec,
+        revision=job.revision,
+        max_unavailable=pending.max_unavailable,
+        min_healthy_seconds=pending.min_healthy_seconds,
+        scales=pending.scales or waiting_request(pending.spec) is not None,
+    )
+    applied = _give_spec(state, released, command)
+    if isinstance(applied.result, Rejected):
+        return _fail(
+            state, job, Reason(code="dependency_failed", text=applied.result.message, hint=applied.result.hint)
+        )
+    job = applied.state.jobs[job.id]
+    # The same weights and options make no new revision.
+    applied = replace(applied, state=renumber_users(applied.state, job.id, pending.revision, job.revision))
+    if pending.unparks and job.is_parked:
+        return _after(applied, resized(applied.state, job, _first_size(spec)))
+    return applied
+
+
+def _give_spec(state: ClusterState, job: Job, command: UpdateJob) -> Applied:
+    """Update a service. A placeholder has nothing to roll out or back, so it starts over in the same revision."""
+    if not job.is_placeholder:
+        return updates.update_job(with_job(state, job), command)
+    spec = command.spec if command.scales else replace(command.spec, replicas=job.spec.replicas)
+    allowed = exposure_conflict(state, job.id, spec) or admitted(state, job.owner, spec, job.spec)
+    if isinstance(allowed, Rejected):
+        return Applied(state=state, result=allowed)
+    spec = replace(pinned(state, job.owner, allowed), replicas=_first_size(allowed))
+    replicas = tuple(Replica(index=index) for index in range(spec.replicas * spec.ranks))
+    fresh = replace(job, spec=spec, replicas=replicas, is_parked=False, is_idle=False, autoscaling=None)
+    if not command.is_patch:
+        fresh = replace(fresh, declared_access=declared_after(job.declared_access, job.spec, spec))
+    applied = finish(state, fresh, ())
+    return _after(applied, park_job(applied.state, ParkJob(job=job.id))) if job.is_parked else applied
+
+
+def _first_size(spec: JobSpec) -> int:
+    return within_range(spec, spec.replicas) if spec.is_autoscaled else spec.replicas
+
+
+def _fail(state: ClusterState, job: Job, why: Reason) -> Applied:
+    if not job.is_placeholder:
+        return _drop(state, job, why)
+    why = replace(why, text=f"never started, because {why.text}")
+    return finish(state, *withdraw_all(state, job, Outcome(result="failed", reason=why), why))
+
+
+def _drop(state: ClusterState, job: Job, why: Reason) -> Applied:
+    """Give up a pending revision, and end the jobs that were submitted for it."""
+    text = f"the update of {job.name} was dropped, because {why.text}"
+    event = event_of(state, "job.update_dropped", text, job=job.id)
+    applied = finish(state, replace(job, pending=None, dropped_update=why), (event,))
+    for user in _waiting_users(state, job):
+        current = applied.state.jobs[user.id]
+        if current.stopping is None:  # it may have waited for another of them
+            applied = _after(applied, fail_user(applied.state, current, replace(why, text=text)))
+    return applied
+
+
+def _waiting_users(state: ClusterState, job: Job) -> list[Job]:
+    return [user for user, revision in users_of(state, job) if revision == job.newest_revision]
+
+
+def _after(first: Applied, second: Applied) -> Applied:
+    return replace(second, events=(*first.events, *second.events))

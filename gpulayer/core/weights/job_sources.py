@@ -1,0 +1,109 @@
+"""Find the jobs that JOB:PATH references name, and decide when their files may be taken. Pure."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.dependencies import users_of
+from gpulayer.core.cluster.instances import describe_outcome
+from gpulayer.core.views.resolve import newest_named, resolve_job, resolve_number
+from gpulayer.model import ranges
+from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.serving.model_names import parse_model_name
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.trees.job_paths import JobPath, has_short_form, is_job_path, parse_job_path
+
+
+def resolve_source(state: ClusterState, reference: str, owner: str, user: str | None) -> str:
+    """Return a job:// reference with the job's id, and any other as it is. Raises GpulayerError."""
+    if not is_job_path(reference):
+        return reference
+    path = parse_job_path(reference)
+    shown = path.shown(path.job)
+    if not _names_a_job(state, path, owner):
+        hint = "see gpulayer job list --all; begin a local path with ./"
+        raise NotFound(f"{shown}: no job is named {path.job}", hint=hint, field="weights")
+    job = resolve_job(state, path.job, owner)
+    if user not in (None, job.spec.requirements.user):
+        message = f"{shown}: the role user can read the files of its own jobs only, and {job.name} is not one"
+        raise PermissionDenied(message, hint="name a job of your own", field="weights")
+    if job.spec.kind != "batch":
+        raise Refused(f"{shown}: {job.name} is a service, so it has no results", hint="name a batch job")
+    indices = job.spec.task_indices or (0, job.spec.replicas)
+    example = path._replace(replica=indices[0]).shown(path.job)
+    if job.tasks is not None and path.replica is None:
+        raise Refused(f"{shown}: {job.name} is an array", hint=f"name one task, as in {example}")
+    if not ranges.contains(indices, path.replica or 0):
+        raise NotFound(f"{shown}: {job.name} has no replica or task {path.replica}", hint=f"use {example}")
+    if job.outcome is not None and job.outcome.result != "succeeded":
+        failure = _failure_of(job)
+        raise Refused(f"{shown}: {failure.text}", hint=failure.hint)
+    return path._replace(job=job.id).reference
+
+
+def _names_a_job(state: ClusterState, path: JobPath, owner: str) -> bool:
+    """A prefix does not count, because the text may be a mistyped path or model."""
+    return bool(path.job in state.jobs or newest_named(state, path.job) or resolve_number(state, path.job, owner))
+
+
+def resolve_sources(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
+    needs = spec.requirements
+    if not needs.has_job_paths:
+        return spec
+    weights = tuple(resolve_source(state, reference, owner, needs.user) for reference in needs.weights)
+    return replace(spec, requirements=replace(needs, weights=weights))
+
+
+def resolve_model(state: ClusterState, text: str, owner: str, user: str | None) -> str:
+    """Like `resolve_source`, for the argument of `serve`, in which A:B may also be a name in Ollama's library."""
+    if not has_short_form(text):
+        return resolve_source(state, text, owner, user)
+    path = parse_job_path(text)
+    try:
+        name = parse_model_name(text)
+    except InvalidRequest as error:
+        if _names_a_job(state, path, owner):
+            return resolve_source(state, path.reference, owner, user)
+        raise InvalidRequest(
+            f"{error.message}, and no job is named {path.job}", hint=error.hint, field="model"
+        ) from None
+    # Neither another owner's job nor a service takes a model's name away.
+    own = newest_named(state, text.partition(":")[0], {owner})
+    if own is not None and own.spec.kind == "batch":
+        hint = f"use {own.name}:./{path.path} for the job's files, or {name._replace(alias='')} for the model"
+        raise Refused(f"{text} is both a name in Ollama's library and a path of your job {own.name}", hint=hint)
+    return text
+
+
+def obstacle_to_weights(state: ClusterState, job: Job) -> Reason | None:
+    """Return why a job's pending weights cannot be taken now. The code dependency_failed is final."""
+    assert job.pending is not None
+    running = []
+    for id in job.pending.sources:
+        source = state.jobs.get(id)
+        if source is None:
+            return Reason(code="dependency_failed", text=f"the job {id} has been removed", hint="submit it again")
+        if source.outcome is None:
+            running.append(source)
+        elif source.outcome.result != "succeeded":
+            return _failure_of(source)
+    if running:
+        return _waiting(running[0], "to succeed")
+    # Other owners must not be able to hold an update back.
+    for user, revision in users_of(state, job):
+        if user.owner == job.owner and revision < job.pending.revision:
+            return _waiting(user, "to end, because it uses the current weights")
+    return None
+
+
+def _waiting(job: Job, what: str) -> Reason:
+    return Reason(code="dependency", text=f"waiting for {job.name} {what}", hint=f"see `gpulayer job status {job.id}`")
+
+
+def _failure_of(source: Job) -> Reason:
+    assert source.outcome is not None
+    how = "failed" if source.outcome.result == "failed" else f"was {source.outcome.result}"
+    text = f"{source.name} {how}: {describe_outcome(source.outcome):.300}"
+    return Reason(code="dependency_failed", text=text, hint=f"see `gpulayer job logs {source.id}`")

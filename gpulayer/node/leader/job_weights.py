@@ -1,0 +1,206 @@
+"""Get the files for each specification that names JOB:PATH, and then release it (core/cluster/job_weights.py).
+
+Only the pending specification is replicated. A new leader starts again, and finds the nodes' imports still running.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.remote.job_weights import follow_import
+from gpulayer.api.remote.weight_sets import ask, with_pinned_weights
+from gpulayer.api.routes.user_jobs import for_user
+from gpulayer.api.routes.waiting_models import default_name
+from gpulayer.core.cluster.commands import SettleWeights
+from gpulayer.core.results import plan_of
+from gpulayer.core.weights.job_sources import obstacle_to_weights
+from gpulayer.model.errors import GpulayerError, Refused, Unreachable
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.serving.plan_record import waiting_request
+from gpulayer.model.state.cluster import Job
+from gpulayer.model.trees.job_paths import JobPath, is_job_path, parse_job_path
+from gpulayer.node.leader.waiting_models import WaitingModel
+from gpulayer.runtime.weights.hub import OUTAGES
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
+from gpulayer.wire.peer.weights import IMPORT_PATH, ImportOrder, ImportReport
+
+log = structlog.get_logger()
+
+JOBS_AT_A_TIME_MAX = 16
+RETRY_SECONDS_MIN = 1.0
+RETRY_SECONDS_MAX = 120.0
+# For a node that is down, a full disk or the hub. A batch waits as long for its own node.
+WAIT_SECONDS_MAX = 86400.0
+_AUDIENCES = frozenset({"public", "shared", "private"})
+_TAKING = Reason(code="fetching", text="storing the other job's files as weights")
+
+
+class JobWeights:
+    def __init__(self, node: NodeFacade) -> None:
+        self._node = node
+        self._running: dict[JobId, tuple[tuple[int, int], trio.CancelScope]] = {}
+        self._turns = trio.CapacityLimiter(JOBS_AT_A_TIME_MAX)
+
+    def round(self, nursery: trio.Nursery) -> None:
+        jobs = self._node.weight_directory.jobs
+        waiting = {id: job for id, job in jobs.items() if job.pending is not None and job.stopping is None}
+        for id, (version, scope) in self._running.items():
+            if id not in waiting or _version_of(waiting[id]) != version:
+                scope.cancel()
+        for id in waiting.keys() - self._running.keys():
+            job = waiting[id]
+            assert job.pending is not None
+            obstacle = obstacle_to_weights(self._node.cluster.state, job)
+            if obstacle != job.pending.reason:
+                self._running[id] = _version_of(job), trio.CancelScope()
+                nursery.start_soon(self._run, job, obstacle)
+
+    def stop(self) -> None:
+        for _, scope in self._running.values():
+            scope.cancel()
+
+    async def _run(self, job: Job, obstacle: Reason | None) -> None:
+        with self._running[job.id][1]:
+            try:
+                await _Settlement(self._node, job, self._turns).run(obstacle)
+            except GpulayerError:  # a proposal has failed
+                await trio.sleep(RETRY_SECONDS_MIN)
+        del self._running[job.id]
+        self._node.changes.notify()
+
+
+def _version_of(job: Job) -> tuple[int, int]:
+    assert job.pending is not None
+    return job.pending.asked_at_index, job.revision
+
+
+class _Settlement:
+    """The work for one pending specification."""
+
+    def __init__(self, node: NodeFacade, job: Job, turns: trio.CapacityLimiter) -> None:
+        assert job.pending is not None
+        self._node = node
+        self._job = job
+        self._pending = job.pending
+        self._turns = turns
+        self._reason = job.pending.reason
+        self._imported: dict[ImportOrder, ImportReport] = {}
+
+    async def run(self, obstacle: Reason | None) -> None:
+        await self._propose(obstacle or _TAKING)
+        if obstacle is not None:
+            return
+        deadline = trio.current_time() + WAIT_SECONDS_MAX
+        pause_seconds = RETRY_SECONDS_MIN
+        while isinstance(result := await self._try(), Reason):
+            if result.code == "dependency_failed" or trio.current_time() > deadline:
+                await self._propose(replace(result, code="dependency_failed"))
+                return
+            with suppress(Unreachable):
+                await self._propose(result)
+            await trio.sleep(pause_seconds)
+            pause_seconds = min(2 * pause_seconds, RETRY_SECONDS_MAX)
+        await self._propose(_TAKING, result)
+
+    async def _propose(self, reason: Reason, spec: JobSpec | None = None) -> None:
+        if reason != self._reason or spec is not None:
+            index, revision = _version_of(self._job)
+            command = SettleWeights(job=self._job.id, asked_at_index=index, revision=revision, reason=reason, spec=spec)
+            await self._node.cluster.propose(command)
+            self._reason = reason
+
+    async def _try(self) -> JobSpec | Reason:
+        try:
+            async with self._turns:
+                return await self._real_spec()
+        except GpulayerError as error:
+            if error.code == "weights_unavailable":
+                self._imported.clear()
+            may_pass = isinstance(error, Unreachable) or error.code in (*OUTAGES, "weights_unavailable", "job_stopping")
+            code = "weights_unavailable" if may_pass else "dependency_failed"
+            return Reason(code=code, text=error.message[:1000], hint=error.hint[:1000])
+        except Exception:
+            # An owner can edit the recorded request, and no value in it may end the leader.
+            log.exception("weights.not_settled", job=self._job.id)
+            return Reason(code="dependency_failed", text="its request is unusable", hint="see the leader's log")
+
+    async def _real_spec(self) -> JobSpec:
+        job = self._job
+        spec = self._pending.spec
+        patched = set(self._pending.patched)
+        if patched & _AUDIENCES:
+            patched |= _AUDIENCES
+        if (request := waiting_request(spec)) is not None:
+            spec = await self._planned(request, spec_to_json(job.spec, [OPTIONS[name] for name in patched]))
+        else:
+            spec = replace(spec, **{name: getattr(job.spec, name) for name in patched})
+            spec.__post_init__()  # older versions of msgspec skip it in `replace`
+        weights = list(spec.requirements.weights)
+        for position, reference in enumerate(weights):
+            if is_job_path(reference):
+                weights[position] = (await self._import(reference, is_model=False)).upload
+        spec = replace(spec, requirements=replace(spec.requirements, weights=tuple(weights)))
+        checked = (*job.spec.requirements.weights, *self._pending.spec.requirements.weights)
+        return await with_pinned_weights(self._node, spec, job.owner, checked)
+
+    async def _planned(self, request: Json, changes: Json) -> JobSpec:
+        current = self._job.spec
+        placeholder = self._pending.spec
+        del changes["kind"]
+        document = await WaitingModel(self._node, self._job, partial(self._import, is_model=True)).plan(
+            request, changes
+        )
+        spec = for_user(spec_from_json(document), current.requirements.user)
+        # The caller's rights were checked for the placeholder, and not for the request in its variable.
+        if spec.expose_port not in (None, placeholder.expose_port, current.expose_port):
+            raise Refused("its recorded request has another expose_port", hint="run gpulayer serve again")
+        git = {current.bundle: current.git, placeholder.bundle: placeholder.git}.get(spec.bundle)
+        return replace(spec, after=current.after, after_any=current.after_any, inputs=current.inputs, git=git)
+
+    async def _import(self, reference: str, with_code: bool = False, *, is_model: bool) -> ImportReport:
+        node = self._node
+        if reference not in self._pending.spec.requirements.weights:
+            raise Refused("its recorded request has other weights", hint="run gpulayer serve again")
+        path = parse_job_path(reference)
+        source = node.cluster.state.jobs.get(path.job)
+        if source is None:
+            raise Refused(f"the job {path.job} has been removed", hint="submit it again")
+        order = ImportOrder(
+            reference=reference,
+            name=default_name(node.cluster.state, reference),
+            owner=self._job.owner,
+            user=self._job.spec.requirements.user,
+            waiting_job=self._job.id,
+            is_model=is_model,
+            with_code=with_code,
+        )
+        holder = self._holder_of(source, path)
+        while order not in self._imported:
+            if holder == node.node_id:
+                report = await follow_import(node, order)
+            else:
+                report = await ask(node, holder, "POST", IMPORT_PATH, ImportReport, order)
+            if report.failure is not None:
+                error = Unreachable if report.may_pass else Refused
+                raise error(
+                    f"{path.shown(source.name)} cannot be used: {report.failure.text}", hint=report.failure.hint
+                )
+            if report.upload:
+                self._imported[order] = report
+        return self._imported[order]
+
+    def _holder_of(self, source: Job, path: JobPath) -> NodeId:
+        """Return the node with the files. If that is unknown or away, this node searches for them."""
+        placed = plan_of(self._node.cluster.state, source).runs[0].placed.get(path.replica or 0)
+        seen = None if placed is None else self._node.peers.table().nodes.get(placed[1])
+        return seen.id if seen is not None and seen.state == "alive" else self._node.node_id

@@ -1,0 +1,128 @@
+"""A revision that waits for JOB:PATH, and the jobs that were submitted for it."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.applied import Rejected
+from gpulayer.core.disk.results import awaited_jobs
+from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model
+from gpulayer.files.weight_scan import means_job_path
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.jobs.job import Requirements
+from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.used_models import UsedModel
+from gpulayer.model.state.features import features_needed
+from gpulayer.model.trees.job_paths import parse_job_path
+from tests.core.cluster.states import CANCELLED, Cluster, batch, service, submit
+
+OLD, NEW = (f"upload://ann/out@{digit * 64}" for digit in "01")
+AWAITED = "job://j-train/out"
+FAILED = Reason(code="dependency_failed", text="train failed")
+
+
+def model(weights):
+    return replace(service("tuned", models=("tuned",)), requirements=Requirements(weights=(weights,)))
+
+
+class Site(Cluster):
+    def __init__(self, weights=OLD):
+        super().__init__(cmd.CreateCluster(cluster_id="c-1", feature_level=5))
+        self.add("train")
+        self.do(submit(model(weights), "j-tuned", owner="ann"))
+
+    @property
+    def tuned(self):
+        return self.state.jobs["j-tuned"]
+
+    def add(self, name, owner="ann", **options):
+        self.do(submit(batch(name, **options), f"j-{name}", owner=owner))
+
+    def use(self, name, owner="ann"):
+        self.add(
+            name, owner, used_models=(UsedModel(name="tuned", job="j-tuned", revision=self.tuned.newest_revision),)
+        )
+
+    def change(self, spec, **more):
+        return self.do(cmd.UpdateJob(job="j-tuned", spec=spec, revision=self.tuned.revision, **more)).result
+
+    def settlement(self, spec=None):
+        index = self.tuned.pending.asked_at_index
+        return cmd.SettleWeights(
+            job="j-tuned", asked_at_index=index, revision=self.tuned.revision, reason=FAILED, spec=spec
+        )
+
+    def revision_for(self, name):
+        return self.state.jobs[f"j-{name}"].spec.used_models[0].revision
+
+    def obstacle_after_training(self):
+        ended = replace(
+            self.state.jobs["j-train"], outcome=Outcome(result="succeeded", reason=Reason(code="exit_zero"))
+        )
+        return obstacle_to_weights(replace(self.state, jobs=self.state.job_table.with_jobs([ended])), self.tuned)
+
+
+def test_a_placeholder_keeps_its_revision_and_may_become_a_group():
+    site = Site(AWAITED)
+    assert (site.tuned.waiting_replicas(), site.tuned.newest_revision, awaited_jobs(site.state)) == ([], 1, {"j-train"})
+    site.do(site.settlement(replace(model(NEW), nodes=2)))
+    assert (site.tuned.waiting_replicas(), site.tuned.revision, awaited_jobs(site.state)) == ([0, 1], 1, set())
+
+
+@pytest.mark.parametrize(("weights", "revision"), [(NEW, 3), (OLD, 2)])
+def test_users_follow_a_pending_revision_past_other_updates(weights, revision):
+    site = Site()
+    site.use("early")
+    site.change(model(AWAITED))
+    site.use("late")
+    stale = site.settlement(model(weights))
+    site.change(replace(site.tuned.spec, private=True), is_patch=True)
+    assert (site.tuned.revision, site.tuned.newest_revision, site.revision_for("late")) == (2, 3, 3)
+    assert isinstance(site.do(stale).result, Rejected)
+    site.do(site.settlement(replace(model(weights), private=True)))
+    assert (site.tuned.revision, site.revision_for("early"), site.revision_for("late")) == (revision, 1, revision)
+
+
+@pytest.mark.parametrize("drop", [lambda site: site.do(site.settlement()), lambda site: site.change(model(NEW))])
+def test_a_dropped_revision_ends_only_the_jobs_that_wait_for_it(drop):
+    site = Site()
+    site.use("early")
+    site.change(model(AWAITED))
+    site.use("late")
+    drop(site)
+    assert {job.name for job in site.state.live_jobs()} == {"train", "tuned", "early"}
+    assert (site.state.jobs["j-late"].outcome.reason.code, site.tuned.pending) == ("dependency_failed", None)
+
+
+@pytest.mark.parametrize(("owner", "holds"), [("ann", True), ("bob", False)])
+def test_only_the_owners_jobs_hold_an_update_back(owner, holds):
+    site = Site()
+    site.use("early", owner)
+    site.change(model(AWAITED))
+    site.use("late", owner)
+    assert (site.obstacle_after_training() is not None) == holds
+    site.do(cmd.StopJob(job="j-early", reason=CANCELLED))
+    assert site.obstacle_after_training() is None
+    site.add("other")
+    assert isinstance(site.change(model("job://j-other/out")), Rejected) == holds
+
+
+@pytest.mark.parametrize(("weights", "is_gated"), [(AWAITED, True), (OLD, False)])
+def test_older_nodes_never_see_the_reference(weights, is_gated):
+    assert bool(features_needed(model(weights), above=4)) == is_gated
+
+
+def test_released_meanings_win(tmp_path):
+    (tmp_path / "run:1").mkdir()
+    texts = ("run:1", "run:1#*.json", "c:/models", "c:\\models", "./a:b", "hf://a/b", "run:2")
+    assert [text for text in texts if means_job_path(text, str(tmp_path))] == ["run:2"]
+    site = Site()
+    site.add("qwen3", "bob")
+    assert resolve_model(site.state, "qwen3:8b", "ann", None) == "qwen3:8b"
+    assert resolve_model(site.state, "qwen3:./8b/", "bob", None) == "job://j-qwen3/8b"
+
+
+@pytest.mark.parametrize("text", ["train:..", "train:a/../../b", "train:a\0", "job://train/../a", "train:a#"])
+def test_a_malformed_path_is_refused(text):
+    with pytest.raises(InvalidRequest):
+        parse_job_path(text)

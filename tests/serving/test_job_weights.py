@@ -1,0 +1,261 @@
+"""JOB:PATH as a model, an adapter and weights, with real daemons and a stand-in for vLLM."""
+
+import json
+import os
+import shlex
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import gpulayer as gl
+from tests.accounts import Accounts, UserOf, open_directory
+from tests.fakes.hub import FakeHub, chat_model, safetensors
+from tests.gateway.harness import request
+from tests.integration.conftest import cancel_live_jobs
+from tests.integration.daemon import Daemon, wait_for
+from tests.integration.local_cluster import SLEEP
+from tests.integration.programs import PYTHON, sh
+from tests.integration.traffic import gateway_port
+from tests.serving.weight_jobs import GPU
+
+LEFT_OUT = {"optimizer.pt": b"o", "training_args.bin": b"t", "checkpoint-5/model.safetensors": b"c"}
+SHOW = 'cd "$GPULAYER_WEIGHTS" && grep -r . | sort'
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory):
+    home = tmp_path_factory.mktemp("job-weights")
+    engine = shlex.join([*PYTHON, str(Path(__file__).with_name("stand_in_engine.py"))])
+    (home / "vllm").write_text(f'#!/bin/sh\nexec {engine} "$@"\n')
+    (home / "vllm").chmod(0o755)
+    with closing(FakeHub()) as hub:
+        hub.add("org/other", chat_model())
+        env = {"PATH": f"{home}:{os.environ['PATH']}", "UV_OFFLINE": "1"}
+        daemon = Daemon(home, config=GPU, env=hub.env(home / "hf") | env)
+        try:
+            yield daemon.start()
+        finally:
+            daemon.end()
+
+
+@pytest.fixture
+def node(shared_node):
+    yield shared_node
+    cancel_live_jobs(shared_node)
+
+
+def start_of(node, job):
+    """Return the engine's arguments and files."""
+    port = gateway_port(node)
+    return wait_for(lambda: (found := request(port, "GET", f"/s/{job}/version")).status == 200 and found).json
+
+
+def written(directory, files):
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+    return directory
+
+
+def training(node, directory, files):
+    """Start the job `train`, and return the function that ends it."""
+    written(directory / "out", files)
+    script = (
+        f"until [ -s {directory}/code ]; do sleep 0.05; done; cp -r {directory}/out .; exit $(cat {directory}/code)"
+    )
+    job = node.batch(sh(script), name="train")
+
+    def end(code=0):
+        (directory / "code").write_text(str(code))
+        node.wait_ended(job)
+
+    return end
+
+
+def serve(caller, *arguments):
+    done = caller.cli("serve", "--name", "tuned", "--public", *arguments)
+    assert done.returncode == 0, done.stderr
+    return done.stderr
+
+
+def wait_serving(node, revision):
+    node.wait_job("tuned", lambda job: (job["revision"], job["state"]) == (revision, "running"))
+
+
+def test_a_model_waits_for_its_training_and_is_replaced_only_by_one_that_succeeds(node, tmp_path):
+    end = training(node, tmp_path / "1", chat_model() | LEFT_OUT)
+    serve(node, "--detach", "train:out")
+    waiting = node.job("tuned")
+    assert (waiting["gateway"]["models"], "train" in waiting["reason"]["text"]) == (["tuned"], True)
+    end()
+    wait_serving(node, 1)
+    assert start_of(node, "tuned")["files"] == ["config.json", "model.safetensors", "tokenizer_config.json"]
+
+    end = training(node, tmp_path / "2", chat_model())
+    serve(node, "--detach", "train:out")
+    end(3)
+    kept = node.wait_job("tuned", lambda job: job["dropped_update"])
+    assert (kept["revision"], kept["ready"], "train failed" in kept["dropped_update"]["text"]) == (1, 1, True)
+
+    training(node, tmp_path / "3", chat_model(max_position_embeddings=2048) | {"vocab.txt": b"v"})()
+    serve(node, "train:out")
+    assert (node.job("tuned")["revision"], node.job("tuned")["dropped_update"]) == (2, None)
+    wait_for(lambda: "vocab.txt" in start_of(node, "tuned")["files"])
+
+
+@pytest.mark.full
+def test_a_repeated_command_changes_nothing_and_an_update_keeps_settings(node, tmp_path):
+    training(node, tmp_path / "1", chat_model())()
+    for _ in range(2):
+        serve(node, "train:out", "--env", "A=1", "--bundle", str(written(tmp_path / "code", {"a": b"a"})))
+    first = node.client().job("tuned").spec()
+    assert (first["revision"], bool(first["bundle"])) == (1, True)
+    end = training(node, tmp_path / "2", chat_model())
+    job = node.client().submit(gl.model("train:out", name="tuned", merge=True))
+    job.update(public=False, private=True)
+    node.restart9()
+    end()
+    wait_serving(node, 3)
+    spec = job.spec()
+    assert (spec["env"]["A"], spec["private"], spec["bundle"]) == ("1", True, first["bundle"])
+    assert spec["weights"] != first["weights"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("base", ["name", "hub weights", "uploaded weights"])
+def test_an_adapter_is_served_on_the_model_that_it_was_trained_on(node, tmp_path, base):
+    written(tmp_path / "out", {"adapter_model.safetensors": safetensors()} | LEFT_OUT)
+    config = json.dumps({"r": 8, "base_model_name_or_path": "%s"})
+    script = f"cp -r {tmp_path}/out .; printf '{config}' ${{GPULAYER_WEIGHTS-org/other}} > out/adapter_config.json"
+    weights = {"name": (), "hub weights": "hf://org/other", "uploaded weights": written(tmp_path / "b", chat_model())}
+    node.client().submit(gl.batch(sh(script), name="train", weights=weights[base]))
+    assert "tuned is ready" in serve(node, "train:out")
+    line = shlex.join(start_of(node, "tuned")["arguments"])
+    assert ("--served-model-name tuned-base " in line, "--lora-modules tuned=/" in line) == (True, True)
+    serve(node, "train:out", "--update", "--env", "A=1")
+    assert node.job("tuned")["gateway"]["models"] == ["tuned", "tuned-base"]
+    training(node, tmp_path / "merged", chat_model())()
+    serve(node, "train:out", "--update")
+    assert node.job("tuned")["gateway"]["models"] == ["tuned"]
+
+
+@pytest.mark.full
+def test_an_adapter_from_a_job_joins_a_local_model(node, tmp_path):
+    end = training(node, tmp_path, {"adapter_model.safetensors": safetensors(), "adapter_config.json": b'{"r": 8}'})
+    serve(node, "--detach", str(written(tmp_path / "base", chat_model())), "--lora", "sql=train:out")
+    assert node.job("tuned")["gateway"]["models"] == ["base", "sql"]
+    assert node.cli("model", "list").returncode == 0
+    end()
+    wait_serving(node, 1)
+    assert "--lora-modules sql=/" in shlex.join(start_of(node, "tuned")["arguments"])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("train:none", "'none' does not exist"),
+        ("train:out", "train:out/checkpoint-5"),
+        ("trian:out", "no job is named trian"),
+        ("qwen3:8b", "qwen3:./8b"),
+        ("train.1:out", "no replica or task 1"),
+    ],
+)
+def test_a_wrong_reference_is_explained(node, tmp_path, source, expected):
+    training(node, tmp_path, LEFT_OUT)()
+    node.batch(["true"], name="qwen3")
+    done = node.cli("serve", source)
+    assert (done.returncode != 0, expected in done.stderr) == (True, True), done.stderr
+
+
+@pytest.mark.full
+def test_a_wait_can_be_corrected_replaced_and_undone(node, tmp_path):
+    end = training(node, tmp_path, chat_model())
+    for source in ("train:typo", "train:out"):
+        serve(node, "--detach", source)
+    assert "without --update" in node.cli("serve", "train:out", "--name", "tuned", "--update").stderr
+    serve(node, "org/other")
+    serve(node, "--detach", "train:out")
+    assert "next revision: " in node.cli("job", "status", "tuned").stdout
+    assert "no longer waits" in node.cli("job", "rollback", "tuned").stderr
+    node.client().job("tuned").scale(0)
+    serve(node, "--detach", "train:out")
+    end()
+    wait_serving(node, 2)
+
+
+@pytest.mark.full
+def test_local_files_with_after_get_a_warning(node, tmp_path):
+    training(node, tmp_path, chat_model())
+    assert "train:PATH" in serve(node, "--detach", str(tmp_path / "out"), "--after", "train")
+
+
+@pytest.mark.full
+def test_weights_take_patterns_tasks_single_files_and_many_files(node, tmp_path):
+    script = "mkdir out many; echo $GPULAYER_INDEX > out/a; ln -s a out/b; ln -s /etc/passwd out/c; echo x > out/d"
+    node.batch(sh(f"{script}; cd many; seq 5000 | split -l 1"), name="sweep", completions=2)
+    (tmp_path / "job.toml").write_text('weights = ["sweep.1:out#!d", "sweep.0:out/d", "sweep.0:many"]')
+    show = f"{SHOW}; ls $GPULAYER_WEIGHTS_1; ls $GPULAYER_WEIGHTS_2 | wc -l"
+    done = node.cli("submit", "--file", str(tmp_path / "job.toml"), "--", *sh(show))
+    assert done.stdout.split() == ["a:1", "b:1", "d", "5000"], done.stderr
+    assert "sweep.0:out" in node.cli("submit", "--weights", "sweep:out", "--", "true").stderr
+    assert node.cli("submit", "--dry-run", "--weights", "sweep.0:out", "--", "true").stdout.count("did not") == 0
+
+    service = node.submit(SLEEP, port=False)
+    done = node.cli("job", "update", service, "--weights", "sweep.0:out", "--min-healthy", "0s")
+    assert (done.returncode, node.job(service)["revision"]) == (0, 2), done.stderr
+
+
+@pytest.mark.full
+def test_a_rerun_takes_the_weights_of_the_latest_run(node, tmp_path):
+    end = training(node, tmp_path / "1", {"a": b"1"})
+    job = node.client().submit(gl.batch(sh(SHOW), weights="train:out"))
+    end(1)
+    assert node.wait_ended(job.id)["reason"]["code"] == "dependency_failed"
+    training(node, tmp_path / "2", {"a": b"2"})()
+    assert node.cli("job", "rerun", job.id).stdout.split() == ["a:2"]
+
+
+@pytest.mark.full
+def test_a_new_leader_brings_the_files_to_another_node(cluster, tmp_path):
+    hosts = cluster(3)
+    hosts.wait_for_members(voters=3)
+    leader = hosts.leader()
+    one, other = (daemon for daemon in hosts.all if daemon is not leader)
+    jobs = []
+    for holder, user in ((one, other), (other, one)):
+        source = one.batch(sh(f"until [ -e {tmp_path}/go ]; do sleep 0.05; done; echo 1 > a"), node=holder.name)
+        jobs.append(one.client().submit(gl.batch(sh(SHOW), weights=f"{source}:a", node=user.name)).id)
+    leader.kill9()
+    (tmp_path / "go").touch()
+    hosts.leader(other_than=leader)
+    for job in jobs:
+        assert (one.wait_ended(job)["state"], one.output(job)) == ("succeeded", ["a:1"])
+
+
+@pytest.mark.root
+@pytest.mark.full
+def test_a_user_serves_only_what_their_own_account_can_read():
+    with open_directory() as home:
+        accounts = Accounts(home / "accounts")
+        for name in ("alice", "bob"):
+            accounts.add(name)
+        daemon = Daemon(home / "node", command=accounts.command(), env={"PATH": "/usr/bin:/bin"})
+        engine = home / "engine.toml"
+        engine.write_text('command = "exec python3 -m http.server -d {weights} $GPULAYER_PORT"\ncheck = "/"\n')
+        try:
+            daemon.start()
+            alice, bob = UserOf(daemon, "alice"), UserOf(daemon, "bob")
+            for revision in (1, 2):
+                alice.run(
+                    f"cp -r {written(home / 'out', chat_model())} .; echo x > closed; chmod 0 closed", name="train"
+                )
+                serve(alice, "--detach", "train:out", "--engine", str(engine), "--gpus", "0")
+                wait_serving(daemon, revision)
+            for wanted in (gl.model("train:out"), gl.batch(["true"], weights="train:out")):
+                with pytest.raises(gl.PermissionDenied):
+                    bob.client().submit(wanted)
+            assert "Permission denied" in alice.cli("submit", "--weights", "train:closed", "--", "true").stderr
+        finally:
+            daemon.end()
