@@ -10,7 +10,7 @@ import pytest
 
 import gpulayer as gl
 from tests.accounts import Accounts, UserOf, open_directory
-from tests.fakes.hub import FakeHub, chat_model, safetensors
+from tests.fakes.hub import FakeHub, chat_model, gguf, safetensors
 from tests.gateway.harness import request
 from tests.integration.conftest import cancel_live_jobs
 from tests.integration.daemon import Daemon, wait_for
@@ -243,7 +243,9 @@ def test_a_user_serves_only_what_their_own_account_can_read():
             accounts.add(name)
         daemon = Daemon(home / "node", command=accounts.command(), env={"PATH": "/usr/bin:/bin"})
         engine = home / "engine.toml"
-        engine.write_text('command = "exec python3 -m http.server -d {weights} $GPULAYER_PORT"\ncheck = "/"\n')
+        engine.write_text(
+            'command = "exec python3 -m http.server -b $GPULAYER_HOST -d {weights} $GPULAYER_PORT"\ncheck = "/"\n'
+        )
         try:
             daemon.start()
             alice, bob = UserOf(daemon, "alice"), UserOf(daemon, "bob")
@@ -259,3 +261,31 @@ def test_a_user_serves_only_what_their_own_account_can_read():
             assert "Permission denied" in alice.cli("submit", "--weights", "train:closed", "--", "true").stderr
         finally:
             daemon.end()
+
+
+@pytest.mark.full
+def test_new_weights_replace_a_revision_that_has_never_worked(node, tmp_path):
+    training(node, tmp_path / "1", chat_model())()
+    serve(node, "--detach", "train:out", "--setup", "exit 1")
+    node.wait_replica("tuned", lambda replica: replica["last_exit"])
+    training(node, tmp_path / "2", chat_model())()
+    serve(node, "--detach", "train:out")
+    wait_serving(node, 2)
+
+
+@pytest.mark.full
+def test_a_gguf_file_is_served_by_itself(node, tmp_path):
+    engine = tmp_path / "engine.toml"
+    command = "test -f {weights} && exec python3 -m http.server -b $GPULAYER_HOST $GPULAYER_PORT"
+    engine.write_text(f'command = "{command}"\ncheck = "/"\nformats = ["gguf"]\n')
+    training(node, tmp_path, chat_model() | {"my model.gguf": gguf()})()
+    assert "tuned is ready" in serve(node, "train:out/my model.gguf", "--engine", str(engine))
+
+
+@pytest.mark.full
+def test_what_cannot_wait_says_so(node, tmp_path):
+    training(node, tmp_path, chat_model())()
+    assert "JOB:PATH cannot be used" in node.cli("model", "pull", "train:out").stderr
+    for table in ('[models.m]\nsource = "train:out"', '[services.s]\ncommand = ["true"]\nweights = ["train:out"]'):
+        (tmp_path / "cluster.toml").write_text(table)
+        assert "JOB:PATH cannot be used" in node.cli("apply", str(tmp_path / "cluster.toml")).stderr

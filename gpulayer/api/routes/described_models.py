@@ -11,14 +11,17 @@ from starlette.requests import Request
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
+from gpulayer.api.remote.weight_sets import cannot_wait
 from gpulayer.api.routes.description_reader import DescriptionReader, at_path
 from gpulayer.api.routes.model_plans import ModelPlanRequestBody, given_in, new_plan, overridden
+from gpulayer.core.weights.job_sources import resolve_model
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.serving.fallback import BUILD_REPLACED
 from gpulayer.model.serving.plan_record import record_in
 from gpulayer.model.state.applied_set import SetMember
 from gpulayer.model.state.cluster import Job
+from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.wire.api.description import SetName, Whose, checked_label
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.job_spec import spec_from_json
@@ -75,6 +78,11 @@ async def _plan(request: Request, reader: DescriptionReader, label: str, model: 
     owner, user = reader.owner_of(name, model.whose, None if job is None else (job.owner, job.spec))
     # The owner's token opens a gated repository, as it will when the nodes fetch it.
     as_owner = Caller(role="submit" if user is None else "user", name=owner)
+    if any(
+        is_job_path(resolve_model(reader.state, source.model, owner, user, may_clash=True))
+        for source in (body, *body.lora)
+    ):
+        raise cannot_wait()
     given = given_in(body, as_owner)
     document = msgspec.to_builtins(body)
     plan_request = request_digest(_portable(document))

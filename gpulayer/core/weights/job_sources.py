@@ -56,7 +56,7 @@ def resolve_sources(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
     return replace(spec, requirements=replace(needs, weights=weights))
 
 
-def resolve_model(state: ClusterState, text: str, owner: str, user: str | None) -> str:
+def resolve_model(state: ClusterState, text: str, owner: str, user: str | None, *, may_clash: bool = False) -> str:
     """Like `resolve_source`, for the argument of `serve`, in which A:B may also be a name in Ollama's library."""
     if not has_short_form(text):
         return resolve_source(state, text, owner, user)
@@ -71,7 +71,7 @@ def resolve_model(state: ClusterState, text: str, owner: str, user: str | None) 
         ) from None
     # Neither another owner's job nor a service takes a model's name away.
     own = newest_named(state, text.partition(":")[0], {owner})
-    if own is not None and own.spec.kind == "batch":
+    if own is not None and own.spec.kind == "batch" and not may_clash:
         hint = f"use {own.name}:./{path.path} for the job's files, or {name._replace(alias='')} for the model"
         raise Refused(f"{text} is both a name in Ollama's library and a path of your job {own.name}", hint=hint)
     return text
