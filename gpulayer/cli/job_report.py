@@ -112,6 +112,10 @@ def _print_serving(found: JobStatusJson, addresses: Sequence[str]) -> None:
 
 
 def _print_scheduling(found: JobStatusJson) -> None:
+    if models := found.get("uses"):  # absent before 0.6.0, like the next
+        print_line("uses: " + ", ".join(f"{model['name']} (revision {model['revision']})" for model in models))
+    if users := found.get("kept_for"):
+        print_line(f"kept loaded for: {job_names(users)}")
     if "outlook" in found:
         print_outlook(found["outlook"], found["state"])
     elif at_utc := found.get("expected_start_utc"):  # all that release 0.3.0 reports

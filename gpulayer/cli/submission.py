@@ -217,6 +217,9 @@ def _submit_locally(
             "--secret needs a daemon, because a local run has no stored secrets",
             hint=f"start one with `gpulayer up`, or export {variable} and use --env {variable}",
         )
+    if request.spec.uses:
+        message = "--uses needs a daemon, because a local run has no models"
+        raise InvalidRequest(message, hint="start one with `gpulayer up`, and serve the model there")
     _check_workdir(request, is_local=True)
     if request.spec.is_exposed:
         if follow_start is None:

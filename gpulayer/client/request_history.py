@@ -204,6 +204,7 @@ HISTORY = """
 0.5.0 POST /v1/start-services
 0.6.0 GET /v1/jobs/*/new-files
 0.6.0 GET /v1/replica-metrics ?instance
+0.6.0 JOB * uses
 0.6.0 POST /v1/jobs/*/files path replica
 0.6.0 POST /v1/jobs/*/rerun origin origin.id origin.nodes origin.streams origin.streams.columns origin.streams.rows
 0.6.0 POST /v1/jobs/*/rerun origin.streams.stderr origin.streams.stderr=pipe origin.streams.stderr=stdout
@@ -217,6 +218,7 @@ HISTORY = """
 0.6.0 POST /v1/origins/survey boot_id directory inode machine marker programs uid
 0.6.0 POST /v1/policy gateway_only
 0.6.0 POST /v1/prune free
+0.6.0 POST /v1/resources/fits uses
 0.6.0 POST /v1/routes/update ca fallbacks model name secret shared targets targets.name targets.weight timeout_seconds
 0.6.0 POST /v1/runs ?begin_utc ?dry_run checkpoint origin origin.id origin.nodes origin.streams origin.streams.columns
 0.6.0 POST /v1/runs origin.streams.rows origin.streams.stderr origin.streams.stderr=pipe origin.streams.stderr=stdout

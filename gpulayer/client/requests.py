@@ -290,6 +290,7 @@ def batch(
     exclude_node: str | Iterable[str] = (),
     singleton: str | None = None,
     after_each: JobName | Iterable[JobName] = (),
+    uses: str | Iterable[str] = (),
     # End of the generated lines.
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
@@ -304,6 +305,7 @@ def batch(
     - `checkpoint` is a directory in the sandbox that the next attempt finds, on any node. `checkpoint_every_seconds`
       also copies it to another node while the job runs.
     - `exclusive` keeps all other work off its nodes. It gets all their GPUs, so `gpus` is only the least number.
+    - `uses` names served models. They stay loaded for the job, in which `openai.OpenAI()` needs no arguments.
     - `singleton` is a text. The job waits for your earlier batch jobs with that text as their name or `singleton`.
     - `after_each` takes one or several arrays. Each task starts when their tasks with its index have succeeded.
     - `interactive` runs the command in a terminal, for `gpulayer job attach`.

@@ -8,6 +8,7 @@ from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.secret import variable_of
+from gpulayer.model.jobs.used_models import MODEL_VARIABLES
 from gpulayer.model.state.cluster import Job
 
 # The new job gets all that the submitting job has of these, as it would inherit the environment in Slurm.
@@ -45,6 +46,8 @@ def as_submitted_by(parent: JobSpec, spec: JobSpec, *, has_account: bool) -> Job
     )
     # The submitting shell has the secrets as variables, whose values must not be stored with the new job.
     hidden = set(map(variable_of, parent.secrets))
+    if parent.uses:
+        hidden.update(MODEL_VARIABLES)
     made = replace(
         spec,
         requirements=requirements,
@@ -52,6 +55,7 @@ def as_submitted_by(parent: JobSpec, spec: JobSpec, *, has_account: bool) -> Job
         env=tuple(each for each in spec.env if each[0] not in hidden),
         priority=min(spec.priority, parent.priority),
         needs_account=has_account,
+        may_use_unshared=parent.may_use_unshared and bool(spec.uses),
         setup=parent.setup,  # a virtual environment is not shipped
     )
     for each in (requirements, made):

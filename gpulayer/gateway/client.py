@@ -72,9 +72,11 @@ class Clients:
     def is_full(self) -> bool:
         return len(self.open) >= self.connections_max
 
-    def accept(self, sock: socket.socket, address: Any, open_job: JobId | None = None) -> None:
+    def accept(
+        self, sock: socket.socket, address: Any, open_job: JobId | None = None, *, is_plain: bool = False
+    ) -> None:
         """`open_job` is the service whose --expose-port the client has connected to. That port has no TLS."""
-        tls = self.tls if open_job is None else None
+        tls = self.tls if open_job is None and not is_plain else None
         with suppress(OSError):  # the peer has already disconnected
             if not self.is_full:
                 if tls is not None:

@@ -341,6 +341,8 @@ class Intake(Call):
         model = self._received[place.start : end].decode(errors="replace")
         if self.awaits_body and model in self._client.clients.router.models.routes:
             return None  # a route needs the whole form, to change the name or to send it again
+        if self.awaits_body and self._grant.job_key is not None:
+            return None  # a job's name for its model may have to be changed too
         return model
 
     def _drop_body(self) -> None:

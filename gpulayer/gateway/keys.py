@@ -35,6 +35,7 @@ class Grant:
         "former_key",
         "in_cookies",
         "is_explicit",
+        "job_key",
         "keys",
         "open_job",
         "page_policy",
@@ -48,6 +49,8 @@ class Grant:
         self.keys: list[GatewayKey] = []
         """The valid keys."""
         self.secrets: list[bytes] = []
+        self.job_key: GatewayKey | None = None
+        """The key of a job with `--uses`, which has its own names for models. Only `keys` grant access."""
         self.problem = ""
         """Why a key of the request is not valid."""
         self.remedy = ""
@@ -105,6 +108,9 @@ class Grant:
     def refusal(self, service: ExposedService | None = None) -> Refusal:
         create = f"create one with gpulayer token create --role invoke{f' --job {service.name}' if service else ''}"
         if self.keys and service is not None:
+            if all(key.used_models for key in self.keys):
+                text = f"a job's key opens only the models in its --uses that its owner may call, not {service.name}"
+                return Refusal(403, "permission_denied", text, "see /v1/models")
             if all(key.rules.scope == "own_models" for key in self.keys):
                 text = f"this key opens only its owner's models, and {service.name} is not one of them"
                 return Refusal(403, "permission_denied", text, create)
@@ -205,6 +211,8 @@ class Keys:
             return False
         grant.secrets.append(secret)
         grant.keys.append(key)
+        if key.used_models:
+            grant.job_key = key
         return True
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.gateway import url_calls
 from gpulayer.core.gateway.form import is_form, names_one_model
-from gpulayer.core.gateway.key_access import covers
+from gpulayer.core.gateway.key_access import covers, names_for_job
 from gpulayer.core.gateway.request_body import Body
 from gpulayer.gateway.context import Context
 from gpulayer.gateway.destination import ActiveRoute, Destination
@@ -76,6 +76,11 @@ class Models:
         if model is None:
             hint = "send a JSON object or a form with a model field, or use /s/NAME/v1/ for one service"
             raise Refusal(400, "model_required", "the request names no model, or its body is not valid JSON", hint)
+        if grant.job_key is not None and (used := self.of_job(grant).get(model)) is not None:
+            own, known_as = used
+            if not grant.allows(own.spec):
+                raise grant.refusal(own.spec)
+            return Destination(own, head.target, model=known_as)
         service = self._by_model.get(model)
         if service is not None and model not in self.routes:
             key = grant.key_for(service.spec)
@@ -100,6 +105,17 @@ class Models:
             for each in ordered
         )
         return replace(first, others=tuple(others))
+
+    def of_job(self, grant: Grant) -> dict[str, tuple[Service, str]]:
+        """Return the service and the model for each name that a job's key has. They come before any route."""
+        found: dict[str, tuple[Service, str]] = {}
+        for used in grant.job_key.used_models if grant.job_key is not None else ():
+            if (service := self._by_job.get(used.job)) is None:
+                continue
+            for name, model in names_for_job(used, service.spec).items():
+                if name == used.name or name not in found:
+                    found[name] = service, model
+        return found
 
     def is_served(self, model: str) -> bool:
         return bool(self.routes[model].leaves) if model in self.routes else model in self._by_model
@@ -129,7 +145,7 @@ class Models:
 
     def listing(self, grant: Grant) -> Listing:
         models = {}
-        for name in (*self._by_model, *self.routes):
+        for name in self.of_job(grant) if grant.job_key else (*self._by_model, *self.routes):
             with suppress(Refusal):
                 models[name] = self._targets(name, grant)
         return Listing(models)
@@ -138,6 +154,8 @@ class Models:
         return Listing({name: self._targets(name, grant)}, is_single=True)
 
     def _targets(self, model: str, grant: Grant) -> list[tuple[Service, str]]:
+        if (used := self.of_job(grant).get(model)) is not None and grant.allows(used[0].spec):
+            return [used]
         return [(self._by_job[leaf.job], leaf.model) for leaf in self._leaves(model, grant)]
 
     def _leaves(self, model: str, grant: Grant) -> list[Leaf]:

@@ -27,6 +27,7 @@ from gpulayer.gateway.connection import Listener, close_to_silent_hosts
 from gpulayer.gateway.context import Context
 from gpulayer.gateway.exchange import Exchange
 from gpulayer.gateway.host import Host
+from gpulayer.gateway.job_port import JobPort
 from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.router import Router
 from gpulayer.gateway.tcp_relay import Relay
@@ -90,6 +91,8 @@ class Worker:
         self._relays: dict[int, Listener] = {}
         self._relay_problems: list[str] = []
         self._is_rebinding = False
+        self._job_port = JobPort(loop, partial(self.clients.accept, is_plain=True))
+        self._job_keys: frozenset[str] = frozenset()
         self._updates = 0
         self._access: tuple[tuple[GatewayKey, ...], set[tuple[JobId, bool, bool, bool]], object] = (), set(), ()
         """The keys, which services are public, private or shared, and the routes. These seldom change."""
@@ -151,6 +154,7 @@ class Worker:
         )
         if access != self._access:
             self._access = access
+            self._job_keys = frozenset(key.digest for key in routes.keys if key.used_models)
             self.clients.reauthorize()
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self.clients.connections_max = min(CONNECTIONS_MAX, max(1, (descriptors - SPARE_DESCRIPTORS) // 2))
@@ -158,6 +162,8 @@ class Worker:
             # Clients have waited in the listen queue so far, instead of being told that their service is unknown.
             self._listeners.append(Listener(self.loop, self._http, self.clients.accept))
         self._updates += 1
+        if self._exit_at is None:
+            self._job_port.move_to(routes.job_port)
         self._bind_relays()
         self._report()
 
@@ -171,6 +177,7 @@ class Worker:
         rejected = dict(self.clients.rejected)
         self.clients.rejected.clear()
         unreachable = [problem for service in services for problem in service.problems()][:UNREACHABLE_NAMED_MAX]
+        problems = (self._certificates.problem, self._job_port.problem, *self._relay_problems, *unreachable)
         if self._daemon is not None:
             status = wire.WorkerStatus(
                 pid=os.getpid(),
@@ -180,7 +187,7 @@ class Worker:
                 updates=self._updates,
                 is_retiring=self._exit_at is not None,
                 chooser_port=None if chooser is None else chooser.port,
-                problems=tuple(filter(None, (self._certificates.problem, *self._relay_problems, *unreachable))),
+                problems=tuple(filter(None, problems)),
                 loads=tuple(load for spec, load in loads if spec.is_autoscaled or load.held or load.refused),
                 traffic=traffic,
                 rejected=rejected,
@@ -189,6 +196,7 @@ class Worker:
                 version=1,
                 unlisted=tuple(each for service in services for each in service.unlisted()),
                 requests=self.clients.recent.take(),
+                job_keys=self._job_keys if self._job_port.is_listening else None,
             )
             self._daemon.send(status)
 
@@ -242,6 +250,7 @@ class Worker:
             self.clients.reauthorize()
         self._refresh_certificates()
         self._bind_relays()
+        self._job_port.bind()
         self._report()
 
     def _refresh_certificates(self) -> None:
@@ -257,6 +266,7 @@ class Worker:
         if self._http is not None:
             self._http.close()
         self._bind_relays()
+        self._job_port.move_to(0)
         self.clients.retire()
         for link in list(self._chooser.links):
             link.close()

@@ -247,6 +247,7 @@ class Daemon:
             changes=self._changes,
             on_facts=self._host.own_record.set_gateway,
         )
+        self._host.supervisor.set_gateway(self._gateway)
 
     def _make_lifecycle(self, usage: UsageLedger) -> NodeLifecycle:
         return NodeLifecycle(

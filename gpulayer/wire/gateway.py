@@ -89,6 +89,8 @@ class Routes(Struct, frozen=True, kw_only=True, tag=True):
     """The nodes whose gateways may connect."""
     own_runs: dict[str, Endpoint] = {}
     """What they may ask for."""
+    job_port: int = 0
+    """The port on loopback, without TLS, for this node's jobs with `--uses`. 0 while there are none."""
 
 
 class UseGiven(Struct, frozen=True, tag=True):
@@ -125,6 +127,8 @@ class WorkerStatus(Struct, frozen=True, kw_only=True, tag=True):
     """The job, index and attempt of each awaited instance to which it has no request, and will send none."""
     requests: tuple[RequestRecord, ...] = ()
     """The newest requests that have ended since the previous status."""
+    job_keys: frozenset[str] | None = None
+    """The digests of the jobs' keys that it has. None unless it listens on `Routes.job_port`."""
 
 
 class Notice(Struct, frozen=True, kw_only=True, tag=True):

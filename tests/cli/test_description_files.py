@@ -126,6 +126,7 @@ retries = 2
 max-failures = 4
 exclusive = true
 singleton = "a b"
+uses = ["judge", "org/tuned"]
 checkpoint = "state"
 checkpoint-every = "91s"
 slurm = true

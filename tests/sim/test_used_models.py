@@ -17,7 +17,7 @@ HOUR = 3600
 
 def use(world, name, models, seconds=600, owner="", **options):
     used = tuple(UsedModel(name=each, job=f"j-{each}", revision=world.job(each).revision) for each in models)
-    world.submit(replace(batch(name, **{"gpus": 1} | options), used_models=used), seconds, owner)
+    world.submit(replace(batch(name, **{"gpus": 1} | options), used_models=used, may_use_unshared=True), seconds, owner)
 
 
 def with_models(sizes, owner="", **gpus):

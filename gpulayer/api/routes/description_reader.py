@@ -16,7 +16,7 @@ from gpulayer.api.routes.explain import resolved
 from gpulayer.api.routes.jobs import new_job_id
 from gpulayer.api.routes.model_routes import checked_route
 from gpulayer.api.routes.schedules import timed
-from gpulayer.api.routes.user_jobs import check_options, for_user
+from gpulayer.api.routes.user_jobs import check_options, for_user, with_model_rights
 from gpulayer.core.cluster.applied import namesake_of
 from gpulayer.core.cluster.description import Wanted
 from gpulayer.core.cluster.exposure import check_relayed_port
@@ -215,6 +215,11 @@ class DescriptionReader:
         if old is None or old.name != spec.name or given not in (None, old.owner):
             old = schedule_named(self.state, spec.name, given or self.set_owner)
         owner, spec = await self._owned(whose, spec, None if old is None else (old.owner, old.spec))
+        # The file may also create the models in `uses`, so only the runs look for them.
+        if old is not None and spec.uses and spec == replace(old.spec, may_use_unshared=False):
+            spec = old.spec
+        else:
+            spec = with_model_rights(spec, self._caller, owner, None if old is None else old.spec)
         made = timed(body, spec, owner)
         return Wanted(
             "schedules",

@@ -14,11 +14,11 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.pruned_files import prune_files, pruned_earlier
-from gpulayer.api.routes.explain import resolved
+from gpulayer.api.routes.explain import resolved, with_checked_models
 from gpulayer.api.routes.jobs import GIT_HEADERS, commit_job, new_job_id, with_git
 from gpulayer.api.routes.origins import with_callers_origin
 from gpulayer.api.routes.resumption import retain_checkpoints
-from gpulayer.api.routes.user_jobs import check_bundle
+from gpulayer.api.routes.user_jobs import check_bundle, with_model_rights
 from gpulayer.core.cluster import resumption
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
@@ -119,6 +119,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         spec = with_git(request, replace(spec, bundle=body.bundle))
         await check_bundle(request, spec)
     spec = with_callers_origin(spec, body.origin, caller_of_request(request))
+    spec = with_model_rights(spec, caller_of_request(request), owner, job.spec)
+    spec = with_checked_models(state, spec, owner)
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
     if body.resume:
         # The name stays, so that one job at a time resumes a checkpoint, and finds it at the same path.

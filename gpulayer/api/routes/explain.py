@@ -13,6 +13,8 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of, view_of
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.routes.user_jobs import for_user
+from gpulayer.core.cluster.applied import Rejected, error_of
+from gpulayer.core.cluster.model_access import open_models, with_used_models
 from gpulayer.core.cluster.submission import new_job, obstacle_to_wait
 from gpulayer.core.placement.allowed_nodes import sized_for_limit
 from gpulayer.core.placement.explainer import Explainer, ReplicaExplained, Verdict
@@ -22,6 +24,7 @@ from gpulayer.core.placement.refusal import Preempting, Refusal, code_of
 from gpulayer.core.placement.refusal_text import explain as explain_refusal
 from gpulayer.core.placement.refusal_text import summary
 from gpulayer.core.placement.score import describe_score, read
+from gpulayer.core.placement.side_by_side import obstacle_to_use
 from gpulayer.core.views.batches import history_of
 from gpulayer.core.views.dependencies import with_dependency_ids
 from gpulayer.core.views.outlook import with_outlook
@@ -32,6 +35,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import REPLICAS_MAX, TOGETHER_MAX
+from gpulayer.model.scheduling.pool import first_instance
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.units import MILLI, counted
 from gpulayer.wire.api.job_spec import parse_submit
@@ -90,6 +94,17 @@ def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
     return spec
 
 
+def with_checked_models(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
+    """Return a new job's specification with its models. Raises an error if it could never run beside them."""
+    if not spec.uses:
+        return spec
+    if isinstance(found := with_used_models(state, owner, spec), Rejected):
+        raise error_of(found)
+    if (obstacle := obstacle_to_use(state, _as_submitted(state, found, owner))) is not None:
+        raise Refused(f"uses: {obstacle.text}", hint=obstacle.hint, field="uses")
+    return found
+
+
 def _as_submitted(state: ClusterState, spec: JobSpec, owner: str) -> Job:
     return new_job(replace(state, index=state.index + 1), JobId("j-dry-run"), spec, owner=owner)
 
@@ -121,14 +136,17 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     job = _as_submitted(state, spec, owner)
     has_to_wait = bool(job.awaited) or (job.tasks is not None and not job.startable_tasks)
     fetched = without_weights(spec) if job.is_placeholder else spec
-    independent = replace(_as_submitted(state, replace(fetched, after_each=()), owner), awaited=())
+    independent = replace(_as_submitted(state, replace(fetched, after_each=(), used_models=()), owner), awaited=())
+    unloaded = [model.name for model in open_models(state, job).values() if first_instance(model) is None]
+    wait_text = _effect_of_dependencies(state, job) if has_to_wait else f"wait for {_first_names(unloaded)} to load"
+    has_to_wait = has_to_wait or bool(unloaded)
     explained = Explainer(node.planner).explain(state, independent if has_to_wait else job, node.closed_nodes.now())
     fits, verdict_text = _verdict(state, job, explained)
     # With `after`, the queue will be another one by the time that the job joins it.
     outlook = None if fits or has_to_wait else Explainer(node.planner).outlook(state, job, node.closed_nodes.now())
     if has_to_wait:
         fits = False
-        verdict_text = f"would {_effect_of_dependencies(state, job)}; otherwise, {verdict_text}"
+        verdict_text = f"would {wait_text}; otherwise, {verdict_text}"
     # A derived name may be that of a running job, which the planner would then take for this one.
     warning = node.planner.obstacle(node.cluster.observed_state, replace(spec, name=job.id), owner)
     return {

@@ -31,14 +31,15 @@ from gpulayer.api.http.request_context import (
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.remote.weight_sets import with_pinned_weights
-from gpulayer.api.routes.explain import dry_run, resolved
+from gpulayer.api.routes.explain import dry_run, resolved, with_checked_models
 from gpulayer.api.routes.queue_limit import propose_submit
 from gpulayer.api.routes.secrets import require_secrets
-from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
+from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user, with_model_rights
 from gpulayer.core.cluster.applied import Rejected, error_of, name_in_use
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
 from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.job_control import obstacle_to_restart
+from gpulayer.core.cluster.model_access import jobs_keeping
 from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.job_rights import as_submitted_by
 from gpulayer.core.replica.start_errors import next_step
@@ -79,7 +80,7 @@ from gpulayer.wire.api.jobs import (
     with_check_output,
     without_private,
 )
-from gpulayer.wire.api.outlook import jobs_of_rooms, outlook_to_json
+from gpulayer.wire.api.outlook import jobs_of_rooms, other_job, outlook_to_json
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.responses.explain import DryRunJson
 from gpulayer.wire.api.responses.job_actions import (
@@ -190,11 +191,13 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
     check_options(request, asked.spec)
     # A replay must not depend on nodes and jobs that may be gone by now.
     spec = for_user(asked.spec, caller.user)
+    spec = with_model_rights(spec, caller, caller.name)
     if caller.job is not None:
         parent = node.cluster.state.jobs[caller.job.replica.job]
         spec = as_submitted_by(parent.spec, spec, has_account=caller.job_has_account)
     if query.dry_run or key not in node.cluster.state.answers:
         spec = resolved(node.cluster.state, spec, caller.name)
+        spec = with_checked_models(node.cluster.state, spec, caller.name)
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if query.dry_run:
         in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec, caller.name)
@@ -389,6 +392,7 @@ async def _status(
         ),
         outlook=outlook_to_json(current.state, job, outlook),
         reserved_for=jobs_of_rooms(rooms_held_by(job, current.reserved_rooms)),
+        kept_for=[other_job(user) for user in jobs_keeping(current.state, job)],
         sandboxes={attempt.replica.index: path for attempt, path in sandboxes.items() if path is not None},
         sandbox_states={attempt.replica.index: each.sandbox_state for attempt, each in details.items()},
         last_lines={each.replica.index: _last_lines(details[each]) for each in with_lines},

@@ -15,9 +15,9 @@ from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, node_of, view_of
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.weight_sets import with_pinned_weights
-from gpulayer.api.routes.explain import resolved
+from gpulayer.api.routes.explain import resolved, with_checked_models
 from gpulayer.api.routes.jobs import GIT_HEADERS, new_job_id, warning_of, with_git
-from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
+from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user, with_model_rights
 from gpulayer.core.cluster.commands import RemoveSchedule, RunSchedule, SetSchedule, TimeSchedule
 from gpulayer.core.leader.timetable import next_due
 from gpulayer.core.placement.gpu_models import with_gpu_models
@@ -61,10 +61,11 @@ async def create_schedule(request: Request, body: ScheduleRequestBody) -> Schedu
     caller = caller_of_request(request)
     spec = for_user(spec_from_json(body.spec), caller.user)
     spec = with_gpu_models(node.cluster.state, spec)
+    spec = with_model_rights(spec, caller, caller.name)
     made = timed(body, spec, caller.name)
     require_level(node, SetSchedule(schedule=made), node.cluster.state.feature_level)
     check_options(request, spec)
-    resolved(node.cluster.state, spec, caller.name)
+    with_checked_models(node.cluster.state, resolved(node.cluster.state, spec, caller.name), caller.name)
     await check_bundle(request, spec)
     if spec.bundle is not None:
         await require_stored(node, spec.bundle)

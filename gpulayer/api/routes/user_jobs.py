@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 from starlette.requests import Request
 
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.request_context import PEER_REQUEST, caller_of_request, node_of
 from gpulayer.api.remote.bundle_copies import is_uploaded_by
 from gpulayer.model.errors import PermissionDenied
@@ -21,6 +22,14 @@ def for_user(spec: JobSpec, user: str | None) -> JobSpec:
     if spec.requirements.user == user:
         return spec
     return replace(spec, requirements=replace(spec.requirements, user=user))
+
+
+def with_model_rights(spec: JobSpec, caller: Caller, owner: str, before: JobSpec | None = None) -> JobSpec:
+    """Record whether `uses` has an admin's rights. An admin who acts for another owner does not lend them."""
+    if not spec.uses:
+        return spec
+    had_them = before is not None and before.may_use_unshared
+    return replace(spec, may_use_unshared=caller.role == "admin" and (owner == caller.name or had_them))
 
 
 def check_options(request: Request, spec: JobSpec, before: JobSpec | None = None) -> None:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.model_access import is_removed
 from gpulayer.core.cluster.secrets import set_secret
 from gpulayer.model.access.people import (
     CLIENT_SECRET_NAME,
@@ -223,7 +224,7 @@ def refusal_for_removed(state: ClusterState, owner: str) -> Applied | None:
 
     The leader may have accepted the person's own request just before the removal was applied.
     """
-    if owner not in state.removed_people or any(token.user == owner for token in state.tokens.values()):
+    if not is_removed(state, owner):
         return None
     return rejected(state, "refused", f"{owner} was removed", f"first run gpulayer cluster restore-person {owner}")
 

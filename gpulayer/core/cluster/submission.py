@@ -18,6 +18,7 @@ from gpulayer.core.cluster.dependencies import (
 )
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.keys import with_keys_bound
+from gpulayer.core.cluster.model_access import with_used_models
 from gpulayer.core.cluster.owner_limits import obstacle_to_queue, within_limits
 from gpulayer.core.cluster.resumption import resumed
 from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
@@ -74,6 +75,8 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
     if isinstance(name := _name_of(state, command), Rejected):
         return name
     if isinstance(spec := admitted(state, command.owner, command.spec.named(name)), Rejected):
+        return spec
+    if isinstance(spec := with_used_models(state, command.owner, spec), Rejected):
         return spec
     if (conflict := exposure_conflict(state, command.job, spec)) is not None:
         return conflict

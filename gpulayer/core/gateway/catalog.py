@@ -9,6 +9,7 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.model_access import calling_owners, may_be_admin
 from gpulayer.core.gateway.gpu_holders import describe_holders
 from gpulayer.core.gateway.tunnels import with_way
 from gpulayer.core.serving.engines import BUILT_IN
@@ -18,6 +19,7 @@ from gpulayer.model.access.keys import KeyRules, UseLimits
 from gpulayer.model.access.token_counts import HOUR_SECONDS
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Endpoint
+from gpulayer.model.jobs.used_models import jobs_key_id
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import Table
 from gpulayer.model.scheduling.pool import lacks_room, may_postpone, measured_start, ready_at_utc
@@ -68,10 +70,25 @@ def model_routes_of(state: ClusterState) -> tuple[ModelRoute, ...]:
 
 
 def keys_of(state: ClusterState) -> tuple[GatewayKey, ...]:
-    """Return the gateway keys. They depend only on the state's tokens, policy and people."""
+    """Return the gateway keys. They depend only on the state's tokens, policy, people and `calling_owners`."""
     tokens = sorted((token for token in state.tokens.values() if token.role == "invoke"), key=lambda token: token.id)
     limits_of = cache(state.policy.use_limits)
-    return tuple(_key(state, token, limits_of((token.rules or _NO_RULES).owner)) for token in tokens)
+    keys = [_key(state, token, limits_of((token.rules or _NO_RULES).owner)) for token in tokens]
+    return (*keys, *(_template_for_jobs(state, owner) for owner in calling_owners(state)))
+
+
+def _template_for_jobs(state: ClusterState, owner: str) -> GatewayKey:
+    """Return what the keys of an owner's jobs have in common (job_keys.py). No secret has its digest."""
+    person = state.people.get(owner)
+    return GatewayKey(
+        digest="",
+        service=_NO_SERVICE,
+        id=jobs_key_id(owner),
+        expires_at_utc=None if person is None else person.keys_lapse_at_utc,
+        rules=KeyRules(owner=owner, is_own_only=not may_be_admin(state, owner)),
+        owner_limits=state.policy.use_limits(owner),
+        lapses=person is not None,
+    )
 
 
 def in_shards(keys: Iterable[GatewayKey]) -> dict[int, tuple[GatewayKey, ...]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.serving.gateway import ExposedService, GatewayKey
 
 
@@ -11,9 +12,20 @@ def covers(key: GatewayKey, service: ExposedService) -> bool:
         return bool(service.models) and key.rules.owner == service.owner != ""
     if key.rules.scope == "shared_models":
         return bool(service.models) and service.is_for_all_users
-    if key.service and (key.service != service.name or has_changed_owner(key, service)):
+    if key.used_models:
+        if all(used.job != service.job for used in key.used_models):
+            return False
+    elif key.service and (key.service != service.name or has_changed_owner(key, service)):
         return False
     return service.is_for_all_users or _opens_unshared(key, service)
+
+
+def names_for_job(used: UsedModel, service: ExposedService) -> dict[str, str]:
+    """Return the names by which a job may ask one of its services, each with the name that the engine knows."""
+    names = {model: model for model in service.models}
+    if service.models and used.name in (service.name, service.job):
+        names.setdefault(used.name, service.models[0])
+    return names
 
 
 def has_changed_owner(key: GatewayKey, service: ExposedService) -> bool:

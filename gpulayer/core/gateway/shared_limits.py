@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from gpulayer.core.cluster.model_access import calling_owners
 from gpulayer.core.gateway.limits import BATCH_ROWS_MAX, STALE_SECONDS, Bucket, bucket_for
 from gpulayer.model.access.keys import (
     NO_USE_LIMITS,
@@ -140,6 +141,7 @@ class SharedLimits:
 
 def _all_meters(state: ClusterState) -> list[str]:
     owners = {token.rules.owner for token in state.tokens.values() if token.rules is not None}
+    owners.update(calling_owners(state))
     return [*state.tokens, *map(owner_meter, sorted(owners)), *map(outside_meter, sorted(owners))]
 
 

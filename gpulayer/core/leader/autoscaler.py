@@ -335,7 +335,8 @@ class Autoscaler:
         if self._state is not None and self._state.feature_level >= level_of("Measurements.last_wake"):
             held_since = (at - load.held_seconds for at, load in service.reports.values() if now - at < SETTLE_SECONDS)
             service.waking = Waking(requested_at=min(held_since, default=now))
-        return _scale(service, within_range(service.job.spec, 1), "request", now)
+        detail = "" if is_wanted else "a job uses it"
+        return _scale(service, within_range(service.job.spec, 1), "request", now, detail=detail)
 
     def _decide(self, service: _Service, grace_seconds: float, now: Instant) -> Autoscale | None:
         job = service.job
@@ -532,11 +533,18 @@ def _is_news(measured: Measurements, stored: Measurements) -> bool:
     return new is not None and (old is None or max(new, old) > START_CHANGE * min(new, old))
 
 
-def _scale(service: _Service, replicas: int, cause: Cause, now: Instant, not_ready: Sequence[int] = ()) -> Autoscale:
+def _scale(
+    service: _Service, replicas: int, cause: Cause, now: Instant, not_ready: Sequence[int] = (), detail: str = ""
+) -> Autoscale:
     service.retry_at = now + RETRY_SECONDS
     job = service.job
     load = service.load
     decision = Decision(
-        was=job.size, replicas=replicas, cause=cause, in_flight=load.in_flight, arrival_rate=load.arrival_rate
+        was=job.size,
+        replicas=replicas,
+        cause=cause,
+        in_flight=load.in_flight,
+        arrival_rate=load.arrival_rate,
+        detail=detail,
     )
     return service.command(decision=decision, not_ready=tuple(not_ready))

@@ -12,6 +12,7 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.model_access import open_models
 from gpulayer.core.placement.side_by_side import Arrangement, amount_for_one, as_intended, obstacle_to_use
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment, Reason
@@ -100,7 +101,7 @@ class ModelSets:
         return True
 
     def _models_of(self, job: Job) -> list[Job]:
-        models = filter(None, (self._state.jobs.get(each.job) for each in job.spec.used_models))
+        models = open_models(self._state, job).values()
         return [as_intended(model) for model in models if pool.can_be_pinned(model)]
 
     # --- the order ------------------------------------------------------------------------------------------------

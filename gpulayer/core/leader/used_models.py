@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator
 from functools import cache
 
 from gpulayer.core.cluster.commands import KeepModels, ModelKept, ModelUser
+from gpulayer.core.cluster.model_access import may_call, open_models
 from gpulayer.core.leader.model_sets import ModelSets
 from gpulayer.core.leader.node_reports import NodeReported
 from gpulayer.core.leader.planning import Planning
@@ -106,8 +107,9 @@ class UsedModels:
         return users
 
     def _unready(self, state: ClusterState, job: Job, sets: ModelSets) -> Reason | None:
+        models = open_models(state, job)
         for used in job.spec.used_models:
-            model = state.jobs.get(used.job)
+            model = models.get(used.job)
             if model is None or model.id in sets.moves or not self._is_ready(state, model, used, job):
                 return _waiting_for(used, "to be ready")
         return None
@@ -129,7 +131,7 @@ class UsedModels:
     def _changed_models(self, state: ClusterState, sets: ModelSets, users: list[ModelUser]) -> Iterator[ModelKept]:
         priorities: dict[JobId, int] = {}
         for job in (state.jobs[each.job] for each in users if each.stage == "pinned"):
-            for id in (each.job for each in job.spec.used_models if each.job in state.jobs):
+            for id in open_models(state, job):
                 priorities[id] = max(priorities.get(id, 0), job.spec.priority)
         misplaced = _misplaced(state, sets)
         for id in sorted({*self._models, *sets.models, *priorities}):
@@ -167,6 +169,8 @@ def _obstacle(state: ClusterState, job: Job, now_utc: float) -> Reason | None:
     for used in job.spec.used_models:
         if why := _failure(state.jobs.get(used.job), used):
             return Reason(code="dependency_failed", text=f"its model {used.name} {why}")
+        if not may_call(state, job.owner, job.spec, state.jobs[used.job]):
+            return Reason(code="dependency_failed", text=f"its model {used.name} is no longer open to {job.owner}")
     if job.awaited or job.begin_utc or not job.unplaced:
         return NOT_LOADED
     for used in job.spec.used_models:
@@ -196,5 +200,5 @@ def _waiting_for(used: UsedModel, what: str) -> Reason:
     return Reason(
         code="dependency",
         text=f"waiting for its model {used.name} {what}",
-        hint=f"see `gpulayer job status {used.name}`",
+        hint=f"see `gpulayer job status {used.job}`",
     )

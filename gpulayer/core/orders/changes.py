@@ -24,6 +24,8 @@ ORDER_BYTES = 600
 IMAGE_BYTES = 1200
 # A secret's reference, pin, name and nonce.
 SECRET_BYTES = 400
+# A model's name twice, its job and its revision.
+USED_MODEL_BYTES = 320
 
 
 @dataclass(slots=True)
@@ -56,7 +58,7 @@ def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
             outcome_known=replica.outcome is not None and not _serves_its_head(job, instance),
             next_image=job.next_image(instance),
             secrets=assigned_secrets(state, job, job.spec_of(instance.revision)),
-            owner=job.owner if job.spec.slurm or _has_cache(job.spec_of(instance.revision)) else "",
+            owner=job.owner if _needs_owner(job.spec_of(instance.revision)) else "",
             job_number=job.number,
             save_seconds_max=job.save_seconds_max,
             is_first_rank_gone=_saves_as_gang(job) and not job.replicas[0].instances,
@@ -69,8 +71,8 @@ def _saves_as_gang(job: Job) -> bool:
     return bool(job.save_seconds_max) and job.spec.nodes is not None
 
 
-def _has_cache(spec: JobSpec) -> bool:
-    return spec.cache is not None or is_cached(spec.setup)
+def _needs_owner(spec: JobSpec) -> bool:
+    return spec.slurm or bool(spec.used_models) or spec.cache is not None or is_cached(spec.setup)
 
 
 def _serves_its_head(job: Job, instance: Assignment) -> bool:
@@ -101,6 +103,7 @@ def bytes_of(order: Order) -> int:
     peers = sum(len(each) + 2 for each in (*gang.peers, *gang.nodes)) if gang is not None else 0
     images = sum(IMAGE_BYTES for image in (spec.image, order.next_image) if image is not None)
     variables += sum(SECRET_BYTES + len(each.value.ciphertext) for each in order.secrets)
+    words += USED_MODEL_BYTES * len(spec.used_models)
     return ORDER_BYTES + images + words + variables + peers + (0 if spec.check is None else spec.check.size)
 
 

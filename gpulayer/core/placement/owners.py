@@ -132,7 +132,10 @@ class Owners:
     def refusal(self, job: Job, replicas: int, node: str = "") -> OverQuota:
         """Return the refusal for this many replicas that start together."""
         limits = self._against_limits(job, replicas, self._reservations.on_limits(job, starts_now=True).binding)
-        return replace(min(limits, key=lambda each: each.room), node=node)
+        tightest = min(limits, key=lambda each: each.room)
+        charged = (model for model in self._index.queue.charged.values() if job.owner in model.charged_to)
+        names = sorted(model.name for model in charged if _needed(model, tightest.resource or "gpus_milli"))
+        return replace(tightest, node=node, charged_models=tuple(names))
 
     def spared_model(self, job: Job) -> Job | None:
         """Return the owner's largest model in use beside which the job could run. It keeps its part of the limits."""

@@ -79,6 +79,8 @@ class OverQuota(Struct, frozen=True, kw_only=True):
     """What is kept for the owner's jobs that are earlier in the queue."""
     models_milli: int = 0
     """What is kept for the owner's sleeping models."""
+    charged_models: tuple[str, ...] = ()
+    """The models of others that are a part of `used_milli`, because the owner's jobs keep them loaded."""
 
     @property
     def left_milli(self) -> int:

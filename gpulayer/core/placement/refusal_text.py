@@ -103,9 +103,10 @@ def _sentence(refusal: Refusal, where: str) -> str:
             reserved = f"{shown(refusal.reserved_milli)} reserved for earlier jobs, " if refusal.reserved_milli else ""
             if refusal.models_milli:
                 reserved += f"{shown(refusal.models_milli)} kept for models in use, "
-            return (
-                f"the {what} of {owner} is {shown(quota)}: {shown(used)} in use, {reserved}{shown(needed)} more needed"
-            )
+            in_use = f"{shown(used)} in use"
+            if refusal.charged_models:
+                in_use += f" (including {', '.join(refusal.charged_models)}, kept loaded by --uses)"
+            return f"the {what} of {owner} is {shown(quota)}: {in_use}, {reserved}{shown(needed)} more needed"
         case PinnedElsewhere(pinned=pinned):
             return f"{where} skipped: the job is pinned to {pinned}"
         case NotChosen(lacks_origin=True):

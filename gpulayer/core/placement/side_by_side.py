@@ -105,7 +105,8 @@ def amount_for_one(job: Job, resource: Limited) -> int:
 
 def obstacle_to_use(state: ClusterState, job: Job) -> Reason | None:
     """Return why a job could never run beside its models, even if the cluster had no other work."""
-    live = (model for each in job.spec.used_models if (model := state.jobs.get(each.job)) and model.is_live)
+    ids = dict.fromkeys(used.job for used in job.spec.used_models)  # a base and its adapter are one service
+    live = (model for id in ids if (model := state.jobs.get(id)) and model.is_live)
     models = [replace(as_intended(model), pin=None) for model in live]
     charged = {
         owner: [model for model in models if model.owner == owner] for owner in sorted(each.owner for each in models)

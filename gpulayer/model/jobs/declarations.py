@@ -731,6 +731,7 @@ class JobFields(Struct, frozen=True, kw_only=True):
     inputs: tuple[Input, ...] = ()
     """Not an option: the paths that a request gave in `after` and `after_any`."""
     used_models: tuple[UsedModel, ...] = ()
+    """Not an option: what `uses` meant at the submit (core/cluster/model_access.py)."""
     git: str | None = None
     """Not an option: the state of the bundle's directory (model/jobs/git.py)."""
     indices: Annotated[
@@ -901,6 +902,21 @@ class JobFields(Struct, frozen=True, kw_only=True):
     ] = False
     origin: Origin | None = None
     """Not an option: the shell from which `gpulayer run` has submitted it."""
+    uses: Annotated[
+        tuple[str, ...],
+        option(
+            "models",
+            "Start when this served model is ready, keep it loaded, and set $OPENAI_BASE_URL and $OPENAI_API_KEY.",
+            metavar="MODEL",
+            group="queue",
+            nullable=True,
+            batch_only=True,
+            updatable=False,
+            since=Since(5, "jobs that use models"),
+        ),
+    ] = ()
+    may_use_unshared: bool = False
+    """Not an option: an admin has submitted it, so `uses` may name every model that is not private."""
 
 
 OPTIONS: Mapping[str, Option] = {each.attribute: each for each in options_of(JobFields)}

@@ -31,7 +31,7 @@ def validate_exposure(spec: Struct, options: Mapping[str, Option]) -> None:
         no_port = Setting(options["port"], False)
         problem = " needs a port, and this service has none"
         raise InvalidOption(options[next(iter(given))], problem, hint="remove {field} or {no_port}", no_port=no_port)
-    _validate_models(options["models"], given.get("models", ()))
+    validate_model_names(options["models"], given.get("models", ()))
     if "expose_port" in given:
         _validate_port(options["expose_port"], given["expose_port"])
     if given.get("balance") == "gpu" and not options["gpus_milli"].value_in(spec):
@@ -56,10 +56,10 @@ def validate_exposure(spec: Struct, options: Mapping[str, Option]) -> None:
         _validate_autoscaling(spec, given, options)
 
 
-def _validate_models(option: Option, names: tuple[str, ...]) -> None:
-    if len(names) > MODELS_MAX:
+def validate_model_names(option: Option, names: tuple[str, ...], most: int = MODELS_MAX) -> None:
+    if len(names) > most:
         problem = ": {count} names are too many"
-        raise InvalidOption(option, problem, hint="use at most {most}", count=len(names), most=MODELS_MAX)
+        raise InvalidOption(option, problem, hint="use at most {most}", count=len(names), most=most)
     for name in names:
         if not name or not name.isprintable() or name != name.strip():
             hint = "use printable characters without surrounding spaces, such as meta-llama/Llama-3.1-8B"

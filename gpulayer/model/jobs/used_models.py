@@ -10,6 +10,10 @@ from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Reason
 
 USED_MODELS_MAX = 8
+KEY_VARIABLE = "OPENAI_API_KEY"
+# LangChain and LlamaIndex read the second one, and would send the job's key to an inherited address.
+URL_VARIABLES = ("OPENAI_BASE_URL", "OPENAI_API_BASE")
+MODEL_VARIABLES = (KEY_VARIABLE, *URL_VARIABLES)
 NOT_LOADED = Reason(code="dependency", text="waiting for its models")
 
 UseStage: TypeAlias = Literal["", "charged", "pinned"]
@@ -30,3 +34,8 @@ class ModelPin(Struct, frozen=True, kw_only=True):
     """The highest of those jobs. Only work above it may take the replica."""
     nodes: tuple[NodeId, ...] = ()
     """If set, it starts only there, because elsewhere it has left no room for those jobs."""
+
+
+def jobs_key_id(owner: str) -> str:
+    """Return the id under which the requests of all jobs of an owner are counted, which keeps the ledger small."""
+    return f"jobs-of-{owner}"

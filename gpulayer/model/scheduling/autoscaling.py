@@ -141,7 +141,7 @@ def describe_decision(decision: Decision) -> str:
     """Describe the cause of a decision, with its numbers."""
     load = f"{decision.in_flight} in flight, {decision.arrival_rate:.3g} requests/s"
     return {
-        "request": f"a request arrived ({load})",
+        "request": decision.detail or f"a request arrived ({load})",
         "load": f"the load rose ({load})",
         "unneeded": f"the load fell ({load})" if decision.replicas else "the service is idle",
         "range": "the count was outside the range",

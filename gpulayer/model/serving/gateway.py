@@ -13,6 +13,7 @@ from msgspec import Struct
 from gpulayer.model.access.keys import NO_USE_LIMITS, KeyRules, UseLimits
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import LOOPBACK, Endpoint
+from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.serving.model_route import ModelRoute
 
@@ -116,6 +117,8 @@ class GatewayKey(Struct, frozen=True, kw_only=True):
     """A sign-in of its owner postpones `expires_at_utc`."""
     stays_inside: bool = False
     """None of its requests may go to a URL."""
+    used_models: tuple[UsedModel, ...] = ()
+    """Set for a job's key, which opens only these services (core/gateway/job_keys.py)."""
 
     @property
     def flow(self) -> str:

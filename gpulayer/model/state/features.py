@@ -337,7 +337,10 @@ _ROWS: tuple[Feature, ...] = (
     Feature(
         level=5,
         name="jobs that use models",
-        formats=("JobSpec.used_models", "KeepModels", "Job.use_stage", "Job.models_wait", "Job.pin", "Job.charged_to"),
+        formats=(
+            *("JobSpec.used_models", "JobSpec.may_use_unshared", "GatewayKey.used_models"),
+            *("KeepModels", "Job.use_stage", "Job.models_wait", "Job.pin", "Job.charged_to"),
+        ),
     ),
     Feature(level=5, name="waiting for a reboot", formats=("NoteShutdown", "Node.shutdown")),
     # Not gated: older nodes ignore these fields.

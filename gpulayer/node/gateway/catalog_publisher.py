@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from gpulayer.core.cluster.model_access import calling_owners
 from gpulayer.core.gateway.catalog import in_shards, keys_of, model_routes_of, services_of, sign_in_url_of
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.ids import NodeId
@@ -59,7 +60,7 @@ class CatalogPublisher:
 
     def _update_keys(self, state: ClusterState) -> list[int]:
         """Derive the keys unless their sources are unchanged, and return the shards that have changed."""
-        sources = (state.tokens, state.policy, state.people, state.feature_level)
+        sources = (state.tokens, state.policy, state.people, state.feature_level, calling_owners(state))
         if sources == self._sources:  # quick, because a tuple first compares its items by identity
             return []
         self._sources, before = sources, self._shards

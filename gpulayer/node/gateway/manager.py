@@ -22,6 +22,7 @@ from gpulayer import __version__
 from gpulayer.api.components.changes import Changes
 from gpulayer.api.routes.sign_in import origin_of_api
 from gpulayer.core.gateway.catalog import routes_of, withdrawn_instances
+from gpulayer.core.gateway.job_keys import calling_jobs, digest_of, keys_of_jobs, secret_of
 from gpulayer.core.gateway.recent_requests import worth_logging
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.core.gateway.tunnels import members_of, own_runs
@@ -30,13 +31,15 @@ from gpulayer.model.access.keys import UseUpdate
 from gpulayer.model.access.trust import KeyRing
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.limits import PORTS_MAX
+from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.address import Address
 from gpulayer.model.nodes.node_view import Table
-from gpulayer.model.serving.gateway import Catalog, GatewayFacts
+from gpulayer.model.serving.gateway import Catalog, GatewayFacts, GatewayKey
 from gpulayer.model.serving.request_record import RequestRecord
 from gpulayer.model.state.features import level_of
 from gpulayer.node.config import Config
 from gpulayer.node.gateway.catalog_store import CatalogStore
+from gpulayer.node.gateway.job_access import JobAccessStore
 from gpulayer.node.gateway.request_log import RequestLog
 from gpulayer.node.gateway.url_keys import opened_keys
 from gpulayer.node.gateway.worker_process import DIRECTORY_NAME, WorkerProcess, found_in
@@ -61,6 +64,8 @@ RETRY_SECONDS = 2.0
 CLOSE_SECONDS_MAX, CLOSED_SECONDS = 3.0, 10.0
 # How long `status` mentions a worker that hung.
 WARNING_SECONDS = 600.0
+# How long a job's start waits for its key.
+KEY_SECONDS_MAX = 60.0
 # A smaller range of service ports has none to spare for the chooser.
 SPARE_PORT_FROM = 100
 _USE_LEVEL = level_of("UseReport")
@@ -86,6 +91,7 @@ class Gateway:
         self._traffic = traffic
         self._requests = RequestLog(config.data_dir, traffic.recent, store.catalog.value.keys)
         self._table = table
+        self._job_access = JobAccessStore(config.data_dir)
         self._changes = changes
         self._on_facts = on_facts
         self._directory = config.data_dir / DIRECTORY_NAME
@@ -145,12 +151,14 @@ class Gateway:
         with trio.move_on_after(SETTLE_SECONDS_MAX):
             await self._changes.wait_until(lambda: self._context.session.is_current and _is_complete(self._table()))
         while True:
-            began = perf_counter()
             seen = self._changes.version
+            job_port, job_keys = await self._update_job_access()
+            began = perf_counter()
             catalog = self._store.catalog.value
             self._requests.set_keys(catalog.keys)
             routes = wire.Routes(
-                keys=catalog.keys,
+                keys=catalog.keys + job_keys,
+                job_port=job_port,
                 has_leader=self._context.session.is_current,
                 model_routes=catalog.routes,
                 inherited_ports=self._inherited_ports,
@@ -188,6 +196,46 @@ class Gateway:
             self._url_keys = opened_keys(catalog.routes, ring, self._config.secrets_keys)
         return self._url_keys
 
+    # --- jobs that use models ---
+
+    async def _update_job_access(self) -> tuple[int, tuple[GatewayKey, ...]]:
+        """Return the port and the keys for this node's jobs."""
+        jobs = calling_jobs(self._context.orders.values())
+        if jobs:
+            await self._job_access.create()
+        elif self._context.session.is_current:
+            await self._job_access.discard()
+        if (access := self._job_access.current) is None:
+            return 0, ()
+        return access.port, keys_of_jobs(access.seed, jobs, self._store.catalog.value.keys)
+
+    async def wait_for_key(self, job: JobId) -> Reason | None:
+        """Wait until every worker on the jobs' port accepts the job's key, or return why they do not."""
+        self._changes.notify()
+        with trio.move_on_after(KEY_SECONDS_MAX):
+            await self._workers_changed.wait_for(lambda _: self._accepts_key_of(job))
+            return None
+        text = f"the gateway of {self._config.name} did not accept the job's key within {KEY_SECONDS_MAX:g}s"
+        if cause := self._job_access.problem or "; ".join(self._facts.problems):
+            text += f": {cause}"
+        return Reason(code="spawn_failed", text=text, hint="see `gpulayer status`")
+
+    def _accepts_key_of(self, job: JobId) -> bool:
+        access = self._job_access.current
+        routes = self._routes.value
+        if access is None or routes is None:
+            return False
+        digest = digest_of(access.seed, job)
+        # Between two tasks of an array, a worker may still report a key that it is about to lose.
+        if all(key.digest != digest for key in routes.keys):
+            return False
+        of_workers = [status.job_keys for status in self._serving() if status.job_keys is not None]
+        return bool(of_workers) and all(digest in digests for digests in of_workers)
+
+    def port_and_key(self, job: JobId) -> tuple[int, str] | None:
+        access = self._job_access.current
+        return None if access is None else (access.port, secret_of(access.seed, job))
+
     # --- workers ---
 
     def _current(self) -> dict[int, WorkerProcess]:
@@ -207,6 +255,8 @@ class Gateway:
 
     def _needs_tunnels(self) -> bool:
         """Closed replicas must stay reachable although this node's port or certificate for clients is unusable."""
+        if self._job_access.current is not None:
+            return True  # the worker for tunnels also serves this node's jobs
         replicas = self._table().nodes[self._context.own].replicas.values()
         return self._store.catalog.value.is_gateway_only or any(each.is_on_loopback for each in replicas)
 

@@ -32,6 +32,7 @@ from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.port_filter import PortFilter
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.run_account import RunAccount
+from gpulayer.runtime.process.run_models import JobGateway
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import Json, Spawner
 from gpulayer.runtime.storage.origin_store import OriginStore
@@ -108,6 +109,7 @@ class Services:
     provide_inputs: ProvideInputs = no_inputs
     provide_requeued_files: ProvideRequeuedFiles = no_requeued_files
     serve_job: ServeJob = no_api
+    gateway: JobGateway | None = None
     weights: WeightFetcher | None = None
     checkpoints: Restorer | None = None
     isolates_gpus: bool = False

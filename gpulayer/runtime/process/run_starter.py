@@ -42,6 +42,7 @@ from gpulayer.runtime.process.run_container import RunContainer, check_volumes, 
 from gpulayer.runtime.process.run_gate import pass_gate
 from gpulayer.runtime.process.run_image import RunImage
 from gpulayer.runtime.process.run_inputs import place_inputs
+from gpulayer.runtime.process.run_models import model_variables
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_origin import RunOrigin, checkpoint_in_place
 from gpulayer.runtime.process.run_requeue import earlier_files, place_requeued_files
@@ -150,7 +151,14 @@ class RunStarter:
             return failure
         if order.spec.image is not None and (failure := await self._prepare_image(run, order)):
             return StartRefused(run=run, reason=failure) if failure.code in IMAGE_FAILURES else failure
-        return await await_files(self._context, order, run)
+        return await await_files(self._context, order, run) or await self._wait_for_key(run, order)
+
+    async def _wait_for_key(self, run: int, order: Order) -> Reason | None:
+        gateway = self._services.gateway
+        if gateway is None or not order.spec.used_models:
+            return None
+        wait = partial(gateway.wait_for_key, self._context.id.replica.job)
+        return await self._context.until_stopped(run, wait, "the gateway was getting its key")
 
     async def _lock_devices(self, run: int, order: Order) -> Reason | StartRefused | None:
         context = self._context
@@ -503,6 +511,9 @@ class RunStarter:
         )
         env |= sharing_variables(self._gpu_readings())
         env |= socket_variables(self._context)
+        gateway = self._services.gateway if order.spec.used_models else None
+        if gateway is not None and (access := gateway.port_and_key(self._context.id.replica.job)):
+            env |= model_variables(env, *access)
         return with_cache_variables(self._context, order, with_setup(self._context, order, env))
 
     def _gpu_readings(self) -> list[DeviceReading]:

@@ -69,6 +69,7 @@ from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.port_filter import ClosedPorts, PortFilter
 from gpulayer.runtime.process.ports import Ports
+from gpulayer.runtime.process.run_models import JobGateway
 from gpulayer.runtime.process.run_terminal import RunTerminal
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.session_command import Surroundings
@@ -241,6 +242,9 @@ class Supervisor:
         finally:
             self._nursery = None
             await self._services.spawner.aclose()
+
+    def set_gateway(self, gateway: JobGateway) -> None:
+        self._services.gateway = gateway
 
     def perform(self, effect: AttemptEffect) -> None:
         """Queue an effect without blocking. Reports and announcements are ignored; the daemon routes those."""

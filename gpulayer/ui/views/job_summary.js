@@ -106,6 +106,8 @@ function summary(job, address) {
       "Kept warm": scaling?.spare_replicas > 0 && `${scaling.spare_replicas} unneeded, until the room is needed`,
       "Expected wait": wait === null ? "unknown" : wait > 0 && duration(Math.ceil(wait)),
       "Last wake": scaling?.last_wake && wakePhases(scaling.last_wake),
+      Uses: job.uses?.length > 0 && otherJobs(job.uses),
+      "Kept loaded for": job.kept_for?.length > 0 && otherJobs(job.kept_for),
       "Waiting for its GPUs": job.reserved_for?.length > 0 && otherJobs(job.reserved_for),
       "Last scaling": scaling?.last_decision && [
         scaling.last_decision.text,

@@ -32,6 +32,14 @@ const FIELDS = [
     flag: (mib) => ["--memory", `${mib}MiB`],
   },
   { key: "priority", label: "Priority", type: "number", placeholder: "50" },
+  {
+    key: "uses",
+    label: "Models that it calls",
+    kind: "batch",
+    placeholder: "tuned, judge",
+    json: (names) => names.split(/\s*,\s*/).filter(Boolean),
+    flag: (names) => names.flatMap((name) => ["--uses", name]),
+  },
   { key: "image", label: "Container image" },
   { key: "workdir", label: "Working directory on the node" },
   {

@@ -306,6 +306,12 @@ class SetAsideJson(TypedDict):
     command: Annotated[str, doc("Fetches them.")]
 
 
+class UsedModelJson(TypedDict):
+    name: str
+    job: Annotated[str, doc("The id of its service.")]
+    revision: Annotated[int, doc("The newest one at the submit.")]
+
+
 class JobStatusJson(JobFields):
     set_aside: Annotated[list[SetAsideJson], doc("What the latest 10 restores of a checkpoint have left out.")]
     interruptions: Annotated[
@@ -321,6 +327,8 @@ class JobStatusJson(JobFields):
         doc("When its next waiting replica starts. A service at zero is treated as just woken. Otherwise null."),
     ]
     reserved_for: Annotated[list[OtherJob], doc("The waiting jobs that have reserved GPUs which this job holds.")]
+    uses: Annotated[list[UsedModelJson], doc("The models that it calls.")]
+    kept_for: Annotated[list[OtherJob], doc("Up to 20 of the jobs for which this model stays loaded.")]
     command: Annotated[list[str], doc("Empty for a user who does not own the job, like all of its output.")]
     workdir: Annotated[str | None, doc("Its --workdir. null in a sandbox, and for a user who does not own the job.")]
     image: Annotated[JobImage | None, doc("null for a job that runs without a container.")]
@@ -513,6 +521,7 @@ def full_status(
     autoscaling: AutoscalingJson | None = None,
     outlook: OutlookJson | None = None,
     reserved_for: Sequence[OtherJob] = (),
+    kept_for: Sequence[OtherJob] = (),
     sandbox_states: Mapping[int, SandboxState | None] | None = None,
 ) -> JobStatusJson:
     """Return a job's full status. `sandboxes` and `last_lines` are by replica index."""
@@ -529,6 +538,8 @@ def full_status(
         "expected_start_utc": None if outlook is None or view.state == "idle" else outlook["start_by_utc"],
         "outlook": outlook,
         "reserved_for": list(reserved_for),
+        "uses": [{"name": used.name, "job": used.job, "revision": used.revision} for used in spec.used_models],
+        "kept_for": list(kept_for),
         "gateway": gateway_to_json(spec),
         "command": list(spec.argv),
         "workdir": spec.workdir,

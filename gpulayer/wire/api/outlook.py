@@ -59,7 +59,7 @@ def outlook_to_json(state: ClusterState, job: Job, outlook: Outlook | None) -> O
         "nodes": [state.nodes[id].name for id in dict.fromkeys(outlook.nodes)],
         "in_the_way": [
             {
-                **_other_job(state.jobs[each.job]),
+                **other_job(state.jobs[each.job]),
                 "replica": each.replica,
                 "node": state.nodes[each.node].name,
                 "how": each.how,
@@ -67,11 +67,11 @@ def outlook_to_json(state: ClusterState, job: Job, outlook: Outlook | None) -> O
             }
             for each in outlook.in_the_way
         ],
-        "behind": [_other_job(state.jobs[id]) for id in outlook.behind],
+        "behind": [other_job(state.jobs[id]) for id in outlook.behind],
     }
 
 
-def _other_job(job: Job) -> OtherJob:
+def other_job(job: Job) -> OtherJob:
     return {"job": job.id, "name": job.name, "owner": job.owner or None}
 
 

@@ -17,6 +17,7 @@ from gpulayer.model.jobs.limits import (
     VOLUMES_MAX,
 )
 from gpulayer.model.jobs.name_lists import NODE_NAME_PATTERN, checked_gpu_models, checked_node_names, checked_volumes
+from gpulayer.model.jobs.used_models import USED_MODELS_MAX
 from gpulayer.model.jobs.variables import RESERVED_ON_NODES
 from gpulayer.model.serving.gateway import MODEL_BYTES_MAX, MODELS_MAX
 from gpulayer.model.trees import weights
@@ -105,7 +106,8 @@ class Models(_OneOrSeveral):
 
     def request_schema(self) -> Json:
         name = schema.text(pattern=_MODEL, maxLength=MODEL_BYTES_MAX)
-        return {"anyOf": [name, schema.array(name, maxItems=MODELS_MAX, uniqueItems=True), {"type": "null"}]}
+        most = USED_MODELS_MAX if self.option.attribute == "uses" else MODELS_MAX
+        return {"anyOf": [name, schema.array(name, maxItems=most, uniqueItems=True), {"type": "null"}]}
 
 
 class Jobs(_Strings):

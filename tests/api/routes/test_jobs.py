@@ -113,7 +113,7 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         "weights": [],
         "software": None,
         **dict.fromkeys(("indices", "checkpoint", "checkpoint_every_seconds", "stop_target")),
-        **{key: [] for key in ("after_any", "after_each", "on_nodes", "exclude_node")},
+        **{key: [] for key in ("after_any", "after_each", "on_nodes", "exclude_node", "uses")},
         "exclusive": False,
         "singleton": None,
         "interactive": False,

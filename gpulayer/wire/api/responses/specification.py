@@ -118,4 +118,5 @@ class Specification(TypedDict):
     singleton: str | None
     after_each: list[str]
     movable: bool
+    uses: list[str]
     # End of the generated lines.

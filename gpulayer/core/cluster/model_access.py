@@ -1,0 +1,88 @@
+"""Find the models that `--uses` names, among those that the job's owner may call. Pure."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Rejected
+from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.used_models import UsedModel
+from gpulayer.model.state.cluster import ClusterState, Job
+
+_NAMES_SHOWN = 8
+_JOBS_SHOWN = 20
+
+
+def with_used_models(state: ClusterState, owner: str, spec: JobSpec) -> JobSpec | Rejected:
+    """Return the specification with what its names mean now."""
+    if not spec.uses:
+        return spec
+    live = (job for job in state.job_table.active.values() if job.stopping is None)
+    models = [job for job in live if job.intended_spec.models and may_call(state, owner, spec, job)]
+    used = []
+    for name in spec.uses:
+        model = _model_named(name, owner, models)
+        if model is None:
+            return _not_found(name, owner, models)
+        used.append(UsedModel(name=name, job=model.id, revision=model.newest_revision))
+    return replace(spec, used_models=tuple(used))
+
+
+def _model_named(name: str, owner: str, models: list[Job]) -> Job | None:
+    """The owner's own service comes first, so that nobody can attract a job's prompts by the choice of a name."""
+    with_id = [model for model in models if model.id == name]
+    matches = [model for model in models if name in model.intended_spec.models]
+    matches += [model for model in models if model.name == name]
+    own = [model for model in matches if model.owner == owner]
+    return next(iter(with_id or own or matches), None)
+
+
+def _not_found(name: str, owner: str, models: list[Job]) -> Rejected:
+    """The response is the same for a model that is closed to the owner."""
+    hint = "serve it first, or ask its owner to share it; for a route, name one of its models"
+    if models:
+        hint += f"; available: {', '.join(sorted(model.name for model in models)[:_NAMES_SHOWN])}"
+    message = f"uses: there is no model named {name} that {owner} may call"
+    return Rejected(code="not_found", message=message, hint=hint, field="uses")
+
+
+def may_call(state: ClusterState, owner: str, spec: JobSpec, model: Job) -> bool:
+    """Return whether a key that the job's owner has created would open the model (core/gateway/key_access.py)."""
+    if is_removed(state, owner):
+        return False
+    if model.owner == owner or model.spec.shared or model.spec.public:
+        return True
+    return spec.may_use_unshared and may_be_admin(state, owner) and not model.spec.private
+
+
+def open_models(state: ClusterState, job: Job) -> dict[JobId, Job]:
+    """Return the job's models that its owner may still call. Two of its names may mean the same one."""
+    models = filter(None, (state.jobs.get(used.job) for used in job.spec.used_models))
+    return {model.id: model for model in models if may_call(state, job.owner, job.spec, model)}
+
+
+def jobs_keeping(state: ClusterState, model: Job) -> list[Job]:
+    """Return the oldest of the jobs for which a model stays loaded."""
+    if model.pin is None:
+        return []
+    pinning = (job for job in state.live_jobs() if job.use_stage == "pinned")
+    users = [job for job in pinning if model.id in open_models(state, job)]
+    return sorted(users, key=lambda job: job.submitted_at_index)[:_JOBS_SHOWN]
+
+
+def may_be_admin(state: ClusterState, owner: str) -> bool:
+    """The state has the roles only of the people who sign in."""
+    person = state.people.get(owner)
+    return person is None or person.role == "admin"
+
+
+def is_removed(state: ClusterState, owner: str) -> bool:
+    """An admin may have given a removed name a token since."""
+    return owner in state.removed_people and all(token.user != owner for token in state.tokens.values())
+
+
+def calling_owners(state: ClusterState) -> list[str]:
+    """Return the owners whose placed jobs need keys."""
+    owners = {job.owner for job in state.job_table.active.values() if job.spec.used_models}
+    return sorted(owner for owner in owners if not is_removed(state, owner))
