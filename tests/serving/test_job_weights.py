@@ -289,3 +289,16 @@ def test_what_cannot_wait_says_so(node, tmp_path):
     for table in ('[models.m]\nsource = "train:out"', '[services.s]\ncommand = ["true"]\nweights = ["train:out"]'):
         (tmp_path / "cluster.toml").write_text(table)
         assert "JOB:PATH cannot be used" in node.cli("apply", str(tmp_path / "cluster.toml")).stderr
+
+
+@pytest.mark.full
+def test_a_job_that_uses_the_model_sees_the_weights_of_each_new_training(node, tmp_path):
+    url = "os.environ['OPENAI_BASE_URL'].replace('/v1', '/s/tuned/version')"
+    fetch = f"import os, urllib.request; print(urllib.request.urlopen({url}).read())"
+    for name, file in (("first", "vocab.txt"), ("second", "merges.txt")):
+        end = training(node, tmp_path / name, chat_model() | {file: b"v"})
+        serve(node, "--detach", "train:out", "--model", name)
+        job = node.batch([*PYTHON, "-c", fetch], uses=["tuned", name])
+        end()
+        assert node.wait_ended(job)["state"] == "succeeded"
+        assert file in node.output(job)[0]

@@ -19,7 +19,7 @@ def with_used_models(state: ClusterState, owner: str, spec: JobSpec) -> JobSpec 
     if not spec.uses:
         return spec
     live = (job for job in state.job_table.active.values() if job.stopping is None)
-    models = [job for job in live if job.intended_spec.models and may_call(state, owner, spec, job)]
+    models = [job for job in live if _newest_names(job) and may_call(state, owner, spec, job)]
     used = []
     for name in spec.uses:
         model = _model_named(name, owner, models)
@@ -29,10 +29,16 @@ def with_used_models(state: ClusterState, owner: str, spec: JobSpec) -> JobSpec 
     return replace(spec, used_models=tuple(used))
 
 
+def _newest_names(model: Job) -> tuple[str, ...]:
+    """A revision that waits for its weights is not planned yet, so it may keep the present names."""
+    coming = () if model.pending is None else model.pending.spec.models
+    return (*model.intended_spec.models, *coming)
+
+
 def _model_named(name: str, owner: str, models: list[Job]) -> Job | None:
     """The owner's own service comes first, so that nobody can attract a job's prompts by the choice of a name."""
     with_id = [model for model in models if model.id == name]
-    matches = [model for model in models if name in model.intended_spec.models]
+    matches = [model for model in models if name in _newest_names(model)]
     matches += [model for model in models if model.name == name]
     own = [model for model in matches if model.owner == owner]
     return next(iter(with_id or own or matches), None)
