@@ -48,6 +48,17 @@ def test_a_job_starts_after_its_models_beside_a_sweep_and_keeps_them():
     assert (result(world, "eval"), world.job("tuned").pin) == ("succeeded", None)
 
 
+@pytest.mark.parametrize(("quota", "stays"), [(2, False), (4, True)])
+def test_an_owners_idle_model_stops_only_if_their_limit_is_needed_for_a_jobs_model(quota, stays):
+    world = with_models((4,), "eve", judge=1)
+    world.do(cmd.SetQuota(owner="ann", gpus_milli=quota * 1000))
+    world.submit(model("idle", 2, keep_warm=True), 30, "ann")
+    world.run(100)
+    use(world, "eval", ["judge"], owner="ann")
+    world.run(HOUR)
+    assert (result(world, "eval"), "idle" in world.running()) == ("succeeded", stays)
+
+
 @pytest.mark.parametrize(("rival", "stays"), [("request", True), ("equal", True), ("higher", False), ("owner", False)])
 def test_only_a_higher_priority_or_its_owner_takes_a_model_from_a_job(rival, stays):
     world = with_models((2,), chat=1, judge=1)

@@ -571,6 +571,8 @@ class ModelKept(Struct, frozen=True, kw_only=True):
     pin: ModelPin | None = None
     charged_to: tuple[str, ...] = ()
     starts_again: bool = False
+    drops_spare: bool = False
+    """Stop one replica that is only kept warm, because its owner's limits are needed for other models."""
 
 
 class KeepModels(Struct, frozen=True, kw_only=True):

@@ -54,6 +54,9 @@ def fail_user(state: ClusterState, job: Job, why: Reason) -> Applied:
 def _with_model(state: ClusterState, model: Job, kept: ModelKept) -> Applied:
     model = replace(model, pin=kept.pin, charged_to=kept.charged_to)
     state = with_job(state, model)
+    if kept.drops_spare and model.spare and not kept.starts_again:
+        why = Reason(code="yielded", text=f"it was idle, and the limits of {model.owner} are needed for a job's models")
+        return without_replicas(state, model, [model.head_of(model.wanted[-1].index)], why)
     if not kept.starts_again or model.stopping is not None or model.spec.min_replicas != 0 or not model.size:
         return Applied(state=state, result=Accepted())
     why = Reason(code="yielded", text="it starts again elsewhere, so that a job which uses it fits beside it")

@@ -100,6 +100,18 @@ class ModelSets:
                 return False
         return True
 
+    def spare_in_the_way(self, owner: str) -> Job | None:
+        """Return a service whose warm replica keeps the owner above a limit. No plan would ever stop it."""
+        if self.is_within_limits_now(owner):
+            return None
+        own = [job for job in self._state.job_table.active.values() if job.owner == owner]
+        if any(instance.withdrawn for job in own for replica in job.replicas for instance in replica.instances):
+            return None  # that may be enough
+        limited = limits_of(self._state, owner)
+        warm = (job for job in own if job.spare and (job.size > 1 or job.id not in self.models))
+        counted = (job for job in warm if any(amount_for_one(job, resource) for resource in limited))
+        return max(counted, key=lambda job: (amount_for_one(job, "gpus_milli"), job.id), default=None)
+
     def _models_of(self, job: Job) -> list[Job]:
         models = open_models(self._state, job).values()
         return [as_intended(model) for model in models if pool.can_be_pinned(model)]

@@ -134,15 +134,20 @@ class UsedModels:
             for id in open_models(state, job):
                 priorities[id] = max(priorities.get(id, 0), job.spec.priority)
         misplaced = _misplaced(state, sets)
-        for id in sorted({*self._models, *sets.models, *priorities}):
+        waiting_owners = {state.jobs[user.job].owner for user in users if user.stage == "charged"}
+        spares = {model.id for owner in waiting_owners if (model := sets.spare_in_the_way(owner))}
+        for id in sorted({*self._models, *sets.models, *priorities, *spares}):
             model = state.jobs[id]
             # A model that is in its place may later have to leave it, as for a drain.
             is_on_its_way = pool.first_instance(model) is None
             nodes = sets.moves.get(id, model.pin.nodes if model.pin and is_on_its_way else ())
             pin = ModelPin(priority=priorities[id], nodes=nodes) if id in priorities else None
             charged_to = tuple(sorted(sets.owners.get(id, set()) - {model.owner}))
-            if (pin, charged_to) != (model.pin, model.charged_to) or (pin and id in misplaced):
-                yield ModelKept(job=id, pin=pin, charged_to=charged_to, starts_again=bool(pin) and id in misplaced)
+            starts_again = pin is not None and id in misplaced
+            if (pin, charged_to) != (model.pin, model.charged_to) or starts_again or id in spares:
+                yield ModelKept(
+                    job=id, pin=pin, charged_to=charged_to, starts_again=starts_again, drops_spare=id in spares
+                )
 
 
 def _misplaced(state: ClusterState, sets: ModelSets) -> Collection[JobId]:
