@@ -1,6 +1,9 @@
 """Simulate a lab's week with default options: `python -m tests.bench.bench_week [--gpus 12] [--seed 100]`.
 
 Five people submit jobs, sweeps and notebooks on five working days, and use the models that `serve` would have created.
+A quarter of the sessions need two models for each question, one job in ten is urgent and short, and a node misses its
+probes twice a day. With `--small`, the models can answer on a CPU, which the latest release cannot do.
+
 The load is invented, and grows with the cluster: `light` asks for about half of its GPU time, and `overloaded` for one
 and a half times that time. The leader's real cores decide (tests/sim/pool.py), for the latest release and for the
 present source. The figures are means over all requests and jobs of `--samples` weeks.
@@ -15,7 +18,10 @@ import sys
 from itertools import product
 from random import Random
 
+from msgspec.structs import replace
+
 from gpulayer.core.leader import planning
+from gpulayer.model.nodes.record import Load
 from tests.core.cluster.states import batch, service
 from tests.sim.pool import World, model
 
@@ -24,6 +30,7 @@ PEOPLE = ("ann", "bob", "eve", "joe", "kim")
 NODES = {1: (1,), 4: (4,), 12: (4, 4, 4), 32: (8, 8, 8, 8)}
 LOADS = {"light": 1, "overloaded": 3}
 SESSIONS_PER_DAY = 16
+EMBEDDER = "m2"
 
 
 def batch_work(random, gpus, load):
@@ -41,25 +48,37 @@ def batch_work(random, gpus, load):
         yield 1, None, random.choice((8, 30, 72)) * HOUR
 
 
-def week(seed, gpus, load, models):
+def small_model(world, name, gpus):
+    from tests.sim.small_models import ON_CPU, served  # a release cannot import it
+
+    world.set_load(Load(cpu_percent=50, memory_percent=20))
+    return served(name, replace(ON_CPU, instead_of_gpus_milli=int(gpus * 1000)), gpus=gpus, keep_warm=True)
+
+
+def week(seed, gpus, load, models, *, is_small):
     """Return whether each request was refused, and the hours that each job of 1 and of 4 GPUs waited."""
     random, world = Random(seed), World(*NODES[gpus], checks=False, tick_seconds=120)
     if len(NODES[gpus]) > 1:
         world.submit(service("db", gpus=0.5), 10, "kim")
     names = [f"m{number}" for number in range(models)]
     for number, name in enumerate(names):
-        world.submit(model(name, 0.5 if number % 3 == 2 else 1, keep_warm=True), 60, "ann")
+        size = 0.5 if number % 3 == 2 else 1
+        world.submit(small_model(world, name, size) if is_small else model(name, size, keep_warm=True), 60, "ann")
         world.run(100)
     jobs = {}
     for day in range(5):
         for size, tasks, seconds in batch_work(random, gpus, load):
             at, name = day * DAY + random.uniform(9, 18) * HOUR, f"b{len(jobs)}"
             jobs[f"j-{name}"] = size, world.now + at
-            world.after(at, world.submit, batch(name, gpus=size, completions=tasks), seconds, random.choice(PEOPLE))
+            is_urgent = tasks is None and random.random() < 0.1
+            spec = batch(name, gpus=size, completions=tasks, priority=60 if is_urgent else 50)
+            world.after(at, world.submit, spec, min(seconds, 600) if is_urgent else seconds, random.choice(PEOPLE))
+        for at in (day * DAY + random.uniform(0, 24) * HOUR for _ in range(2)):
+            world.after(at, world.close, random.choice(sorted(world.state.nodes)))
+            world.after(at + 20, world.close)
         for name in random.choices(names, [1 / rank for rank in range(1, models + 1)], k=SESSIONS_PER_DAY):
             at = day * DAY + random.uniform(9, 18) * HOUR
-            for step in range(4):
-                world.after(at + 40 * step, world.request, name, 5)
+            world.after(at, world.ask, [EMBEDDER, name] if random.random() < 0.25 else [name], 4)
     started = {}
     while world.now < 5 * DAY or jobs.keys() - started.keys():
         assert world.now < 60 * DAY, f"seed {seed}: jobs never started: {sorted(jobs.keys() - started.keys())}"
@@ -68,6 +87,7 @@ def week(seed, gpus, load, models):
     waits = [(size, (started[id] - at) / HOUR) for id, (size, at) in jobs.items()]
     return {
         "refused_percent": [100 * (each.result != "served") for each in world.requests],
+        "on_cpu_percent": [100 * each.is_on_cpu for each in world.requests],
         "request_seconds": [each.wait for each in world.requests if each.result == "served"],
         "hours_1_gpu": [hours for size, hours in waits if size == 1],
         "hours_4_gpus": [hours for size, hours in waits if size == 4],
@@ -77,7 +97,10 @@ def week(seed, gpus, load, models):
 def report(options):
     planning.TRAFFIC_POLL_SECONDS = HOUR  # it makes up for lost reports, and none is lost here
     for case in product(options.gpus, options.load, options.models):
-        weeks = [week(seed, *case) for seed in range(options.seed, options.seed + options.samples)]
+        weeks = [
+            week(seed, *case, is_small=options.small and options.label == "now")
+            for seed in range(options.seed, options.seed + options.samples)
+        ]
         values = {name: [value for each in weeks for value in each[name]] for name in weeks[0]}
         means = {name: round(statistics.mean(each), 2) for name, each in values.items() if each}
         print(options.label, *case, json.dumps(means), flush=True)
@@ -88,6 +111,7 @@ def main():
     parser.add_argument("--gpus", type=int, nargs="+", choices=NODES, default=list(NODES))
     parser.add_argument("--load", nargs="+", choices=LOADS, default=list(LOADS))
     parser.add_argument("--models", type=int, nargs="+", default=[3, 20])
+    parser.add_argument("--small", action="store_true")
     parser.add_argument("--seed", type=int, default=100)
     parser.add_argument("--samples", type=int, default=5)
     parser.add_argument("--only", choices=("now", "release"), help="run one source instead of both")

@@ -18,7 +18,7 @@ from gpulayer.core.cluster.commands import CommitPlan, CreateCluster, LogEntry, 
 from gpulayer.core.gateway.catalog import catalog_of
 from gpulayer.core.gateway.load import LoadMeter
 from gpulayer.core.leader.autoscaler import Autoscaler, LoadObserved
-from gpulayer.core.leader.core import Leader, StateAdvanced
+from gpulayer.core.leader.core import ClosedNodesChanged, Leader, StateAdvanced
 from gpulayer.core.leader.node_reports import node_report
 from gpulayer.core.replica import drain
 from gpulayer.gateway.worker import EARLY_REPORT_SECONDS
@@ -45,6 +45,8 @@ class Request:
     result: str = ""
     """served, refused, left or cut."""
     is_on_cpu: bool = False
+    then: object = None
+    """Is called when it has ended."""
 
     @property
     def wait(self):
@@ -113,6 +115,22 @@ class World:
         instance.is_stopping = True
         outcome = Outcome(result="failed", reason=Reason(code="exit_nonzero", text="exit code 1"))
         self._release(instance, ReplicaEnded, outcome=outcome, released=True)
+
+    def ask(self, names, times=1, pause=35):
+        """Ask questions of which each needs these models in turn, as a search in a document does."""
+
+        def step(left):
+            if left:
+                self.request(left[0], 5).then = lambda: step(left[1:])
+            elif times > 1:
+                self.after(pause, self.ask, names, times - 1, pause)
+
+        step(names)
+
+    def close(self, node=None):
+        """Let one node miss its probes, until the next call."""
+        closed = {id: "suspect" if id == node else "" for id in self.state.nodes}
+        self._step(ClosedNodesChanged(closed_nodes=closed), self._leader)
 
     def set_load(self, load):
         self.more_reported = {"load": load}
@@ -311,6 +329,8 @@ class World:
     def _end(self, request, result):
         request.result, meter = result, self._meters[request.job]
         meter.ended(self.now, request.seconds if result == "served" else None)
+        if request.then is not None:
+            self.after(0, request.then)
         if result == "refused":
             meter.refused()
         if not meter.in_flight:

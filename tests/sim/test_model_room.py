@@ -6,6 +6,7 @@ from gpulayer.core.cluster.commands import ParkJob, SetQuota
 from gpulayer.core.placement.explainer import Explainer, waiting_reasons
 from tests.core.cluster.states import batch, service
 from tests.sim.pool import World, model
+from tests.sim.small_models import served
 
 HOUR, DAY = 3600.0, 86400.0
 
@@ -39,6 +40,8 @@ def sweep(world, seconds=10 * DAY, **options):
 
 def test_models_share_the_room_of_the_largest_beside_a_sweep():
     world = lab(4, 4, chat=1, embed=0.5, large=2)
+    world.run(5 * HOUR)
+    assert answers(world, "chat")
     assert sweep(world) == 6
     assert all(answers(world, name) for name in ("chat", "large", "embed", "chat"))
 
@@ -188,3 +191,59 @@ def test_a_position_does_not_count_jobs_that_never_fit():
         world.run(10)
     outlook = Explainer(world.planner).outlook(world.state, world.job("next"), {})
     assert (outlook.position, outlook.waiting) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "first", "second"), [((4,), 1, 0.25), ((2, 2), 1, 1), ((4, 4), 2, 1), ((2,), 0.5, 0.25)]
+)
+def test_questions_that_need_two_models_start_neither_beside_a_sweep(sizes, first, second):
+    world = lab(*sizes, chat=first, embed=second)
+    sweep(world, seconds=600)
+    world.ask(["embed", "chat"])
+    world.run(300)
+    placed = len(world.placed)
+    world.ask(["embed", "chat"], 20, pause=200)
+    world.run(1.5 * HOUR)
+    assert [each.result for each in world.requests[-40:]] == ["served"] * 40
+    assert {each.replica.job for _, each in world.placed[placed:]} == {"j-sweep"}
+
+
+@pytest.mark.parametrize(("gpus", "hours_apart", "tasks"), [(4, 0, 2), (4, 5, 3), (3, 0, 2)])
+def test_models_get_room_together_only_if_used_together_and_within_half_of_the_gpus(gpus, hours_apart, tasks):
+    world = lab(gpus, chat=1, code=1)
+    world.run(hours_apart * HOUR)
+    assert answers(world, "chat")
+    assert sweep(world) == tasks
+
+
+@pytest.mark.parametrize("seconds", [1, HOUR])
+def test_room_that_an_urgent_job_has_taken_returns_to_its_model(seconds):
+    world = lab(4, chat=2)
+    assert sweep(world) == 2
+    world.submit(batch("urgent", gpus=1, priority=60), seconds, "eve")
+    world.run(seconds + 60)
+    assert world.running() == ["sweep", "sweep"]
+    assert answers(world, "chat")
+
+
+@pytest.mark.parametrize(("sessions", "is_shared", "tasks"), [(1, False, 2), (4, False, 1), (1, True, 1)])
+def test_a_little_used_personal_model_that_can_answer_on_a_cpu_keeps_no_room(sessions, is_shared, tasks):
+    world = World(2, tick_seconds=60)
+    world.submit(served(shared=is_shared), 10, "ann")
+    for _ in range(sessions):
+        assert answers(world, "chat")
+        world.run(300)
+    assert sweep(world) == tasks
+
+
+@pytest.mark.parametrize(("busy_minutes", "start_minutes"), [(20, 20), (200, 60)])
+def test_a_job_waits_for_a_pause_of_a_busy_model_for_up_to_an_hour(busy_minutes, start_minutes):
+    world = lab(1, chat=1)
+    for step in range(2 * busy_minutes):
+        world.after(30 * step, world.request, "chat", 31)
+    world.run(10)
+    world.submit(batch("train", gpus=1), DAY, "bob")
+    world.run(60 * (start_minutes - 1))
+    assert world.running() == ["chat"]
+    world.run(180)
+    assert world.running() == ["train"]

@@ -1,7 +1,6 @@
 """When a model gives its GPU to `gpulayer run`, and when it answers on a CPU."""
 
 import pytest
-from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ParkJob, StopJob
 from gpulayer.core.gateway.catalog import services_of
@@ -9,21 +8,11 @@ from gpulayer.core.leader.stand_ins import PROBLEM_SECONDS
 from gpulayer.model.jobs.origin import Origin
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.record import Load
-from gpulayer.model.serving.fallback import digest_of
-from gpulayer.model.serving.plan_record import VARIABLE, Builds, CpuSize, OnCpu, PlanRecord
 from tests.core.cluster.states import batch, service
 from tests.sim.pool import World, model
+from tests.sim.small_models import served
 
 HOUR = 3600
-SIZES = (CpuSize(context=32768, memory_mib=12 * 1024), CpuSize(context=8192, memory_mib=6 * 1024))
-ON_CPU = OnCpu(instead_of_gpus_milli=1000, sizes=SIZES)
-
-
-def served(name="chat", on_cpu=ON_CPU, **options):
-    spec = replace(model(name, models=(name,), **options), argv=("sh", "-c", "", "llama.cpp"))
-    builds = Builds(title="", digest=digest_of(spec), parts=1, on_cpu=on_cpu)
-    record = PlanRecord(request="", model=name, engine="llama.cpp", task="chat", sources=(), scaling={}, builds=builds)
-    return replace(spec, env=((VARIABLE, record.encoded()),))
 
 
 def run(name="train", **options):
@@ -94,8 +83,8 @@ def test_a_run_waits_for_the_request_in_flight():
     ("other_owner", "of_job", "starts"), [("ann", {}, True), ("bob", {}, False), ("ann", {"completions": 3}, False)]
 )
 def test_a_run_takes_the_room_that_is_kept_only_for_its_owners_models(other_owner, of_job, starts):
-    world = chatting(gpus=2)
-    world.submit(served("other"), 10, other_owner)
+    world = chatting(served(on_cpu=None), gpus=2)
+    world.submit(served("other", on_cpu=None), 10, other_owner)
     world.run(HOUR)
     world.submit(batch("long", gpus=1), 9 * HOUR, "eve")
     world.run(5)

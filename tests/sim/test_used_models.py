@@ -179,3 +179,16 @@ def test_random_jobs_all_end_and_stay_within_the_limits(seed):
     ]:
         assert world.now < 30 * HOUR, [(job.name, job.use_stage, job.models_wait) for job in left]
         world.run(HOUR)
+
+
+@pytest.mark.parametrize(("has_chatted", "tasks"), [(False, 4), (True, 3)])
+def test_a_model_that_only_jobs_have_used_keeps_no_room(has_chatted, tasks):
+    world = with_models((4,), judge=1)
+    if has_chatted:
+        world.request("judge")
+    world.run(60)
+    use(world, "eval", ["judge"])
+    world.after(300, world.request, "judge")
+    world.after(400, world.submit, batch("sweep", gpus=1, completions=9), 9 * HOUR, "bob")
+    world.run(HOUR)
+    assert (result(world, "eval"), world.running().count("sweep")) == ("succeeded", tasks)

@@ -52,7 +52,9 @@ def fail_user(state: ClusterState, job: Job, why: Reason) -> Applied:
 
 
 def _with_model(state: ClusterState, model: Job, kept: ModelKept) -> Applied:
-    model = replace(model, pin=kept.pin, charged_to=kept.charged_to)
+    model = replace(
+        model, pin=kept.pin, charged_to=kept.charged_to, has_served_jobs=model.has_served_jobs or bool(kept.pin)
+    )
     state = with_job(state, model)
     if kept.drops_spare and model.spare and not kept.starts_again:
         why = Reason(code="yielded", text=f"it was idle, and the limits of {model.owner} are needed for a job's models")

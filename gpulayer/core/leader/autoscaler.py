@@ -128,6 +128,11 @@ class _Service:
     """A request has ended without a replica: at its hold timeout, or because another target of its route took it."""
     waking: Waking | None = None
     last_wake: Wake | None = None
+    unpinned_at: float = -math.inf
+
+    def serves_only_jobs(self, now: Instant) -> bool:
+        """Return whether it has had requests only while jobs were using it. Their last ones are reported late."""
+        return not self.use.sessions and (self.job.pin is not None or now < self.unpinned_at + SETTLE_SECONDS)
 
     @property
     def record(self) -> Autoscaling:
@@ -181,7 +186,7 @@ class Autoscaler:
                 for load in event.loads:
                     if (service := self._services.get(load.job)) is not None:
                         _add_report(service, (event.node, event.worker), load, now)
-                        if (load.in_flight or load.arrived) and self._has_pool:
+                        if (load.in_flight or load.arrived) and self._has_pool and not service.serves_only_jobs(now):
                             service.use = with_request(service.use, now + self._utc_offset)
                         commands.append(self._wake(service, now))
             case Tick():
@@ -403,6 +408,8 @@ class Autoscaler:
 
 def _follow_job(service: _Service, old: Job | None, job: Job, now: Instant) -> None:
     service.job, service.retry_at = job, -math.inf
+    if old is not None and old.pin is not None:
+        service.unpinned_at = now
     if old is not None and job.size != old.size:
         service.was_refused, service.spare = False, job.spare
         service.waking = service.waking if job.size else None

@@ -259,7 +259,7 @@ class NodeChoice:
         needs = job.spec.requirements
         node = room.stand_in.node
         vacated = self._index.free[node].exchanged(gone=room.sharers)
-        fits_beside = self._index.devices(needs, node, vacated.exchanged(added=[room.stand_in])) is not None
+        fits_beside = self._index.devices(needs, node, vacated.exchanged(added=room.taken)) is not None
         return not fits_beside and self._index.devices(needs, node, vacated) is not None
 
     def _idle_and_reserved(self, node: NodeId) -> int:

@@ -1,8 +1,8 @@
-"""Keep room for any one of the models in use from work that cannot be stopped.
+"""Keep room for the models in use from work that cannot be stopped.
 
 A model gives its GPUs to batch work, which never gives them back. So each plan sets aside room in which a woken model
-would find only idle GPUs, other models and preemptible work. Models share it wherever they can. Nothing about it is
-replicated: it follows from the state, and moves to wherever it is least in the way.
+would find only idle GPUs, other models and preemptible work. The models that were last used together get room side by
+side, and all others share it wherever they can. Nothing about it is replicated: it follows from the state.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from gpulayer.core.placement.allowed_nodes import is_allowed, restriction_of
-from gpulayer.core.placement.fit import Free, count_fitting, has_weights, left_of, without_weights
+from gpulayer.core.placement.fit import Free, count_fitting, gpus_of, has_weights, left_of, without_weights
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import ranks_needed
@@ -26,10 +26,16 @@ from gpulayer.model.scheduling import pool
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
+from gpulayer.model.units import MILLI
 
 MODEL_ROOMS_LEVEL = level_of("Placement.displaces")
 # Room is kept for this many different requirements, those of the latest use. This bounds a plan's cost.
 KINDS_MAX = 32
+# Models count as used together if their last sessions began within this time of the latest one.
+TOGETHER_SECONDS = 4 * 3600.0
+# Their rooms take at most this part of the GPUs.
+TOGETHER_SHARE = 0.5
+TOGETHER_MODELS_MAX = 3
 
 
 class ModelRoom(NamedTuple):
@@ -39,6 +45,12 @@ class ModelRoom(NamedTuple):
     stand_in: Assignment
     sharers: Sequence[Assignment]
     """The node's instances that the model can stop, and its own."""
+    beside: Sequence[Assignment] = ()
+    """The rooms on this node of the models that are used together with it."""
+
+    @property
+    def taken(self) -> list[Assignment]:
+        return [self.stand_in, *self.beside]
 
 
 class ModelRooms:
@@ -52,13 +64,15 @@ class ModelRooms:
         self._models = [] if now_utc is None else _in_use(index, now_utc)
         self.changes_at_utc = min(map(pool.in_use_until_utc, self._models), default=math.inf)
         self._rooms: list[list[ModelRoom]] = []
-        """The ranks of each kind of model, the largest first."""
+        """The ranks of each room. A job that cannot run beside all of them takes the first ones."""
         self._binding: dict[Hashable, list[ModelRoom]] = {}
         self.nodes: set[NodeId] = set()
+        self._keep_side_by_side()
         kinds = {self._kind_of(model): model for model in self._models}
         for model in sorted(list(kinds.values())[-KINDS_MAX:], key=_size, reverse=True):
             # A waiting job loses its reserved place only if there is no other room.
-            if ranks := self._choose(model, spares_reserved=True) or self._choose(model, spares_reserved=False):
+            ranks = self._choose(model, spares_reserved=True) or self._choose(model, spares_reserved=False)
+            if ranks := ranks or self._collect(model):
                 self._rooms.append(ranks)
                 self.nodes.update(each.stand_in.node for each in ranks)
 
@@ -102,13 +116,56 @@ class ModelRooms:
 
     # --- where the room is ----------------------------------------------------------------------------------------
 
-    def _choose(self, model: Job, *, spares_reserved: bool) -> list[ModelRoom]:
+    def _keep_side_by_side(self) -> None:
+        """Otherwise a chat model and its embedding model would restart each other at every question."""
+        used = {each.id: each for each in self._models if pool.has_had_requests(each)}
+        latest = sorted(used.values(), key=lambda model: (-pool.last_use_utc(model), model.id))[:TOGETHER_MODELS_MAX]
+        since_utc = max(map(pool.last_use_utc, latest), default=0.0) - TOGETHER_SECONDS
+        together = [model for model in latest if pool.last_use_utc(model) >= since_utc]
+        if len(together) < 2:
+            return
+        left_milli = TOGETHER_SHARE * MILLI * sum(len(gpus_of(node)) for node in self._state.nodes.values())
+        within_share = []
+        for model in together:
+            if _size(model)[0] <= left_milli:
+                left_milli -= _size(model)[0]
+                within_share.append(model)
+        beside: list[Assignment] = []
+        for model in sorted(within_share, key=lambda model: (_size(model), model.id), reverse=True):
+            if ranks := self._choose(model, spares_reserved=True, beside=beside):
+                beside += [each.stand_in for each in ranks]
+                self._rooms.insert(0, ranks)
+                self.nodes.update(each.stand_in.node for each in ranks)
+
+    def _collect(self, model: Job) -> list[ModelRoom]:
+        """Return a room that batch work still has a part of. Later jobs would otherwise take each GPU that is freed."""
+        nodes = [node for node in self._by_merit if self._is_open(model, node) and self._unpinned_milli(node)]
+        nodes.sort(key=lambda node: -self._unpinned_milli(node))
+        nodes += [node for node in self._by_merit if nodes and self._is_open(model, node) and node not in nodes]
+        for domain in domains(self._state, model.spec, nodes) if _size(model)[0] > MILLI else ():
+            rooms = (self._room_after_batches(model, node) for node in domain)
+            if len(ranks := list(islice(filter(None, rooms), model.spec.ranks))) == model.spec.ranks:
+                return ranks
+        return []
+
+    def _room_after_batches(self, model: Job, node: NodeId) -> ModelRoom | None:
+        staying = (each for each in self._index.held_on(node) if each.devices and not self._gives_way(each, model))
+        batches = [each for each in staying if self._state.jobs[each.replica.job].spec.kind == "batch"]
+        batches.sort(key=lambda each: (-each.placed_at_utc, each.id))
+        rooms = (
+            self._room_on(model, node, spares_reserved=True, ended=batches[:count]) for count in range(len(batches) + 1)
+        )
+        return next(filter(None, rooms), None)
+
+    def _choose(self, model: Job, *, spares_reserved: bool, beside: Sequence[Assignment] = ()) -> list[ModelRoom]:
         """Return a room for each rank, or none."""
         nodes = [node for node in self._by_merit if self._is_open(model, node)]
         nodes.sort(key=lambda node: (not has_weights(self._state.nodes[node], model.spec), node not in self.nodes))
         for domain in domains(self._state, model.spec, nodes):
             large_enough = (each for each in domain if self._unpinned_milli(each) >= model.spec.requirements.gpus_milli)
-            rooms = (self._room_on(model, node, spares_reserved=spares_reserved) for node in large_enough)
+            rooms = (
+                self._room_on(model, node, spares_reserved=spares_reserved, beside=beside) for node in large_enough
+            )
             if len(ranks := list(islice(filter(None, rooms), model.spec.ranks))) == model.spec.ranks:
                 return ranks
         return []
@@ -128,16 +185,31 @@ class ModelRooms:
         occupancy = self._index.occupancy(node)
         return self._index.idle_milli[node] + occupancy.stoppable + occupancy.stopping
 
-    def _room_on(self, model: Job, node: NodeId, *, spares_reserved: bool) -> ModelRoom | None:
+    def _room_on(
+        self,
+        model: Job,
+        node: NodeId,
+        *,
+        spares_reserved: bool,
+        beside: Sequence[Assignment] = (),
+        ended: Sequence[Assignment] = (),
+    ) -> ModelRoom | None:
         sharers = [each for each in self._index.held_on(node) if self._gives_way(each, model)]
         promised = (each for each in self._promised(node, spares_reserved) if not self._gives_way(each, model))
-        free = self._index.free[node].exchanged(gone=sharers, added=promised)
+        beside = [each for each in beside if each.node == node]
+        free = self._index.free[node].exchanged(gone=(*sharers, *ended), added=(*promised, *beside))
         kept = [room.stand_in for ranks in self._rooms for room in ranks if room.stand_in.node == node]
         loaded = [each for other in reversed(self._models) for each in _instances(other) if each.node == node]
         needs = without_weights(model.spec).requirements
-        for preferred in (_only(free, kept), _only(free, loaded[:1]), _only(free, loaded), free):
+        for preferred in (
+            _only(free, kept),
+            _only(free, _instances(model)),
+            _only(free, loaded[:1]),
+            _only(free, loaded),
+            free,
+        ):
             if (devices := self._index.devices(needs, node, preferred)) is not None:
-                return ModelRoom(model, model.assignment_on(node, devices), sharers)
+                return ModelRoom(model, model.assignment_on(node, devices), sharers, beside)
         return None
 
     def _promised(self, node: NodeId, with_reserved: bool) -> Iterator[Assignment]:
@@ -198,7 +270,7 @@ class ModelRooms:
         least = free = left_of(self._state.nodes[node], staying)
         for room in (each for each in rooms if each.stand_in.node == node):
             shared = (each for each in staying if each in room.sharers)
-            least = least.at_most(free.exchanged(gone=shared, added=[room.stand_in]))
+            least = least.at_most(free.exchanged(gone=shared, added=room.taken))
         return least
 
     def _is_open(self, job: Job, node: NodeId) -> bool:

@@ -55,6 +55,8 @@ RESTART_SECONDS = 30.0
 SAVE_SECONDS = 600.0
 # Preemptible work that has lost a task leaves a warm replica alone that expects this many sessions during the next.
 HOT_SESSIONS = 1.0
+# A batch waits this long for a pause in the requests of a model of its own priority.
+PAUSE_WAIT_SECONDS_MAX = 3600.0
 # A job moves for others at most this often.
 MOVE_INTERVAL_SECONDS = 3600.0
 # Stands for "not in this plan, but perhaps in the next".
@@ -329,6 +331,8 @@ class Releases:
             times = _YieldTimes(unused=now_utc, idle=now_utc, busy=now_utc)
         elif pool.yields_to_run(other, self._need.job):
             times = _YieldTimes(unused=now_utc, idle=now_utc, busy=self._need.patient_until_utc)
+        elif times is not None and times.busy is not None and self._waits_for_a_pause_of(other):
+            times = times._replace(busy=self._need.since_utc + PAUSE_WAIT_SECONDS_MAX)
         if replica.instance(instance.attempt) is None:  # placed by this plan
             if times is not None and pool.would_be_surplus(other):
                 release = Release(
@@ -353,6 +357,11 @@ class Releases:
             yield self._spare(release, offer)
         if times is not None:
             yield from self._at_its_time(release, offer, times, is_borrower=is_borrower)
+
+    def _waits_for_a_pause_of(self, model: Job) -> bool:
+        """A batch would not give the GPU back, so it does not interrupt a model's only replica as soon as others do."""
+        spec = self._need.job.spec
+        return spec.kind == "batch" and spec.priority == model.spec.priority and model.size == 1
 
     def _would_lose_it_again(self, model: Job) -> bool:
         """Return whether the need has lost work before, and the model's next session would probably destroy more."""

@@ -262,5 +262,5 @@ def usable(node: NodeId, free: Free, access: Access, gone: Collection[AttemptId]
         least = least.at_most(later)
     for room in access.for_models:
         sharers = (each for each in room.sharers if each.id not in counted)
-        least = least.at_most(later.exchanged(gone=sharers, added=[room.stand_in]))
+        least = least.at_most(later.exchanged(gone=sharers, added=room.taken))
     return least

@@ -12,6 +12,7 @@ from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling.autoscaling import START_SECONDS, Use, replica_range
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.scheduling.policy import ClusterPolicy
+from gpulayer.model.serving.stand_in import cpu_sizes_of
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.features import level_of
 
@@ -37,6 +38,8 @@ MAX_WAIT_STARTS = 3.0
 MAX_WAIT_SECONDS_MIN = 10.0
 # Room is kept for a model for this long after its last use, which covers a weekend.
 IN_USE_SECONDS = 3 * 86400.0
+# A personal model that can answer on a CPU gets room only from this many recent sessions on.
+BUSY_SESSIONS = 3.0
 # Earlier releases refuse to move these programs, and every voter must reach the same result.
 _NOTEBOOK = re.compile(r"\b(jupyter|jupyterlab|code-server|marimo|rserver|rstudio)\b")
 
@@ -150,7 +153,18 @@ def last_use_utc(job: Job) -> float:
     return max(job.submitted_at_utc, 0.0 if job.autoscaling is None else job.autoscaling.use.at_utc)
 
 
+def has_had_requests(job: Job) -> bool:
+    """Those of jobs with `--uses` do not count."""
+    return job.autoscaling is not None and job.autoscaling.use.sessions > 0
+
+
 def in_use_until_utc(job: Job) -> float:
+    """Return until when room is kept for a model."""
+    if job.has_served_jobs and not has_had_requests(job):
+        return 0.0
+    is_little_used = job.autoscaling is None or job.autoscaling.use.sessions < BUSY_SESSIONS
+    if is_little_used and is_personal_model(job) and cpu_sizes_of(job.spec):
+        return 0.0
     return last_use_utc(job) + IN_USE_SECONDS
 
 

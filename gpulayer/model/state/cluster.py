@@ -374,6 +374,8 @@ class Job(Struct, frozen=True, kw_only=True):
     models_wait: Reason | None = None
     """While it is set, the job stays out of the queue because of the models that it uses."""
     pin: ModelPin | None = None
+    has_served_jobs: bool = False
+    """It has had a pin."""
     charged_to: tuple[str, ...] = ()
     """The other owners against whose limits one of this model's replicas counts, because their jobs use it."""
     pending: PendingWeights | None = None

@@ -339,7 +339,7 @@ _ROWS: tuple[Feature, ...] = (
         name="jobs that use models",
         formats=(
             *("JobSpec.used_models", "JobSpec.may_use_unshared", "GatewayKey.used_models"),
-            *("KeepModels", "Job.use_stage", "Job.models_wait", "Job.pin", "Job.charged_to"),
+            *("KeepModels", "Job.use_stage", "Job.models_wait", "Job.pin", "Job.has_served_jobs", "Job.charged_to"),
         ),
     ),
     Feature(level=5, name="waiting for a reboot", formats=("NoteShutdown", "Node.shutdown")),

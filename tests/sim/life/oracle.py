@@ -50,6 +50,8 @@ PROPERTIES = ("no waste", "progress", "priority", "no churn", "truth")
 
 # The constants of the rule, repeated here so that a change to the planner's own does not go unnoticed.
 OVERDUE_SECONDS = 300.0
+# A batch may wait this long for a pause of a model's only replica.
+PAUSE_SECONDS = 3600.0
 RESERVING_MAX = 16
 SHORT_JOB_SECONDS = 600.0
 
@@ -445,9 +447,15 @@ class Oracle:
             return bound
         if is_woken(job):
             patience_ends = (self._world.held_since(job.id) or now) + max_wait_seconds(job)
+        elif job.spec.kind == "batch" and self._has_lone_replica_at(job.spec.priority):
+            patience_ends = self._waiting_since(job, wait) + PAUSE_SECONDS
         else:
             patience_ends = self._waiting_since(job, wait) + OVERDUE_SECONDS
         return math.inf if now < patience_ends else bound + YIELD_SECONDS
+
+    def _has_lone_replica_at(self, priority):
+        jobs = (self._scene.state.jobs[copy.replica.job] for copy in self._scene.instances)
+        return any(each.spec.min_replicas == 0 and each.size == 1 and each.spec.priority == priority for each in jobs)
 
     def _check_kept_place(self, job, wait):
         scene, place = self._scene, wait.place
