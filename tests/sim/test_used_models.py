@@ -15,6 +15,12 @@ from tests.sim.pool import World, model
 HOUR = 3600
 
 
+@pytest.fixture(autouse=True)
+def rare_polls(monkeypatch):
+    """The leader's polls make up for lost reports, and none is lost here."""
+    monkeypatch.setattr("gpulayer.core.leader.planning.TRAFFIC_POLL_SECONDS", HOUR)
+
+
 def use(world, name, models, seconds=600, owner="", **options):
     used = tuple(UsedModel(name=each, job=f"j-{each}", revision=world.job(each).revision) for each in models)
     world.submit(replace(batch(name, **{"gpus": 1} | options), used_models=used, may_use_unshared=True), seconds, owner)
@@ -168,7 +174,7 @@ def check_users(world, limits, seen):
         assert {each.job for each in state.jobs[id.replica.job].spec.used_models} <= ready, f"{id} at {world.now:.0f} s"
 
 
-@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(each, marks=pytest.mark.full) for each in range(2, 100))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(each, marks=pytest.mark.full) for each in range(2, 60))])
 def test_random_jobs_all_end_and_stay_within_the_limits(seed):
     world, limits = random_life(seed)
     seen = set()

@@ -260,6 +260,11 @@ def usable(node: NodeId, free: Free, access: Access, gone: Collection[AttemptId]
         counted.update(each.id for each in awaited)
         later = later.exchanged(gone=awaited, added=reservation.rooms[node])
         least = least.at_most(later)
+    # What a woken model has reserved is a part of the models' room, and does not come on top of it.
+    followed = {id.replica.job for id in counted if not id.attempt}
+    woken = (each for each in access.binding if each.job.is_waking and each.job.id not in followed)
+    if access.for_models and (reserved := [room for each in woken for room in each.rooms[node]]):
+        later = later.exchanged(gone=reserved)
     for room in access.for_models:
         sharers = (each for each in room.sharers if each.id not in counted)
         least = least.at_most(later.exchanged(gone=sharers, added=room.taken))

@@ -326,7 +326,9 @@ class Oracle:
         if limit is None:
             return False
         if start_by_utc is None:
-            return limit <= SHORT_JOB_SECONDS
+            ahead = (self._scene.state.jobs[each.replica.job] for each in self._kept_ahead(job))
+            timed = (each for each in ahead if each.reservation and each.reservation.start_by_utc)
+            return limit <= SHORT_JOB_SECONDS or any(self._ends_in_time(other, each) for each in timed)
         return self._world.now_utc + limit + other.spec.stop_seconds <= start_by_utc + PROMISE_MARGIN_SECONDS
 
     # --- no churn ---

@@ -99,11 +99,12 @@ class Scene:
     def left_for_models(self, job):
         """Return the room that a need must leave. The planner may choose where; test_model_room.py checks how much."""
         found = []
-        for each in (room.stand_in for room in self._model_rooms.get(job.id, [])):
-            # The models of one node share their CPUs and memory.
+        for room in self._model_rooms.get(job.id, []):
+            each = room.stand_in
+            # The models of one node share their CPUs and memory, unless they are used together.
             others = [other for other in found if other.node == each.node]
-            cpus_milli = max(0, each.cpus_milli - sum(other.cpus_milli for other in others))
-            memory_mib = max(0, each.memory_mib - sum(other.memory_mib for other in others))
+            cpus_milli = max(0, sum(one.cpus_milli for one in room.taken) - sum(other.cpus_milli for other in others))
+            memory_mib = max(0, sum(one.memory_mib for one in room.taken) - sum(other.memory_mib for other in others))
             found.append(replace(each, cpus_milli=cpus_milli, memory_mib=memory_mib))
         return found
 
