@@ -158,4 +158,7 @@ def job_file_of(spec: Mapping[str, Any], *, bundle: str) -> dict[str, Any]:
     keys = {each.cli: kind_of(each).to_toml(spec[each.json]) for each in given}
     if "bundle" in keys:
         keys["bundle"] = bundle
+    if spec.get("kind") == "batch" and spec.get("port"):
+        del keys["no-port"]
+        keys.setdefault("ports", 1)
     return keys

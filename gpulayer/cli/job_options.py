@@ -162,7 +162,7 @@ def _request(keys: Mapping[str, Any]) -> JobRequest:
     arguments = python_arguments(keys)
     if keys.get("service"):
         return request_of("service", arguments | {"check": whole_check(keys)}, "cli")
-    arguments.pop("port", None)  # a batch has no port anyway
+    arguments.pop("port", None)  # a batch asks with `ports`
     for key, flag in FLAGS.items():
         value = arguments.get(flag.option.python, keys.get(key)) if key in keys and key != "no_port" else None
         if flag.option.service_only and value not in (None, flag.option.default_for("batch")):

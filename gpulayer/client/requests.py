@@ -259,6 +259,7 @@ def batch(
     stop_signal: str | Signals = "TERM",
     stop_grace_seconds: float = 10.0,
     gpu_ids: Literal["auto", "uuid", "index"] | None = None,
+    ports: int | None = None,
     node: str | None = None,
     reuse: str | None = None,
     cache: str | None = None,
@@ -295,8 +296,9 @@ def batch(
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 
-    The arguments are those of `service(…)`, except that a batch has no port and is not restarted. In addition:
+    The arguments are those of `service(…)`, except that a batch is not restarted. In addition:
 
+    - Only with `ports` does each replica or task get a $PORT. It need not listen there.
     - `completions` makes an array of that many tasks, each with its index in $GPULAYER_INDEX. `parallelism` of them run
       at a time, and the array stops early when `max_failures` of them have failed.
     - `nodes` makes a gang: one replica on each of that many nodes, with the variables that torchrun reads.
@@ -313,6 +315,8 @@ def batch(
     arguments = dict(locals())
     if lost_after_seconds is None:
         del arguments["lost_after_seconds"]
+    if ports is None:
+        del arguments["ports"]
     return request_of("batch", arguments)
 
 

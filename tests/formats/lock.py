@@ -54,6 +54,7 @@ RELAXED = {
     "api: WeightUploadRequest.files": "array required maxItems=4000 minItems=0",
     "cli: usage --by": "values",
     "python: batch(lost_after_seconds)": "= None",
+    "api: Batch.ports": "integer default=1 maximum=64 minimum=1",
 }
 
 Description = Mapping[str, Sequence[Entry]]

@@ -16,7 +16,7 @@ def _default(option, job_kind):
     if option.kind == "retry":
         return f"RETRY_OF_{job_kind.upper()}"
     # batch() must tell a chosen delay from the default one.
-    if kind_of(option).none_is_default or (job_kind, option.python) == ("batch", "lost_after_seconds"):
+    if kind_of(option).none_is_default or (job_kind == "batch" and option.python in ("lost_after_seconds", "ports")):
         return "None"
     default = option.default_for(job_kind)
     return json.dumps(default) if isinstance(default, str) else repr(default)

@@ -145,6 +145,8 @@ _KINDS_OF_BATCH: list[Json] = [
 
 def _property(option: Option, kind: JobKind) -> Json:
     default = option.default_for(kind)
+    if (kind, option.attribute) == ("batch", "port"):
+        return {"enum": [False, True, None], "description": "Whether it gets `ports`. Default: whether that is given."}
     if not option.is_for(kind):
         # This kind of job accepts only the default.
         if default is None:

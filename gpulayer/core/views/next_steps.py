@@ -80,7 +80,7 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return "starts its command when the setup has succeeded"
         case "starting" if spec.kind == "batch":
             return "runs to completion"
-        case "starting" if (spec.port or spec.check is not None) and not view.rank:
+        case "starting" if spec.kind == "service" and (spec.port or spec.check is not None) and not view.rank:
             limit = spec.start_timeout_seconds
             until = f"; fails as never_ready after {format_duration(limit)}" if limit is not None else ""
             condition = "it listens on $HOST:$PORT" if spec.check is None else "its health check passes"

@@ -12,7 +12,7 @@ from gpulayer.model.jobs.declarations import OPTIONS, JobKind
 from gpulayer.model.jobs.image import has_program, repository_of
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import LABEL_CHARS_MAX, LABELS_MAX, PATH_BYTES_MAX, TOGETHER_MAX, VENDOR_CHARS_MAX
-from gpulayer.model.jobs.options import InvalidOption, Setting, for_services_only
+from gpulayer.model.jobs.options import InvalidOption, Setting
 from gpulayer.model.jobs.requirements import Requirements
 
 _BATCH_DEFAULTS = {
@@ -25,6 +25,7 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
     given = dict(values)
     if kind == "batch":
         given = _BATCH_DEFAULTS | given
+        given["port"] = given["has_batch_ports"] = _asks_for_ports(values)
         _derive_for_batch(given)
     needs = {name: given.pop(name) for name in values if OPTIONS[name].part}
     spec = JobSpec(kind=kind, requirements=Requirements(**needs), **given)
@@ -32,10 +33,15 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
     return spec
 
 
+def _asks_for_ports(values: Mapping[str, Any]) -> bool:
+    """A batch's complete specification always has `ports`, which is 1 also if `port` is false."""
+    if "port" not in values:
+        return "ports" in values
+    return bool(values["port"] or values.get("ports", 1) > 1)
+
+
 def _derive_for_batch(given: dict[str, Any]) -> None:
     """Set the values that a batch's other options imply."""
-    if given["port"]:
-        raise for_services_only(OPTIONS["port"])
     is_gang = 1 <= (given.get("nodes") or 0) <= TOGETHER_MAX
     if is_gang and given.get("replicas", 1) == 1:
         given["replicas"] = given["nodes"]

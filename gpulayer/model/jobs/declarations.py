@@ -110,6 +110,7 @@ class JobFields(Struct, frozen=True, kw_only=True):
             cli_help="The service listens on no port. Without this option it must listen on $PORT.",
             batch_default=False,
             service_only=True,
+            jobs_may_set=True,
             nullable=True,
         ),
     ] = True
@@ -293,13 +294,16 @@ class JobFields(Struct, frozen=True, kw_only=True):
         option(
             "count",
             "Number of consecutive ports to reserve, starting at $PORT.",
+            default_text="1 for a service, and none for a batch",
             group="process",
             least=1,
             most=PORTS_MAX,
-            service_only=True,
+            jobs_may_set=True,
             since=Since(1, "port ranges"),
         ),
     ] = 1
+    has_batch_ports: bool = False
+    """Not an option: it is a batch that has asked for ports. `port` cannot tell, because old batches have it set."""
     expose: Annotated[
         bool,
         option(

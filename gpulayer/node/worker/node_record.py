@@ -276,8 +276,9 @@ class OwnRecord:
         if mesh is None or not mesh.lost_address:
             return statuses
         why = address_lost(self._config.name, mesh.lost_address)
+        listening = {id for id, order in orders.items() if order.spec.port and not order.spec.has_batch_ports}
         return {
-            attempt: at_lost_address(status, why) if attempt in orders and orders[attempt].spec.port else status
+            attempt: at_lost_address(status, why) if attempt in listening else status
             for attempt, status in statuses.items()
         }
 

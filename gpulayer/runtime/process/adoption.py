@@ -110,8 +110,8 @@ def run_id_of(attempt: AttemptId, run: int, boot: str) -> str:
 
 
 def wants_port(order: Order) -> bool:
-    """Return whether the job needs a port. Batch jobs publish no endpoint, so they get none."""
-    return order.spec.kind == "service" and order.spec.port
+    """Return whether the job needs a port."""
+    return order.spec.port if order.spec.kind == "service" else order.spec.has_batch_ports
 
 
 def exit_of(run: int, note: Mapping[str, Any]) -> Exit:

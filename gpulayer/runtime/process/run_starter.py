@@ -371,6 +371,7 @@ class RunStarter:
             "cgroup": context.cgroup,
             **({"limits": limits} if limits else {}),
             "ports": spec.ports,
+            **({"batch_ports": True} if spec.has_batch_ports else {}),
             **({"host": LOOPBACK} if order.assignment.is_on_loopback else {}),
             **({"slurm": True} if spec.slurm else {}),
             **({} if spec.image is None else {"image": spec.image}),

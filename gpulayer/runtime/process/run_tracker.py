@@ -91,7 +91,7 @@ class RunTracker:
         self.watch_port(run, fresh=True)
         order = self._context.services.order(self._context.id)
         is_model = order is not None and bool(order.spec.models)
-        if run.port is not None and (self._context.shares or is_model):
+        if run.port is not None and self._must_listen and (self._context.shares or is_model):
             self._context.start_soon(watch_start, self._context, run.number, run.start_ended)
 
     async def _adopt_if_started(self, run: Run, error: Json) -> None:
@@ -145,8 +145,13 @@ class RunTracker:
         self._log.warning("run.not_started", run=run, code=reason.code, text=reason.text)
         self._emit(messages.StartFailed(run=run, reason=reason, at_utc=time.time()))
 
+    @property
+    def _must_listen(self) -> bool:
+        """A batch uses its ports when it likes."""
+        return not self._context.content.get("batch_ports")
+
     def watch_port(self, run: Run, *, fresh: bool) -> None:
-        if run.port is not None and not run.is_stopping and not run.has_exited:
+        if run.port is not None and self._must_listen and not run.is_stopping and not run.has_exited:
             attempt = self._context.id
             is_awaited = self._services.is_exposed(attempt)
             self._services.checks.watch(
