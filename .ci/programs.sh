@@ -66,6 +66,15 @@ provide_web_apps() {
   PATH=$PATH:$prefix/bin
 }
 
+# Set GPULAYER_TEST_SNAKEMAKE to a Snakemake with its Slurm executor.
+provide_snakemake() {
+  local prefix=$CACHE/snakemake
+  [ -x "$prefix/bin/snakemake" ] ||
+    pip_install "$prefix" snakemake==9.27.2 snakemake-executor-plugin-slurm==2.8.0 ||
+    warn "cannot install Snakemake; tests that need it are skipped"
+  export GPULAYER_TEST_SNAKEMAKE=$prefix/bin/snakemake
+}
+
 # Install Ansible in its own environment, where tests/fleet/machines.py finds it.
 provide_ansible() {
   local prefix=$CACHE/ansible
@@ -208,6 +217,7 @@ provide_for_part() {
       provide_containers
       install_programs slurmctld:slurm-wlm munged:munge
       provide_web_apps
+      provide_snakemake
       provide_from_conda ollama ollama
       provide_newer caddy caddy 2.11
       provide_prometheus

@@ -18,7 +18,7 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.slurm_path import NAMES
 from gpulayer.client.sync import Client, request_json
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
-from gpulayer.runners.slurm_job import daemon
+from gpulayer.runners.slurm_job import daemon, version
 from gpulayer.runners.slurm_job.errors import CommandError
 from gpulayer.runners.slurm_job.records import Record, Request, load
 from gpulayer.runners.slurm_job.sbatch import NOT_SUBMITTED
@@ -28,11 +28,19 @@ POLL_SECONDS = (0.1, 2.0)
 
 def run(name: str, arguments: list[str]) -> int:
     """Run one of the commands outside a job."""
+    if arguments in version.ARGUMENTS:
+        print(version.TEXT)
+        return 0
     if name == "sbatch":
         return _sbatch(arguments, LOCAL)
     if name == "srun":
         hint = "use sbatch, or gpulayer submit -- COMMAND; for a shell, gpulayer submit -it -- bash"
         raise InvalidRequest("under gpulayer, srun works only inside a job", hint=hint)
+    if name in ("sacctmgr", "sshare"):
+        # Snakemake accepts a workflow's account if both list nothing. It must not ask a real Slurm on this host.
+        print(f"{name}: gpulayer has no Slurm accounts, and sbatch accepts any --account", file=sys.stderr)
+        is_listing = name == "sshare" or "list" in arguments or "show" in arguments
+        return 0 if is_listing else 1
     if name not in NAMES:
         raise InvalidRequest(f"{name!r:.80} is not one of Slurm's commands", hint=f"use one of {', '.join(NAMES)}")
     command = getattr(import_module(f"gpulayer.runners.slurm_job.{name}"), name)

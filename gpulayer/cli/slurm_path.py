@@ -14,7 +14,7 @@ from gpulayer.files.atomic import atomic_write
 from gpulayer.model.errors import StorageFailed
 
 FLAG = "--slurm-command"
-NAMES = ("sbatch", "scancel", "squeue", "sacct", "scontrol", "srun")
+NAMES = ("sbatch", "scancel", "squeue", "sacct", "scontrol", "sinfo", "srun", "sacctmgr", "sshare")
 
 
 def install() -> Path:

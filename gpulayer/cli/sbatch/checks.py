@@ -14,12 +14,13 @@ from gpulayer.cli.sbatch.calls import Call, Reading, Step, step_of
 from gpulayer.cli.sbatch.launchers import MPI_LAUNCHERS, deepspeed_transport
 from gpulayer.cli.sbatch.shell_values import UNKNOWN
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.runners.slurm_job import version
 from gpulayer.runners.slurm_job.errors import Unsupported
 
 _NOTES_MAX = 10
-_OURS = frozenset(("srun", "sbatch", "scontrol", "scancel", "squeue", "sacct"))
+_OURS = frozenset(("srun", "sbatch", "scontrol", "scancel", "squeue", "sacct", "sinfo"))
 # These only print, so a script can do without them.
-_REPORTING = frozenset(("sinfo", "sstat", "sacctmgr", "sprio", "sshare", "sreport", "sdiag"))
+_REPORTING = frozenset(("sstat", "sacctmgr", "sprio", "sshare", "sreport", "sdiag"))
 # Command -> what to do instead.
 _MISSING = {
     "salloc": "request the resources with #SBATCH, and start steps with srun",
@@ -107,6 +108,8 @@ def _of_step(call: Call, job: Job) -> Iterator[_Problem]:
     try:
         step = step_of(call.words)
     except Unsupported as error:
+        if list(call.words[1:]) in version.ARGUMENTS:
+            return
         if {"--help", "--usage", "--version", "-V", "-h"} & set(call.words[1:2]):
             yield _Problem(f"gpulayer's srun has no {call.words[1]}", "remove it", is_harmless=True)
             return

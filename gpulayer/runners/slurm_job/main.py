@@ -7,6 +7,7 @@ import sys
 import time
 from importlib import import_module
 
+from gpulayer.runners.slurm_job import version
 from gpulayer.runners.slurm_job.errors import CommandError, Unsupported
 
 # The module and the function of each command. Only one is imported, because a step should start quickly.
@@ -17,18 +18,22 @@ COMMANDS = {
     "scontrol": "scontrol:scontrol",
     "squeue": "squeue:squeue",
     "sacct": "sacct:sacct",
+    "sinfo": "sinfo:sinfo",
     "hostname": "wrappers:hostname",
     "ssh": "remote_shell:ssh",
     "pdsh": "remote_shell:pdsh",
 }
 # These must not reach a Slurm that the host may have.
-MISSING = ("salloc", "sacctmgr", "sinfo", "sstat", "sattach", "sbcast")
+MISSING = ("salloc", "sacctmgr", "sstat", "sattach", "sbcast")
 # The other missing commands only report, so a script can do without them.
 _ACTING = ("salloc", "sbcast")
 _STOP_SECONDS_MAX = 10.0
 
 
 def main(name: str, arguments: list[str]) -> int:
+    if arguments in version.ARGUMENTS and name not in ("hostname", "ssh", "pdsh", *MISSING):
+        print(version.TEXT)
+        return 0
     try:
         if name not in COMMANDS:
             kind = Unsupported if name in _ACTING else CommandError

@@ -9,7 +9,7 @@ import argparse
 import os
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn, Protocol
 
 from gpulayer.runners.slurm_job.errors import CommandError, Unsupported
@@ -37,6 +37,7 @@ class Options(argparse.ArgumentParser):
     def __init__(self, name: str) -> None:
         super().__init__(name, add_help=False, description=f"gpulayer's {name}; see docs/reference/slurm-commands.md")
         self.add_argument("--help", action="help")
+        self.add_lists("-M --clusters")  # sbatch takes any name for this cluster
 
     def add_flags(self, *spellings: str) -> None:
         for each in spellings:
@@ -188,6 +189,18 @@ def moment(at_utc: float | None, unknown: str = "Unknown") -> str:
 def printable(text: object) -> str:
     """Another person's job name must not add a line or control the terminal."""
     return "".join(char if char.isprintable() else "?" for char in str(text))
+
+
+def formatted(template: str, value_of: Callable[[str], object]) -> str:
+    """Fill in the fields of a --format, such as `%.9P`. `value_of` takes a field's letter."""
+
+    def field(found: re.Match[str]) -> str:
+        is_right = found[1]
+        width = int(found[2] or 0)
+        text = printable(value_of(found[3]))[: width or None]
+        return text.rjust(width) if is_right else text.ljust(width)
+
+    return re.sub(r"%(\.?)([0-9]{0,4})([A-Za-z])", field, template)
 
 
 def for_reading(options: Options, arguments: list[str]) -> argparse.Namespace:

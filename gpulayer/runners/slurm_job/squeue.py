@@ -15,11 +15,11 @@ from gpulayer.runners.slurm_job.records import (
     Request,
     duration,
     for_reading,
+    formatted,
     load,
     matching,
     moment,
     own_user,
-    printable,
 )
 
 _DEFAULT = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R"
@@ -92,16 +92,13 @@ def _as_format(named: str) -> str:
 def _line(template: str, record: Record | None) -> str:
     """Return a record's line, or the heading."""
 
-    def field(found: re.Match[str]) -> str:
-        is_right = found[1]
-        width = int(found[2] or 0)
-        letter = found[3]
+    def value_of(letter: str) -> object:
         if letter not in _FIELDS:
             raise CommandError(f"gpulayer has no field %{letter}")
-        text = (_FIELDS[letter][1] if record is None else printable(_FIELDS[letter][2](record)))[: width or None]
-        return text.rjust(width) if is_right else text.ljust(width)
+        _, heading, value = _FIELDS[letter]
+        return heading if record is None else value(record)
 
-    return re.sub(r"%(\.?)([0-9]{0,4})([A-Za-z])", field, template)
+    return formatted(template, value_of)
 
 
 def _nodes_or_reason(record: Record) -> str:

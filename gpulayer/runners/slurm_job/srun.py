@@ -14,7 +14,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 
-from gpulayer.runners.slurm_job import hostlist, job, layout, outputs, sockets, step_options, workdir
+from gpulayer.runners.slurm_job import hostlist, job, layout, outputs, sockets, step_options, task_environment, workdir
 from gpulayer.runners.slurm_job.errors import CommandError, Unsupported
 from gpulayer.runners.slurm_job.job import ENV
 from gpulayer.runners.slurm_job.launch import Launch
@@ -107,6 +107,7 @@ def _wait_for_place(
             reply = json.loads(line)
             if "placement" in reply:
                 placement = layout.Placement(*reply["placement"])
+                ENV.update(task_environment.removed_facts(reply["environment"], ENV))
                 return Launch(options, command, reply["step"], request, placement, reply["environment"])
             if "quiet" not in options:
                 _say("the step waits for CPUs or GPUs that other steps hold")

@@ -15,6 +15,12 @@ _ALWAYS_EXPORTED = re.compile(
 _DIRECTORIES = re.compile(
     r"GL_SLURM_HOME|SLURM_(SUBMIT_DIR|TMPDIR)|GPULAYER_(SANDBOX|SETUP_CACHE|WEIGHTS_\d+|VOLUME_\w+)"
 )
+_FACTS = re.compile(r"SLURM_(JOB_\w+|JOBID|NODELIST|CLUSTER_NAME|SUBMIT_\w+|CPUS_ON_NODE|PROCID)")
+
+
+def removed_facts(initial: Mapping[str, str], env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables about the job that the script has removed, as Snakemake does. A step has them again."""
+    return {name: value for name, value in initial.items() if name not in env and _FACTS.fullmatch(name)}
 
 
 def exported(env: Mapping[str, str], export: str) -> dict[str, str]:

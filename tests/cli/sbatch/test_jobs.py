@@ -93,12 +93,12 @@ def test_a_nested_command_never_reaches_the_slurm_of_the_host(project: Project) 
     (project.directory / "sbatch").write_text("#!/bin/sh\necho reached\n")
     (project.directory / "sbatch").chmod(0o755)
     project.env["PATH"] = f"{project.directory}:{project.env['PATH']}"
-    for name in ("srun", "sinfo"):
+    for name in ("srun", "sstat"):
         shutil.copy(project.directory / "sbatch", project.directory / name)
     found = project.run(f"""#!/bin/bash
-sh -c sinfo || echo refused
+sh -c sstat || echo refused
 PATH={project.directory}:$PATH
-sinfo || echo refused
+sstat || echo refused
 srun echo ours
 grep -qv '^#' $SLURM_CONF || echo refused
 PATH=/nowhere /bin/bash -c 'srun /bin/echo ours'

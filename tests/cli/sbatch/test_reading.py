@@ -72,7 +72,7 @@ def test_the_steps_that_are_read_are_those_that_bash_runs(body: str, tmp_path: P
         ("salloc -N1", 3),
         ("sbcast a /tmp/a", 3),
         ("scontrol update JobId=$SLURM_JOB_ID TimeLimit=5", 3),
-        ("set -euo pipefail\nsinfo", 4),
+        ("set -euo pipefail\nsstat", 4),
     ],
 )
 def test_a_line_that_cannot_work_is_refused_with_its_number(body: str, line: int) -> None:
@@ -99,10 +99,10 @@ def test_sbatch_is_refused_only_in_an_image() -> None:
         "srun ${ARGS:---multi-prog} python",
         "command -v sbcast && sbcast a b",
         "trap 'scontrol hold $SLURM_JOB_ID' USR1",
-        "sinfo",
+        "sstat",
         "scontrol show node",
         "scontrol update JobId=$SLURM_JOB_ID JobName=x",
-        "set -e; echo $(sinfo)",
+        "set -e; echo $(sstat)",
         "module load OpenMPI/5.0; srun -n4 ./solver",
         "echo 'open",
     ],
