@@ -20,7 +20,7 @@ from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.calls import files_of
 from gpulayer.client.requests import JobRequest
-from gpulayer.client.sync import Client, Job
+from gpulayer.client.sync import Client, Job, is_on_job_socket
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
@@ -155,6 +155,11 @@ def submit_request(
         return print_dry_run(client.dry_run(request), json=json)
     response = _submitted(client, request, begin)
     job = Job(client, response["id"], response["name"])
+    if not detach and is_on_job_socket(client):
+        from gpulayer.cli.submit_in_job import wait_for_exit
+
+        _print_warning(response.get("warning"))
+        return wait_for_exit(job, wait_seconds)
     if request.spec.interactive and not detach:
         return _follow_in_terminal(client, job, wait_seconds)
     if not detach and (warning := response.get("warning")) and not _is_shown_while_waiting(warning, request.spec):

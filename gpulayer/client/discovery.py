@@ -19,8 +19,8 @@ def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, envir
 
     Arguments take precedence over the environment, and a URL over a data directory. The fallbacks are this user's local
     socket, the only saved login, and the system daemon's socket for users. Raises InvalidRequest for an invalid or
-    insecure URL, and PermissionDenied for an https URL without a login. Inside a job, raises Unreachable if nothing
-    leads to a daemon.
+    insecure URL, and PermissionDenied for an https URL without a login. Inside a job, the last fallback is the job's
+    own socket; without one, raises Unreachable.
     """
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
         raise InvalidRequest(
@@ -46,6 +46,8 @@ def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, envir
             return other
     # A daemon that is restarting has a lock file, but no socket.
     if environ.get("GPULAYER_JOB_ID") and _is_absent(os.path.join(os.path.dirname(found.path), "lock")):
+        if environ.get("GPULAYER_JOB_SOCKET") and not environ.get("GPULAYER_DATA_DIR"):
+            return UnixSocket(environ["GPULAYER_JOB_SOCKET"])
         raise no_cluster_in_job()
     return found
 
@@ -54,7 +56,8 @@ def no_cluster_in_job() -> Unreachable:
     """The job's own daemon is not an option: on its socket, the caller would not be the job's owner."""
     return Unreachable(
         "this program runs inside a job, and a job has no access to its cluster unless it is given a URL and a token",
-        hint="store a token with `gpulayer secret set CLUSTER_TOKEN`, submit the outer job with "
+        hint="to let it submit batch jobs, give the outer job --slurm; for more, "
+        "store a token with `gpulayer secret set CLUSTER_TOKEN`, submit the outer job with "
         f"--secret CLUSTER_TOKEN, and in its shell run `export GPULAYER_URL=http://127.0.0.1:{API_PORT} "
         "GPULAYER_TOKEN=$CLUSTER_TOKEN`; docs/reference/executor.md also covers https",
     )

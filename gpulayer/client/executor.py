@@ -23,9 +23,9 @@ from typing import Any, Literal, ParamSpec, TypeVar
 from gpulayer.client.executor_payload import Outcome, Stage, command, pickler
 from gpulayer.client.executor_watcher import Array, TaskFuture, Watcher
 from gpulayer.client.requests import JobRequest, batch
-from gpulayer.client.sync import Client, connect
+from gpulayer.client.sync import Client, connect, is_on_job_socket
 from gpulayer.client.validation import path
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import InvalidRequest, PermissionDenied
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX, PARALLELISM_MAX
 from gpulayer.system.files import with_slashes
 from gpulayer.wire.options.arguments import whole
@@ -68,6 +68,9 @@ class Executor(concurrent.futures.Executor):
             raise InvalidRequest(f"{key} cannot be used with an executor", hint=_NOT_ACCEPTED[key], field=key)
         checked = batch(["true"], completions=1, **options)
         client = client or connect()
+        if is_on_job_socket(client):
+            problem = "an executor reads its tasks' results, which a job's own socket does not allow"
+            raise PermissionDenied(problem, hint="give the job a token, as docs/reference/executor.md shows")
         # The calls travel in a bundle, which is the job's working directory. The task then changes to `workdir`.
         workdir = checked.spec.workdir
         self._command = command(None if python is None else with_slashes(path("python", python)), workdir)

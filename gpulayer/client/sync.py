@@ -559,6 +559,11 @@ def open_socket(client: Client) -> tuple[socket.socket, Mapping[str, str]]:
     return client._transport.connect()
 
 
+def is_on_job_socket(client: Client) -> bool:
+    """Return whether a client has only the rights of the job that it runs in."""
+    return str(client._transport.address) == f"unix://{os.environ.get('GPULAYER_JOB_SOCKET')}"
+
+
 def request_json(client: Client, method: str, path: str, body: object = None) -> Any:
     """Send a request that has no method of its own."""
     return client._call(Call(method=method, path=path, body=body, read=lambda document: document))
