@@ -51,7 +51,7 @@ def job_cp(
     the source is copied into it, and DIR/. copies only a directory's contents. A copy that fails changes nothing.
 
     'JOB.*:PATH' collects every task that has succeeded into DESTINATION/INDEX/, and exits with 1 if any is missing.
-    Repeat any interrupted copy to continue it.
+    Copy any other task as JOB.N:PATH. Repeat any interrupted copy to continue it.
 
     Parameters
     ----------
