@@ -139,6 +139,18 @@ def is_attached_batch(arguments: Sequence[str]) -> bool:
     }
 
 
+def asks_for_json(arguments: Sequence[str]) -> bool:
+    """Return whether --json is among gpulayer's own options, and not those of a job's command."""
+    own = with_globals_last(arguments)
+    if own and own[0] in TAKE_A_COMMAND:
+        own = own[: command_place(own)]
+    elif own[:1] == ["sbatch"] or own[:2] == ["job", "exec"]:
+        return False
+    elif "--" in own:
+        own = own[: own.index("--")]
+    return "--json" in own or "--json=true" in own
+
+
 def is_prompt(command: Sequence[str]) -> bool:
     """Return whether a job's command is a shell or an interpreter without a script."""
     program = "".join(command[:1]).rpartition("/")[2].rstrip("0123456789.")

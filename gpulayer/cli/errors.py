@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal, TextIO, get_args, get_origin
 
-from gpulayer.cli.argv import TAKE_A_COMMAND, is_attached_batch, with_globals_last
+from gpulayer.cli.argv import TAKE_A_COMMAND, asks_for_json, is_attached_batch, with_globals_last
 from gpulayer.cli.command_tree import command_meant, command_names, instead_of_command
 from gpulayer.model.errors import (
     GpulayerError,
@@ -87,6 +87,10 @@ class SubmitFailed(Exception):
 
 def guarded(arguments: Sequence[str], command: Callable[[], int]) -> int:
     """Run `command` and return its exit code, reporting any error on stderr."""
+
+    def report(error: GpulayerError, attached: bool) -> int:
+        return _report(error, attached, as_json=asks_for_json(arguments))
+
     try:
         # A name that is not UTF-8 must not crash the command that prints it.
         for stream in (sys.stdout, sys.stderr):
@@ -95,9 +99,9 @@ def guarded(arguments: Sequence[str], command: Callable[[], int]) -> int:
         sys.stdout.flush()
         return code
     except GpulayerError as error:
-        return _report(error, is_attached_batch(arguments))
+        return report(error, is_attached_batch(arguments))
     except SubmitFailed as carried:
-        return _report(carried.error, carried.is_attached_batch)
+        return report(carried.error, carried.is_attached_batch)
     except KeyboardInterrupt:
         return INTERRUPTED
     except BaseExceptionGroup as group:
@@ -111,12 +115,12 @@ def guarded(arguments: Sequence[str], command: Callable[[], int]) -> int:
             return OUTPUT_CLOSED
         if not _has_working_directory():
             gone = InvalidRequest("the current directory no longer exists", hint="change to a directory that exists")
-            return _report(gone, is_attached_batch(arguments))
+            return report(gone, is_attached_batch(arguments))
         # Only writes to stdout get here. All other I/O reports its own errors.
         if error.errno not in _OUTPUT_REFUSED:
             raise
         _discard(sys.stdout)
-        return _report(GpulayerError(f"cannot write the output: {error.strerror}"), is_attached_batch(arguments))
+        return report(GpulayerError(f"cannot write the output: {error.strerror}"), is_attached_batch(arguments))
     except Exception as error:
         if isinstance(error.__cause__, KeyboardInterrupt):  # Python 3.11 wraps it while it creates a class
             return INTERRUPTED
@@ -125,7 +129,7 @@ def guarded(arguments: Sequence[str], command: Callable[[], int]) -> int:
 
         if not isinstance(error, CycloptsError):
             raise
-        return _report(_as_invalid(error, arguments), is_attached_batch(arguments))
+        return report(_as_invalid(error, arguments), is_attached_batch(arguments))
 
 
 def _has_working_directory() -> bool:
@@ -141,12 +145,18 @@ def _discard(stream: TextIO) -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
-def _report(error: GpulayerError, attached: bool) -> int:
+def _report(error: GpulayerError, attached: bool, *, as_json: bool) -> int:
     sys.stdout.flush()
     try:
         print(f"gpulayer: {escaped(error.message)}", file=sys.stderr)
         if error.hint:
             print(f"hint: {escaped(error.hint)}", file=sys.stderr)
+        if as_json:
+            import json
+
+            from gpulayer.wire.api.errors import error_to_json
+
+            print(json.dumps(error_to_json(error)), file=sys.stderr)
     except OSError:
         _discard(sys.stderr)  # the exit code still reports the error
     if isinstance(error, Interrupted):
