@@ -35,7 +35,8 @@ class _JobRow(Struct, frozen=True):
     job: Job
     waiting: tuple[tuple[JobId, int], ...]
     """Its first and last waiting replica, which stand for all in between."""
-    reasons: Sequence[Reason | None]
+    reasons: tuple[Sequence[Reason | None], bool]
+    """Why its replicas wait, and whether it never starts."""
     document: OverviewJobJson
 
 
@@ -109,7 +110,8 @@ class OverviewBuilder:
             if known is not None and known.job is not job:
                 known = None
             waiting = _waiting_of(job) if known is None else known.waiting
-            reasons = [current.waiting_reasons.get(key) for key in waiting] if waiting else ()
+            never_starts = bool(waiting) and current.never_starts(job)
+            reasons = [current.waiting_reasons.get(key) for key in waiting], never_starts
             # A crash loop ends with time alone.
             if known is None or known.reasons != reasons or job.id in touched or known.document["crash_looping"]:
                 known = _JobRow(job, waiting, reasons, _job_document(current, job))

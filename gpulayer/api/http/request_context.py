@@ -23,7 +23,9 @@ from gpulayer.core.cluster.checkpoints import drain_awaits_copy
 from gpulayer.core.placement.capacity import NodeUsage, capacities_of
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.placement.refusal_text import KEEPS_ROOM
+from gpulayer.core.placement.what_if import WhatIf
 from gpulayer.core.views.job_status import job_view, with_hints_for_user
+from gpulayer.core.views.outlook import as_never_starting
 from gpulayer.core.views.problems import job_problems, node_problems, outage_problems
 from gpulayer.core.views.status_types import JobView
 from gpulayer.model.ids import AttemptId, JobId, NodeId
@@ -121,7 +123,24 @@ class ClusterView:
             reason = next(map(self._reason_to_wait(job.id), job.waiting_replicas()), None)
             if reason is not None and (reason.code == "quota" or KEEPS_ROOM in reason.text):
                 return replace(view, reason=reason)
+        if view.state == "waiting" and self.never_starts(job):
+            return as_never_starting(view)
         return view
+
+    def never_starts(self, job: Job) -> bool:
+        """Return whether a job's outlook is `never`. This needs no plan, and equal jobs share the answer."""
+        if job.claims or job.reservation is not None or not job.waiting_replicas():
+            return False
+        spec = job.spec
+        shape = (spec.requirements, spec.node_names, spec.replicas, spec.nodes, spec.same, spec.shares_nodes)
+        key = job.id if job.attempts else (job.owner, spec.kind, spec.priority, job.starts_together, shape)
+        if key not in self._may_ever_fit:
+            self._may_ever_fit[key] = WhatIf(self.node.planner).may_ever_fit(self.state, job)
+        return not self._may_ever_fit[key]
+
+    @cached_property
+    def _may_ever_fit(self) -> dict[object, bool]:
+        return {}
 
     @cached_property
     def _has_models(self) -> bool:

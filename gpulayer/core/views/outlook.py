@@ -73,6 +73,14 @@ def with_outlook(view: JobView, outlook: Outlook | None) -> JobView:
     return replace(view, reason=_without_hint(view.reason), replicas=tuple(map(_as_blocked, view.replicas)))
 
 
+def as_never_starting(view: JobView) -> JobView:
+    """Make a reason that sounds temporary say that waiting does not help. A list shows only the reason."""
+    if view.reason is None or view.reason.code not in ("no_capacity", "quota"):
+        return view
+    reason = replace(view.reason, text=f"never starts as things are: {view.reason.text}")
+    return replace(view, reason=reason)
+
+
 def _as_above_limit(replica: ReplicaView) -> ReplicaView:
     is_above_limit = replica.reason is not None and replica.reason.code == "quota"
     return replace(replica, next="starts only if its owner's limit is raised") if is_above_limit else replica

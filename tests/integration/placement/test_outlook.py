@@ -114,6 +114,7 @@ def test_a_job_that_can_never_start_is_accepted_with_a_warning_and_reserves_noth
     outlook = large.status()["outlook"]
     assert (outlook["start"], outlook["reserved"]) == ("never", False)
     assert [(each["name"], each["how"]) for each in outlook["in_the_way"]] == [("web", "stays")]
+    assert "never starts" in daemon.cli("job", "list").stdout
     assert [(each["free"], each["reserved"]) for each in daemon.call("GET", "/v1/status")["gpus"]] == [(1, 0)]
     attached = submit_attached(daemon, "attached", "hint: ")
     assert (attached.count("warning: "), "in the way: web.0" in attached) == (1, True), attached
@@ -170,3 +171,12 @@ def test_a_sweep_leaves_room_for_a_model_and_a_caller_learns_at_once_when_none_i
     hold_a_gpu(daemon, "urgent", priority=60, timeout_seconds=TWO_HOURS)
     assert "urgent has taken the last room for chat" in daemon.cli("job", "events", "chat").stdout
     wait_for(lambda: "batch work holds its GPUs" in request(port, "GET", "/s/chat/").json["message"])
+
+
+@pytest.mark.shared_daemon
+def test_the_list_says_never_only_where_the_status_does(daemon):
+    daemon.wait_replica(daemon.batch(SLEEP, gpus=2), lambda replica: replica["pid"])
+    jobs = [daemon.batch(SLEEP, **keys) for keys in ({"gpus": 2}, {"gpus": 3}, {"gpus": 3, "completions": 2})]
+    listed = {job["id"]: job["reason"] for job in daemon.client().jobs()}
+    assert [daemon.job(job)["outlook"]["start"] == "never" for job in jobs] == [False, True, True]
+    assert ["never" in listed[job]["code"] + listed[job]["text"] for job in jobs] == [False, True, True], listed
