@@ -409,6 +409,10 @@ class Service:
     def failure(self, pool: Pool, status: int, what: str) -> Refusal:
         """Return the refusal for a request that a replica has failed."""
         name = f"{self.spec.name}.{pool.target.replica}"
+        if (pool.target.replica, pool.target.attempt) in self.spec.awaited:
+            text = f"{name} had to yield its room to other work, and {what}"
+            hint = f"send the request again; for longer answers, raise the --drain-timeout of {self.spec.name}"
+            return Refusal(status, "replica_failed", text, hint)
         return Refusal(status, "replica_failed", f"{name} {what}", f"see gpulayer job logs {name}")
 
     def repeat(self, call: Call) -> None:

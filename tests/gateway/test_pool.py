@@ -2,6 +2,7 @@
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from socket import create_server
 
 import pytest
 from msgspec.structs import replace
@@ -132,3 +133,16 @@ def test_slots_that_stay_taken_do_not_hold_requests_for_ever(gateway, make_repli
         wait_for(lambda: gateway.load("web").held == 2)
         gateway.set_routes(scaled(replica.port, slots=1))
         assert behind.result().status == 200
+
+
+@pytest.mark.parametrize("awaited", [(), ((0, 0),)])
+def test_an_answer_that_a_yield_cuts_names_the_yield(gateway, awaited):
+    with create_server(("127.0.0.1", 0)) as engine, ThreadPoolExecutor(1) as clients:
+        engine.settimeout(30)
+        gateway.set_routes(route("chat", engine.getsockname()[1]))
+        answer = clients.submit(gateway.request, "POST", "/s/chat/", b"x")
+        with engine.accept()[0] as connection:
+            connection.recv(4096)
+            gateway.set_routes(route("chat", awaited=awaited))
+        assert answer.result().status == 502
+        assert ("yield" in str(answer.result().json)) == bool(awaited)

@@ -236,7 +236,7 @@ class World:
         instance.copy = copy
         if copy.withdrawn is not None and instance.drain is None:
             was_ready = instance.status.state == "ready"
-            timeout = job.spec.drain_seconds if job.is_draining(copy) and was_ready else 0.0
+            timeout = job.drain_seconds_for(copy) if job.is_draining(copy) and was_ready else 0.0
             instance.drain = drain.begin(timeout, self.now, is_yield=copy.has_yielded)
             self._set_status(instance, state="stopping")
             self.after(instance.drain.settled_at - self.now if timeout else 0, self._stop_if_drained, instance)

@@ -86,6 +86,24 @@ def test_a_running_generation_finishes_before_its_model_yields():
     assert (long.result, held.result, len(starts(world, "b"))) == ("served", "served", 1)
 
 
+@pytest.mark.parametrize(
+    ("waiting", "busy", "seconds", "is_whole"),
+    [
+        ({}, {}, 540, True),
+        ({"hold_timeout_seconds": 1800}, {}, 1500, True),
+        ({}, {}, 900, False),
+        ({}, {"drain_timeout_seconds": 300}, 540, False),
+        ({"priority": 60}, {}, 540, False),
+    ],
+)
+def test_a_long_answer_goes_on_while_the_other_request_can_be_held(waiting, busy, seconds, is_whole):
+    world = registered(World(1), model("a"), model("b", **busy))
+    update(world, "a", **waiting)
+    long, held = world.request("b", seconds), world.request("a")
+    world.run(seconds + 60)
+    assert (long.result == "served", held.result) == (is_whole, "served")
+
+
 def test_a_model_whose_victim_is_slow_to_finish_takes_one_that_has_become_idle():
     world = registered(World(2), model("a", max_wait_seconds=2))
     registered(world, model("long"), model("short"))

@@ -14,13 +14,13 @@ from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.claims import with_claims
 from gpulayer.core.cluster.commands import Claimed, Clear, Preemption
 from gpulayer.core.cluster.gangs import regrouped
-from gpulayer.core.cluster.instances import node_name, running, stopped_there, with_job, with_replica
+from gpulayer.core.cluster.instances import node_name, running, stopped_there, with_instance, with_job, with_replica
 from gpulayer.core.cluster.save_limits import cut_for_claims, cut_for_preemption
 from gpulayer.core.cluster.scaling import without_replicas
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.replica import Assignment, Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Decision
-from gpulayer.model.scheduling.pool import is_settled, may_preempt, may_yield, preempted_together
+from gpulayer.model.scheduling.pool import is_settled, may_preempt, may_yield, preempted_together, start_seconds
 from gpulayer.model.scheduling.quota import held_by_owner, is_exempt, limits_of, milli_of, stopping_by_owner
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
@@ -30,6 +30,7 @@ from gpulayer.model.units import format_duration
 # How many of its latest victims a job remembers, for `job explain`.
 VICTIMS_KEPT = 8
 _RESERVATIONS_LEVEL = level_of("Job.reservation")
+_HOLD_MARGIN_SECONDS = 10.0
 
 
 def preempt(
@@ -81,6 +82,7 @@ def stopped_for(state: ClusterState, job: Job, clear: Clear) -> Applied:
         victim, replica, instance = found
         is_outranked = victim.spare or victim.spec.priority <= job.spec.priority
         if is_outranked and may_yield(victim, replica, during_updates=_has_reservations(state)):
+            after = _extend_drain(after, instance, job, clear)
             after, more = _yielded(after, instance, job.id, clear.cause, why)
         elif _is_preemptible(state, instance, by=job, has_requests=has_requests):
             text = f"preempted by {job.name}, {why}" if has_requests else _why_preempted(job, victim)
@@ -90,6 +92,24 @@ def stopped_for(state: ClusterState, job: Job, clear: Clear) -> Applied:
         events += more
     after = with_gangs_stopped(after, {attempt.replica.job for attempt in clear.victims})
     return Applied(state=after, result=Accepted(), events=tuple(events))
+
+
+def _extend_drain(state: ClusterState, instance: Assignment, waiting: Job, clear: Clear) -> ClusterState:
+    """Let an instance that yields to held requests finish its own for as long as those can still be answered."""
+    victim = state.jobs[instance.replica.job]
+    if state.feature_level < level_of("Assignment.yield_drain_seconds") or clear.cause not in ("requests", "max_wait"):
+        return state
+    if waiting.spec.priority > victim.spec.priority or instance.borrowed_from is not None:
+        return state
+    # The next start may be slower than the measured one.
+    handover_seconds = victim.spec.stop_seconds + 2 * start_seconds(waiting) + _HOLD_MARGIN_SECONDS
+    seconds = waiting.spec.hold_timeout_seconds - clear.waited_seconds - handover_seconds
+    if seconds <= victim.drain_seconds_of(instance.revision):
+        return state
+    for rank in victim.peers(instance):
+        replica = with_instance(victim.replica(rank.replica.index), replace(rank, yield_drain_seconds=seconds))
+        victim = with_replica(victim, replica)
+    return with_job(state, victim)
 
 
 def _is_preemptible(before: ClusterState, instance: Assignment, *, by: Job, has_requests: bool = False) -> bool:

@@ -89,7 +89,7 @@ def _spec_of(job: Job, instance: Assignment) -> JobSpec:
     spec = job.spec_of(instance.revision)
     if instance.replica.index % spec.ranks:  # only the head of a group gets requests
         return replace(spec, check=None, drain_timeout_seconds=0.0 if spec.port else None)
-    if instance.may_drain and (seconds := job.drain_seconds_of(instance.revision)) != spec.drain_seconds:
+    if instance.may_drain and (seconds := job.drain_seconds_for(instance)) != spec.drain_seconds:
         return replace(spec, drain_timeout_seconds=seconds)
     return spec
 

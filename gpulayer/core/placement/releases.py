@@ -254,7 +254,7 @@ class Releases:
         # Only a group's head has requests, so nothing is left to drain once it is gone.
         has_head = first.replica.index == other.head_of(first.replica.index)
         if has_head and other.is_draining(instance) and self._view.offer(other, first).usage == "busy":
-            seconds += other.drain_seconds_of(instance.revision)
+            seconds += other.drain_seconds_for(instance)
         # Without claims, this is what gives each job the room that was made for it.
         is_for_another = bool(replica.preempted_by) and replica.preempted_by != self._need.job.name
         now_utc = self._now_utc

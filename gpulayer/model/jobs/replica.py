@@ -294,6 +294,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     gang: Gang | None = None
     grace_seconds_max: float | None = None
     """Set by a forced cancel or a drain's deadline: the stop takes at most this long, whatever the job asks for."""
+    yield_drain_seconds: float = 0.0
+    """Set by a yield to requests that can be held for longer than the default drain timeout, which this replaces."""
     placed_at_utc: float = 0.0
     """0 for an instance that was placed before feature level 2."""
     borrowed_from: JobId | None = None

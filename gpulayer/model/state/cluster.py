@@ -546,6 +546,12 @@ class Job(Struct, frozen=True, kw_only=True):
         is_current_set = self.spec.is_exposed or self.spec.drain_timeout_seconds is not None
         return (self.spec if is_current_set and own.port else own).drain_seconds
 
+    def drain_seconds_for(self, instance: Assignment) -> float:
+        """Return a withdrawn instance's drain timeout. A yield extends only the default."""
+        if instance.yield_drain_seconds and self.spec.drain_timeout_seconds is None:
+            return instance.yield_drain_seconds
+        return self.drain_seconds_of(instance.revision)
+
     def is_draining(self, instance: Assignment) -> bool:
         """Return whether a withdrawn instance is allowed to finish its requests."""
         return instance.may_drain and self.drain_seconds_of(instance.revision) > 0

@@ -371,6 +371,7 @@ _ROWS: tuple[Feature, ...] = (
     Feature(
         level=5, name="GPUs with an idle notebook", formats=("Accelerator.notebook_mib", "Requirements.is_from_shell")
     ),
+    Feature(level=5, name="long answers before a yield", formats=("Assignment.yield_drain_seconds",)),
     Feature(level=5, name="ports for batch jobs", formats=("JobSpec.has_batch_ports",)),
     Feature(level=5, name="preferring a disk with room", formats=("Capabilities.is_disk_crowded",)),
     Feature(level=5, name="forgetting jobs without files first", formats=("NoteEmptyJobs", "Retention.is_empty")),
