@@ -302,3 +302,13 @@ def test_a_job_that_uses_the_model_sees_the_weights_of_each_new_training(node, t
         end()
         assert node.wait_ended(job)["state"] == "succeeded"
         assert file in node.output(job)[0]
+
+
+@pytest.mark.full
+def test_a_job_that_waits_for_a_broken_model_does_not_block_its_repair(node, tmp_path):
+    training(node, tmp_path, chat_model())()
+    serve(node, "--detach", "train:out", "--setup", "exit 1")
+    job = node.batch(["true"], uses="tuned")
+    node.wait_replica("tuned", lambda replica: replica["last_exit"])
+    serve(node, "--detach", "train:out")
+    assert node.wait_ended(job)["state"] == "succeeded"

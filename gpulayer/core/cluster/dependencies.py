@@ -119,6 +119,12 @@ def users_of(state: ClusterState, model: Job) -> Iterator[tuple[Job, int]]:
             yield from ((job, used.revision) for used in job.spec.used_models if used.job == model.id)
 
 
+def earlier_users(state: ClusterState, model: Job) -> list[Job]:
+    """Return the jobs of a model's owner that were submitted before its pending revision."""
+    users = users_of(state, model)
+    return [user for user, revision in users if user.owner == model.owner and revision < model.newest_revision]
+
+
 def renumber_users(state: ClusterState, model: JobId, old: int, new: int) -> ClusterState:
     """Make the jobs that wait for one revision of a model wait for another."""
     for job in list(state.live_jobs()):

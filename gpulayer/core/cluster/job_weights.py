@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import updates
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import ParkJob, SettleWeights, UpdateJob
-from gpulayer.core.cluster.dependencies import pending_for, renumber_users, users_of, with_pending
+from gpulayer.core.cluster.dependencies import earlier_users, pending_for, renumber_users, users_of, with_pending
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.instances import with_job, withdraw_all
 from gpulayer.core.cluster.scaling import changeable, park_job, resized
@@ -121,12 +121,19 @@ def _arrive(state: ClusterState, job: Job, spec: JobSpec) -> Applied:
         return _fail(
             state, job, Reason(code="dependency_failed", text=applied.result.message, hint=applied.result.hint)
         )
+    if _uploads_of(job.spec) != _uploads_of(spec):
+        why = Reason(code="dependency_failed", text=f"its model {job.name} got other weights before it could start")
+        applied = _fail_users(applied, [user for user in earlier_users(state, job) if not user.attempts], why)
     job = applied.state.jobs[job.id]
     # The same weights and options make no new revision.
     applied = replace(applied, state=renumber_users(applied.state, job.id, pending.revision, job.revision))
     if pending.unparks and job.is_parked:
         return _after(applied, resized(applied.state, job, _first_size(spec)))
     return applied
+
+
+def _uploads_of(spec: JobSpec) -> set[str]:
+    return {reference for reference in spec.requirements.weights if reference.startswith("upload://")}
 
 
 def _give_spec(state: ClusterState, job: Job, command: UpdateJob) -> Applied:
@@ -162,10 +169,14 @@ def _drop(state: ClusterState, job: Job, why: Reason) -> Applied:
     text = f"the update of {job.name} was dropped, because {why.text}"
     event = event_of(state, "job.update_dropped", text, job=job.id)
     applied = finish(state, replace(job, pending=None, dropped_update=why), (event,))
-    for user in _waiting_users(state, job):
+    return _fail_users(applied, _waiting_users(state, job), replace(why, text=text))
+
+
+def _fail_users(applied: Applied, users: list[Job], why: Reason) -> Applied:
+    for user in users:
         current = applied.state.jobs[user.id]
         if current.stopping is None:  # it may have waited for another of them
-            applied = _after(applied, fail_user(applied.state, current, replace(why, text=text)))
+            applied = _after(applied, fail_user(applied.state, current, why))
     return applied
 
 

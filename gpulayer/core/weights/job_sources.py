@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.dependencies import users_of
+from gpulayer.core.cluster.dependencies import earlier_users
 from gpulayer.core.cluster.instances import describe_outcome
 from gpulayer.core.views.resolve import newest_named, resolve_job, resolve_number
 from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.scheduling.pool import measured_start
 from gpulayer.model.serving.model_names import parse_model_name
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.job_paths import JobPath, has_short_form, is_job_path, parse_job_path
@@ -92,10 +93,19 @@ def obstacle_to_weights(state: ClusterState, job: Job) -> Reason | None:
     if running:
         return _waiting(running[0], "to succeed")
     # Other owners must not be able to hold an update back.
-    for user, revision in users_of(state, job):
-        if user.owner == job.owner and revision < job.pending.revision:
-            return _waiting(user, "to end, because it uses the current weights")
+    for user in earlier_users(state, job):
+        if not _cannot_start(user, job):
+            reason = _waiting(user, "to end, because it uses the current weights")
+            return replace(reason, hint=f"{reason.hint}; to update now, cancel that job")
     return None
+
+
+def _cannot_start(user: Job, model: Job) -> bool:
+    """Return whether a job waits for a change of its model, so that it and an update would wait for each other."""
+    has_never_worked = model.failed_start is not None and measured_start(model) is None
+    waits = user.models_wait
+    is_too_large = not user.use_stage and waits is not None and waits.code in ("never_fits", "quota")
+    return not user.attempts and (model.is_parked or has_never_worked or is_too_large)
 
 
 def _waiting(job: Job, what: str) -> Reason:

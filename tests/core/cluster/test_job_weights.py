@@ -126,3 +126,18 @@ def test_released_meanings_win(tmp_path):
 def test_a_malformed_path_is_refused(text):
     with pytest.raises(InvalidRequest):
         parse_job_path(text)
+
+
+@pytest.mark.parametrize("weights", [OLD, NEW])
+@pytest.mark.parametrize("cause", ["parked", "never_fits", "quota"])
+def test_a_job_that_cannot_start_lets_an_update_pass_but_never_gets_other_weights(cause, weights):
+    site = Site()
+    site.use("early")
+    site.use("foreign", "bob")
+    stuck = cmd.KeepModels(users=(cmd.ModelUser(job="j-early", waits=Reason(code=cause)),))
+    site.do(cmd.ParkJob(job="j-tuned") if cause == "parked" else stuck)
+    site.change(model(AWAITED))
+    site.use("late")
+    assert site.obstacle_after_training() is None
+    site.do(site.settlement(replace(model(weights), argv=("repaired",))))
+    assert [job.name for job in site.state.jobs.values() if not job.is_live] == ["early"] * (weights == NEW)
