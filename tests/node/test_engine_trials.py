@@ -1,7 +1,6 @@
 """A failed first start is blamed on the engine's build only after its output has been read."""
 
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -11,7 +10,9 @@ from gpulayer.node.leader.engine_trials import EngineTrials
 
 
 def test_output_that_a_node_did_not_send_is_not_taken_for_an_unknown_error():
-    details = AsyncMock(return_value={"attempt": SimpleNamespace(lines=(), missing="n2 does not respond")})
+    async def details(*arguments, **options):
+        return {"attempt": SimpleNamespace(lines=(), missing="n2 does not respond")}
+
     trials = SimpleNamespace(_views=SimpleNamespace(owners=SimpleNamespace(details=details)))
     with pytest.raises(Unreachable, match="n2 does not respond"):
         trio.run(EngineTrials._error_of, trials, "attempt", "n2", 1)
