@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from gpulayer.model.units import format_bytes, format_duration
 
@@ -15,8 +16,7 @@ _TRANSFER = re.compile(
 )
 
 
-@dataclass(slots=True)
-class Meter:
+class Meter(Struct):
     """One thread writes it, and others may read it."""
 
     done_bytes: int = 0
