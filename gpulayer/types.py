@@ -40,6 +40,7 @@ from gpulayer.wire.api.jobs import (
     SuccessorInstance,
     TaskIndicesJson,
     TasksJson,
+    UsedModelJson,
     UseJson,
     WakeJson,
 )
@@ -336,6 +337,7 @@ __all__ = [
     "UsageJson",
     "UsageRow",
     "UseJson",
+    "UsedModelJson",
     "VersionGroup",
     "WakeJson",
     "WeightTransfer",

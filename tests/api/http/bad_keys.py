@@ -26,7 +26,7 @@ WRONG_KEYS: list[dict[str, Any]] = [
     {"gpus": 1, "gpu_model": "x" * 129},
     {"gpus": 1, "gpu_model": ["A100"] * 33},
     {"kind": "cron"},
-    {"port": True},
+    {"port": "yes"},
     {"restart": "always"},
     {"name": "Web Server"},
     {"env": {"A": 1}},

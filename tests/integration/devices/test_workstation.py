@@ -90,7 +90,7 @@ def other_pid():
         process.kill()
 
 
-def test_a_job_starts_beside_a_remote_desktop(make_daemon, tmp_path, other_pid):
+def test_a_job_starts_beside_a_remote_desktop(other_pid, make_daemon, tmp_path):
     nvml = FakeNvml(tmp_path, gpus=1)
     nvml.processes(0, {other_pid: 504}, graphics={other_pid: 504})
     daemon = make_daemon(env=nvml.env()).start()

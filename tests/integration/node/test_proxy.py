@@ -149,7 +149,7 @@ def test_the_hub_and_uv_follow_the_same_rule(company, tmp_path, address, way):
     # The server is neither a hub nor an index, so each fails after its first request.
     for call in (
         f"trio.run(Hub({env}).list, parse_reference('hf://org/model'), '')",
-        f"trio.run(install, 'vllm', pathlib.Path('{tmp_path}/engine'), {env})",
+        f"trio.run(install, 'vllm', pathlib.Path('{tmp_path}/engine'), {env}, int)",
     ):
         subprocess.run([sys.executable, "-c", IMPORTS + call], timeout=60)
         assert company.ways() == {way}

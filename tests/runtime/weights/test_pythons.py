@@ -45,5 +45,11 @@ def test_without_a_suitable_python_or_a_download_the_error_has_the_next_step(tmp
     monkeypatch.setattr(environments, "choose_python", partial(choose_python, [prefix_with(tmp_path, CANDIDATE)]))
     engine_in_wheel(tmp_path)
     with pytest.raises(Refused, match="no final release of Python") as raised:
-        trio.run(environments.install, "chatty==1.0", tmp_path / "env", {"PATH": os.defpath} | offline_index(tmp_path))
+        trio.run(
+            environments.install,
+            "chatty==1.0",
+            tmp_path / "env",
+            {"PATH": os.defpath} | offline_index(tmp_path),
+            lambda: 0,
+        )
     assert "UV_PYTHON_INSTALL_MIRROR" in raised.value.hint
