@@ -312,3 +312,15 @@ def test_a_job_that_waits_for_a_broken_model_does_not_block_its_repair(node, tmp
     node.wait_replica("tuned", lambda replica: replica["last_exit"])
     serve(node, "--detach", "train:out")
     assert node.wait_ended(job)["state"] == "succeeded"
+
+
+@pytest.mark.full
+def test_a_prune_leaves_a_job_whose_weights_are_still_awaited(node, tmp_path):
+    node.wait_ended(node.batch(sh("echo 1 > a"), name="base"))
+    end = training(node, tmp_path, {"b": b"2"})
+    job = node.client().submit(gl.batch(sh(SHOW), name="merge", weights=["base:a", "train:out"])).id
+    assert "merge needs the files of base" in node.cli("job", "prune", "base").stderr
+    node.call("POST", "/v1/prune", {})
+    end()
+    assert node.wait_ended(job)["state"] == "succeeded"
+    assert node.cli("job", "prune", "base").returncode == 0

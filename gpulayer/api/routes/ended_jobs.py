@@ -25,7 +25,7 @@ from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job
 from gpulayer.core.leader.forgetting import FORGET_BATCH
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import spec_of_rerun
-from gpulayer.core.views.needed_files import needed_files
+from gpulayer.core.views.needed_files import awaited_sources, needed_files
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
@@ -199,11 +199,15 @@ def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: S
 def _removable(state: ClusterState, body: PruneBody, jobs: Sequence[EndedJob]) -> list[EndedJob]:
     """Leave out the jobs that must stay. Raises Refused if the request names one."""
     needed = needed_files(state, jobs) if body.free else {}
+    sources = awaited_sources(state)
     removable = []
     for job in jobs:
         if job.id in state.jobs and state.jobs[job.id].is_kept:
             hint = f"release it first: gpulayer job keep {job.id} --release"
             refusal = Refused(f"the results of {job.name} are kept", hint=hint)
+        elif job.id in sources:
+            hint = f"try again once {sources[job.id]} has its weights"
+            refusal = Refused(f"job {sources[job.id]} needs the files of {job.name}", hint=hint)
         elif job.id in needed:
             hint = f"once {needed[job.id]} has ended, prune it first, without --free"
             refusal = Refused(f"job {needed[job.id]} needs the files of {job.name}", hint=hint)

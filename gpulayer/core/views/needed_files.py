@@ -51,6 +51,11 @@ def needed_files(state: ClusterState, candidates: Collection[EndedJob]) -> dict[
     return found
 
 
+def awaited_sources(state: ClusterState) -> dict[JobId, str]:
+    """Return the jobs whose files are yet to be stored as weights, each with the name of a job that waits for them."""
+    return {id: job.name for job in state.live_jobs() if job.pending for id in job.pending.sources}
+
+
 def used_by_live_jobs(state: ClusterState) -> set[str]:
     """Return the jobs that a live job resumes, or whose sandbox it names."""
     found = set[str]()
