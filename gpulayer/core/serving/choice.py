@@ -30,6 +30,7 @@ from gpulayer.model.units import MILLI
 
 # A larger model is too slow on a CPU to put it there unasked while the cluster has GPUs.
 CPU_FALLBACK_BYTES_MAX = 2 * 2**30
+_MERGE_HINT = "save PEFT's model.merge_and_unload() and the tokenizer in one directory, and serve that"
 
 
 class Chosen(NamedTuple):
@@ -181,6 +182,8 @@ def _no_offer(asked: Asked, engine: Engine, nodes: Sequence[Node]) -> Refused:
     if (asked.wishes.nodes or 1) > 1 and asked.engine is None and kinds == {"cpu"}:
         hint = "remove --nodes, or name an --engine to run it on CPUs"
         return Refused(f"{asked.name} runs on several nodes only with GPUs", hint=hint, code="no_engine")
+    if asked.has_adapters and asked.engine is None and kinds == {"cpu"} and "cpu" not in engine.accelerators:
+        return Refused("no default engine serves a PEFT adapter on a CPU", hint=_MERGE_HINT, code="no_engine")
     if asked.source is not None and asked.brings_engine:
         text = f"--engine {engine.name}:{asked.source} contradicts --image and --setup, which provide the engine"
         return Refused(text, hint=f"use --engine {engine.name}", code="no_engine")
@@ -225,5 +228,17 @@ def _engines_for(asked: Asked) -> list[Engine]:
         if asked.engine is None:
             hint = "remove --nodes" if in_group else "merge the adapters into the model"
             raise Refused(f"no engine serves {what}", hint=hint, code="no_engine")
-        raise Refused(f"{asked.engine.name} does not serve {what}", hint="remove --engine", code="no_engine")
+        hint = _hint_for_unsuitable(asked, asked.engine)
+        raise Refused(f"{asked.engine.name} does not serve {what}", hint=hint, code="no_engine")
     return found
+
+
+def _hint_for_unsuitable(asked: Asked, engine: Engine) -> str:
+    """For a PEFT adapter, another engine is a way out only on a GPU."""
+    if asked.has_adapters and asked.facts.format != "gguf":
+        if engine.formats == ("gguf",):
+            convert = "convert the adapter with llama.cpp's convert_lora_to_gguf.py"
+            return f"{convert}, and serve a GGUF file of its base model with --lora; or use --engine vllm on a GPU"
+        if not engine.lora_arguments:
+            return f"{_MERGE_HINT}; or use --engine vllm on a GPU"
+    return "remove --engine"

@@ -70,7 +70,10 @@ class WaitingModel:
         plan = await plan_request(self._node, caller, body)
         spec = plan["spec"] | plan["spec_additions"]
         if base is not None and name not in spec["model"]:
-            hint = "use --engine vllm, or serve the base model with --lora JOB:PATH"
+            path = parse_job_path(body.lora[0].model)
+            training = self._node.cluster.state.jobs.get(path.job)
+            shown = path.shown(training.name if training else path.job)
+            hint = f"use --engine vllm, or serve the base model with --lora {name}={shown}"
             raise Refused(f"{plan['engine']} cannot serve an adapter under a name of its own", hint=hint)
         spec["weights"] = [self._uploads.get(reference, reference) for reference in spec["weights"]]
         if not body.merge and (record := record_in(spec["env"])) is not None:
