@@ -300,6 +300,8 @@ def _restarts_forever(request: JobRequest) -> bool:
 
 def _is_shown_while_waiting(warning: "ReasonJson", spec: JobSpec) -> bool:
     """Return whether following the job shows this warning anyway."""
+    if warning["code"] == "dependency_failed":
+        return False
     if warning["code"] == "blocked":
         return not (spec.dependencies or spec.singleton)  # a job has an outlook only once it is in the queue
     # The reason of a waiting rank does not tell that its gang or group lacks nodes, and so would wait forever.
@@ -307,9 +309,9 @@ def _is_shown_while_waiting(warning: "ReasonJson", spec: JobSpec) -> bool:
 
 
 def _print_warning(reason: "ReasonJson | None") -> None:
-    """Print why the job cannot start until a user intervenes, if there is such a reason."""
+    """Print the response's warning, such as why the job cannot start until a user intervenes."""
     if reason:
-        waits = "" if reason["code"] in ("never_fits", "blocked") else "the job is waiting: "
+        waits = "" if reason["code"] in ("never_fits", "blocked", "dependency_failed") else "the job is waiting: "
         note(f"warning: {waits}{reason['text']}")
         note_hint(reason["hint"])
 

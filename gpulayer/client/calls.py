@@ -144,9 +144,10 @@ def files_of(request: JobRequest) -> BundleSource | None:
 def warn_if_blocked(response: SubmittedJson) -> None:
     """Warn the caller of `submit` if the job was accepted but cannot start without a person's action."""
     if reason := response.get("warning"):
+        waits = "" if reason["code"] == "dependency_failed" else f"job {response['name']} waits: "  # old weights
         # If warnings are errors, the caller must still get the handle of the job that now exists.
         with suppress(JobWaits):
-            warnings.warn(f"job {response['name']} waits: {reason['text']} ({reason['hint']})", JobWaits, stacklevel=3)
+            warnings.warn(f"{waits}{reason['text']} ({reason['hint']})", JobWaits, stacklevel=3)
 
 
 class SubmitRetries:

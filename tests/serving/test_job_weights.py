@@ -324,3 +324,60 @@ def test_a_prune_leaves_a_job_whose_weights_are_still_awaited(node, tmp_path):
     end()
     assert node.wait_ended(job)["state"] == "succeeded"
     assert node.cli("job", "prune", "base").returncode == 0
+
+
+def evaluate(node, *options):
+    done = node.cli("submit", "--name", "score", "--uses", "tuned", *options, "--", "true")
+    assert done.returncode == 0, done.stderr
+    return done.stderr
+
+
+@pytest.mark.full
+def test_a_job_that_turns_out_not_to_fit_lets_its_model_shrink(node, tmp_path):
+    end = training(node, tmp_path, chat_model())
+    serve(node, "--detach", "train:out")
+    evaluate(node, "--detach", "--gpus", "0.6")
+    end()
+    node.wait_job("score", lambda job: "0.6 for the job, 0.5 for tuned" in job["reason"]["text"])
+    serve(node, "--detach", "train:out", "--gpus", "0.4")
+    assert node.wait_ended("score")["state"] == "succeeded"
+
+
+@pytest.mark.full
+def test_a_job_need_not_fit_beside_the_revision_that_is_being_replaced(node, tmp_path):
+    training(node, tmp_path / "1", chat_model())()
+    serve(node, "train:out", "--gpus", "1")
+    end = training(node, tmp_path / "2", chat_model())
+    serve(node, "--detach", "train:out")
+    evaluate(node, "--detach", "--gpus", "0.5")
+    end()
+    assert node.wait_ended("score")["state"] == "succeeded"
+
+
+@pytest.mark.full
+def test_a_failed_training_ends_the_waiting_evaluation_and_warns_a_later_one(node, tmp_path):
+    training(node, tmp_path / "1", chat_model())()
+    serve(node, "train:out")
+    end = training(node, tmp_path / "2", chat_model())
+    serve(node, "--detach", "train:out")
+    assert "warning" not in evaluate(node, "--detach")
+    end(3)
+    assert "train failed" in node.wait_ended("score")["reason"]["text"]
+    for options in ((), ("--detach",)):
+        assert "warning: score uses the old weights of tuned" in evaluate(node, *options)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("options", "hint"),
+    [
+        ("--gpus 0", "merge_and_unload()"),
+        ("--engine transformers", "merge_and_unload()"),
+        ("--engine llama.cpp", "convert_lora_to_gguf.py"),
+        ("--engine sglang --setup true", "--lora tuned=train:out"),
+    ],
+)
+def test_an_adapter_without_vllm_gets_a_next_step(node, tmp_path, options, hint):
+    config = b'{"r": 8, "base_model_name_or_path": "org/other"}'
+    training(node, tmp_path, {"adapter_model.safetensors": safetensors(), "adapter_config.json": config})()
+    assert hint in node.cli("serve", "--name", "tuned", "train:out", *options.split()).stderr

@@ -39,7 +39,7 @@ from gpulayer.core.cluster.applied import Rejected, error_of, name_in_use
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
 from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.job_control import obstacle_to_restart
-from gpulayer.core.cluster.model_access import jobs_keeping
+from gpulayer.core.cluster.model_access import jobs_keeping, old_weights_warning
 from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.job_rights import as_submitted_by
 from gpulayer.core.replica.start_errors import next_step
@@ -262,10 +262,11 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
 
 
 def warning_of(node: NodeFacade, spec: JobSpec, name: str, owner: str) -> ReasonJson | None:
-    """Return the reason why the job can never be placed without a user's action, if there is one."""
+    """Return the reason why the job can never be placed without a user's action, or why it gets old weights."""
     # The planner tells the job itself from those in its way by name, and a derived name may have got a suffix.
     named = spec if spec.name == name else replace(spec, name=name)
     reason = node.planner.obstacle(node.cluster.observed_state, named, owner)
+    reason = reason or old_weights_warning(node.cluster.state, owner, named)
     return reason_to_json(with_hint(reason, name) if reason is not None else None)
 
 

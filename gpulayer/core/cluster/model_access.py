@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.state.cluster import ClusterState, Job
 
@@ -51,6 +52,16 @@ def _not_found(name: str, owner: str, models: list[Job]) -> Rejected:
         hint += f"; available: {', '.join(sorted(model.name for model in models)[:_NAMES_SHOWN])}"
     message = f"uses: there is no model named {name} that {owner} may call"
     return Rejected(code="not_found", message=message, hint=hint, field="uses")
+
+
+def old_weights_warning(state: ClusterState, owner: str, spec: JobSpec) -> Reason | None:
+    """Warn a new job if its owner's training has failed already, so that the job has no update to wait for."""
+    for used in spec.used_models:
+        model = state.jobs.get(used.job)
+        if model is not None and model.owner == owner and (why := model.dropped_update):
+            text = f"{spec.name} uses the old weights of {used.name}, whose update was dropped, because {why.text}"
+            return replace(why, text=text)
+    return None
 
 
 def may_call(state: ClusterState, owner: str, spec: JobSpec, model: Job) -> bool:

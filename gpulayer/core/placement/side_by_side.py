@@ -105,9 +105,9 @@ def amount_for_one(job: Job, resource: Limited) -> int:
 
 def obstacle_to_use(state: ClusterState, job: Job) -> Reason | None:
     """Return why a job could never run beside its models, even if the cluster had no other work."""
-    ids = dict.fromkeys(used.job for used in job.spec.used_models)  # a base and its adapter are one service
-    live = (model for id in ids if (model := state.jobs.get(id)) and model.is_live)
-    models = [replace(as_intended(model), pin=None) for model in live]
+    revisions = {used.job: used.revision for used in job.spec.used_models}  # a base and its adapter are one service
+    live = (model for id in revisions if (model := state.jobs.get(id)) and model.is_live)
+    models = [replace(_as_used(model, revisions[model.id]), pin=None) for model in live]
     charged = {
         owner: [model for model in models if model.owner == owner] for owner in sorted(each.owner for each in models)
     }
@@ -132,6 +132,13 @@ def obstacle_to_use(state: ClusterState, job: Job) -> Reason | None:
         text=f"{_listed([job, *models], 'gpus_milli')}; they never fit together on nodes with {shown} GPUs",
         hint="request fewer GPUs, serve smaller models, or add a node",
     )
+
+
+def _as_used(model: Job, revision: int) -> Job:
+    """A job that waits for new weights never runs beside the old revision, so that one's size does not count."""
+    if model.pending is not None and model.pending.revision == revision:
+        return replace(model, spec=model.pending.spec)
+    return as_intended(model)
 
 
 def _as_healthy(node: Node) -> Node:

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Rejected
+from gpulayer.core.cluster.model_access import old_weights_warning
 from gpulayer.core.disk.results import awaited_jobs
 from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model
 from gpulayer.files.weight_scan import means_job_path
@@ -141,3 +142,27 @@ def test_a_job_that_cannot_start_lets_an_update_pass_but_never_gets_other_weight
     assert site.obstacle_after_training() is None
     site.do(site.settlement(replace(model(weights), argv=("repaired",))))
     assert [job.name for job in site.state.jobs.values() if not job.is_live] == ["early"] * (weights == NEW)
+
+
+@pytest.mark.parametrize(
+    ("code", "more", "is_held"),
+    [("never_fits", {}, False), ("quota", {}, False), ("quota", {"stage": "charged"}, True), ("dependency", {}, True)],
+)
+def test_an_update_waits_for_an_earlier_job_unless_that_can_never_start(code, more, is_held):
+    site = Site(OLD)
+    site.use("early")
+    site.do(cmd.KeepModels(users=(cmd.ModelUser(job="j-early", waits=Reason(code=code), **more),), models=()))
+    site.change(model(AWAITED))
+    assert (site.obstacle_after_training() is not None) == is_held
+
+
+def test_only_the_owner_is_warned_of_a_dropped_update_and_only_until_the_next():
+    site = Site(OLD)
+    site.change(model(AWAITED))
+    site.do(site.settlement())
+    site.use("late")
+    spec = site.state.jobs["j-late"].spec
+    assert "train failed" in old_weights_warning(site.state, "ann", spec).text
+    assert old_weights_warning(site.state, "bob", spec) is None
+    site.change(model(AWAITED))
+    assert old_weights_warning(site.state, "ann", spec) is None

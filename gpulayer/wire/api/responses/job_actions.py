@@ -16,7 +16,9 @@ class SubmittedJson(Named):
     number: JobNumber
     revision: Positive
     replayed: Annotated[bool, doc("The idempotency key was used before, and this is that request's result.")]
-    warning: Annotated[ReasonJson | None, doc("Why the job cannot be placed until a user intervenes.")]
+    warning: Annotated[
+        ReasonJson | None, doc("Why the job cannot be placed until a user intervenes, or gets old weights.")
+    ]
 
 
 class JobsJson(TypedDict):
