@@ -75,6 +75,15 @@ provide_snakemake() {
   export GPULAYER_TEST_SNAKEMAKE=$prefix/bin/snakemake
 }
 
+# Install the libraries of docs/guides/fine-tune.md and the pinned engine, for tests/journeys/test_fine_tune.py.
+provide_fine_tuning() {
+  local prefix=$CACHE/fine-tuning version
+  version=$(sed -n 's/^transformers==//p' gpulayer/runtime/weights/locks/transformers.txt)
+  [ -x "$prefix/bin/lm_eval" ] ||
+    pip_install "$prefix" "$TORCH" "transformers[serving]==$version" peft "lm-eval[api]" openai ||
+    warn "cannot install peft and lm-eval; tests that need them are skipped"
+}
+
 # Install Ansible in its own environment, where tests/fleet/machines.py finds it.
 provide_ansible() {
   local prefix=$CACHE/ansible
@@ -218,6 +227,7 @@ provide_for_part() {
       install_programs slurmctld:slurm-wlm munged:munge
       provide_web_apps
       provide_snakemake
+      provide_fine_tuning
       provide_from_conda ollama ollama
       provide_newer caddy caddy 2.11
       provide_prometheus
