@@ -70,7 +70,8 @@ def make_balancer(cluster):
 def files(tmp_path):
     (directory := tmp_path / "files").mkdir()
     (directory / "text").write_text("shipped")
-    (directory / "large").write_bytes(os.urandom(16 * 2**20))
+    for name in ("first", "second"):  # a node on this host would copy one larger file by itself
+        (directory / name).write_bytes(os.urandom(8 * 2**20))
     return directory
 
 
