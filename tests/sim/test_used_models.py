@@ -198,3 +198,17 @@ def test_a_model_that_only_jobs_have_used_keeps_no_room(has_chatted, tasks):
     world.after(400, world.submit, batch("sweep", gpus=1, completions=9), 9 * HOUR, "bob")
     world.run(HOUR)
     assert (result(world, "eval"), world.running().count("sweep")) == ("succeeded", tasks)
+
+
+@pytest.mark.parametrize(("has_chatted", "running"), [(False, "train"), (True, "tuned")])
+def test_a_model_that_only_jobs_have_used_gives_way_as_soon_as_they_have_ended(has_chatted, running):
+    world = with_models((2,), tuned=1)
+    if has_chatted:
+        world.request("tuned")
+    world.run(10)
+    use(world, "eval", ["tuned"], 60)
+    world.after(30, world.request, "tuned")
+    world.run(70)
+    world.submit(batch("train", gpus=2), HOUR)
+    world.run(60)
+    assert world.running() == [running]

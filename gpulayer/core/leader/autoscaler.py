@@ -388,6 +388,8 @@ class Autoscaler:
         job = service.job
         is_settled = now - self._began >= SETTLE_SECONDS
         kept = min(job.size, _kept(service, grace_seconds, now)) if is_settled else job.size - job.spare
+        if is_settled and job.has_served_jobs and job.spec.keep_warm and not service.use.sessions:
+            kept = min(kept, need)  # its jobs have ended, and no session is going to continue
         size = _size_with_warm(job, replicas, kept)
         service.spare = size - kept
         if is_settled and size < job.size:
