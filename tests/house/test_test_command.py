@@ -53,7 +53,7 @@ def test_two(): pytest.skip("no compiler")
 def test_a_forgotten_marker_fails_and_the_failure_follows_the_causes_of_skips(tmp_path):
     (tmp_path / "test_sample.py").write_text(SAMPLE)
     options = ["-q", "--disable-plugin-autoload", "-p", "tests.root", "-p", "tests.skips", "-c", os.devnull]
-    command = [sys.executable, "-m", "pytest", *options, "--rootdir", tmp_path, tmp_path]
+    command = [sys.executable, "-m", "pytest", *options, "--rootdir", tmp_path, "--confcutdir", tmp_path, tmp_path]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60).stdout
     assert output.index("2 skipped: no compiler") < output.index("::test_forgotten")
     assert ("2 skipped: needs root" in output) != IS_ROOT

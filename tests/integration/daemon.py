@@ -423,7 +423,14 @@ class Daemon:
             time.sleep(0.05)
         assert not self.all_on_host(), describe(self.all_on_host())
         self._remove_cgroups()
+        self._remove_port_filter()
         assert not disordered, disordered
+
+    def _remove_port_filter(self) -> None:
+        """A killed daemon's table would close its ports to the services of later tests."""
+        if table := re.match(rb"add table inet (\w+)", read(str(self.data_dir / "ports.nft"))):
+            with suppress(FileNotFoundError):
+                subprocess.run(["/usr/sbin/nft", "delete", "table", "inet", table[1]], capture_output=True, check=False)
 
     def _remove_cgroups(self) -> None:
         """A killed daemon leaves its empty cgroups for its next start."""
