@@ -19,7 +19,7 @@ from tests.own_ports import free_port, service_ports_of_node
 
 LIBRARIES = CACHE / "fine-tuning"
 # With two, a model on each node would delay the second training by five minutes, and the old weights would be unloaded.
-GPUS = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "24GiB"\ncount = 2\n'
+GPUS = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "24GiB"\ncount = 3\n'
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # The installed engine computes on the CPU, but competes with the sweep for a GPU.
 ENGINE = "--engine transformers --setup true --gpus 1"
