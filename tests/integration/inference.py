@@ -1,6 +1,7 @@
 """A stand-in engine, and keys with which to call it."""
 
 import sys
+from http.client import IncompleteRead
 from pathlib import Path
 
 from tests.gateway.engine import CHAT
@@ -13,6 +14,18 @@ ENV = {"PYTHONPATH": str(Path(__file__).parents[2])}
 
 def ask(port, key, model="org/old", **body):
     return request(port, "POST", CHAT, {"model": model} | body, {"Authorization": f"Bearer {key['token']}"})
+
+
+def wait_for_refusal(send, status):
+    """Repeat a request until its gateway has learnt that the key has lost its right."""
+
+    def is_refused():
+        try:
+            return send().status == status
+        except IncompleteRead:
+            return False  # the gateway cuts the answer that is under way at that moment
+
+    wait_for(is_refused)
 
 
 def new_key(node, ports, *options):

@@ -3,7 +3,7 @@
 from gpulayer.node.gateway.request_log import FILE_NAME
 from tests.gateway.provider import Provider, whole
 from tests.integration.daemon import end_process, wait_for
-from tests.integration.inference import ask, new_key
+from tests.integration.inference import ask, new_key, wait_for_refusal
 from tests.integration.traffic import gateway_port
 
 
@@ -21,7 +21,7 @@ def test_records_explain_refusals_and_survive_a_crash(daemon, request):
     key = new_key(daemon, [port], "--user", "carol")
     answers = [ask(port, key, "chat", say="hush hush"), ask(port, key, "gpt-4o")]
     daemon.client().revoke_token(key["id"])
-    wait_for(lambda: ask(port, key, "hush hush").status == 401)
+    wait_for_refusal(lambda: ask(port, key, "hush hush"), 401)
     answers.append(ask(port, key, "chat"))
 
     too_long, misnamed, revoked = records = [record_of(daemon, each) for each in answers]

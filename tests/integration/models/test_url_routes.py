@@ -11,7 +11,7 @@ from tests.gateway.engine import CHAT
 from tests.gateway.harness import make_trust, request
 from tests.gateway.provider import Provider
 from tests.integration.daemon import is_alive, wait_for
-from tests.integration.inference import ENGINE, ENV, ask, new_key
+from tests.integration.inference import ENGINE, ENV, ask, new_key, wait_for_refusal
 from tests.integration.local_cluster import Hosts
 from tests.integration.traffic import gateway_port
 from tests.own_ports import free_port
@@ -63,7 +63,7 @@ def test_a_users_key_reaches_a_shared_url_through_every_node_and_is_counted(host
     wait_for(lambda: [(row["model"], row["requests"]) for row in bob.client().token_usage()["rows"]] == [("big", 3)])
     assert "needs the role admin" in bob.cli("route", "set", "mine", provider.url).stderr
     assert "no longer shared" in set_chat(hosts, provider).stderr
-    wait_for(lambda: key_seen(provider, hosts[2], key) is None)
+    wait_for_refusal(lambda: ask(gateway_port(hosts[2]), {"token": key}, "chat"), 403)
 
 
 def test_a_failed_request_is_traced_by_its_id_for_its_caller_and_admins_only(hosts, provider):

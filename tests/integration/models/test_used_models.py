@@ -12,6 +12,7 @@ from gpulayer.runtime.pki.keystore import TrustFiles
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.integration.conftest import TWO_GPUS
 from tests.integration.daemon import Answered, Daemon, end_process, read, refuses, wait_for
+from tests.integration.inference import wait_for_refusal
 from tests.integration.programs import sh
 from tests.integration.team import ENGINE, ENV, Colleague, ask, listed
 from tests.own_ports import free_port
@@ -102,7 +103,7 @@ def test_the_key_outlasts_the_daemon_and_the_worker_of_a_tls_gateway_but_not_its
     files += [f"/proc/{pid}/cmdline" for pid in daemon.all_on_host() | daemon.gateway_workers()]
     assert [each for each in files if key["token"].encode() in read(each)] == []
     first.cancel()
-    wait_for(lambda: ask(port, key, "judge").status == 401)
+    wait_for_refusal(lambda: ask(port, key, "judge"), 401)
     assert ask(port, other_key, "judge").status == 200
     second.cancel()
     wait_for(lambda: refuses(f"127.0.0.1:{port}"))
@@ -131,11 +132,11 @@ def test_the_key_has_the_rights_and_the_budget_of_its_owner(daemon, tmp_path):
 
     waiting = bob.client.submit(gl.batch(["true"], uses="judge", after="eval"))
     daemon.cli_json("job", "update", "judge", "--unset", "shared")
-    wait_for(lambda: ask(port, key, "judge").status == 403)
+    wait_for_refusal(lambda: ask(port, key, "judge"), 403)
     assert "no longer open to bob" in daemon.wait_ended(waiting.id)["reason"]["text"]
     daemon.wait_job("judge", lambda status: not status["kept_for"])
     daemon.client().remove_person("bob")
-    wait_for(lambda: ask(port, key, "judge").status == 401)
+    wait_for_refusal(lambda: ask(port, key, "judge"), 401)
 
 
 @pytest.mark.full

@@ -5,6 +5,7 @@ import pytest
 from gpulayer import PermissionDenied
 from tests.gateway.harness import request
 from tests.integration.daemon import wait_for
+from tests.integration.inference import wait_for_refusal
 from tests.integration.local_cluster import Hosts
 from tests.integration.team import ENGINE, ENV, Colleague, ask, headers_of, listed
 from tests.integration.traffic import gateway_port
@@ -54,7 +55,7 @@ def test_a_colleagues_key_opens_a_model_exactly_while_it_is_shared(hosts, ports)
         ("team", "ready"),
     ]
     assert hosts[1].cli("job", "update", "closed", "--unset", "shared").returncode == 0
-    wait_for(lambda: ask(ports[2], key, "closed").status == 403)
+    wait_for_refusal(lambda: ask(ports[2], key, "closed"), 403)
     assert hosts[1].replica("closed")["endpoint"] == endpoint
 
 
