@@ -22,7 +22,10 @@ def cli() -> Iterator[Entry]:
     app = make_app()
     for command in [*COMMANDS, *(f"{group} {name}" for group, (_, names) in GROUPS.items() for name in names)]:
         yield Entry(command)
-        for argument in app.parse_commands(command.split())[1][-1].assemble_argument_collection():
+        apps = app.parse_commands(command.split())[1]
+        with app.app_stack(apps):  # as in a real call, a command inherits the root's defaults
+            arguments = apps[-1].assemble_argument_collection()
+        for argument in arguments:
             kind = argument.field_info.kind
             keys = [f"{command} {name}" for name in argument.names if name.startswith("-")]
             if kind in _POSITIONAL:
