@@ -17,6 +17,7 @@ from typing import TypeAlias
 
 from gpulayer.core.placement.demand import sample, seen_until, typical_demand
 from gpulayer.core.placement.durations import task_seconds_at_least
+from gpulayer.core.placement.equivalence import device_key, host_key
 from gpulayer.core.placement.fit import (
     Choice,
     DeviceKind,
@@ -265,40 +266,11 @@ class Index:
     def _learn(self, node: Node) -> None:
         has = node.capabilities
         devices = sorted(gpus_of(node), key=lambda device: device.uuid)
-        places = {device.uuid: place for place, device in enumerate(devices)}
-        host = (
-            has.cpus_milli,
-            has.memory_mib,
-            has.labels,
-            has.drivers,
-            has.disk_usable_mib,
-            tuple(name for name, _ in has.volumes),
-            has.gpus_excluded,
-            has.gpu_detect,
-            has.undetected,
-            has.containers and has.containers.error,
-            has.accounts,
-            has.unenforced,
-            has.weights,
-            has.software,
-        )
+        positions = {device.uuid: position for position, device in enumerate(devices)}
         kinds = [kind_of(device) for device in devices]
-        # Refusals name unhealthy and foreign-used devices, so each of those is unique.
-        alike = [
-            (
-                kind,
-                places.get(device.parent),
-                device.foreign_milli,
-                device.notebook_mib,
-                (device.label, device.desktop_mib) if device.desktop_mib else None,
-                (device.label, device.unhealthy, device.foreign) if device.unhealthy or device.foreign else None,
-                node.blocked(device),
-            )
-            for kind, device in zip(kinds, devices, strict=True)
-        ]
         is_divided = any(device.parent for device in devices)
-        number = self._number_of(host)
-        numbers = [self._number_of(what) for what in alike]
+        number = self._number_of(host_key(has))
+        numbers = [self._number_of(device_key(node, device, positions)) for device in devices]
         make = (number, *(numbers if is_divided else sorted(numbers)))
         self.makes.setdefault(make, {})[node.id] = node
         self._nodes[node.id] = _IndexedNode(
