@@ -48,6 +48,7 @@ class UpOptions(WithSecrets, frozen=True, kw_only=True):
     config: str | None = None
     labels: tuple[tuple[str, str], ...] = ()
     log_format: str | None = None
+    log_level: str | None = None
     voter: str | None = None
     run_as: str | None = None
     abandon_state: bool = False
@@ -145,6 +146,7 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     """Set for a private node, whose data directory is temporary."""
     local_results_dir: Path | None = None
     """Likewise."""
+    log_level: str = "info"
     log_format: str = "auto"
     abandon_state: bool = False
     stop_replicas: bool = False

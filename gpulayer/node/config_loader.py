@@ -36,6 +36,7 @@ from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.wire.peer.join_token import JoinTokenText, parse_join_token
 
 LOG_FORMATS = ("auto", "json", "text")
+LOG_LEVELS = ("info", "debug")
 # Each seed is tried at every address that its name resolves to.
 SEEDS_MAX = 16
 VOTER_WISHES = ("yes", "no", "auto")
@@ -52,6 +53,8 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
 
     log_format = str(merged.get("log_format", "auto"))
     _check_choice("log_format", log_format, LOG_FORMATS, "use one of " + ", ".join(LOG_FORMATS))
+    log_level = str(merged.get("log_level", "info")).lower()
+    _check_choice("log_level", log_level, LOG_LEVELS, "use info or debug")
     voter = str(merged.get("voter", "auto"))
     _check_choice("voter", voter, VOTER_WISHES, "use one of " + ", ".join(VOTER_WISHES))
     labels = _checked_labels({**table.get("labels", {}), **dict(options.labels)})
@@ -123,6 +126,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         disk_free_min_mib=parse_size(storage.get("free_min", "64MiB"), "storage.free_min"),
         weights_max_mib=_optional_size(storage.get("weights_max"), "storage.weights_max"),
         log_format=log_format,
+        log_level=log_level,
         abandon_state=options.abandon_state,
         stop_replicas=options.stop_replicas,
         warnings=tuple(warnings),

@@ -39,6 +39,7 @@ _KNOWN: Mapping[str, Any] = {
     "bootstrap": list,
     "name": str,
     "log_format": str,
+    "log_level": str,
     "voter": str,
     "gpu_isolation": bool,
     "labels": dict,
@@ -75,6 +76,7 @@ _ENVIRONMENT = (
     "secrets_key_file",
     "name",
     "log_format",
+    "log_level",
     "voter",
 )
 # Variables that are read elsewhere, such as by the client or by failpoints.

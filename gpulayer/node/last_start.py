@@ -12,7 +12,7 @@ from gpulayer.node.config import UpOptions
 
 
 def has_options(options: UpOptions) -> bool:
-    return replace(options, data_dir=None, log_format=None, abandon_state=False) != UpOptions()
+    return replace(options, data_dir=None, log_format=None, log_level=None, abandon_state=False) != UpOptions()
 
 
 def note_start(data_dir: Path, *, has_options: bool) -> None:

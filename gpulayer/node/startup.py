@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import resource
 import secrets
@@ -122,7 +123,9 @@ def _run(config: Config) -> int:
         raise Refused(f"gpu_isolation is on, but {error}", hint=ISOLATION_HINT)
     # Override the parent's umask: the owner must have full access, and other users none.
     os.umask(0o077)
-    if config.log_format == "auto" and os.isatty(2):
+    if config.log_level == "debug":
+        configure_logs(config.log_format, least=logging.DEBUG)
+    elif config.log_format == "auto" and os.isatty(2):
         configure_logs("text", summarize=summarize)
     else:
         configure_logs(config.log_format)

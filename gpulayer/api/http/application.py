@@ -13,6 +13,7 @@ from functools import cache, partial
 from ipaddress import ip_address
 from typing import TypeAlias
 
+import structlog
 import trio
 from starlette.datastructures import Headers
 from starlette.requests import Request
@@ -102,6 +103,7 @@ from gpulayer.wire.peer.messages import RequestHead
 BODY_SECONDS_MAX = 30.0
 # The TCP port and the peer port each accept 512 connections. The rest is left to short requests.
 STREAMS_MAX = 448
+_ROUTE = "gpulayer.route"
 OPERATIONS = operations_in(
     liveness,
     allowance,
@@ -161,6 +163,8 @@ OPERATIONS = operations_in(
     internal,
 )
 _PUBLIC_PATHS = frozenset(each.path for each in OPERATIONS if each.role == "public")
+
+log = structlog.get_logger()
 
 Authenticate: TypeAlias = Callable[[Scope, Headers], Awaitable[Caller | None]]
 """Returns the caller or raises. Returns None on a public path."""
@@ -257,6 +261,8 @@ class _Application:
         async def watched_send(message: Message) -> None:
             nonlocal has_started
             has_started = True
+            if message["type"] == "http.response.start":
+                _log_response(scope, message["status"])
             await send(message)
 
         try:
@@ -274,7 +280,7 @@ class _Application:
             else:
                 answer = bug_response(error, scope["method"], scope["path"])
             if not has_started:
-                await _refuse(answer, scope, receive, send)
+                await _refuse(answer, scope, receive, watched_send)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send, has_started: Callable[[], bool]) -> None:
         """Handle one request. Sends nothing if the daemon stops or the client disconnects meanwhile."""
@@ -284,6 +290,7 @@ class _Application:
             await page_response(scope, headers)(scope, receive, send)
             return
         operation, scope["path_params"] = _route(scope, OPERATIONS if caller and caller.is_node else CLIENT_OPERATIONS)
+        scope[_ROUTE] = operation.path
         check_role(caller, operation)
         if int(length := headers.get("content-length", "0")) > BODY_BYTES_MAX:
             raise _too_large(length)
@@ -388,6 +395,11 @@ class _Application:
                 hint="try again in a few seconds",
             )
         await forward(self._node, scope, scope[BODY], receive, send, caller)
+
+
+def _log_response(scope: Scope, status: int) -> None:
+    """Log the route's pattern instead of the path, into which a client may have put a secret by mistake."""
+    log.debug("api.responded", method=scope["method"], route=scope.get(_ROUTE, ""), status=status)
 
 
 def _route(scope: Scope, operations: tuple[Operation, ...]) -> tuple[Operation, dict[str, str]]:

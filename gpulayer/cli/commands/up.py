@@ -29,7 +29,7 @@ OBJECTS_PER_COLLECTION = 20_000
         "Listen": "--bind --advertise --api-port --peer-port --gateway-port",
         "Join a cluster": "--join --token --token-file --join-secret-file --bootstrap --abandon-state",
         "Describe this node": "--name --label --voter",
-        "Run the daemon": "--data-dir --config --run-as --log-format --stop-replicas",
+        "Run the daemon": "--data-dir --config --run-as --log-format --log-level --stop-replicas",
     },
 )
 def up(
@@ -51,6 +51,7 @@ def up(
     voter: Literal["yes", "no", "auto"] | None = None,
     run_as: str | None = None,
     log_format: Literal["auto", "json", "text"] | None = None,
+    log_level: Literal["info", "debug"] | None = None,
     abandon_state: bool = False,
     stop_replicas: bool = False,
 ) -> int:
@@ -98,6 +99,8 @@ def up(
     log_format
         The format of the log on stderr: text for people, json for one object per line. auto is text, but leaves out
         routine records on a terminal. Default: auto.
+    log_level
+        debug also logs each API request, run and connection to another node. Default: info.
     abandon_state
         Move the data directory's content aside and start as a new node, without its jobs and its cluster.
     stop_replicas
@@ -134,6 +137,7 @@ def up(
             voter=voter,
             run_as=run_as,
             log_format=log_format,
+            log_level=log_level,
             abandon_state=abandon_state,
             stop_replicas=stop_replicas,
         )

@@ -43,6 +43,21 @@ def test_a_chosen_format_shows_the_whole_log_in_a_terminal(make_daemon, log_form
         screen.expect("daemon.ready")
 
 
+def test_debug_logs_show_requests_and_runs_but_no_secret(make_daemon):
+    daemon = make_daemon()
+    daemon.start("--log-level", "debug")
+    client = daemon.client()
+    client.set_secret("HF_TOKEN", "hf_hush")
+    token = client.create_token("read")["token"]
+    assert daemon.request("GET", f"/v1/jobs/{token}")[0] in (400, 404)
+    assert daemon.cli("submit", "--secret", "HF_TOKEN", "--env", "PASSWORD=hush", "--", "true").returncode == 0
+    log = daemon.log_path.read_text()
+    assert "route=/v1/jobs/{job} status=40" in log
+    assert "level=debug event=run.started" in log
+    assert "hush" not in log
+    assert token not in log
+
+
 def without_cgroups(make_daemon, uid, engine="auto"):
     """Start a daemon that has this `uid` in a user namespace, no cgroups, and a podman that does not work."""
     script = f'mount -t tmpfs -o ro none /sys/fs/cgroup && exec unshare --map-user={uid} "$@"'
