@@ -60,6 +60,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
     if not spec.interactive and has_waiting_input():
         notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     notes += option_notes(spec)
+    notes += _checkpoint_without_copy(spec, client)
     if IS_WINDOWS:
         notes += _habits_of_windows(spec, files_of(request))
     if suggestion := command_lint.missing_check(spec):
@@ -71,6 +72,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
 def option_notes(spec: JobSpec) -> Iterator[str]:
     """Yield the notes that `gpulayer run` needs too."""
     yield from _ineffective_options(spec)
+    yield from _side_effects(spec)
     yield from comma_notes(spec.models, dict(spec.requirements.labels))
     yield from _slurm_directives(spec)
     yield from secret_notes(dict(spec.env))
@@ -115,6 +117,22 @@ def _ineffective_options(spec: JobSpec) -> Iterator[str]:
     for flag, count in (("--parallelism", spec.parallelism), ("--max-failures", spec.max_failures)):
         if count and spec.completions and count > spec.completions:
             yield f"{flag} {count} is never reached, because it exceeds --completions {spec.completions}"
+
+
+def _side_effects(spec: JobSpec) -> Iterator[str]:
+    is_sweep = (spec.completions or 0) > 1
+    if is_sweep and spec.parallelism is None and spec.tasks_at_once == 1:
+        yield "the tasks run one at a time, because they reserve nothing; add --gpus, --cpus or --parallelism"
+    if spec.notify:
+        yield f"everyone who reads {spec.notify} will see this job's last lines of output"
+
+
+def _checkpoint_without_copy(spec: JobSpec, client: Client) -> Iterator[str]:
+    if spec.checkpoint is None or spec.checkpoint_every_seconds:
+        return
+    with suppress(GpulayerError):  # the submit reports it
+        if sum(node["state"] != "left" for node in client.nodes()) > 1:
+            yield "if its host is lost, so is the checkpoint; --checkpoint-every 30m keeps a copy on another node"
 
 
 def _slurm_directives(spec: JobSpec) -> Iterator[str]:

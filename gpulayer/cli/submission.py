@@ -150,6 +150,10 @@ def submit_request(
     client.on_upload = UploadPrinter()
     _check_workdir(request, is_local=client.is_local)
     warn_before_submit(request, client)
+    if request.spec.reuse is not None and request.spec.kind == "batch":
+        note(
+            f"note: the next job or task with --reuse {request.spec.reuse} takes over this directory, with its results"
+        )
     if dry_run:
         _check_bundle(request)
         return print_dry_run(client.dry_run(request), json=json)

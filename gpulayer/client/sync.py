@@ -577,7 +577,7 @@ def open_session(client: Client, job: str, kind: str, body: Mapping[str, object]
 
 
 def new_files(job: Job) -> list[str]:
-    """Name some of what a succeeded job has written in its sandbox, or nothing if that is not known."""
+    """Name some of what a succeeded job or a service has written in its sandbox, or nothing if that is not known."""
     try:
         return job._call(Call(path=f"{job_path(job.id)}/new-files", read=lambda response: list(response["names"])))
     except GpulayerError:  # an earlier release lacks the operation

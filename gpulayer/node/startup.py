@@ -34,7 +34,7 @@ from gpulayer.node import last_start
 from gpulayer.node.config import Config, UpOptions
 from gpulayer.node.config_loader import load_config
 from gpulayer.node.daemon import SHUTDOWN_SECONDS, Daemon
-from gpulayer.node.membership.advertise import note_own_address, own_address
+from gpulayer.node.membership.advertise import note_own_address, own_address, warn_if_withdrawn
 from gpulayer.node.membership.join import Applicant, join, keep, way_in
 from gpulayer.node.membership.roll_call import answer_roll_calls
 from gpulayer.node.membership.wipe import forget_cluster_if_left
@@ -171,6 +171,7 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
             notifier.send("STATUS=joining the cluster")
             config = await _join(config, data, peers)
         if config.advertise:
+            warn_if_withdrawn(config.advertise, data.path)
             note_own_address(config.advertise, data.path)
         else:
             config = replace(config, advertise=await own_address(config, data.path))
@@ -179,6 +180,13 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
         finally:
             if config.stop_replicas:
                 log.info("daemon.replicas_stopped", replicas=end_shims(data.path))
+
+
+def set_state_aside(data_dir: Path) -> tuple[str, ...]:
+    """Do the work of --abandon-state without starting a daemon, and describe it."""
+    with open_data_dir(data_dir, abandon_state=True) as data:
+        _end_what_was_abandoned(data.path)
+        return data.warnings
 
 
 def _end_what_was_abandoned(data_dir: Path) -> None:

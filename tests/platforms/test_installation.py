@@ -28,6 +28,9 @@ install = [G, "systemd", "--now", "--bind", "127.0.0.1", "--join", token["seed"]
 install += ["--run-as", "gpulayer-jobs"]
 seen["refused"] = result(sh(*install, "--token-file", "/dev/stdin", input=revoked["token"]))
 seen["after_refusal"] = [active(), os.listdir("/etc/gpulayer"), sh("systemctl", "cat", "gpulayer").returncode]
+seen["alone"] = result(sh(G, "systemd", "--now"))
+seen["other_cluster"] = result(sh(*install, "--token-file", "/dev/stdin", input=token["token"]))
+install.append("--abandon-state")
 seen["installed"] = result(sh(*install, "--token-file", "/dev/stdin", input=token["token"]))
 seen["enabled"] = sh("systemctl", "is-enabled", "gpulayer").stdout.strip()
 seen["files"] = os.listdir("/etc/gpulayer")
@@ -71,6 +74,14 @@ def seen(executable, tmp_path_factory):
     # pam_systemd, which may not be installed, would set this.
     files["etc/systemd/system/user@.service.d/test.conf"] = b"[Service]\nEnvironment=XDG_RUNTIME_DIR=/run/user/%i\n"
     return run_booted(place, "/usr/local/bin/gpulayer", DRILL, files)
+
+
+def test_a_host_that_has_run_alone_joins_only_with_abandon_state(seen):
+    assert "jobs will run as root" in seen["alone"][1]
+    assert seen["other_cluster"][0] == 1
+    assert "--abandon-state" in seen["other_cluster"][1]
+    assert "/var/lib/gpulayer/abandoned-" in seen["installed"][1]
+    assert "jobs will run as root" not in seen["installed"][1]
 
 
 def test_a_failed_start_shows_the_cause_and_leaves_the_unit_off(seen):

@@ -25,7 +25,7 @@ from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job
 from gpulayer.core.leader.forgetting import FORGET_BATCH
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import spec_of_rerun
-from gpulayer.core.views.needed_files import awaited_sources, needed_files
+from gpulayer.core.views.needed_files import awaited_sources, live_inputs, needed_files
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
@@ -200,6 +200,9 @@ def _removable(state: ClusterState, body: PruneBody, jobs: Sequence[EndedJob]) -
     """Leave out the jobs that must stay. Raises Refused if the request names one."""
     needed = needed_files(state, jobs) if body.free else {}
     sources = awaited_sources(state)
+    if body.jobs is None:
+        inputs = live_inputs(state)
+        jobs = [job for job in jobs if job.id not in inputs]
     removable = []
     for job in jobs:
         if job.id in state.jobs and state.jobs[job.id].is_kept:

@@ -1,4 +1,4 @@
-"""Tell a command that has followed a job whether the job has left files to copy."""
+"""Tell a command that has followed a job, or that updates a service, whether there are files to copy."""
 
 from contextlib import suppress
 from typing import Annotated, TypedDict
@@ -36,12 +36,15 @@ class _PeerBody(Struct, frozen=True):
 
 @operation("GET", "/v1/jobs/{job}/new-files", role="submit", users="own", errors=(404,))
 async def new_files(request: Request) -> NewFilesJson:
-    """Name some of what the first replica or task of a succeeded job has written in its sandbox."""
+    """Name some of what the first replica or task has written in its sandbox.
+
+    It searches a succeeded job, or a service that is neither movable nor a model.
+    """
     current = view_of(request)
     job = resolve_job(current.state, request.path_params["job"])
     has_succeeded = job.outcome is not None and job.outcome.result == "succeeded"
     names = []
-    if has_succeeded and job.spec.workdir is None:
+    if (has_succeeded or job.spec.may_own_files) and job.spec.workdir is None:
         # The node may be down, or of a release without the operation.
         with trio.move_on_after(_WAIT_SECONDS_MAX), suppress(GpulayerError, msgspec.ValidationError):
             names = await _of_first_replica(current, job)

@@ -237,11 +237,20 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
         "expires_at_utc": command.expires_at_utc,
         "manages": bool(body.manages) if is_key else None,
         "opens": None if reach is None else list(reach.models),
-        "notes": [] if reach is None else list(reach.notes),
+        "notes": _role_notes(node, role) if reach is None else list(reach.notes),
         "login_url": None if is_key else node.proxy_url or None,
         "token": secret,
     }
     return json_response(document, 201, {"Cache-Control": "no-store"})
+
+
+def _role_notes(node: NodeFacade, role: str) -> list[str]:
+    if role != "submit" or node.replicas.supervisor.accounts.has_run_as:
+        return []
+    return [
+        f"{node.node_name} has no --run-as, so this token's jobs run as the daemon and can do all that an admin can; "
+        "give a colleague the role user instead"
+    ]
 
 
 def _check_is_no_job_id(state: ClusterState, text: str) -> None:

@@ -132,7 +132,8 @@ def job_prune(
     Parameters
     ----------
     job
-        Only these jobs. A name stands for every ended job of that name. Default: all ended jobs.
+        Only these jobs. A name stands for every ended job of that name. Default: all ended jobs, except those whose
+        files a live job takes.
     state
         Only the jobs that ended this way.
     older_than

@@ -185,7 +185,8 @@ def job_scale(
         note_hint(response["warning"]["hint"])
     summary = f"scaling {response['name']} to {counted(response['replicas'], 'replica')}"
     if not response["replicas"]:
-        summary = f"parking {response['name']}; resume it with: gpulayer job scale {response['name']} N"
+        name = response["name"]
+        summary = f"parking {name}, so no request starts it; resume it with: gpulayer job scale {name} N"
     follow_change(handle, before, response, summary, wait_seconds, detach=detach, json=json)
 
 

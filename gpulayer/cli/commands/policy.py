@@ -150,6 +150,8 @@ def policy_set(
     if gateway_only:
         changed = _wait_for_filters(client, changed)
     _print(changed, json=json)
+    if idle_timeout is not None and changed["idle_timeout_seconds"]:
+        note("note: downloads and work on the CPU count as idle time; a job with --idle-timeout 0 is exempt")
     if owner is not None:
         _note_likely_person(client, owner)
 

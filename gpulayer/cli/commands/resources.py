@@ -76,6 +76,8 @@ def resources_detect(*, json: Json = False, config: str | None = None, data_dir:
         excluded=given.devices_excluded,
         foreign_processes=given.foreign_processes,
     )
+    if found.has_amd_apu and not given.memory_mib:
+        note("warning: the GPU uses the host's memory, all of which jobs may also reserve; lower resources.memory")
     for warning in (*given.warnings, *found.warnings):
         note(f"warning: {warning}")
     if json:

@@ -45,7 +45,7 @@ _Saved: TypeAlias = tuple[str, int]
     common_options="--now --bind --join --token-file --run-as --user",
     sections={
         "Install the unit": "--now --user --print --data-dir --config",
-        "Configure the daemon": "--bind --advertise --join --token-file --name --run-as",
+        "Configure the daemon": "--bind --advertise --join --token-file --name --run-as --abandon-state",
     },
 )
 def systemd(
@@ -61,6 +61,7 @@ def systemd(
     run_as: str | None = None,
     data_dir: str | None = None,
     config: str | None = None,
+    abandon_state: bool = False,
 ) -> None:
     """Install the daemon's systemd unit, and with --now start it.
 
@@ -92,11 +93,15 @@ def systemd(
         The data directory to write into the unit. Default: /var/lib/gpulayer, or ~/.local/state/gpulayer with --user.
     config
         The configuration file. Default: /etc/gpulayer/gpulayer.toml, or ~/.config/gpulayer/gpulayer.toml with --user.
+    abandon_state
+        With --now: end this host's jobs, move the data directory's content aside, and start as a new node.
     """
     if sys.platform != "linux":
         raise needs_linux("gpulayer systemd")
     if now and print:
         raise InvalidRequest("--now and --print cannot be used together", hint="pass only one of them")
+    if abandon_state and not now:
+        raise InvalidRequest("--abandon-state needs --now", hint="add --now")
     if run_as and user:
         raise InvalidRequest("--run-as needs a daemon that runs as root", hint="omit --user, and run it with sudo")
     needs_root = not print and not user
@@ -118,7 +123,7 @@ def systemd(
     if print:
         _print_unit(setup)
     else:
-        _install(_with_installed_paths(setup), starts_now=now)
+        _install(_with_installed_paths(setup), starts_now=now, abandons_state=abandon_state)
 
 
 class _Setup(NamedTuple):
@@ -206,7 +211,7 @@ def _print_unit(setup: _Setup) -> None:
     sys.stdout.write(unit_text(arguments, environment, is_user=setup.is_user))
 
 
-def _install(setup: _Setup, *, starts_now: bool) -> None:
+def _install(setup: _Setup, *, starts_now: bool, abandons_state: bool) -> None:
     """Write the configuration and the unit, and then start the daemon or show how to start it."""
     unit_path = setup.unit_path
     config_path = setup.config_path
@@ -237,6 +242,8 @@ def _install(setup: _Setup, *, starts_now: bool) -> None:
     _warn_about_the_program(is_user=setup.is_user)
     if setup.is_user:
         _show_time_at_shutdown()
+    elif not checked.accounts.run_as:
+        note("warning: jobs will run as root; --run-as gpulayer-jobs gives them an account without privileges")
 
     # 3. Start the daemon.
     if not starts_now:
@@ -248,12 +255,29 @@ def _install(setup: _Setup, *, starts_now: bool) -> None:
     from gpulayer.cli.run.own_daemon import stop_own_daemon
 
     stop_own_daemon(str(_absolute(setup.data_dir or default_data_dir(os.environ, os.geteuid()))))
+    if abandons_state:
+        _set_state_aside(setup, scope, config_file)
     _start(scope, previous)
     if setup.token_file:
         setup.token_copy.unlink(missing_ok=True)  # a daemon that is ready has joined
     if setup.is_user:
         _enable_linger()
     print_line("gpulayer is running and enabled; check this host with: gpulayer doctor")
+
+
+def _set_state_aside(setup: _Setup, scope: list[str], config_file: str) -> None:
+    """Abandon the state here and now. In the unit, the option would act again at every boot."""
+    from gpulayer.node.config import UpOptions
+    from gpulayer.node.config_sources import read_sources
+    from gpulayer.node.startup import set_state_aside
+
+    # The unit's daemon has none of this shell's other variables.
+    environ = {"HOME": os.path.expanduser("~")}
+    settings = read_sources(UpOptions(config=config_file, data_dir=setup.data_dir), environ, uid=os.geteuid()).merged
+    data_dir = settings.get("data_dir") or default_data_dir(environ, os.geteuid())
+    _run("systemctl", *scope, "stop", "gpulayer")
+    for text in set_state_aside(_absolute(data_dir)):
+        note(text)
 
 
 def _warn_about_the_program(*, is_user: bool) -> None:
@@ -415,7 +439,7 @@ def _start(scope: list[str], previous: Mapping[Path, _Saved | None]) -> None:
     raise GpulayerError(
         f"the daemon did not start; {outcome}",
         hint=f"fix the cause and run this command again (the whole log: journalctl {unit}). Ports are set in the "
-        "configuration file. Instead of --abandon-state, stop the unit and move its data directory away.",
+        "configuration file.",
     )
 
 

@@ -400,7 +400,9 @@ def token_revoke(token_id: str | None = None, /, *, user: str | None = None, con
     if token_id is None:
         _revoke_all(client, user or "")
         return
-    is_key = any(token["id"] == token_id and token.get("role") == "invoke" for token in client.tokens())
+    tokens = client.tokens()
+    keys = [token for token in tokens if token.get("role") == "invoke"]
+    is_key = any(key["id"] == token_id for key in keys)
     client.revoke_token(token_id)
     if is_key:
         note(f"revoked key {token_id}; a gateway that is cut off accepts it until its daemon reaches a leader")
@@ -410,6 +412,10 @@ def token_revoke(token_id: str | None = None, /, *, user: str | None = None, con
         f"revoked token {token_id}: it can no longer join or change anything, and stops working for reads within "
         f"{format_duration(APPROVED_SECONDS)} ({alone} on a node that cannot reach the leader)"
     )
+    holder = next((token.get("user") for token in tokens if token["id"] == token_id), None)
+    if holder and (count := sum(key.get("user") == holder for key in keys)):
+        command = f"gpulayer token revoke --user {shlex.quote(holder)}"
+        note(f"note: {holder} still has {counted(count, 'key')}; to end all of their tokens and keys: {command}")
 
 
 def _revoke_all(client: Client, user: str) -> None:

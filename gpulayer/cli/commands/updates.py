@@ -26,7 +26,7 @@ from gpulayer.cli.render import Row, ago, note, note_hint, print_json, print_tab
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.requests import JobRequest, changes_of
-from gpulayer.client.sync import Job
+from gpulayer.client.sync import Job, new_files
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.options import InvalidOption
@@ -125,6 +125,7 @@ def job_update(
     if dropped_secrets or changes.get("secrets"):
         changes["secrets"] = _secrets_after(spec, dropped_secrets, changes.get("secrets", []))
     _note_likely_mistakes(replacement, changes)
+    written = new_files(handle)
 
     try:
         response = handle.update(
@@ -140,6 +141,7 @@ def job_update(
         _report_batch(response, json=json)
     else:
         _note_removed(spec, handle.spec())
+        _note_files_left(handle, before, written)
         _followed(handle, before, response, wait_seconds, detach=detach, json=json)
 
 
@@ -248,6 +250,20 @@ def _note_removed(before: "Specification", after: "Specification") -> None:
         note(f"note: the new revision removes {', '.join(removed)}; to keep a value, name it in the update too")
 
 
+def _note_files_left(job: Job, before: "JobStatusJson", written: list[str]) -> None:
+    """Say how to get the files that the first replica has `written`, if the update gives it a new sandbox."""
+    if not written or not before["replicas"]:
+        return
+    old = before["replicas"][0]
+    after = job.status()
+    adopted = (old["index"], old["attempt"], after["revision"])
+    if any((replica["index"], replica["attempt"], replica["revision"]) == adopted for replica in after["replicas"]):
+        return
+    name = f"{job.name}.{old['index']}"
+    command = f"gpulayer job cp {name}:. {job.name}-files --attempt {old['attempt']}"
+    note(f"note: the files that {name} has written ({', '.join(written)}) stay behind; copy them with: {command}")
+
+
 def _repeated_options(spec: "Specification") -> Iterator[str]:
     """Yield the values of the list options as flags. A header may hold a credential, so only its name is shown."""
     values = dict(spec)
@@ -327,7 +343,9 @@ def job_rollback(
     handle = connection.client().job(job)
     before = handle.status()
     spec = handle.spec()
+    written = new_files(handle)
     response = handle.rollback(to, max_unavailable=max_unavailable, min_healthy=healthy)
+    _note_files_left(handle, before, written)
     _note_removed(spec, handle.spec())
     _followed(handle, before, response, wait_seconds, detach=detach, json=json, otherwise="cancelling the renewal")
 

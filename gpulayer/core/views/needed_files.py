@@ -56,6 +56,19 @@ def awaited_sources(state: ClusterState) -> dict[JobId, str]:
     return {id: job.name for job in state.live_jobs() if job.pending for id in job.pending.sources}
 
 
+def live_inputs(state: ClusterState) -> set[JobId]:
+    """Return the jobs that a live job resumes or takes inputs from, with the earlier runs of such an array."""
+    found = set[JobId]()
+    for job in state.live_jobs():
+        found.update(JobId(source.job) for source in job.spec.inputs)
+        found.update(_resumed_by(state, job))
+    for id in list(found):
+        source = state.jobs.get(id)
+        if source is not None and source.tasks is not None:
+            found.update(run.job for run in plan_of(state, source).runs)
+    return found
+
+
 def used_by_live_jobs(state: ClusterState) -> set[str]:
     """Return the jobs that a live job resumes, or whose sandbox it names."""
     found = set[str]()

@@ -116,6 +116,15 @@ def _note_interface(address: str, data_dir: Path) -> None:
         _write(data_dir / _INTERFACE_FILE, interface)
 
 
+def warn_if_withdrawn(address: str, data_dir: Path) -> None:
+    """Warn of a start that takes the node off the network, as when --bind was forgotten."""
+    last, _ = _noted(data_dir)
+    was_reachable = bool(last) and Address(last, 1).is_usable_elsewhere
+    if was_reachable and not Address(address, 1).is_usable_elsewhere:
+        reason = f"other machines can no longer reach this node, which had the address {last}"
+        log.warning("address.loopback_only", reason=reason, hint="repeat --bind, or set bind in the configuration")
+
+
 def note_own_address(address: str, data_dir: Path, *, is_guess: bool = False) -> None:
     """Store the address for the next start."""
     _note_interface(address, data_dir)

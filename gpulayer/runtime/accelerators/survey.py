@@ -100,6 +100,8 @@ class Survey(Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
     """Warnings about the configuration."""
     unified_memory_mib: int = 0
+    has_amd_apu: bool = False
+    """Its memory is not deducted from the host's. It is often given nearly all, so jobs with --memory would not fit."""
 
 
 class DriverQuery:
@@ -177,8 +179,10 @@ def survey(
     if inventory.gpu_detect == "ok":
         unmatched = unmatched_exclusions([*read, *inventory.excluded], excluded)
     devices = _surveyed(inventory, read, processes, excluded, foreign_processes)
+    apus = {device.uuid for device in read if device.kind == "rocm" and device.shares_host_memory}
     return Survey(
         node_id=node_id,
+        has_amd_apu=any(found.device.uuid in apus and found.state != "excluded" for found in devices),
         devices=tuple(
             replace(
                 each,

@@ -39,6 +39,10 @@ class NodeAccounts:
         self._lookups = trio.CapacityLimiter(LOOKUPS_MAX)
 
     @property
+    def has_run_as(self) -> bool:
+        return bool(self._settings.run_as)
+
+    @property
     def state(self) -> Accounts:
         refused = sorted((user, why) for user, why in self._refused.items() if user is not None)
         return Accounts(error=self._error, refused=() if self._error else tuple(refused), image_error=self._image_error)

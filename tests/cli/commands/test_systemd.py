@@ -14,6 +14,7 @@ import pytest
 from gpulayer.cli.app import main
 from gpulayer.node.config import UpOptions
 from gpulayer.node.config_loader import load_config
+from gpulayer.runtime.storage.data_dir import open_data_dir
 from gpulayer.wire.peer.join_token import JoinTokenText
 from tests.wording import pin
 
@@ -144,3 +145,18 @@ def test_a_user_is_told_how_long_jobs_have_at_a_shutdown(home, monkeypatch, caps
     assert main(["systemd", "--user"]) == 0
     text = capsys.readouterr().err
     assert (f"jobs after {shown}" in text) == ("TimeoutStopSec=30min" in text) == bool(shown)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_set_aside"),
+    [(["--now", "--abandon-state"], True), (["--now"], False), (["--abandon-state"], False)],
+)
+def test_the_state_is_set_aside_once_and_only_on_request(home, monkeypatch, options, is_set_aside):
+    (home / "systemctl").write_text("#!/bin/sh\n")
+    (home / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(home))
+    with open_data_dir(home / "data"):
+        pass
+    main(["systemd", "--user", "--data-dir", str(home / "data"), *options])
+    assert any(home.glob("data/abandoned-*/node.json")) == is_set_aside
+    assert not any("--abandon-state" in unit.read_text() for unit in home.glob("systemd/user/*.service"))
