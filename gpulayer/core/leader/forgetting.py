@@ -8,7 +8,7 @@ from itertools import islice
 from gpulayer.core.cluster.commands import Command, ForgetJobs
 from gpulayer.core.cluster.retention import may_be_noted_as_empty
 from gpulayer.core.disk.results import awaited_jobs
-from gpulayer.core.views.needed_files import used_by_live_jobs
+from gpulayer.core.views.needed_files import live_inputs, used_by_live_jobs
 from gpulayer.model.ids import RETRY_KEY_PREFIX, JobId, NodeId
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.fair_share import eviction_order
@@ -110,13 +110,13 @@ def overdue(state: ClusterState) -> ForgetJobs:
 
 
 def _surplus_jobs(state: ClusterState) -> list[JobId]:
-    """Each owner loses the jobs that left no files first, and otherwise the oldest."""
+    """Each owner loses the jobs that left no files first, then the oldest, and last those that live jobs need."""
     ended = [job for job in state.jobs.values() if job.ended_at_utc is not None and not job.is_kept]
     surplus = min(FORGET_BATCH, len(ended) - ENDED_JOBS_MAX)
     if surplus <= 0:
         return []
     ended.sort(key=lambda job: (max(job.ended_at_utc or 0.0, job.retention.released_at_utc), job.id))
-    needed = used_by_live_jobs(state) | awaited_jobs(state)
+    needed = used_by_live_jobs(state) | awaited_jobs(state) | live_inputs(state)
     totals = Counter(job.owner for job in ended)
     seen = Counter[str]()
     early = set()
@@ -125,7 +125,7 @@ def _surplus_jobs(state: ClusterState) -> list[JobId]:
         is_among_latest = seen[job.owner] > totals[job.owner] * (1 - LATEST_SHARE)
         if not is_among_latest and job.id not in needed and job.retention.is_empty:
             early.add(job.id)
-    ended.sort(key=lambda job: job.id not in early)
+    ended.sort(key=lambda job: (job.id in needed, job.id not in early))
     return list(islice(eviction_order([(job.id, job.owner, 1) for job in ended]), surplus))
 
 

@@ -1,0 +1,221 @@
+"""Which files go without a command. A table begins with the cases that act, and each other row prevents that."""
+
+import os
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.agent.sandbox_guard import SandboxGuard
+from gpulayer.core.cluster.commands import KeepResults
+from gpulayer.core.disk import results
+from gpulayer.core.disk.budget import choose, expired
+from gpulayer.core.disk.items import Cost, Size
+from gpulayer.core.disk.levels import Space
+from gpulayer.core.disk.results import Standing, Standings, local_result_of, over_limit, result_of, too_many
+from gpulayer.core.leader import forgetting
+from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
+from gpulayer.model.jobs.inputs import Input
+from gpulayer.model.scheduling.policy import LIFTED
+from gpulayer.runtime.process import replica_logs
+from gpulayer.runtime.storage.local_results import keep_results
+from gpulayer.shim.log_format import STDOUT
+from gpulayer.shim.log_writer import SEGMENT_BYTES_MIN, LogWriter
+from tests.core.cluster.batches import Batches
+from tests.core.cluster.states import batch
+from tests.core.disk.items import MIB, item, sandbox
+from tests.core.replica.story import order
+
+DAY = 86400
+GIB = 1024 * MIB
+
+
+def is_killed(*, free=1100, lost=200, grown=200, reserved=0, freeable=0, grown_by_another=0):
+    """Watch two sandboxes for one second. The sizes are in MiB, and the floor is 1000."""
+    mine = replace(order(batch()).assignment, disk_mib=reserved)
+    other = replace(mine, attempt=2)
+    live = {mine.id: mine, other.id: other}
+    guard = SandboxGuard(1000 * MIB)
+    guard.to_measure(live, (free + lost) * MIB, 0)
+    guard.to_stop(live, dict.fromkeys(live, 0), 0)
+    guard.to_measure(live, free * MIB, 1)
+    return mine.id in guard.to_stop(live, {mine.id: grown * MIB, other.id: grown_by_another * MIB}, 1, freeable * MIB)
+
+
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [
+        ({}, True),
+        ({"free": 1700}, False),
+        ({"freeable": 600}, False),
+        ({"reserved": 200}, False),
+        ({"grown": 40}, False),
+        ({"free": 900, "lost": 15, "grown": 15}, False),
+        ({"grown": 90, "grown_by_another": 110}, False),
+    ],
+)
+def test_only_the_job_that_is_about_to_fill_the_disk_is_killed(case, expected):
+    assert is_killed(**case) == expected
+
+
+def result(*, days=2, gib=5, is_listed=True, has_leader=True, is_being_read=False, **standing):
+    standings = Standings({"mine": Standing(owner="ann", **standing)} if is_listed else {})
+    ended = replace(sandbox("mine", int(gib * GIB), at=-days * DAY), is_being_read=is_being_read)
+    return result_of(ended, standings if has_leader else None, 0)
+
+
+def upload(*, minutes=20, has_leader=True, required=()):
+    stored = StoredSet("mine", "ann", {"blob": Size(5 * GIB, 1)}, used_at_utc=-60 * minutes)
+    (found,) = items_of([stored], Needed(required=frozenset(required)) if has_leader else None, (), 0)
+    return found
+
+
+def local_result(*, days=2):
+    return local_result_of("mine", Size(5 * GIB, 1), -days * DAY, 0)
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "items", "is_removed"),
+    [
+        (2, [result()], True),
+        (2, [upload()], True),
+        (2, [local_result()], True),
+        (0.5, [result(days=0.9)], True),
+        (3.1, [result(days=400)], False),
+        (2, [result(days=0.9)], False),
+        (2, [local_result(days=0.9)], False),
+        (2, [result(is_awaited=True)], False),
+        (2, [result(gib=0.5)], False),
+        (0.5, [result(kept_at_utc=0)], False),
+        (0.5, [result(has_leader=False)], False),
+        (0.5, [result(is_being_read=True)], False),
+        (0.5, [upload(minutes=14)], False),
+        (0.5, [upload(has_leader=False)], False),
+        (0.5, [upload(required=["mine"])], False),
+        (2, [result(), item("cache", 2 * GIB, Cost.UNUSED)], False),
+        (2, [result(), item("environment", 2 * GIB, Cost.ENVIRONMENT)], False),
+        (2, [result(), item("model", 2 * GIB, Cost.LAST_COPY)], False),
+        (2, [result(), item("bob's", 6 * GIB)], False),
+        (2, [result(), item("bob's", 6 * GIB, Cost.IN_USE, growing=Size(6 * GIB))], False),
+    ],
+)
+def test_a_result_goes_only_if_room_is_short_and_nothing_else_helps(free_gib, items, is_removed):
+    space = Space(total_bytes=100 * GIB, free_bytes=int(free_gib * GIB), free_min_bytes=0)
+    assert ("mine" in [victim.item.name for victim in choose(items, space.shortages()).victims]) == is_removed
+
+
+@pytest.mark.parametrize(
+    ("stored", "is_removed"),
+    [
+        (result(days=7.1, is_listed=False), True),
+        (result(days=6.9, is_listed=False), False),
+        (result(days=400), False),
+        (result(days=400, is_listed=False, has_leader=False), False),
+        (result(days=400, is_listed=False, is_being_read=True), False),
+        (local_result(days=400), False),
+        (upload(minutes=400 * 1440), False),
+    ],
+)
+def test_only_the_files_of_an_unlisted_job_expire(stored, is_removed):
+    assert bool(expired([stored], 0)) == is_removed
+
+
+@pytest.mark.parametrize(
+    ("oldest", "others", "is_removed"),
+    [
+        (result(), ["ann1", "ann2"], True),
+        (result(), ["ann1"], False),
+        (result(), ["bob1", "bob2"], False),
+        (result(kept_at_utc=0), ["ann1", "ann2"], False),
+        (result(is_awaited=True), ["ann1", "ann2"], False),
+        (result(has_leader=False), ["ann1", "ann2"], False),
+    ],
+)
+def test_too_many_sandboxes_cost_only_the_owner_who_has_most(monkeypatch, oldest, others, is_removed):
+    monkeypatch.setattr(results, "SANDBOXES_MAX", 2)
+    items = [oldest, *(item(name, 1) for name in others)]
+    assert (oldest in [victim.item for victim in choose(items, too_many(items)).victims]) == is_removed
+
+
+@pytest.mark.parametrize(
+    ("mine", "other", "disk_mib", "is_released"),
+    [
+        ({}, {}, 79, True),
+        ({}, {}, 80, False),
+        ({"kept_mib_max": 20}, {}, 79, False),
+        ({"kept_mib_max": LIFTED}, {}, 79, False),
+        ({}, {"owner": "bob"}, 79, False),
+        ({}, {"kept_at_utc": None}, 79, False),
+        ({}, {"kept_at_utc": 3}, 79, False),
+    ],
+)
+def test_only_the_latest_keep_beyond_its_owners_limit_is_released(mine, other, disk_mib, is_released):
+    jobs = {
+        "mine": replace(Standing(owner="ann", kept_at_utc=2), **mine),
+        "other": replace(Standing(owner="ann", kept_at_utc=1), **other),
+    }
+    sandboxes = [sandbox(name, 10 * MIB) for name in jobs]
+    assert ("mine" in over_limit(sandboxes, Standings(jobs), disk_mib * MIB)) == is_released
+
+
+READER = replace(batch("live"), after=("j-oldest",), inputs=(Input(name="oldest", path="out", job="j-oldest"),))
+
+
+@pytest.mark.parametrize(
+    ("most", "is_kept", "live", "forgotten"),
+    [
+        (2, False, batch("live"), ["j-oldest"]),
+        (3, False, batch("live"), []),
+        (1, True, batch("live"), ["j-middle"]),
+        (2, False, READER, ["j-middle"]),
+        (2, False, batch("live", workdir="/data/sandboxes/j-oldest.0.1/work"), ["j-middle"]),
+    ],
+)
+def test_the_oldest_of_too_many_jobs_goes_unless_it_is_needed(monkeypatch, most, is_kept, live, forgotten):
+    monkeypatch.setattr(forgetting, "ENDED_JOBS_MAX", most)
+    cluster = Batches(1)
+    cluster.state = replace(cluster.state, feature_level=5)
+    for name in ("oldest", "middle", "newest"):
+        cluster.start(batch(name))
+        cluster.end(name)
+    cluster.do(KeepResults(job="j-oldest", kept=is_kept))
+    cluster.start(live)
+    assert list(forgetting.overdue(cluster.state).jobs) == forgotten
+
+
+@pytest.mark.parametrize(
+    ("written", "is_removed"),
+    [
+        ([], True),
+        (["__pycache__/a.pyc"], True),
+        (["env/pyvenv.cfg", "env/bin/python", "env/lib/torch.py"], True),
+        (["model.pt"], False),
+        ([".hidden/deep/model.pt"], False),
+        (["lib/model.pt"], False),
+        (["env/pyvenv.cfg", "env/bin/python", "env/model.pt"], False),
+        (["../bundle.done"], False),  # what the bundle had is unknown
+    ],
+)
+def test_the_directory_of_a_local_run_goes_only_without_new_files(tmp_path, written, is_removed):
+    run = tmp_path / "local" / "0123abcd"
+    work = run / "sandboxes" / "j-aaaaaaaaaa.0.1" / "work"
+    work.mkdir(parents=True)
+    for name in ("../runs/000001", *written):
+        (work / name).parent.mkdir(parents=True, exist_ok=True)
+        (work / name).write_text("{}")
+    keep_results(run)
+    assert any(tmp_path.glob("local-results/*/0")) != is_removed
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "end", "is_dropped"),
+    [(2, 4, "\n", True), (1, 1, "\n", False), (0, 6, "\n", False), (6, 0, "\n", False), (2, 4, "\r", False)],
+    ids=["in the middle", "a short log", "at the start", "at the end", "among redraws"],
+)
+def test_a_log_loses_only_lines_in_its_middle(tmp_path, before, after, end, is_dropped):
+    segment = ["." * 199 + end] * (SEGMENT_BYTES_MIN // 200)
+    with closing(LogWriter(os.open(tmp_path, os.O_RDONLY), max_bytes=SEGMENT_BYTES_MIN, keep=3)) as writer:
+        for text in [*segment * before, "\nloss 0.3\n", *segment * after]:
+            writer.output(STDOUT, 1, memoryview(text.encode()))
+    os.close(writer.logs_fd)
+    assert ("loss 0.3" not in [line.text for line in replica_logs.read(tmp_path)]) == is_dropped
