@@ -1,4 +1,21 @@
-"""Seeds and sizes for the two suites: the gate (`.ci/run`) and the full suite (`.ci/run full`)."""
+"""Seeds and sizes for the two suites: the gate (`.ci/run`) and the full suite (`.ci/run full`).
+
+GPULAYER_TEST_SUITE                   full selects the full suite's sizes
+GPULAYER_TEST_SEED                    the seed of the run, and its PYTHONHASHSEED. Any but 1 randomizes hypothesis.
+GPULAYER_SIM_SEED                     the first simulator seed
+GPULAYER_SIM_SEEDS                    the number of seeds for each simulator
+GPULAYER_KILLS                        the number of random daemon kills
+GPULAYER_TEST_TURNS                   how often all voters are killed at once
+GPULAYER_TEST_CHAOS_SECONDS           the duration of the chaos test
+GPULAYER_TEST_FIGHT_SEED              the seed of the test in which daemons and local runs compete for one GPU
+GPULAYER_TEST_FIGHT_SECONDS           the duration of that test
+GPULAYER_TEST_SCHEMATHESIS_SEED       the seed for generated API requests
+GPULAYER_TEST_SCHEMATHESIS_EXAMPLES   random requests for each API operation, in addition to boundary cases
+GPULAYER_TEST_FULL_SIZE               1 runs some simulator scenarios with up to 1,000 nodes; each takes minutes
+GPULAYER_TEST_TRAINING_STOPS          how often real Trainer and Lightning are each interrupted
+GPULAYER_TEST_JITTER_MS               the longest pause under tests/jitter/run
+GPULAYER_TEST_RUNC, _PODMAN, _DOCKER  runc 1.3, podman 5.8 and a Docker client 28, or newer ones
+"""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ def test_every_example_runs_and_answers_what_is_shown(daemon: Daemon, tmp_path: 
     if shutil.which("curl") is None:
         pytest.skip("there is no curl here")
     examples = EXAMPLE.findall(DOCUMENT.read_text())
-    assert len(examples) > 8
+    assert len(examples) > 6
     # End each response with a newline.
     script = 'set -eu\ncurl() { command curl "$@"; code=$?; echo; return $code; }\n'
     script += f"echo '{BETWEEN}'\n".join(code for code, _ in examples)

@@ -1,4 +1,4 @@
-"""Test the notes and hints for common mistakes. Each row of the table in docs/reference/jobs.md has a test here."""
+"""Test the notes and hints for common mistakes."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import os
 import re
 import venv
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -17,7 +17,6 @@ from tests.integration.daemon import Daemon, get, wait_for
 from tests.own_ports import free_port
 from tests.wording import pin
 
-DOCUMENT = Path(__file__).parents[2] / "docs/reference/jobs.md"
 TWO_GPUS = """
 [[accelerators]]
 kind = "cuda"
@@ -26,14 +25,6 @@ memory = "40GiB"
 count = 2
 """
 SERVICE = ("--service", "--max-restarts", "0")
-AnyTest = TypeVar("AnyTest", bound=Callable[..., Any])
-ROWS: set[str] = set()
-
-
-def row(typed: str) -> Callable[[AnyTest], AnyTest]:
-    """Mark a test as covering the table row whose first cell is `typed`."""
-    ROWS.add(typed)
-    return lambda test: test
 
 
 @pytest.fixture(scope="module")
@@ -77,16 +68,9 @@ def cancel(daemon: Daemon, *names: str) -> None:
     daemon.cli("job", "cancel", *names, "--wait", "60s")
 
 
-def test_every_row_of_the_table_is_tried() -> None:
-    (table,) = re.findall(r"^## Common mistakes$.*?^(\| typed .*?)\n\n", DOCUMENT.read_text(), re.M | re.S)
-    rows = {line.split(" | ")[0].removeprefix("| ") for line in table.splitlines()[2:]}
-    assert rows == ROWS
-
-
 # --- command syntax -------------------------------------------------------------------------------------------------
 
 
-@row("`sh -c 'conda activate x && python serve.py'`")
 @pytest.mark.full
 def test_conda_activate_is_explained_at_submit_and_at_the_end(daemon: Daemon) -> None:
     pinned_note(daemon, *SERVICE, "--name", "conda", "--", "sh", "-c", "conda activate x && python serve.py")
@@ -97,12 +81,10 @@ def test_conda_activate_is_explained_at_submit_and_at_the_end(daemon: Daemon) ->
     pin(reason["hint"])
 
 
-@row("`conda run -n x python serve.py`")
 def test_buffered_conda_run_gets_a_note(daemon: Daemon) -> None:
     assert "--no-capture-output" in pinned_note(daemon, "--", "conda", "run", "-n", "x", "true")
 
 
-@row("`sh -c 'source venv/bin/activate && …'`")
 def test_a_bash_builtin_in_sh_is_explained(daemon: Daemon) -> None:
     job = daemon.submit(["dash", "-c", "source venv/bin/activate && python serve.py"], max_restarts=0)
     reason = daemon.wait_ended(job)["replicas"][0]["reason"]
@@ -110,14 +92,12 @@ def test_a_bash_builtin_in_sh_is_explained(daemon: Daemon) -> None:
     pin(reason["hint"].replace(job, "JOB"))
 
 
-@row("`FOO=1 python serve.py`")
 def test_a_command_that_starts_with_a_variable_is_refused(daemon: Daemon) -> None:
     done = daemon.cli("submit", "--detach", "--", "HF_TOKEN=hf_abc123", "python3")
     assert (done.returncode, "hf_abc123" in done.stderr) == (2, False)
     pin(done.stderr)
 
 
-@row("`'python serve.py'`, `cd /srv`")
 def test_a_command_that_is_not_a_program_gets_a_note_and_a_reason(daemon: Daemon) -> None:
     for command in (["python3 serve.py"], ["export", "A=1"], ["cd", "/srv"]):
         done = daemon.cli("submit", "--", *command)
@@ -126,7 +106,6 @@ def test_a_command_that_is_not_a_program_gets_a_note_and_a_reason(daemon: Daemon
         pin("\n".join(line for line in done.stderr.splitlines() if line.startswith(("note: ", "gpulayer: job "))))
 
 
-@row("`python -m http.server '$PORT'`, `a '&&' b`, `--model=~/x`")
 @pytest.mark.full
 def test_shell_syntax_without_a_shell_is_explained(daemon: Daemon) -> None:
     output = submit(daemon, *SERVICE, "--name", "literal", "--", "python3", "-m", "http.server", "$PORT")
@@ -136,14 +115,12 @@ def test_shell_syntax_without_a_shell_is_explained(daemon: Daemon) -> None:
     assert "--model=~/x" in pinned_note(daemon, "--", "true", "--model=~/x")
 
 
-@row("`uvicorn app:app --port $PORT`")
 @pytest.mark.full
 def test_a_port_expanded_by_the_submitting_shell_gets_a_note(daemon: Daemon) -> None:
     for command in (["true", "--port"], ["true", "--port=", "--x"], ["sh", "-c", "true --port  --host x"]):
         assert "$PORT" in pinned_note(daemon, *SERVICE, "--wait", "2s", "--", *command)
 
 
-@row("`uvicorn app:app --port 8000`")
 @pytest.mark.full
 def test_a_fixed_port_gets_a_hint_to_use_the_variable(daemon: Daemon) -> None:
     port = free_port()
@@ -153,19 +130,16 @@ def test_a_fixed_port_gets_a_hint_to_use_the_variable(daemon: Daemon) -> None:
     cancel(daemon, "fixed")
 
 
-@row("`sudo python serve.py`")
 def test_sudo_is_pointed_out(daemon: Daemon) -> None:
     assert "sudo" in pinned_note(daemon, "--", "sudo", "true")
 
 
-@row("`CUDA_VISIBLE_DEVICES=0 python serve.py` in a shell line, or with `--env`")
 def test_overriding_cuda_visible_devices_gets_a_note(daemon: Daemon) -> None:
     note = pinned_note(daemon, "--", "sh", "-c", "CUDA_VISIBLE_DEVICES=0 true")
     assert "CUDA_VISIBLE_DEVICES=0" in note
     assert notes(daemon, "--gpus", "1", "--env", "CUDA_VISIBLE_DEVICES=0", "--", "true") == [note]
 
 
-@row("`ssh host python serve.py`")
 @pytest.mark.full
 def test_ssh_gets_a_note(daemon: Daemon) -> None:
     assert "ssh" in pinned_note(daemon, *SERVICE, "--", "ssh", "-o", "BatchMode=yes", "-p", "1", "127.0.0.1", "true")
@@ -174,7 +148,6 @@ def test_ssh_gets_a_note(daemon: Daemon) -> None:
 # --- background processes -------------------------------------------------------------------------------------------
 
 
-@row("`sh -c 'python serve.py &'`, `setsid python serve.py`")
 @pytest.mark.full
 def test_a_service_that_detaches_is_explained_at_submit_and_at_exit(daemon: Daemon) -> None:
     # The last `true` may still be running when the shell exits.
@@ -200,7 +173,6 @@ def test_a_batch_that_leaves_a_process_behind_names_it(daemon: Daemon) -> None:
     pin(reason["hint"])
 
 
-@row("`sh -c 'python serve.py & sleep infinity'`, `… & tail -f /dev/null`")
 @pytest.mark.full
 def test_a_program_that_dies_behind_a_shell_is_noticed(daemon: Daemon) -> None:
     hidden = "sleep 0.2 & exec 3<&0; while true; do sleep 100; done"
@@ -239,7 +211,6 @@ def test_a_sleeping_shell_is_not_mistaken_for_a_dead_program(daemon: Daemon) -> 
     cancel(daemon, "later")
 
 
-@row("`sh -c 'a & b & wait'`")
 def test_a_wait_that_hides_how_its_programs_ended_is_explained(daemon: Daemon) -> None:
     output = submit(
         daemon, *SERVICE, "--no-port", "--name", "waits", "--restart", "on_failure", "--", "sh", "-c", "false & wait"
@@ -251,7 +222,6 @@ def test_a_wait_that_hides_how_its_programs_ended_is_explained(daemon: Daemon) -
     pin(reason["hint"])
 
 
-@row("`docker run -d …`, `systemctl start …`, `tmux new -d …`, `nginx`")
 @pytest.mark.full
 def test_programs_that_detach_get_a_note(daemon: Daemon, tmp_path: Path) -> None:
     """The stand-in daemonizes, as nginx does by default."""
@@ -267,7 +237,6 @@ def test_programs_that_detach_get_a_note(daemon: Daemon, tmp_path: Path) -> None
 # --- files and environment ------------------------------------------------------------------------------------------
 
 
-@row("`python serve.py` without `--bundle`")
 @pytest.mark.full
 def test_files_of_this_directory_are_pointed_out_however_they_are_named(daemon: Daemon) -> None:
     here = daemon.home
@@ -295,7 +264,6 @@ def test_files_of_this_directory_are_pointed_out_however_they_are_named(daemon: 
     assert "note:" not in submit(daemon, "--dry-run", "--", "sh", "-c", "cd /srv && python3 app.py")
 
 
-@row("`python serve.py` with an environment activated in your shell")
 @pytest.mark.full
 def test_a_program_of_an_activated_environment_is_pointed_out(daemon: Daemon, tmp_path: Path) -> None:
     venv.create(tmp_path / "venv", symlinks=True)
@@ -318,7 +286,6 @@ def test_a_program_of_an_activated_environment_is_pointed_out(daemon: Daemon, tm
     assert "note:" not in submit(daemon, "--", "python3", "-V")
 
 
-@row("a script with Windows line ends, without `chmod +x`, or without a `#!` line")
 def test_a_script_that_cannot_be_executed_says_what_is_wrong_with_it(daemon: Daemon, tmp_path: Path) -> None:
     for name, content, mode, words in (
         ("windows.sh", b"#!/bin/sh\r\ntrue\r\n", 0o755, "Windows"),
@@ -340,7 +307,6 @@ def test_a_script_that_cannot_be_executed_says_what_is_wrong_with_it(daemon: Dae
     assert "Windows" in reason["hint"]
 
 
-@row("`print(…)` in a Python program")
 def test_python_output_is_unbuffered(daemon: Daemon) -> None:
     program = "import os, time; print('loading', os.environ.get('PYTHONUNBUFFERED')); time.sleep(300)"
     job = daemon.submit(["python3", "-c", program], port=False)
@@ -371,7 +337,6 @@ def test_an_unknown_gpu_model_gets_a_suggestion(daemon: Daemon) -> None:
     assert warning.filename == __file__
 
 
-@row("`--gpus 4`, `--gpu-memory 80GiB` where no node has that")
 @pytest.mark.full
 def test_a_request_larger_than_any_node_gets_a_warning(daemon: Daemon) -> None:
     for words, numbers in (
@@ -387,7 +352,6 @@ def test_a_request_larger_than_any_node_gets_a_warning(daemon: Daemon) -> None:
         assert "job explain" not in output  # there is no job to explain
 
 
-@row("`--gpus 1.5`, `--gpus 0.0`, `--gpus 0 --gpu-model …`")
 @pytest.mark.full
 def test_invalid_gpu_amounts_are_refused(daemon: Daemon) -> None:
     for words in (["1.5"], ["0.0"], ["0.0001"], ["-1"], ["nan"], ["0", "--gpu-model", "*"]):

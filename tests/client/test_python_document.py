@@ -63,8 +63,8 @@ gl.connect(user="me")
     assert 'Unexpected keyword argument "user"' in errors[1]
 
 
-def test_every_call_is_in_the_document() -> None:
-    text = DOCUMENT.read_text()
+def test_every_call_is_in_the_reference() -> None:
+    text = (DOCUMENT.parents[1] / "reference/python-reference.md").read_text()
     calls = {name for kind in (gl.Client, gl.Job) for name in vars(kind) if not name.startswith("_")}
     internal = {"submit_document", "rerun_document", "daemon_pid", "is_local", "url"}
-    assert not {name for name in calls - internal if f".{name}(" not in text}
+    assert not {name for name in calls - internal if f".{name}\n" not in text}

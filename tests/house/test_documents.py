@@ -25,6 +25,7 @@ TOP_LEVEL = {"gpulayer", "tests", "executable", "fuzz", "docs", "examples", ".ci
     "deploy",
     "README.md",
     "CHANGELOG.md",
+    "CONTRIBUTING.md",
     "LICENSE",
     "zensical.toml",
 }
@@ -143,7 +144,7 @@ def codes_listed_under(heading: str) -> set[str]:
     return set(re.findall(r"`(\w+)`", "".join(re.findall(r"^\| ([^|]+)", section, re.MULTILINE))))
 
 
-def test_every_reason_code_is_listed_with_its_remedy() -> None:
+def test_every_reason_code_is_listed() -> None:
     assert codes_listed_under("Reason codes") == set(REASON_CODES)
 
 

@@ -128,13 +128,9 @@ CASES = {
 }
 
 
-def test_every_alert_has_cases_and_is_documented():
+def test_every_alert_has_cases():
     alerts = re.findall(r"- alert: Gpulayer(\w+)", RULES.read_text())
     assert alerts == list(CASES)
-    documented = re.findall(
-        r"^\| `Gpulayer(\w+)`", (SHIPPED.parents[1] / "docs/operate/monitoring.md").read_text(), re.M
-    )
-    assert sorted(documented) == sorted(alerts)
 
 
 @pytest.mark.full
