@@ -143,7 +143,10 @@ def _as_used(model: Job, revision: int) -> Job:
 
 def _as_healthy(node: Node) -> Node:
     """A fault that may pass is no reason to refuse a job."""
-    devices = tuple(replace(each, unhealthy="", foreign_milli=0) for each in node.capabilities.accelerators)
+    devices = tuple(
+        replace(each, unhealthy="", fault="", foreign="", foreign_milli=0, desktop_mib=0, notebook_mib=0)
+        for each in node.capabilities.accelerators
+    )
     return replace(node, capabilities=replace(node.capabilities, accelerators=devices), blocks=())
 
 
