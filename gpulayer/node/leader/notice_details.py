@@ -26,7 +26,7 @@ from gpulayer.model.state.notification import OUTPUT_CHARS_MAX, OUTPUT_LINES_MAX
 
 # For all notices of a request together. Output that takes longer is left out.
 OUTPUT_SECONDS_MAX = 2.0
-# A rolled-back instance is searched for among the newest attempts of this many replicas.
+# A released instance is searched for among the newest attempts of this many replicas.
 REPLICAS_SEARCHED_MAX = 32
 _KINDS_WITH_OUTPUT = ("job.failed", "job.succeeded", "job.crash_looping", "job.rolled_back", "job.silent")
 
@@ -61,7 +61,12 @@ class NoticeDetails:
         values = self._secret_values(current.state, job)
         if values is None:
             return ()
-        found = await _rolled_back_instance(current, job) if kind == "job.rolled_back" else _instance(current, job)
+        if kind == "job.rolled_back":
+            found = await _rolled_back_instance(current, job)
+        elif kind == "job.crash_looping" and current.view(job).crash_loop is None:
+            found = await _moved_instance(current, job) or _instance(current, job)
+        else:
+            found = _instance(current, job)
         if found is None:
             return ()
         attempt, node = found
@@ -109,8 +114,17 @@ def _has_failed(job: Job, index: int) -> bool:
     return outcome is not None and outcome.result == "failed"
 
 
+async def _moved_instance(current: ClusterView, job: Job) -> tuple[AttemptId, NodeId] | None:
+    """The failed start that makes a crash loop also moves the replica, whose new instance has not failed yet."""
+    moved = [replica for replica in job.replicas if replica.failed_nodes(current.state.time_utc)]
+    attempts = [
+        AttemptId(ReplicaId(job.id, replica.index), replica.attempts - 1 if replica.assignment else replica.attempts)
+        for replica in moved[:REPLICAS_SEARCHED_MAX]
+    ]
+    return await _first_with_log(current, attempts, job.revision) if attempts else None
+
+
 async def _rolled_back_instance(current: ClusterView, job: Job) -> tuple[AttemptId, NodeId] | None:
-    """The state does not record where a released instance ran, so every node is asked."""
     failed = max((past.number for past in job.past if past.failed is not None), default=None)
     attempts = [
         AttemptId(ReplicaId(job.id, replica.index), number)
@@ -118,10 +132,17 @@ async def _rolled_back_instance(current: ClusterView, job: Job) -> tuple[Attempt
         for number in (replica.attempts, replica.attempts - 1)  # the old revision may have been started again
         if number > 0
     ]
+    return None if failed is None else await _first_with_log(current, attempts, failed)
+
+
+async def _first_with_log(
+    current: ClusterView, attempts: Sequence[AttemptId], revision: int
+) -> tuple[AttemptId, NodeId] | None:
+    """The state does not record where a released instance ran, so every node is asked."""
     alive = [each.id for each in current.table.nodes.values() if each.state == "alive"]
     kept, _ = await current.owners.kept(dict.fromkeys(alive, attempts))
     for attempt in attempts:
-        if attempt in kept and failed is not None and kept[attempt].revision == failed:
+        if attempt in kept and kept[attempt].revision == revision:
             return attempt, kept[attempt].node
     return None
 

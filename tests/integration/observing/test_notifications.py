@@ -121,6 +121,18 @@ def test_a_crash_loop_has_its_output_and_is_followed_by_its_recovery(hosts, rece
 
 
 @pytest.mark.full
+def test_a_crash_loop_has_the_output_of_its_failure_after_the_replica_has_moved(hosts, receiver, tmp_path):
+    mine = receiver("mine", "--event", "none", status=500)
+    is_on_first_node = f'cd {tmp_path}; touch "$GPULAYER_NODE"; test "$(ls)" = "$GPULAYER_NODE"'
+    script = f"{is_on_first_node} && echo broken && exit 1; echo loading; exec sleep 600"
+    job = hosts[1].submit(["sh", "-c", script], notify="mine")
+    wait_for(lambda: "loading" in hosts[1].cli("job", "logs", job).stdout)
+    mine.status = 200
+    assert wait_for(mine.events)[0]["output"][-1] == "broken"
+    hosts[1].cancel(job)
+
+
+@pytest.mark.full
 def test_a_node_that_does_not_respond_costs_only_the_output(hosts, receiver):
     mine, leader = receiver("mine", "--event", "none", status=500), hosts.leader()
     paused = next(each for each in hosts.all if each is not leader)
