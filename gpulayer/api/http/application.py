@@ -323,7 +323,7 @@ class _Application:
         if operation.method == "GET" or caller is None or not caller.digest:
             return
         try:
-            await self._tokens.confirm(caller)
+            await self._tokens.confirm(caller, is_patient=not operation.is_for_outages)
         except Unreachable as error:
             # A caller can cause the second error, and must not gain from that.
             if not operation.is_for_outages or error.code == "too_many_requests":

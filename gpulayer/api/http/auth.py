@@ -67,7 +67,7 @@ class TokenValidator:
                 caller = self._known(digest, seconds) or await self._ask_or_recall(digest)
         return _unless_expired(caller)
 
-    async def confirm(self, caller: Caller) -> None:
+    async def confirm(self, caller: Caller, *, is_patient: bool) -> None:
         """Raise NotAuthenticated if the token was revoked before this call, and Unreachable if that is unknown."""
         try:
             if self._node.cluster.leads:
@@ -75,7 +75,7 @@ class TokenValidator:
                 caller_of(caller.digest, self._node)
             else:
                 async with self._lookups:
-                    await self._ask(caller.digest)
+                    await self._ask(caller.digest, is_patient=is_patient)
         except Unreachable as error:
             raise _not_validated("a token for a request that changes something", error) from error
 
@@ -108,17 +108,18 @@ class TokenValidator:
         return None if is_revoked else found.caller
 
     async def _ask_or_recall(self, digest: str) -> Caller:
+        can_recall = self._known(digest, APPROVED_SECONDS_ALONE) is not None
         try:
-            return await self._ask(digest)
+            return await self._ask(digest, is_patient=not can_recall)
         except Unreachable as error:
             if (known := self._known(digest, APPROVED_SECONDS_ALONE)) is None:
                 raise _not_validated("a token that was not recently used on this node", error) from error
             return known
 
-    async def _ask(self, digest: str) -> Caller:
+    async def _ask(self, digest: str, *, is_patient: bool) -> Caller:
         head = RequestHead(method="GET", path=TOKEN_PATH, query="", headers=(), role="node", token_digest=digest)
         try:
-            document = json.loads(await ask_leader(self._node, head))
+            document = json.loads(await ask_leader(self._node, head, is_patient=is_patient))
         except NotAuthenticated:
             self._approved.pop(digest, None)
             raise

@@ -132,8 +132,11 @@ def _ago(seconds: float) -> str:
     return format_duration(max(1, round(seconds)))
 
 
-async def ask_leader(node: NodeFacade, head: RequestHead) -> bytes:
-    """Send a request to the leader, following a change of leadership. Returns the body, or raises its error."""
+async def ask_leader(node: NodeFacade, head: RequestHead, *, is_patient: bool = False) -> bytes:
+    """Send a request to the leader, following a change of leadership. Returns the body, or raises its error.
+
+    A patient request must be idempotent. It also outlasts the election after a leader's death.
+    """
     deadline = trio.current_time() + ELECTION_SECONDS
     asked: NodeId | None = None
     while True:
@@ -141,7 +144,8 @@ async def ask_leader(node: NodeFacade, head: RequestHead) -> bytes:
         try:
             return await ask_node(node.peers, leader, head)
         except Unreachable as error:
-            if error.code != "no_leader" or trio.current_time() > deadline:
+            may_retry = error.code != LIMIT_CODE if is_patient else error.code == "no_leader"
+            if not may_retry or trio.current_time() > deadline:
                 raise
         await trio.sleep(POLL_SECONDS)
         # Retry the same node if it is still the known leader: it may not have taken office yet.

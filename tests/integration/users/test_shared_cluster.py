@@ -228,3 +228,24 @@ def test_a_node_without_a_leader_refuses_a_token_whose_revocation_it_has_receive
             urllib.request.urlopen(urllib.request.Request(f"{follower.url}/v1/jobs?stale=ok", headers=headers))
     finally:
         hosts.end()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("was_used", [True, False])
+def test_a_token_is_validated_by_the_next_leader_when_the_leader_has_just_died(tmp_path, was_used):
+    hosts = Hosts(tmp_path, 3)
+    try:
+        hosts.start().wait_for_members(voters=3)
+        leader = hosts.leader()
+        follower = next(each for each in hosts.all if each is not leader)
+        token = leader.call("POST", "/v1/tokens", {"role": "submit"})["token"]
+        if was_used:
+            gl.connect(follower.url, token=token).jobs()
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        request = urllib.request.Request(f"{follower.url}/v1/bundles/no-digest", b"{}", headers)
+        leader.kill9()
+        with pytest.raises(urllib.error.HTTPError) as refusal:
+            urllib.request.urlopen(request, timeout=60)
+        assert b"no-digest" in refusal.value.read(), "the request did not reach its handler"
+    finally:
+        hosts.end()
