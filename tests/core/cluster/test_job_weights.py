@@ -166,3 +166,77 @@ def test_only_the_owner_is_warned_of_a_dropped_update_and_only_until_the_next():
     assert old_weights_warning(site.state, "bob", spec) is None
     site.change(model(AWAITED))
     assert old_weights_warning(site.state, "ann", spec) is None
+
+
+def test_an_invalid_update_is_refused_before_it_waits():
+    site = Site()
+    assert isinstance(site.do(cmd.UpdateJob(job="j-tuned", spec=model(AWAITED), revision=7)).result, Rejected)
+    assert site.tuned.pending is None
+
+
+@pytest.mark.parametrize(("weights", "revision"), [(OLD, 2), (AWAITED, 1)])
+def test_while_weights_are_awaited_a_patch_changes_only_what_needs_no_restart(weights, revision):
+    site = Site(weights)
+    site.change(model(AWAITED))
+    assert site.tuned.pending.revision == revision
+    refusal = site.change(replace(site.tuned.spec, priority=7, argv=("other",)), is_patch=True)
+    assert "need no restart" in refusal.message
+    site.change(replace(site.tuned.spec, priority=7), is_patch=True)
+    assert (site.tuned.spec.priority, site.tuned.revision, site.tuned.pending.patched) == (7, revision, ("priority",))
+
+
+@pytest.mark.parametrize(("weights", "is_patch"), [(OLD, False), (NEW, True)])
+def test_an_update_that_names_weights_drops_the_awaited_ones(weights, is_patch):
+    site = Site()
+    site.change(replace(model(OLD), priority=7), is_patch=is_patch)
+    assert site.tuned.dropped_update is None
+    site.change(model(AWAITED))
+    site.change(model(weights), is_patch=is_patch)
+    assert (site.tuned.pending, site.tuned.spec.requirements.weights) == (None, (weights,))
+
+
+@pytest.mark.parametrize(("scales", "size"), [(True, 3), (False, 1)])
+@pytest.mark.parametrize("weights", [OLD, AWAITED])
+def test_a_repeated_command_keeps_the_waiting_jobs_and_scales_only_if_asked(weights, scales, size):
+    site = Site(weights)
+    site.change(model(AWAITED))
+    site.use("eval")
+    site.change(replace(model(AWAITED), replicas=3), scales=scales)
+    assert site.tuned.size == (size if weights == AWAITED else 1)
+    site.do(site.settlement(replace(model(NEW), replicas=3)))
+    assert (site.tuned.size, site.job("j-eval").is_live) == (size, True)
+
+
+@pytest.mark.parametrize("weights", [OLD, AWAITED])
+def test_the_arrival_of_weights_leaves_a_parked_service_parked(weights):
+    site = Site(weights)
+    site.do(cmd.ParkJob(job="j-tuned"))
+    site.change(model(AWAITED))
+    site.do(site.settlement(model(NEW)))
+    assert site.tuned.is_parked
+
+
+def test_a_placeholder_shows_progress_and_fails_with_its_source():
+    site = Site(AWAITED)
+    failure = site.settlement()
+    site.do(replace(failure, reason=Reason(code="dependency", text="copying")))
+    assert site.tuned.pending.reason.text == "copying"
+    site.do(failure)
+    assert site.tuned.outcome.reason.text == "never started, because train failed"
+    for id in ("j-tuned", "j-train", "j-gone"):
+        assert "waits for no weights" in site.do(replace(failure, job=id)).result.message
+
+
+def test_a_placeholder_fails_if_its_real_specification_is_refused():
+    site = Site(AWAITED)
+    site.do(submit(service("other", expose_port=5000), owner="bob"))
+    site.do(site.settlement(replace(model(NEW), expose_port=5000)))
+    assert "5000" in site.tuned.outcome.reason.text
+
+
+def test_a_batch_takes_only_the_weights_from_their_arrival():
+    site = Site()
+    site.add("eval", weights=(AWAITED,))
+    index = site.job("j-eval").pending.asked_at_index
+    site.do(cmd.SettleWeights(job="j-eval", asked_at_index=index, revision=1, reason=FAILED, spec=model(NEW)))
+    assert site.job("j-eval").spec == batch("eval", weights=(NEW,))

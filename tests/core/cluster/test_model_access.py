@@ -6,18 +6,19 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
-from gpulayer.core.cluster.model_access import may_call, with_used_models
+from gpulayer.core.cluster.model_access import calling_owners, jobs_keeping, may_call, with_used_models
 from gpulayer.core.gateway.catalog import keys_of, services_of
-from gpulayer.core.gateway.job_keys import keys_of_jobs
+from gpulayer.core.gateway.job_keys import calling_jobs, keys_of_jobs
 from gpulayer.core.gateway.key_access import covers, may_manage
 from gpulayer.core.job_rights import as_submitted_by
 from gpulayer.core.placement.side_by_side import obstacle_to_use
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.access.people import Person
 from gpulayer.model.errors import InvalidRequest, PermissionDenied
-from gpulayer.model.jobs.used_models import UsedModel
+from gpulayer.model.jobs.used_models import ModelPin, UsedModel
 from gpulayer.runtime.process.run_models import model_variables
 from gpulayer.wire.api.job_spec import spec_from_json
+from tests.core import sketch
 from tests.sim.pool import World, model
 
 
@@ -126,3 +127,29 @@ def test_a_job_passes_on_neither_its_key_nor_further_models():
 def test_no_proxy_gets_the_key(env, exempt):
     found = model_variables(env, 1, "key")
     assert found.get("no_proxy") == found.get("NO_PROXY") == exempt
+
+
+def test_a_model_names_only_the_jobs_that_pin_it():
+    pinned = sketch.model(pin=ModelPin(priority=0), owner="bob", options={"shared": False, "public": True})
+    state = sketch.state(
+        pinned,
+        sketch.user("pins", "chat", on="a0", use_stage="pinned"),
+        sketch.user("waits", "chat"),
+        sketch.user("other", "judge", use_stage="pinned"),
+        sketch.user("removed", "chat", on="a1", use_stage="pinned", owner="eve"),
+        removed_people={"eve": 0},
+    )
+    assert [each.name for each in jobs_keeping(state, pinned)] == ["pins"]
+    assert jobs_keeping(state, replace(pinned, pin=None)) == []
+    assert calling_owners(state) == ["ann"]
+
+
+def test_a_job_has_a_key_only_while_it_runs_with_models_and_its_owner_has_a_template():
+    calling = sketch.user("eval", "chat", on="a0")
+    order = Order(assignment=calling.replicas[0].assignment, spec=calling.spec, job_name="eval")
+    assert calling_jobs([order]) == {"j-eval": order}
+    assert (
+        calling_jobs([replace(order, outcome_known=True), replace(order, spec=replace(order.spec, used_models=()))])
+        == {}
+    )
+    assert keys_of_jobs(b"seed", {"j-eval": order}, ()) == ()

@@ -8,6 +8,8 @@ from gpulayer.core.leader.node_reports import node_report
 from gpulayer.core.leader.shutdown_notes import ShutdownNotes
 from gpulayer.model.nodes.node import Shutdown
 from gpulayer.model.nodes.record import NodeFacts
+from gpulayer.model.units import NEVER
+from tests.core import sketch
 from tests.core.cluster.states import Cluster, admit, capabilities
 
 
@@ -20,3 +22,15 @@ def test_only_a_later_run_of_the_daemon_ends_its_shutdown(epoch, is_alive, remov
     notes = ShutdownNotes()
     notes.observe(node_report("n-a", facts, {}, is_alive=is_alive), 0)
     assert notes.due(cluster.state, 0) == [NoteShutdown(node="n-a", shutdown=None)] * removes
+
+
+def test_a_shutdown_is_proposed_each_second_until_the_log_has_it():
+    off = Shutdown(at_utc=1)
+    notes = ShutdownNotes()
+    for id in ("a", "removed"):
+        notes.observe(node_report(id, sketch.facts(shutdown=off), {}, is_alive=False), 0)
+    notes.observe(node_report("b", sketch.facts(), {}, is_alive=True), 0)
+    state = sketch.state(sketch.node("a"), sketch.node("b"))
+    assert notes.due(replace(state, feature_level=4), 0) == []
+    assert [len(notes.due(state, now)) for now in (0, 0.5, 1)] == [1, 0, 1]
+    assert (notes.due(sketch.state(sketch.node("a", shutdown=off)), 2), notes.deadline) == ([], NEVER)

@@ -70,3 +70,11 @@ def test_a_plan_is_the_same_when_every_node_is_judged_by_itself(nodes, jobs):
         made = plan(cluster.state, {})
         assert made == plan_without_groups(cluster.state)
         cluster.do(as_command(made))
+
+
+@pytest.mark.parametrize(
+    "device", [gpu("g", unhealthy="hot"), gpu("g", foreign_milli=1), replace(gpu("g"), desktop_mib=1)]
+)
+def test_devices_that_a_refusal_names_are_not_interchangeable(device):
+    node = Cluster(admit("a")).state.nodes["n-a"]
+    assert device_key(node, device, {}) != device_key(node, replace(device, uuid="other"), {})

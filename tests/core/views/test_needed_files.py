@@ -1,0 +1,88 @@
+"""Which files of ended jobs a prune must leave, and which nodes it must ask."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.dependencies import pending_for
+from gpulayer.core.disk.pruning import ended_job, may_have_run_on
+from gpulayer.core.views.needed_files import awaited_sources, live_inputs, needed_files, used_by_live_jobs
+from gpulayer.model.jobs.inputs import Input
+from gpulayer.model.state.cluster import Tasks
+from tests.core.cluster.states import batch, service
+from tests.core.sketch import ENDED, NOW, job, state
+
+OLD = job(batch("old", reuse="cache"), **ENDED)
+SANDBOX = "/data/sandboxes/j-old.0.1"
+REUSED = "/data/sandboxes/reused/cache"
+WITH_INPUT = batch(inputs=(Input(name="data", path="out", job="j-old"),))
+PENDING = pending_for(state(), service(weights=("job://j-old/out",)), 2)
+
+
+def needed(pruned, *others):
+    return needed_files(state(*pruned, *others), [ended_job(each) for each in pruned])
+
+
+@pytest.mark.parametrize(
+    ("other", "while_live", "after_its_end"),
+    [
+        (job(batch()), False, False),
+        (job(batch(workdir=SANDBOX)), True, True),
+        (job(batch(workdir=REUSED)), True, True),
+        (job(batch(reuse="cache")), True, True),
+        (job(batch(env=(("DATA", SANDBOX),))), True, False),
+        (job(replace(batch(), argv=("cat", SANDBOX))), True, False),
+        (job(WITH_INPUT), True, False),
+        (job(batch(), resumes="j-old"), True, False),
+        (job(batch(), resumes="j-forgotten"), False, False),
+        (job(service("train"), pending=PENDING), True, False),
+    ],
+)
+def test_files_stay_while_another_job_needs_them(other, while_live, after_its_end):
+    assert needed([OLD], other) == ({"j-old": "train"} if while_live else {})
+    assert needed([OLD], replace(other, **ENDED)) == ({"j-old": "train"} if after_its_end else {})
+
+
+def test_a_reused_directory_goes_with_the_last_of_its_jobs_unless_one_is_kept():
+    second = job(batch(reuse="cache"), **ENDED)
+    assert needed([OLD, second]) == {}
+    assert "j-old" in needed([OLD, replace(second, retention=replace(second.retention, kept_at_utc=NOW))])
+
+
+@pytest.mark.parametrize("workdir", [SANDBOX, REUSED])
+def test_a_job_that_worked_in_the_directory_of_another_stays_listed(workdir):
+    assert needed([job(batch(workdir=workdir), **ENDED)]) == {"j-train": "train"}
+
+
+def test_the_whole_chain_of_resumed_jobs_is_in_use():
+    chain = state(OLD, job(batch("second"), resumes="j-old", **ENDED), job(batch(), resumes="j-second"))
+    assert live_inputs(chain) == used_by_live_jobs(chain) == {"j-old", "j-second"}
+    assert live_inputs(state(job(WITH_INPUT))) == {"j-old"}
+    assert awaited_sources(state(job(batch()), job(service(), pending=PENDING))) == {"j-old": "web"}
+
+
+def test_the_earlier_run_of_an_array_stays_as_long_as_its_rerun():
+    spec = batch("old", completions=2)
+    first = job(spec, replicas=(), tasks=Tasks(succeeded=(0, 1), failed=(1, 2)), id="j-first", **ENDED)
+    rerun = job(spec, replicas=(), tasks=Tasks(succeeded=(1, 2)), submitted_at_index=6, **ENDED)
+    assert needed([first], rerun) == {"j-first": "old"}
+    assert needed([first, rerun]) == {}
+    assert set(needed([first, rerun], job(WITH_INPUT))) == {"j-first", "j-old"}
+    assert live_inputs(state(first, rerun, job(WITH_INPUT))) == {"j-first", "j-old"}
+
+
+@pytest.mark.parametrize(
+    ("ended", "may"),
+    [
+        (job(batch(replicas=2), "b a"), True),
+        (job(batch(), "b"), False),
+        (job(batch(), "b", replica={"attempts": 2}), True),
+        (job(batch(completions=9), "b"), True),
+        (job(service(), "b"), True),
+    ],
+)
+def test_a_node_is_ruled_out_only_if_every_attempt_is_known(ended, may):
+    assert may_have_run_on(ended, "a") == may
+
+
+def test_a_node_learns_when_a_pruned_job_ended():
+    assert [ended_job(each).ended_at_utc for each in (OLD, replace(OLD, ended_at_utc=None))] == [NOW, 0]
