@@ -111,5 +111,6 @@ def test_each_score_is_of_the_weights_that_were_trained_for_it(leader, tmp_path)
         run("echo broken > train.jsonl")
         run_unattended("failed")
         assert ("train failed" in leader.job("score")["reason"]["text"], leader.output("score")) == (True, []), report()
-        assert (leader.job("tuned")["revision"], leader.job("tuned")["ready"]) == (2, 1)
+        assert leader.job("tuned")["revision"] == 2
+        assert leader.job("tuned")["state"] not in ENDED  # the sweep may have its GPU again
         assert leader.job(sweep)["state"] == "running"

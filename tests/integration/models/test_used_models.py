@@ -96,7 +96,8 @@ def test_the_key_outlasts_the_daemon_and_the_worker_of_a_tls_gateway_but_not_its
     workers = daemon.gateway_workers()
     for pid in workers:
         end_process(pid)
-    wait_for(lambda: not workers & daemon.gateway_workers() and not refuses(f"127.0.0.1:{port}"))
+    # A dying worker leaves the list of processes before its socket is closed.
+    wait_for(lambda: daemon.gateway_workers() - workers and not refuses(f"127.0.0.1:{port}"))
     assert ask(port, key, "judge").status == 200
 
     files = [each for each in daemon.home.rglob("*") if each.is_file()]
