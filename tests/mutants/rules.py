@@ -1,4 +1,4 @@
-"""The code that decides who may do what, what is deleted, and which exit code results. sample.py mutates it."""
+"""The code that decides on access, deletion, exit codes, healing and models. sample.py mutates it."""
 
 from typing import NamedTuple
 
@@ -53,4 +53,126 @@ EXIT_CODES = (
         "_take_exit",
     ),
 )
-RULES = (*ACCESS, *DELETION, *EXIT_CODES)
+HEALING_AND_MODELS = (
+    Rule("core/agent/notebooks.py", "core/agent/test_notebooks.py core/agent/test_gpu_health.py"),
+    Rule("core/agent/shared_memory.py", "core/agent/test_shared_memory.py"),
+    Rule(
+        "core/cluster/changes.py",
+        "core/cluster/test_changes.py core/cluster/test_registry.py core/cluster/test_zero_replicas.py "
+        "core/cluster/test_route_bindings.py core/cluster/test_people.py",
+    ),
+    Rule(
+        "core/cluster/clock.py", "core/cluster/test_clock.py core/cluster/test_rewinds.py core/cluster/test_registry.py"
+    ),
+    Rule(
+        "core/cluster/host_stops.py",
+        "core/cluster/test_outages.py core/cluster/test_host_stops.py core/cluster/test_full_disks.py "
+        "core/cluster/test_apply.py core/cluster/test_relocation.py",
+    ),
+    Rule(
+        "core/cluster/interruptions.py",
+        "core/cluster/test_host_stops.py core/cluster/test_notifications.py core/cluster/test_registry.py",
+    ),
+    Rule("core/cluster/job_weights.py", "core/cluster/test_job_weights.py core/cluster/test_exposure.py"),
+    Rule(
+        "core/cluster/model_access.py",
+        "core/cluster/test_model_access.py core/cluster/test_job_weights.py core/cluster/test_people.py "
+        "core/cluster/test_tokens.py core/gateway/test_catalog.py sim/test_used_models.py",
+    ),
+    Rule("core/cluster/origins.py", "core/placement/test_origins.py"),
+    Rule(
+        "core/cluster/outages.py",
+        "core/cluster/test_outages.py core/cluster/test_absent_instances.py core/cluster/test_returned_copies.py "
+        "core/cluster/test_lost_nodes.py",
+    ),
+    Rule(
+        "core/cluster/returned_copies.py",
+        "core/cluster/test_returned_copies.py core/cluster/test_absent_instances.py "
+        "core/leader/test_duplicate_replicas.py",
+    ),
+    Rule("core/cluster/save_limits.py", "core/placement/test_save_time.py core/cluster/test_save_limits.py"),
+    Rule(
+        "core/cluster/shutdowns.py",
+        "core/cluster/test_returned_copies.py core/cluster/test_host_stops.py core/leader/test_shutdown_notes.py "
+        "core/leader/test_node_loss.py",
+    ),
+    Rule(
+        "core/cluster/stand_ins.py", "core/leader/test_stand_ins.py core/automatic/test_jobs.py sim/test_stand_ins.py"
+    ),
+    Rule(
+        "core/cluster/used_models.py",
+        "core/leader/test_used_models.py core/cluster/test_job_weights.py sim/test_used_models.py",
+    ),
+    Rule("core/consensus/shared_entry.py", "core/consensus/test_shared_entry.py"),
+    Rule("core/diagnosis/backups.py", "core/views/test_current_problems.py"),
+    Rule("core/diagnosis/comparison.py", "core/diagnosis/test_comparison.py"),
+    Rule("core/diagnosis/outage.py", "core/diagnosis/test_outage.py"),
+    Rule("core/disk/arrivals.py", "core/disk/test_order.py"),
+    Rule("core/disk/pruning.py", "core/views/test_needed_files.py"),
+    Rule(
+        "core/gateway/gpu_holders.py", "core/gateway/test_gpu_holders.py sim/test_stand_ins.py sim/test_model_room.py"
+    ),
+    Rule("core/gateway/job_keys.py", "core/cluster/test_model_access.py"),
+    Rule("core/gateway/provider_errors.py", "core/gateway/test_provider_errors.py"),
+    Rule("core/gateway/recent_requests.py", "core/gateway/test_recent_requests.py"),
+    Rule("core/gateway/removed_keys.py", "core/gateway/test_recent_requests.py"),
+    Rule("core/gateway/tunnels.py", "core/gateway/test_closed_replicas.py"),
+    Rule("core/gateway/web_origins.py", "core/gateway/test_web_origins.py"),
+    Rule("core/gossip/task_budget.py", "core/gossip/test_task_budget.py sim/test_task_budget.py"),
+    Rule(
+        "core/leader/model_sets.py",
+        "core/leader/test_model_sets.py core/cluster/test_model_access.py core/leader/test_used_models.py "
+        "sim/test_used_models.py",
+    ),
+    Rule("core/leader/prefetch.py", "core/leader/test_prefetch.py core/cluster/test_awaited_files.py"),
+    Rule("core/leader/shutdown_notes.py", "core/leader/test_shutdown_notes.py sim/test_model_room.py"),
+    Rule(
+        "core/leader/stand_ins.py",
+        "core/leader/test_stand_ins.py core/automatic/test_jobs.py core/leader/test_leader.py "
+        "core/leader/test_plan_check.py sim/test_stand_ins.py",
+    ),
+    Rule("core/leader/standstills.py", "core/views/test_current_problems.py core/views/test_problem_cases.py"),
+    Rule(
+        "core/leader/used_models.py",
+        "core/leader/test_used_models.py core/cluster/test_model_access.py core/leader/test_leader.py "
+        "core/leader/test_plan_check.py core/cluster/test_relocation.py sim/test_used_models.py",
+    ),
+    Rule(
+        "core/placement/durations.py",
+        "core/placement/test_durations.py core/cluster/test_relocation.py core/placement/test_preemption.py "
+        "core/placement/test_origins.py sim/test_reservations.py",
+    ),
+    Rule("core/placement/equivalence.py", "core/placement/test_equivalence.py"),
+    Rule("core/placement/gpu_models.py", "core/placement/test_gpu_models.py"),
+    Rule(
+        "core/placement/model_rooms.py",
+        "core/placement/test_model_rooms.py core/automatic/test_jobs.py core/cluster/test_model_access.py "
+        "sim/test_model_room.py sim/test_stand_ins.py sim/test_pool.py sim/test_reservations.py",
+    ),
+    Rule("core/placement/side_by_side.py", "core/placement/test_side_by_side.py core/leader/test_used_models.py"),
+    Rule(
+        "core/serving/backends.py",
+        "core/serving/test_first_start.py core/serving/test_releases_and_versions.py core/serving/test_builds.py",
+    ),
+    Rule("core/serving/cpu_builds.py", "core/serving/test_first_start.py"),
+    Rule(
+        "core/serving/llama_releases.py", "core/serving/test_releases_and_versions.py runtime/weights/test_releases.py"
+    ),
+    Rule("core/serving/on_cpu.py", "core/serving/test_on_cpu.py"),
+    Rule("core/serving/probe.py", "core/serving/test_first_start.py"),
+    Rule("core/views/event_access.py", "core/cluster/test_changes.py"),
+    Rule(
+        "core/views/needed_files.py",
+        "core/views/test_needed_files.py core/automatic/test_files.py core/leader/test_leader.py",
+    ),
+    Rule("core/views/open_replicas.py", "core/gateway/test_closed_replicas.py"),
+    Rule("core/views/problems.py", "core/views/test_current_problems.py core/views/test_problem_cases.py"),
+    Rule("core/weights/job_sources.py", "core/cluster/test_job_weights.py core/weights/test_job_sources.py"),
+    Rule("core/weights/last_copies.py", "core/disk/test_order.py core/weights/test_last_copies.py"),
+    Rule("model/access/closed_services.py", "core/gateway/test_closed_replicas.py"),
+    Rule("model/jobs/save_time.py", "core/placement/test_save_time.py core/cluster/test_resumption.py"),
+    Rule("model/jobs/shell_variables.py", "model/test_shell_variables.py"),
+    Rule("model/serving/fallback.py", "core/serving/test_first_start.py"),
+    Rule("model/serving/stand_in.py", "core/leader/test_stand_ins.py sim/test_stand_ins.py"),
+)
+RULES = (*ACCESS, *DELETION, *EXIT_CODES, *HEALING_AND_MODELS)
