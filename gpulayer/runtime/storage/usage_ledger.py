@@ -88,7 +88,8 @@ class UsageLedger:
         """Write the usage up to the last committed entry. A failure sets `warning`."""
         async with self._writing:
             self._cut()
-            if not (segments := tuple(self._unwritten)):
+            segments = tuple(self._unwritten)
+            if not segments and self._wrong_since_ms is None:
                 return
             try:
                 await self._add(segments)
@@ -127,6 +128,8 @@ class UsageLedger:
 
     async def totals(self, window: Period, fields: Sequence[str], now_ms: int) -> usage_db.Totals:
         """Sum the usage in a window. The current holds count until `now_ms`. Raise StorageFailed."""
+        if self._wrong_since_ms is not None:
+            await self.flush()  # the records of the wrong clock would hide the true ones
         unwritten = (*self._unwritten, self._meter.peek(now_ms))
         return await self._in_thread("read", partial(usage_db.totals, self.path, window, fields, unwritten))
 
