@@ -148,7 +148,7 @@ async def test_a_report_ignores_the_records_of_a_wrong_clock_at_once(tmp_path):
     ledger, state = running_ledger(tmp_path)
     await ledger.flush()
     ledger.follow(replace(state, time_utc=1.0), [HoldChange(1000, None)])
-    assert (await ledger.totals((0, 2000), ["job"], 2000)).milli_ms == {("web",): 1_000_000}
+    assert (await ledger.totals((0, 12_000), ["job"], 2000)).milli_ms == {("web",): 1_000_000}
 
 
 async def test_a_damaged_file_is_set_aside_and_its_period_becomes_a_gap(tmp_path):
