@@ -54,7 +54,8 @@ class TokenValidator:
     def __init__(self, node: NodeFacade) -> None:
         self._node = node
         self._approved: OrderedDict[str, _Approved] = OrderedDict()
-        self._lookups = trio.CapacityLimiter(LOOKUPS_AT_A_TIME_MAX)
+        # By whether they wait for an election, which must not delay the requests that can do without a leader.
+        self._lookups = {is_patient: trio.CapacityLimiter(LOOKUPS_AT_A_TIME_MAX) for is_patient in (False, True)}
 
     async def validate(self, digest: str, *, age_seconds_max: float | None = None) -> Caller:
         """Return a token's caller. Raises NotAuthenticated, or Unreachable if it is uncached and there is no leader."""
@@ -62,9 +63,10 @@ class TokenValidator:
             return caller_of(digest, self._node)
         seconds = APPROVED_SECONDS if age_seconds_max is None else age_seconds_max
         if (caller := self._known(digest, seconds)) is None:
-            async with self._lookups:
+            is_patient = self._known(digest, APPROVED_SECONDS_ALONE) is None
+            async with self._lookups[is_patient]:
                 # A concurrent request may have validated it meanwhile.
-                caller = self._known(digest, seconds) or await self._ask_or_recall(digest)
+                caller = self._known(digest, seconds) or await self._ask_or_recall(digest, is_patient=is_patient)
         return _unless_expired(caller)
 
     async def confirm(self, caller: Caller, *, is_patient: bool) -> None:
@@ -74,7 +76,7 @@ class TokenValidator:
                 await self._node.cluster.read()  # it may have been replaced without knowing
                 caller_of(caller.digest, self._node)
             else:
-                async with self._lookups:
+                async with self._lookups[is_patient]:
                     await self._ask(caller.digest, is_patient=is_patient)
         except Unreachable as error:
             raise _not_validated("a token for a request that changes something", error) from error
@@ -107,10 +109,9 @@ class TokenValidator:
         is_revoked = found.was_in_log and cluster.has_log and found.caller.token not in cluster.state.tokens
         return None if is_revoked else found.caller
 
-    async def _ask_or_recall(self, digest: str) -> Caller:
-        can_recall = self._known(digest, APPROVED_SECONDS_ALONE) is not None
+    async def _ask_or_recall(self, digest: str, *, is_patient: bool) -> Caller:
         try:
-            return await self._ask(digest, is_patient=not can_recall)
+            return await self._ask(digest, is_patient=is_patient)
         except Unreachable as error:
             if (known := self._known(digest, APPROVED_SECONDS_ALONE)) is None:
                 raise _not_validated("a token that was not recently used on this node", error) from error

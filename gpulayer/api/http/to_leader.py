@@ -142,6 +142,8 @@ async def ask_leader(node: NodeFacade, head: RequestHead, *, is_patient: bool = 
     while True:
         leader = await wait_for_leader(node, beside=asked)
         try:
+            if is_patient:
+                return await _ask_until_replaced(node, leader, head)
             return await ask_node(node.peers, leader, head)
         except Unreachable as error:
             may_retry = error.code != LIMIT_CODE if is_patient else error.code == "no_leader"
@@ -150,6 +152,19 @@ async def ask_leader(node: NodeFacade, head: RequestHead, *, is_patient: bool = 
         await trio.sleep(POLL_SECONDS)
         # Retry the same node if it is still the known leader: it may not have taken office yet.
         asked = leader if node.cluster.leader != leader else None
+
+
+async def _ask_until_replaced(node: NodeFacade, leader: NodeId, head: RequestHead) -> bytes:
+    failure: GpulayerError = _replaced()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_give_up_when_replaced, node, leader, trio.Event(), nursery.cancel_scope)
+        try:
+            return await ask_node(node.peers, leader, head)
+        except GpulayerError as error:
+            failure = error
+        finally:
+            nursery.cancel_scope.cancel()
+    raise failure
 
 
 async def ask_node(peers: Peers, asked: NodeId, head: RequestHead) -> bytes:

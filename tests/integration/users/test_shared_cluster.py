@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import time
@@ -231,8 +232,11 @@ def test_a_node_without_a_leader_refuses_a_token_whose_revocation_it_has_receive
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("was_used", [True, False])
-def test_a_token_is_validated_by_the_next_leader_when_the_leader_has_just_died(tmp_path, was_used):
+@pytest.mark.production_timing
+@pytest.mark.parametrize(
+    ("was_used", "how"), [(True, signal.SIGKILL), (False, signal.SIGKILL), (False, signal.SIGSTOP)]
+)
+def test_a_token_is_validated_by_the_next_leader_when_the_leader_has_just_died(tmp_path, was_used, how):
     hosts = Hosts(tmp_path, 3)
     try:
         hosts.start().wait_for_members(voters=3)
@@ -243,9 +247,9 @@ def test_a_token_is_validated_by_the_next_leader_when_the_leader_has_just_died(t
             gl.connect(follower.url, token=token).jobs()
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         request = urllib.request.Request(f"{follower.url}/v1/bundles/no-digest", b"{}", headers)
-        leader.kill9()
+        os.kill(leader.pid, how)
         with pytest.raises(urllib.error.HTTPError) as refusal:
-            urllib.request.urlopen(request, timeout=60)
+            urllib.request.urlopen(request, timeout=20)
         assert b"no-digest" in refusal.value.read(), "the request did not reach its handler"
     finally:
         hosts.end()
