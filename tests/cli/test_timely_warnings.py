@@ -50,6 +50,10 @@ def test_an_update_names_the_files_that_it_leaves_behind(daemon, tmp_path):
     command = shlex.split(line.partition("gpulayer ")[2].replace("lab-files", str(tmp_path / "saved")))
     assert daemon.cli(*command).returncode == 0
     assert (tmp_path / "saved/thesis.ipynb").read_text() == "work\n"
+    assert job.id in line, "another owner may have a job of that name"
+    update("--reuse", "lab")
+    job.exec(["touch", "kept"])
+    assert "job cp" not in update("--env", "A=3")
 
 
 def test_a_prune_of_all_jobs_leaves_the_one_whose_files_a_queued_job_takes(daemon):

@@ -257,7 +257,12 @@ def _install(setup: _Setup, *, starts_now: bool, abandons_state: bool) -> None:
     stop_own_daemon(str(_absolute(setup.data_dir or default_data_dir(os.environ, os.geteuid()))))
     if abandons_state:
         _set_state_aside(setup, scope, config_file)
-    _start(scope, previous)
+    try:
+        _start(scope, previous)
+    except GpulayerError:
+        if abandons_state:
+            note("the old state stays set aside, and the daemon stays stopped")
+        raise
     if setup.token_file:
         setup.token_copy.unlink(missing_ok=True)  # a daemon that is ready has joined
     if setup.is_user:
@@ -275,6 +280,9 @@ def _set_state_aside(setup: _Setup, scope: list[str], config_file: str) -> None:
     environ = {"HOME": os.path.expanduser("~")}
     settings = read_sources(UpOptions(config=config_file, data_dir=setup.data_dir), environ, uid=os.geteuid()).merged
     data_dir = settings.get("data_dir") or default_data_dir(environ, os.geteuid())
+    if not settings.get("data_dir") and data_dir != default_data_dir(os.environ, os.geteuid()):
+        message = f"this shell's variables name another data directory than {data_dir}, so no state was abandoned"
+        raise GpulayerError(message, hint="repeat the command with --data-dir")
     _run("systemctl", *scope, "stop", "gpulayer")
     for text in set_state_aside(_absolute(data_dir)):
         note(text)

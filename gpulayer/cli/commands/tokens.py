@@ -413,7 +413,8 @@ def token_revoke(token_id: str | None = None, /, *, user: str | None = None, con
         f"{format_duration(APPROVED_SECONDS)} ({alone} on a node that cannot reach the leader)"
     )
     holder = next((token.get("user") for token in tokens if token["id"] == token_id), None)
-    if holder and (count := sum(key.get("user") == holder for key in keys)):
+    valid = (key for key in keys if (key.get("expires_at_utc") or math.inf) > time.time())
+    if holder and (count := sum(key.get("user") == holder for key in valid)):
         command = f"gpulayer token revoke --user {shlex.quote(holder)}"
         note(f"note: {holder} still has {counted(count, 'key')}; to end all of their tokens and keys: {command}")
 

@@ -27,7 +27,7 @@ from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.requests import JobRequest, changes_of
 from gpulayer.client.sync import Job, new_files
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.options import InvalidOption
 from gpulayer.model.jobs.secret import merged_references
@@ -255,12 +255,17 @@ def _note_files_left(job: Job, before: "JobStatusJson", written: list[str]) -> N
     if not written or not before["replicas"]:
         return
     old = before["replicas"][0]
-    after = job.status()
+    try:
+        if job.spec().get("reuse"):
+            return  # the next replica on that node takes over the directory
+        after = job.status()
+    except GpulayerError:
+        return  # the update itself has succeeded
     adopted = (old["index"], old["attempt"], after["revision"])
     if any((replica["index"], replica["attempt"], replica["revision"]) == adopted for replica in after["replicas"]):
         return
     name = f"{job.name}.{old['index']}"
-    command = f"gpulayer job cp {name}:. {job.name}-files --attempt {old['attempt']}"
+    command = f"gpulayer job cp {job.id}.{old['index']}:. {job.name}-files --attempt {old['attempt']}"
     note(f"note: the files that {name} has written ({', '.join(written)}) stay behind; copy them with: {command}")
 
 
