@@ -31,9 +31,9 @@ class Appender:
 
     def copy(self, source: int, size: int, on_bytes: Callable[[int], None]) -> None:
         """Add another file's bytes up to `size`. On XFS, Btrfs and ZFS the two share their blocks until one changes."""
-        if sys.platform == "linux":
+        if copy_range := getattr(os, "copy_file_range", None):  # conda's Python lacks it, even on Linux
             with suppress(OSError):  # as between two file systems; a real fault recurs below
-                while self.at < size and (count := os.copy_file_range(source, self.fd, self._step(size), self.at)):
+                while self.at < size and (count := copy_range(source, self.fd, self._step(size), self.at)):
                     self._advance(count)
                     on_bytes(count)
         while self.at < size:
