@@ -140,6 +140,16 @@ class _Setup(NamedTuple):
     config: str | None
 
     @property
+    def scope(self) -> list[str]:
+        """The options that select the service manager for systemctl."""
+        return ["--user"] if self.is_user else []
+
+    @property
+    def installs_own_config(self) -> bool:
+        """Whether the installed unit names its configuration file, instead of using the system's."""
+        return bool(self.config) or self.is_user
+
+    @property
     def unit_path(self) -> Path:
         return _absolute(f"{config_home(os.environ)}/systemd/user/gpulayer.service" if self.is_user else UNIT_PATH)
 
@@ -213,78 +223,92 @@ def _print_unit(setup: _Setup) -> None:
 
 def _install(setup: _Setup, *, starts_now: bool, abandons_state: bool) -> None:
     """Write the configuration and the unit, and then start the daemon or show how to start it."""
-    unit_path = setup.unit_path
-    config_path = setup.config_path
-    names_config = bool(setup.config) or setup.is_user
-    arguments = setup.path_arguments(names_config=names_config)
-    scope = ["--user"] if setup.is_user else []
-
-    # 1. Check what can be checked before anything is changed.
-    config_file = str(config_path) if config_path.exists() else os.devnull
+    # Check what can be checked before anything is changed.
+    config_file = str(setup.config_path) if setup.config_path.exists() else os.devnull
     checked = _validate(setup, config_file=config_file, token_file=setup.token_file)
+    arguments = setup.path_arguments(names_config=setup.installs_own_config)
     unit = unit_text(arguments, _unit_environment(), is_user=setup.is_user)
+    abandoned = _directory_to_abandon(setup, config_file) if abandons_state else None
     if starts_now:
-        _systemctl(scope, "daemon-reload")  # write nothing if there is no service manager
+        _systemctl(setup.scope, "daemon-reload")  # write nothing if there is no service manager
 
-    # 2. Create the account and write the files. Their previous content is restored if the daemon does not start.
-    settings = setup.node_settings()
     if setup.run_as:
         _provide_account(setup.run_as)
-        settings["supervision"] = {"run_as": setup.run_as}
-    previous = {path: _read(path) for path in (unit_path, config_path.resolve(), setup.token_copy)}
-    if setup.token_file and checked.join_token:
-        _write(setup.token_copy, checked.join_token.text + "\n", 0o600)
-        settings["join_token_file"] = str(setup.token_copy)
-    # A file that the unit names must exist, even if it is empty.
-    if settings or (names_config and not config_path.exists()):
-        _save_settings(config_path, settings)
-    _write(unit_path, unit, 0o644)
+    previous = _write_files(setup, checked, unit)
     _warn_about_the_program(is_user=setup.is_user)
     if setup.is_user:
         _show_time_at_shutdown()
     elif not checked.accounts.run_as:
         note("warning: jobs will run as root; --run-as gpulayer-jobs gives them an account without privileges")
 
-    # 3. Start the daemon.
-    if not starts_now:
-        note(f"wrote {unit_path}; now run:")
-        print_line(" ".join(["systemctl", *scope, "daemon-reload"]))
-        print_line(" ".join(["systemctl", *scope, "enable", "--now", "gpulayer"]))
-        return
-    note(f"wrote {unit_path}; starting the daemon")
+    if starts_now:
+        note(f"wrote {setup.unit_path}; starting the daemon")
+        _switch_to_unit(setup, previous, abandoned)
+        print_line("gpulayer is running and enabled; check this host with: gpulayer doctor")
+    else:
+        note(f"wrote {setup.unit_path}; now run:")
+        print_line(" ".join(["systemctl", *setup.scope, "daemon-reload"]))
+        print_line(" ".join(["systemctl", *setup.scope, "enable", "--now", "gpulayer"]))
+
+
+def _directory_to_abandon(setup: _Setup, config_file: str) -> Path:
+    """Return the unit's data directory, unless the user may have another one in mind."""
+    from gpulayer.node.config import UpOptions
+    from gpulayer.node.config_sources import read_sources
+
+    # The unit's daemon has none of this shell's other variables.
+    environ = {"HOME": os.path.expanduser("~")}
+    settings = read_sources(UpOptions(config=config_file, data_dir=setup.data_dir), environ, uid=os.geteuid()).merged
+    if named := settings.get("data_dir"):
+        return _absolute(named)
+    default = default_data_dir(environ, os.geteuid())
+    if default != default_data_dir(os.environ, os.geteuid()):
+        message = f"this shell's variables name another data directory than {default}, so nothing was changed"
+        raise GpulayerError(message, hint="repeat the command with --data-dir")
+    return _absolute(default)
+
+
+def _write_files(setup: _Setup, checked: Config, unit: str) -> dict[Path, _Saved | None]:
+    """Return the files' previous content, which is restored if the daemon does not start."""
+    previous = {path: _read(path) for path in (setup.unit_path, setup.config_path.resolve(), setup.token_copy)}
+    settings = setup.node_settings()
+    if setup.run_as:
+        settings["supervision"] = {"run_as": setup.run_as}
+    if setup.token_file and checked.join_token:
+        _write(setup.token_copy, checked.join_token.text + "\n", 0o600)
+        settings["join_token_file"] = str(setup.token_copy)
+    # A file that the unit names must exist, even if it is empty.
+    if settings or (setup.installs_own_config and not setup.config_path.exists()):
+        _save_settings(setup.config_path, settings)
+    _write(setup.unit_path, unit, 0o644)
+    return previous
+
+
+def _switch_to_unit(setup: _Setup, previous: Mapping[Path, _Saved | None], abandoned: Path | None) -> None:
+    """Start the unit's daemon, in place of one that `gpulayer run` has started."""
     from gpulayer.cli.run.own_daemon import stop_own_daemon
 
     stop_own_daemon(str(_absolute(setup.data_dir or default_data_dir(os.environ, os.geteuid()))))
-    if abandons_state:
-        _set_state_aside(setup, scope, config_file)
+    if abandoned:
+        _set_state_aside(abandoned, setup.scope)
     try:
-        _start(scope, previous)
+        _start(setup.scope, previous)
     except GpulayerError:
-        if abandons_state:
+        if abandoned:
             note("the old state stays set aside, and the daemon stays stopped")
         raise
     if setup.token_file:
         setup.token_copy.unlink(missing_ok=True)  # a daemon that is ready has joined
     if setup.is_user:
         _enable_linger()
-    print_line("gpulayer is running and enabled; check this host with: gpulayer doctor")
 
 
-def _set_state_aside(setup: _Setup, scope: list[str], config_file: str) -> None:
-    """Abandon the state here and now. In the unit, the option would act again at every boot."""
-    from gpulayer.node.config import UpOptions
-    from gpulayer.node.config_sources import read_sources
+def _set_state_aside(data_dir: Path, scope: list[str]) -> None:
+    """Abandon the state once. In the unit, the option would act again at every boot."""
     from gpulayer.node.startup import set_state_aside
 
-    # The unit's daemon has none of this shell's other variables.
-    environ = {"HOME": os.path.expanduser("~")}
-    settings = read_sources(UpOptions(config=config_file, data_dir=setup.data_dir), environ, uid=os.geteuid()).merged
-    data_dir = settings.get("data_dir") or default_data_dir(environ, os.geteuid())
-    if not settings.get("data_dir") and data_dir != default_data_dir(os.environ, os.geteuid()):
-        message = f"this shell's variables name another data directory than {data_dir}, so no state was abandoned"
-        raise GpulayerError(message, hint="repeat the command with --data-dir")
     _run("systemctl", *scope, "stop", "gpulayer")
-    for text in set_state_aside(_absolute(data_dir)):
+    for text in set_state_aside(data_dir):
         note(text)
 
 

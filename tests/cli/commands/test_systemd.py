@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from gpulayer.cli.app import main
+from gpulayer.model import locations
 from gpulayer.node.config import UpOptions
 from gpulayer.node.config_loader import load_config
 from gpulayer.runtime.storage.data_dir import open_data_dir
@@ -160,3 +161,18 @@ def test_the_state_is_set_aside_once_and_only_on_request(home, monkeypatch, opti
     main(["systemd", "--user", "--data-dir", str(home / "data"), *options])
     assert any(home.glob("data/abandoned-*/node.json")) == is_set_aside
     assert not any("--abandon-state" in unit.read_text() for unit in home.glob("systemd/user/*.service"))
+
+
+def test_nothing_changes_if_it_is_unclear_which_state_to_abandon(home, monkeypatch, capsys):
+    (home / "systemctl").write_text("#!/bin/sh\n")
+    (home / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(home))
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setattr(locations, "SYSTEM_DATA_DIR", str(home / ".local/state/gpulayer"))
+    monkeypatch.setenv("GPULAYER_DATA_DIR", str(home / "data"))
+    with open_data_dir(home / "data"), open_data_dir(home / ".local/state/gpulayer"):
+        pass
+    before = set(home.rglob("*"))
+    assert main(["systemd", "--user", "--now", "--abandon-state"]) == 1
+    assert "--data-dir" in capsys.readouterr().err
+    assert set(home.rglob("*")) == before
