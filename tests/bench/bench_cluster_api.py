@@ -30,7 +30,7 @@ from gpulayer.client.http_common import connectable
 from tests.bench import etcd
 from tests.bench.bench_log_commit import bare_fsync
 from tests.bench.etcd import read_answer
-from tests.compat.release import extract
+from tests.compat.release import LATEST, extract
 from tests.hosts.chaos import wait_until_all_vote
 from tests.hosts.hosts import Cluster, Node
 from tests.integration.daemon import GPULAYER, Daemon, wait_for
@@ -203,7 +203,7 @@ def submits(nodes: int, turns: int, *, with_release: bool) -> dict[str, object]:
     found: dict[str, dict[str, list[dict[str, float]]]] = {"submit_and_cancel": {}, "submit": {}}
     with tempfile.TemporaryDirectory() as directory:
         commands = {"current": GPULAYER} | (
-            {"release": extract("0.2.0", Path(directory)).command} if with_release else {}
+            {"release": extract(LATEST, Path(directory)).command} if with_release else {}
         )
         for turn in range(turns):
             for version in sorted(commands, reverse=turn % 2 == 1):
