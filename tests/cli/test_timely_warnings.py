@@ -2,6 +2,7 @@
 
 import shlex
 import subprocess
+import time
 
 import pytest
 
@@ -77,7 +78,9 @@ def test_an_admin_is_told_what_a_token_or_a_policy_also_does(daemon):
 
     tokens = {name: client.create_token("user", user=name)["id"] for name in ("alice", "bob")}
     client.create_token("invoke", user="alice")
+    expired = client.create_token("invoke", user="bob", lasts_seconds=1)
     assert "token revoke --user alice" in daemon.cli("token", "revoke", tokens["alice"]).stderr
+    wait_for(lambda: time.time() > expired["expires_at_utc"])
     assert "--user" not in daemon.cli("token", "revoke", tokens["bob"]).stderr
 
     assert "downloads" in daemon.cli("policy", "set", "--idle-timeout", "4h").stderr

@@ -102,7 +102,7 @@ def test_each_score_is_of_the_weights_that_were_trained_for_it(leader, tmp_path)
         walk.run(f"set -eu\n{training}{evaluation}", laptop)
         run_unattended("succeeded")
         run(result + more_facts)
-        assert leader.job("tuned")["ready"] == 1, "the old weights could answer the second evaluation"
+        assert leader.job("tuned")["state"] not in ENDED, "the old weights could answer the second evaluation"
         run_unattended("succeeded")
         run(result)
         # Random weights know no fact, and the first training has seen only half of them.

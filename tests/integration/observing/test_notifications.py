@@ -120,7 +120,6 @@ def test_a_crash_loop_has_its_output_and_is_followed_by_its_recovery(hosts, rece
     hosts[1].cancel(job)
 
 
-@pytest.mark.full
 def test_a_crash_loop_has_the_output_of_its_failure_after_the_replica_has_moved(hosts, receiver, tmp_path):
     mine = receiver("mine", "--event", "none", status=500)
     is_on_first_node = f'cd {tmp_path}; touch "$GPULAYER_NODE"; test "$(ls)" = "$GPULAYER_NODE"'

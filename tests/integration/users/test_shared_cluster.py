@@ -231,10 +231,13 @@ def test_a_node_without_a_leader_refuses_a_token_whose_revocation_it_has_receive
         hosts.end()
 
 
-@pytest.mark.full
-@pytest.mark.production_timing
 @pytest.mark.parametrize(
-    ("was_used", "how"), [(True, signal.SIGKILL), (False, signal.SIGKILL), (False, signal.SIGSTOP)]
+    ("was_used", "how"),
+    [
+        (True, signal.SIGKILL),
+        pytest.param(False, signal.SIGKILL, marks=[pytest.mark.full, pytest.mark.production_timing]),
+        pytest.param(False, signal.SIGSTOP, marks=[pytest.mark.full, pytest.mark.production_timing]),
+    ],
 )
 def test_a_token_is_validated_by_the_next_leader_when_the_leader_has_just_died(tmp_path, was_used, how):
     hosts = Hosts(tmp_path, 3)
