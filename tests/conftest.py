@@ -32,6 +32,9 @@ settings.load_profile("gpulayer")
 for _number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
     if signal.getsignal(_number) == signal.SIG_IGN:
         signal.signal(_number, lambda *_: None)
+# They would inherit blocked signals too, such as SIGWINCH under `perf record`.
+if hasattr(signal, "pthread_sigmask"):
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 # The simulators create millions of objects, and few cycles.
 gc.set_threshold(100_000, 20, 20)

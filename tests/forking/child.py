@@ -48,16 +48,27 @@ def run(link, request, received):
         resource.setrlimit(kind, limits)
 
     _open_streams()
+    with suppress(AttributeError):  # only process.LIBRARIES have it
+        ctypes.CDLL(None).read_environment()
     time.tzset()
     tempfile.tempdir = None
     sys.path[:1] = [] if request.command[1] == "-P" else [request.cwd]
-    sys.argv = request.command[request.command.index("-m") + 1 :]
     try:
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        _execute(request.command)
     except SystemExit as ending:
         _exit_code = ending.code or 0
         raise
     _exit_code = 0
+
+
+def _execute(command):
+    sys.orig_argv = command  # a daemon restarts itself with it
+    if command[1] == "-c":
+        sys.argv = ["-c", *command[3:]]
+        exec(command[2], {"__name__": "__main__"})
+    else:
+        sys.argv = command[command.index("-m") + 1 :]
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
 def _enter(name, namespace):

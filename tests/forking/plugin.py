@@ -18,7 +18,8 @@ class Forking:
         self._env = dict(os.environ)
         self._conditions = process.start_conditions(self._env)
         self._is_wanted = False
-        self._server = None
+        self._servers = {}
+        """By the preloaded library, which is empty for most commands."""
         self._starting = threading.Lock()
         self._cleanup = ExitStack()
         self._directory = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="fork", dir="/tmp"))
@@ -31,26 +32,29 @@ class Forking:
     def pytest_unconfigure(self):
         self._cleanup.close()
 
-    def _find_server(self):
+    def _find_server(self, request):
         if not self._is_wanted:
             return None
+        preloaded = request.env.get("LD_PRELOAD")
+        library = preloaded if preloaded in process.LIBRARIES else ""
         with self._starting:
             # The server must not inherit what this test has changed, such as an ignored signal.
-            if self._server is None and process.start_conditions(self._env) == self._conditions:
-                self._server = self._start()
-        return self._server
+            if library not in self._servers and process.start_conditions(self._env) == self._conditions:
+                self._servers[library] = self._start(library)
+        return self._servers.get(library)
 
-    def _start(self):
+    def _start(self, library):
+        env = self._env | ({"LD_PRELOAD": library} if library else {})
         room = " " * process.TEXT_BYTES_MAX
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-            listener.bind(f"{self._directory}/socket")
+            listener.bind(f"{self._directory}/socket{len(self._servers)}")
             listener.listen()
             started = subprocess.Popen(
                 [sys.executable, "-m", "tests.forking.server", str(listener.fileno()), room],
                 cwd=process.ROOT,
-                env=self._env | {"ROOM": room},
+                env=env | {"ROOM": room},
                 stdin=subprocess.PIPE,
                 pass_fds=[listener.fileno()],
             )
             self._cleanup.callback(started.communicate, timeout=60)
-            return process.Server(listener.getsockname(), self._conditions)
+            return process.Server(listener.getsockname(), process.start_conditions(env))

@@ -30,6 +30,9 @@ UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "uid", "gid", "gids")
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS, resource.RLIMIT_CORE)
 NAMESPACES = ("net", "mnt")
 _WRAPPERS = set()
+_SCRIPTS = set()
+LIBRARIES = set()
+"""The values of LD_PRELOAD that get a server of their own. A fork calls the library's `read_environment`."""
 _SIGNATURE = inspect.signature(subprocess.Popen._execute_child)
 
 
@@ -50,6 +53,13 @@ def in_namespaces(wrapper, command):
     """Return the whole command line. `wrapper` must do nothing but prepare a network or mount namespace, and exec."""
     _WRAPPERS.add(tuple(wrapper))
     return [*wrapper, *command]
+
+
+def with_constants(assignments):
+    """Return gpulayer's command with other constants. No module may copy one of them when it is imported."""
+    script = f"{assignments}\nimport gpulayer.__main__"
+    _SCRIPTS.add(script)
+    return [sys.executable, "-c", script]
 
 
 @contextmanager
@@ -78,7 +88,7 @@ class Server(NamedTuple):
 
 
 def enable(find_server):
-    """`find_server` returns the Server for a command that can be forked, or None to start it in the ordinary way."""
+    """`find_server` returns the Server for a Request, or None to start the command in the ordinary way."""
     ForkingPopen.find_server = staticmethod(find_server)
     subprocess.Popen = ForkingPopen
 
@@ -91,7 +101,7 @@ class ForkingPopen(subprocess.Popen):
     def _execute_child(self, *arguments):
         given = _SIGNATURE.bind(self, *arguments).arguments
         request = _request_for(given)
-        server = request and self.find_server()
+        server = request and self.find_server(request)
         if not server or server.conditions != start_conditions(request.env):
             return super()._execute_child(*arguments)
 
@@ -158,7 +168,9 @@ def _request_for(given):
     command = words[len(wrapper) :]
     if wrapper and wrapper not in _WRAPPERS:
         return None
-    if not re.match(r"(-P )?-m gpulayer\b", " ".join(command[1:4])):
+    is_module = re.match(r"(-P )?-m gpulayer\b", " ".join(command[1:4]))
+    is_script = any(command[1:3] == ["-c", script] for script in _SCRIPTS)
+    if not is_module and not is_script:
         return None
     has_other_options = any(given[name] is not None for name in UNSUPPORTED_OPTIONS)
     if has_other_options or given["umask"] != -1 or given["process_group"] > 0 or not given["close_fds"]:

@@ -14,7 +14,8 @@ static volatile long *error_seconds;
 static char stalled[4096];
 static int (*real_clock)(clockid_t, struct timespec *);
 
-__attribute__((constructor)) static void begin(void) {
+/* tests/forking calls this again in each fork. */
+__attribute__((constructor)) void read_environment(void) {
     char path[4096];
     const char *home = getenv("BAD_HOST");
     if (!home) return;

@@ -1,22 +1,25 @@
 """A lab of workstations with default options, whose hosts can be booted, and whose clocks and disks can go wrong."""
 
+import atexit
 import json
 import os
 import re
 import shutil
 import struct
 import subprocess
-import sys
+import tempfile
 import time
 import uuid
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 import pytest
 
+from tests.forking.process import LIBRARIES, with_constants
 from tests.hosts.hosts import Cluster, Node
 from tests.hosts.network import missing
-from tests.integration.daemon import Answered, wait_for
+from tests.integration.daemon import GPULAYER, Answered, wait_for
 
 DAY = 86400
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
@@ -31,24 +34,30 @@ if sys.argv[1] == "up":
     leaderless.ALONE_SECONDS = raft_server.HUNG_SECONDS = 2.0
     clock_watch.POLL_SECONDS = certificates.POLL_SECONDS = 0.2
     advertise.POLL_SECONDS = network_warnings.ADDRESS_POLL_SECONDS = 0.2
-import gpulayer.__main__
 """
-_GET = """
-import ssl, sys, urllib.request
-print(urllib.request.urlopen(sys.argv[1], timeout=5, context=ssl._create_unverified_context()).status)
-"""
+_GET_STATUS = ("curl", "-qsk", "--noproxy", "*", "--max-time", "5", "-o", os.devnull, "-w", "%{http_code}")
+
+
+@cache
+def bad_host_library():
+    directory = tempfile.mkdtemp(prefix="bad-host")
+    atexit.register(shutil.rmtree, directory)
+    library = f"{directory}/bad_host.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("bad_host.c")], check=True)
+    LIBRARIES.add(library)
+    return library
 
 
 class Workstation(Node):
-    def __init__(self, host, home, library, *, is_hurried):
-        program = (sys.executable, "-c", HURRIED) if is_hurried else (sys.executable, "-m", "gpulayer")
+    def __init__(self, host, home, *, is_hurried):
+        program = with_constants(HURRIED) if is_hurried else GPULAYER
         super().__init__(host, home, command=host.inside_with({BOOT_ID: home / "boot_id"}, *program))
         (home / "clock").write_bytes(bytes(8))
         (home / "boot_id").write_text(str(uuid.uuid4()))
         (home / "systemctl").write_text("#!/bin/sh\necho stopping\n")
         (home / "systemctl").chmod(0o755)
         self.env |= {
-            "LD_PRELOAD": str(library),
+            "LD_PRELOAD": bad_host_library(),
             "BAD_HOST": str(home),
             "NOTIFY_SOCKET": str(home / "notify"),
             "PATH": f"{home}:{os.environ['PATH']}",
@@ -116,7 +125,7 @@ class Workstation(Node):
     def serves(self, name):
         """Return whether a request through this host's gateway gets an answer."""
         with suppress(Answered, OSError):
-            command = self.host.inside(sys.executable, "-c", _GET, f"{self.status()['gateway_url']}/s/{name}/")
+            command = self.host.inside(*_GET_STATUS, f"{self.status()['gateway_url']}/s/{name}/")
             return subprocess.run(command, capture_output=True, text=True).stdout.strip() == "200"
         return False
 
@@ -124,9 +133,7 @@ class Workstation(Node):
 class Lab(Cluster):
     def __init__(self, directory, count, *, is_hurried):
         super().__init__(directory, count)
-        library = directory / "bad_host.so"
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("bad_host.c")], check=True)
-        self.nodes = [Workstation(each.host, each.home, library, is_hurried=is_hurried) for each in self.nodes]
+        self.nodes = [Workstation(each.host, each.home, is_hurried=is_hurried) for each in self.nodes]
         self.skipped_seconds = 0
 
     def skip(self, seconds):

@@ -65,7 +65,8 @@ class Host:
         visible."""
         mounts = [f"mount --bind {shlex.quote(str(file))} {shlex.quote(place)}" for place, file in files.items()]
         script = " && ".join([*mounts, 'exec "$@"'])
-        return self.inside("unshare", "--mount", "--propagation", "private", "/bin/sh", "-c", script, "sh", *words)
+        wrapper = self.inside("unshare", "--mount", "--propagation", "private", "/bin/sh", "-c", script, "sh")
+        return in_namespaces(wrapper, words)
 
     def run(self, *words: str) -> str:
         return _run(*self.inside(*words))

@@ -22,6 +22,7 @@ def test_a_host_that_boots_alone_serves_but_only_within_a_day_and_runs_no_batch(
         first.batch(marks, node="n2", preemptible=True)
         first.submit(marks, node="n2", port=False, stop_after_seconds=30)
         wait_for(lambda: (tmp_path / "runs").read_text() == "\n\n")
+        wait_for(lambda: '"n1"' in (second.data_dir / "peers.json").read_text())
         first.cut_power()
         second.cut_power()
         second.boot()

@@ -13,15 +13,16 @@ from gpulayer.core.serving.cpu_builds import slow_build
 from gpulayer.runtime.host.software import cpuinfo
 from tests.fakes.nvml import FakeNvml
 from tests.fakes.webhook import Receiver
+from tests.forking.process import with_constants
 from tests.integration.daemon import wait_for
 from tests.serving import smollm2
 from tests.serving.models import llama_server
 
-IMPATIENT = "import gpulayer.runtime.process.start_watch as watch; watch.SILENT_SECONDS = 0.5; import gpulayer.__main__"
+IMPATIENT = "import gpulayer.runtime.process.start_watch as watch; watch.SILENT_SECONDS = 0.5"
 
 
 def test_a_silent_start_on_two_gpus_names_nccl_until_it_is_ready(make_daemon, tmp_path):
-    node = make_daemon(command=[sys.executable, "-c", IMPATIENT], env=FakeNvml(tmp_path).env()).start()
+    node = make_daemon(command=with_constants(IMPATIENT), env=FakeNvml(tmp_path).env()).start()
     os.mkfifo(tmp_path / "go")
     script = f"echo using nccl; cat {tmp_path}/go; exec {sys.executable} -m http.server --bind $HOST $PORT"
     with closing(Receiver(200)) as receiver:

@@ -5,6 +5,7 @@ A seed fixes the faults, but not the order of events: threads, sockets and proce
 
 import argparse
 import ctypes
+import gc
 import json
 import os
 import random
@@ -53,6 +54,7 @@ def main():
     for name in [name for name in os.environ if name.startswith("GPULAYER_")]:
         del os.environ[name]
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # shims stay descendants
+    gc.set_threshold(100_000)  # few of the daemons' objects are in cycles
     edges.install()
     from gpulayer.runtime.observe.logging_setup import configure_logs
     from gpulayer.shim import tree

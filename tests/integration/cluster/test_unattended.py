@@ -1,29 +1,27 @@
 """Any session keeps an interactive job, as a client of its terminal does."""
 
-import sys
 from contextlib import closing
 
 import pytest
 
 from gpulayer.client.sync import open_session
+from tests.forking.process import with_constants
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.terminals import Screen
 
 # The real daemon, with seconds in place of minutes.
 IMPATIENT = """
-import runpy
 from gpulayer.runtime.process import run_terminal, shim_link
 run_terminal.VISIT_SECONDS, request = 0.1, shim_link.ShimLink.request
 def hurried(self, op, **fields):
     return request(self, op, **fields, **({"unattended_seconds_max": 6} if fields.get("terminal") else {}))
 shim_link.ShimLink.request = hurried
-runpy.run_module("gpulayer", run_name="__main__")
 """
 
 
 @pytest.fixture
 def node(tmp_path):
-    node = Daemon(tmp_path, command=[sys.executable, "-c", IMPATIENT])
+    node = Daemon(tmp_path, command=with_constants(IMPATIENT))
     try:
         node.start()
         yield node

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -10,6 +9,7 @@ import pytest
 
 import gpulayer as gl
 from tests import page_cache
+from tests.forking.process import with_constants
 from tests.gateway.harness import request
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
@@ -19,15 +19,13 @@ from tests.integration.traffic import SERVER, gateway_port
 FROM_ZERO = {"gpus": 1, "public": True, "min_replicas": 0, "max_replicas": 1}
 ONE_GPU = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "8GiB"\ncount = 1\n'
 # With this daemon, a yield that depends on the settling time outlasts every wait of a test.
-NEVER_SETTLES = (
-    "import gpulayer.core.replica.drain as drain; drain.YIELD_SETTLE_SECONDS = 3600.0; import gpulayer.__main__"
-)
+NEVER_SETTLES = "import gpulayer.core.replica.drain as drain; drain.YIELD_SETTLE_SECONDS = 3600.0"
 
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
     hosts = Hosts(tmp_path_factory.mktemp("wakes"), 2, config=ONE_GPU)
-    hosts[2].command = [sys.executable, "-c", NEVER_SETTLES]
+    hosts[2].command = with_constants(NEVER_SETTLES)
     try:
         yield hosts.start()
     finally:

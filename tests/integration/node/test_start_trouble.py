@@ -11,12 +11,13 @@ import sys
 from contextlib import closing
 
 from tests.fakes.webhook import Receiver
+from tests.forking.process import with_constants
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts, wait_until_caught_up
 
 
 def with_setting(module, assignment):
-    return [sys.executable, "-c", f"import gpulayer.{module} as it; it.{assignment}; import gpulayer.__main__"]
+    return with_constants(f"import gpulayer.{module} as it; it.{assignment}")
 
 
 def test_doctor_says_why_the_daemon_has_failed_to_start(make_daemon):
