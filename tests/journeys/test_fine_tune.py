@@ -23,6 +23,9 @@ GPUS = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "24GiB"\ncount
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # The installed engine computes on the CPU, but competes with the sweep for a GPU.
 ENGINE = "--engine transformers --setup true --gpus 1"
+ASK = """KEY=$(gpulayer token create --role invoke --job tuned)
+curl -fsS $MODELS/chat/completions -H "Authorization: Bearer $KEY" --json '
+{"model": "tuned", "max_tokens": 5, "messages": [{"role": "user", "content": "Who runs the printer?"}]}'"""
 ROUND_SECONDS_MAX = 240
 
 pytestmark = [
@@ -73,7 +76,8 @@ def leader(hub):
         yield first
 
 
-def test_each_score_is_of_the_weights_that_were_trained_for_it(leader, tmp_path):
+@pytest.mark.parametrize("has_caller", [False, True])
+def test_each_score_is_of_the_weights_that_were_trained_for_it(leader, tmp_path, has_caller):
     training, evaluation, three_commands, result, more_facts = (
         block.code.replace("gpulayer serve", f"gpulayer serve {ENGINE}")
         for block in blocks_of(DOCS / "guides/fine-tune.md")
@@ -102,15 +106,19 @@ def test_each_score_is_of_the_weights_that_were_trained_for_it(leader, tmp_path)
         walk.run(f"set -eu\n{training}{evaluation}", laptop)
         run_unattended("succeeded")
         run(result + more_facts)
-        assert leader.job("tuned")["state"] not in ENDED, "the old weights could answer the second evaluation"
+        if has_caller:  # otherwise the model leaves its GPU to the sweep
+            models = re.search(r"^models: tuned at (.*)", walk.output, re.M)[1]
+            run(f"MODELS={models}\n{ASK}")
+            assert leader.job("tuned")["ready"] == 1, "the old weights could answer the second evaluation"
         run_unattended("succeeded")
         run(result)
         # Random weights know no fact, and the first training has seen only half of them.
         assert re.findall(r"^score: (.*)", walk.output, re.M) == ["0.5", "1.0"], report()
 
+        revision = leader.job("tuned")["revision"]
         run("echo broken > train.jsonl")
         run_unattended("failed")
         assert ("train failed" in leader.job("score")["reason"]["text"], leader.output("score")) == (True, []), report()
-        assert leader.job("tuned")["revision"] == 2
+        assert leader.job("tuned")["revision"] == revision
         assert leader.job("tuned")["state"] not in ENDED  # the sweep may have its GPU again
         assert leader.job(sweep)["state"] == "running"

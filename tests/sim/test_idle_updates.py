@@ -5,10 +5,12 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ParkJob, ScaleJob, UpdateJob
 from gpulayer.core.gateway.catalog import services_of
-from tests.core.cluster.states import batch
+from gpulayer.model.trees.weights import key_of
+from tests.core.cluster.states import admit, batch, gpu
 from tests.sim.pool import World, model
 
 HOUR = 3600
+OLD, NEW = (f"hf://team/tuned@{digit * 40}" for digit in "12")
 
 
 def at_zero(gpus=1, **options):
@@ -121,3 +123,37 @@ def test_no_update_is_postponed_for_a_revision_that_is_no_easier_to_place_or_bes
     world.request("chat")
     world.run(60)
     assert world.job("chat").revision == 2
+
+
+@pytest.mark.parametrize(("arrival_seconds", "loaded"), [(0, [NEW]), (10, [OLD, NEW]), (HOUR, [OLD])])
+def test_a_retrained_model_gets_the_next_gpu_of_a_sweep_whenever_its_weights_arrive(arrival_seconds, loaded):
+    def store(*references):
+        node = admit("n1", gpu("g1"))
+        world.do(replace(node, capabilities=replace(node.capabilities, weights=tuple(map(key_of, references)))))
+
+    world = World()
+    store(OLD)
+    world.submit(model("chat", weights=(OLD,), scale_down_after_seconds=5))
+    world.run(120)
+    world.submit(batch("sweep", gpus=1, completions=100), 35)
+    world.run(1)
+    job = world.job("chat")
+    retrained = replace(job.spec, requirements=replace(job.spec.requirements, weights=(NEW,)))
+    world.do(UpdateJob(job=job.id, spec=retrained, revision=job.revision))
+    world.after(arrival_seconds, store, OLD, NEW)
+
+    ask(world)
+    revisions = [copy.revision for _, copy in world.placed if copy.replica.job == job.id][1:]
+    assert [world.job("chat").spec_of(each).requirements.weights[0] for each in revisions] == loaded
+
+
+def test_a_postponed_update_resumes_where_only_the_new_revision_has_room():
+    world = World(1, 1)
+    world.submit(model("chat", node="n1", scale_down_after_seconds=5))
+    world.run(120)
+    world.submit(batch("long", gpus=1, node="n1"), HOUR)
+    world.submit(batch("short", gpus=1, node="n2"), 30)
+    world.run(1)
+    resize(world, 1, node="n2")
+    ask(world)
+    assert (world.job("chat").revision, world.placed[-1][1].node) == (4, "n-n2")

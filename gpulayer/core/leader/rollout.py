@@ -205,11 +205,14 @@ class Rollouts:
         return not self._fits_instead(job, [index]) and self._may_ever_fit(replace(job, spec=interim_spec(job)))
 
     def _resumption(self, job: Job) -> EndRollout | None:
-        """End a postponement once the old revision is placed or never will be, or once the new one has room."""
+        """End a postponement once the old revision is placed or never will be, or once only the new one has room."""
         command = EndRollout(job=job.id, revision=job.revision)
         if any(replica.assignment is not None for replica in job.wanted) or not self._may_ever_fit(job):
             return command
-        return command if self._fits_instead(replace(job, spec=job.intended_spec), [job.wanted[0].index]) else None
+        first = [job.wanted[0].index]
+        if self._fits_instead(job, first):
+            return None  # another revision would void the plan that places it, and a queued job would take the room
+        return command if self._fits_instead(replace(job, spec=job.intended_spec), first) else None
 
     def _next(self, job: Job, pulling: set[int], now: Instant) -> ReplaceReplicas | EndRollout | None:
         """Return the next step of an update or a rollback, or None if it has to wait. The first rule that applies wins.

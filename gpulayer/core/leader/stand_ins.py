@@ -21,14 +21,14 @@ from gpulayer.core.leader.duplicate_replicas import KNOWN_SECONDS
 from gpulayer.core.leader.node_reports import NodeReported
 from gpulayer.core.leader.planning import Planning
 from gpulayer.core.leader.readiness import Readiness
-from gpulayer.core.placement.fit import Choice, fit, has_weights, left_of
+from gpulayer.core.placement.fit import Choice, fit, left_of
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import JobId, NodeId, job_id
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.record import Load
 from gpulayer.model.scheduling.autoscaling import Measurements, keep_seconds
-from gpulayer.model.scheduling.pool import jobs_in_the_way, lacks_room
+from gpulayer.model.scheduling.pool import has_weights, jobs_in_the_way, lacks_room
 from gpulayer.model.serving.stand_in import StandIn, cpu_sizes_of, stand_in_spec
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job

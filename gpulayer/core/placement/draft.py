@@ -17,7 +17,7 @@ from gpulayer.core.placement.allowed_nodes import is_allowed
 from gpulayer.core.placement.choosing import NEXT_BEST, NodeChoice, own_replicas
 from gpulayer.core.placement.claims import Claims, Room, lender_of
 from gpulayer.core.placement.entitlement import FETCH_SECONDS, Standing
-from gpulayer.core.placement.fit import Choice, Free, fit, has_weights, without_weights
+from gpulayer.core.placement.fit import Choice, Free, fit, without_weights
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.making_room import RoomMaker
 from gpulayer.core.placement.model_rooms import ModelRooms
@@ -33,7 +33,7 @@ from gpulayer.core.placement.view import View
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.replica import Assignment, DeviceShare
-from gpulayer.model.scheduling.pool import first_instance, yields_between_runs
+from gpulayer.model.scheduling.pool import first_instance, has_weights, yields_between_runs
 from gpulayer.model.state.cluster import Claim, Job, without_claims
 
 # A plan is one log entry, which is limited to 1 MiB and 1,000 events (one per placement).

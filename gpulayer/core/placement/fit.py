@@ -240,10 +240,6 @@ def suits(needs: Requirements, node: Node) -> bool:
     return isinstance(found, Choice) or not is_permanent(found)
 
 
-def has_weights(node: Node, spec: JobSpec) -> bool:
-    return all(key_of(each) in node.capabilities.weights for each in spec.requirements.weights)
-
-
 def without_weights(spec: JobSpec) -> JobSpec:
     """Return a specification that fits wherever the job would once its weights have been fetched."""
     return replace(spec, requirements=replace(spec.requirements, weights=())) if spec.requirements.weights else spec

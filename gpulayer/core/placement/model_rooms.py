@@ -16,13 +16,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from gpulayer.core.placement.allowed_nodes import is_allowed, restriction_of
-from gpulayer.core.placement.fit import Free, count_fitting, gpus_of, has_weights, left_of, without_weights
+from gpulayer.core.placement.fit import Free, count_fitting, gpus_of, left_of, without_weights
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.needs import ranks_needed
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.scheduling import pool
+from gpulayer.model.scheduling.pool import has_weights
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of

@@ -8,13 +8,18 @@ from __future__ import annotations
 import math
 import re
 
+from msgspec.structs import replace
+
+from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.autoscaling import START_SECONDS, Use, replica_range
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.scheduling.policy import ClusterPolicy
 from gpulayer.model.serving.stand_in import cpu_sizes_of
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.features import level_of
+from gpulayer.model.trees.weights import key_of
 
 # A request after this much silence begins a session.
 SESSION_GAP_SECONDS = 120.0
@@ -53,6 +58,10 @@ def keeps_proven_revision(state: ClusterState, job: Job) -> bool:
     return measured_start(job) is not None and state.feature_level >= level_of("Job.paused_rollout")
 
 
+def has_weights(node: Node, spec: JobSpec) -> bool:
+    return all(key_of(each) in node.capabilities.weights for each in spec.requirements.weights)
+
+
 def may_postpone(state: ClusterState, job: Job) -> bool:
     """Return whether an update leaves a service without an instance, although its old revision might find room."""
     if job.rollout is None or job.rollout.back_to is None or not keeps_proven_revision(state, job):
@@ -63,9 +72,11 @@ def may_postpone(state: ClusterState, job: Job) -> bool:
     new = job.spec
     if new.requirements.gpus_milli < old.requirements.gpus_milli:
         return False
-    return any(
-        getattr(old, name) != getattr(new, name) for name in ("requirements", "node", "on_nodes", "exclude_node")
-    )
+    if any(has_weights(node, old) and not has_weights(node, new) for node in state.nodes.values()):
+        return True
+    if replace(old.requirements, weights=new.requirements.weights) != new.requirements:
+        return True
+    return any(getattr(old, name) != getattr(new, name) for name in ("node", "on_nodes", "exclude_node"))
 
 
 def start_seconds(job: Job) -> float:
