@@ -115,13 +115,14 @@ BODIES: dict[str, tuple[object, int]] = {
     "replicas true": (GOOD | {"replicas": True}, 400),
     "a string of 200 KiB": (GOOD | {"env": {"A": "x" * 200_000}}, 400),
     "10 MiB of environment": (GOOD | {"env": {f"A{n}": "x" * 100_000 for n in range(105)}}, 413),
-    "100 MiB": (b"[" + b" " * (100 * 2**20) + b"]", 413),
+    "100 MiB": (lambda: b"[" + b" " * (100 * 2**20) + b"]", 413),  # or every worker would build and keep it
 }
 
 
 @pytest.mark.parametrize("what", BODIES)
 def test_a_wrong_body_is_refused_and_changes_nothing(daemon_of_all: Daemon, what: str) -> None:
     body, status = BODIES[what]
+    body = body() if callable(body) else body
     before = index_of(daemon_of_all)
     try:
         answered, content = daemon_of_all.request("POST", "/v1/jobs", body)
