@@ -90,6 +90,9 @@ HEALING_AND_MODELS = (
         "core/cluster/test_returned_copies.py core/cluster/test_absent_instances.py "
         "core/leader/test_duplicate_replicas.py",
     ),
+    Rule(
+        "core/cluster/rival_attempts.py", "core/cluster/test_returned_copies.py core/cluster/test_absent_instances.py"
+    ),
     Rule("core/cluster/save_limits.py", "core/placement/test_save_time.py core/cluster/test_save_limits.py"),
     Rule(
         "core/cluster/shutdowns.py",

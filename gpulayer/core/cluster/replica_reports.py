@@ -11,7 +11,7 @@ from gpulayer.core.cluster import (
     node_blocks,
     registry,
     relocation,
-    returned_copies,
+    rival_attempts,
     updates,
 )
 from gpulayer.core.cluster import commands as cmd
@@ -60,7 +60,7 @@ def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
     if instance is not None and _is_standing_success(state, job, replica, instance, command.outcome):
         why = Reason(code="replica_ended", text=f"attempt {instance.attempt} has succeeded")
-        replica = returned_copies.with_only(job, replica, instance, why)
+        replica = rival_attempts.with_only(job, replica, instance, why)
     elif other is not None:
         if not _is_outcome_of_the_replica(job, replica, other, command.outcome):
             return _other_instance_ended(state, job, replica, other, command)
@@ -125,7 +125,7 @@ def _is_standing_success(
     if instance is replica.assignment and instance.attempt == replica.attempts:
         return False
     has_finished = job.spec.kind == "batch" and outcome.result == "succeeded" and not _is_settled(instance)
-    return has_finished and replica.outcome is None and returned_copies.keeps_the_work(state, job)
+    return has_finished and replica.outcome is None and rival_attempts.keeps_the_work(state, job)
 
 
 def _is_settled(instance: Assignment) -> bool:
@@ -138,7 +138,7 @@ def _other_instance_ended(
 ) -> Applied:
     """Release a secondary instance. The replica continues."""
     is_undecided = instance.withdrawn is None and job.spec.kind == "batch"
-    if is_undecided and returned_copies.keeps_the_work(state, job):
+    if is_undecided and rival_attempts.keeps_the_work(state, job):
         is_undecided = replica.assignment is not None and replica.assignment.recalled is not None
     if is_undecided:
         newer = f"attempt {replica.attempts} of {job.name}.{replica.index}"
@@ -274,8 +274,8 @@ def replica_accepted(state: ClusterState, command: cmd.ReplicaAccepted) -> Appli
         data=(("attempt", str(command.attempt)),),
     )
     kept = with_instance(replica, replace(assignment, recalled=None))
-    if job.spec.kind == "batch" and returned_copies.keeps_the_work(state, job):
-        kept = returned_copies.after_answer(state, job, kept, command)
+    if job.spec.kind == "batch" and rival_attempts.keeps_the_work(state, job):
+        kept = rival_attempts.after_answer(state, job, kept, command)
         is_decided = [each.attempt for each in kept.instances if each.withdrawn is None] == [command.attempt]
         return finish(state, with_replica(job, kept), (event,) if is_decided else ())
     if job.spec.kind == "batch":

@@ -1,7 +1,6 @@
 """Choose between an instance that returns with its lost node and its replacement: keep the one that has the work.
 
-A batch: both are recalled, so that each node says whether its attempt runs or how it has ended. A success stands, and
-otherwise the older run stays.
+The rules for a batch are in rival_attempts.py.
 
 A service: both nodes report what their instance has written (FilesFound), until one instance is left. The leader keeps
 the one with the work once that is ready (core/leader/duplicate_replicas.py). The other's sandbox stays on its node.
@@ -13,12 +12,13 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import rival_attempts
 from gpulayer.core.cluster.applied import Applied, event_of, rejected
-from gpulayer.core.cluster.commands import FilesFound, ReplicaAccepted
-from gpulayer.core.cluster.instances import node_name, running, stopped, with_instance, with_primary, with_replica
+from gpulayer.core.cluster.commands import FilesFound
+from gpulayer.core.cluster.instances import node_name, running, with_instance, with_replica
 from gpulayer.core.cluster.termination import finish
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Assignment, Reason, Saved
+from gpulayer.model.jobs.replica import Assignment
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -28,53 +28,21 @@ _LEVEL = level_of("FilesFound")
 
 def keeps_the_work(state: ClusterState, job: Job) -> bool:
     """Return whether these rules apply. Otherwise a batch's newer attempt stays, or a service's first ready one."""
+    if job.spec.kind == "batch":
+        return rival_attempts.keeps_the_work(state, job)
     if state.feature_level < _LEVEL or job.spec.stop_after_seconds is not None:
         return False
-    is_single_batch = job.spec.kind == "batch" and not job.starts_together
-    return is_single_batch or job.spec.may_own_files
+    return job.spec.may_own_files
 
 
 def compared(job: Job, replica: Replica, returned: Assignment) -> Replica:
     """Ask the nodes what the choice depends on. `returned` is among the replica's instances."""
     if job.spec.kind == "batch":
-        asked = Reason(code="moved", text=f"attempt {replica.attempts} was placed while its node was away")
-        # Once set, `last_attempt` follows the primary instance.
-        replica = replace(replica, last_attempt=replica.current_attempt)
-        return with_instance(replica, replace(returned, recalled=asked))
+        return rival_attempts.recalled(replica, returned)
     for instance in replica.instances:
         if instance.withdrawn is None:
             replica = with_instance(replica, replace(instance, own_files="asked"))
     return replica
-
-
-# --- batches ---
-
-
-def after_answer(state: ClusterState, job: Job, replica: Replica, answer: ReplicaAccepted) -> Replica:
-    """Keep only the oldest attempt once its node has answered that it runs, unless it is of no use."""
-    rivals = sorted((each for each in replica.instances if each.withdrawn is None), key=lambda each: each.attempt)
-    if replica.attempts == 1 or not rivals or rivals[0].recalled is not None:
-        return replica
-    kept = rivals[0]
-    drained_by_utc = state.nodes[kept.node].drained_by_utc
-    must_stop = drained_by_utc is not None and drained_by_utc <= state.time_utc
-    if must_stop or (answer.has_no_work and answer.attempt == kept.attempt):
-        kept = rivals[-1]
-    why = Reason(code="moved", text=f"attempt {kept.attempt} is running on {node_name(state, kept.node)}")
-    return with_only(job, replica, kept, why)
-
-
-def with_only(job: Job, replica: Replica, kept: Assignment, why: Reason) -> Replica:
-    """Stop the other attempts of a batch replica. Its output, files and checkpoint are then those of `kept`."""
-    others = tuple(stopped(each, why) for each in replica.instances if each.attempt != kept.attempt)
-    replica = with_primary(replace(replica, others=others, last_attempt=kept.attempt), kept)
-    if job.spec.checkpoint is None or kept.gate != "open":
-        return replica
-    sandbox = Saved(node=kept.node, attempt=kept.attempt, at_utc=kept.placed_at_utc)
-    return replace(replica, checkpoints=(sandbox, *replica.checkpoints[1:]))
-
-
-# --- services ---
 
 
 def files_found(state: ClusterState, command: FilesFound) -> Applied:

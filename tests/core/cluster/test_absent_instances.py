@@ -5,7 +5,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import FilesFound
 from gpulayer.core.cluster.outages import awaiting, end_waits_for, event_of_wait, patience_seconds
-from gpulayer.core.cluster.returned_copies import compared, files_found, keeps_the_work, with_only, with_the_work
+from gpulayer.core.cluster.returned_copies import compared, files_found, keeps_the_work, with_the_work
+from gpulayer.core.cluster.rival_attempts import with_only
 from gpulayer.model.jobs.replica import Reason, Saved
 from tests.core.cluster.states import batch, service, succeeded
 from tests.core.sketch import NOW, job, node, state
