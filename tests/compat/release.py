@@ -23,9 +23,10 @@ COMMITS = {
     "0.3.0": "cfd84ce0dc8ba6945d03f25a9453aa22e9dd9d3e",
     "0.4.0": "f806a50f810acd8750caf1bf56bf57bf51df946d",
     "0.5.0": "6490c568dc68bed234439d33feea028e3e54eb6b",
+    "0.6.0": "bfbc8985c2cf1d5602888f204420e3c379b7827e",
 }
-LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3, "0.5.0": 4}
-LATEST = "0.5.0"
+LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3, "0.5.0": 4, "0.6.0": 5}
+LATEST = "0.6.0"
 """The gate tests this release, and the full suite the earlier ones."""
 
 

@@ -22,7 +22,7 @@ from tests.own_ports import free_port
 from tests.serving.serve_command import engine_in_wheel, offline_index
 from tests.suite import gate_runs_only
 
-pytestmark = pytest.mark.parametrize("version", gate_runs_only(["0.3.0", "0.4.0", "0.5.0"], LATEST))
+pytestmark = pytest.mark.parametrize("version", gate_runs_only(["0.3.0", "0.4.0", "0.5.0", "0.6.0"], LATEST))
 
 CHAT = {"model": "chat", "messages": [{"role": "user", "content": "hi"}]}
 # The first attempt saves and waits. A later one succeeds only with that checkpoint.
@@ -87,6 +87,11 @@ def populate(release, node, engine, directory):
         node.submit(SERVER, name="movable", movable=True, gpus=1, gpu_model="none-such")
         url = f"http://127.0.0.1:{free_port()}/v1?api-version=1"
         output_of(release.cli(node, "route", "set", "outside", url, "--model", "big"))
+    if LEVELS[release.version] >= 5:
+        node.call("POST", "/v1/tokens", {"role": "invoke", "user": "alice", "scope": "shared_models"})
+        evaluation = {"kind": "batch", "name": "evaluation", "command": ["true"], "uses": ["org/tiny"]}
+        node.call("POST", "/v1/jobs?begin_utc=4000000000", evaluation)
+        output_of(release.cli(node, "run", "--detach", "--gpus", "0", "--name", "typed", "true"))
     node.wait_ended(node.batch(["true"], name="measured"))
     return {"Authorization": f"Bearer {key}"}
 
@@ -108,6 +113,8 @@ def stored(node):
     found = {"keys": keys, "schedules": schedules, "later": get("/v1/jobs/later")["reason"]["code"]}
     found |= {key: value for key, value in get("/v1/jobs/later").items() if key in ("number", "results")}
     found |= {key: value for key, value in get("/v1/jobs/measured").items() if key in ("use", "interruptions")}
+    jobs = get("/v1/jobs?state=all")["jobs"]
+    found |= {job["name"]: get(f"/v1/jobs/{job['id']}/spec") for job in jobs if job["name"] in ("evaluation", "typed")}
     return found | {path: get(path) for path in ("/v1/jobs/tiny/spec", "/v1/export")}
 
 

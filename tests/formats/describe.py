@@ -1,4 +1,4 @@
-"""Describe every format of the current code as a flat set of entries. No entry contains a module path or prose."""
+"""Describe every format of the current code as a flat set of entries. No entry contains prose."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ from gpulayer.wire.peer import gossip
 from gpulayer.wire.peer.messages import PeerFrame
 from tests.formats import interfaces
 from tests.formats.entry import Entry
+from tests.formats.paths import paths
 
 # The JSON made with asdict(), by the name of the call's argument: (format, type, whether gpulayer reads it back).
 ASDICT_FORMATS: dict[str, tuple[str, type[Struct], bool]] = {
@@ -60,6 +61,8 @@ def describe() -> dict[str, list[Entry]]:
         "api": list(_api()),
         "cli": list(interfaces.cli()),
         "python": list(interfaces.python()),
+        "types": list(interfaces.result_types()),
+        "paths": list(paths()),
         "levels": [Entry(name, str(feature.level)) for feature in FEATURES for name in feature.formats],
     }
 

@@ -1,4 +1,4 @@
-"""Describe the command line and the Python API as entries of the format lock."""
+"""Describe the command line, the Python API and its result types as entries of the format lock."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import Any
 
 import gpulayer
+import gpulayer.types
 from gpulayer.cli.app import make_app
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
 from tests.formats.entry import Entry
@@ -56,6 +57,17 @@ def python() -> Iterator[Entry]:
                 yield from _class(prefix + name, value)
             elif callable(value):
                 yield from _function(prefix + name, value)
+
+
+def result_types() -> Iterator[Entry]:
+    """Yield every name of `gpulayer.types`, and every key with whether a result always has it."""
+    for name in gpulayer.types.__all__:
+        kind = getattr(gpulayer.types, name)
+        yield Entry(name)
+        # `__required_keys__` overlooks a `NotRequired` in a module that postpones its annotations.
+        for key, hint in typing.get_type_hints(kind, include_extras=True).items():
+            is_optional = key in kind.__optional_keys__ or typing.get_origin(hint) is typing.NotRequired
+            yield Entry(f"{name}.{key}", "optional" if is_optional else "always")
 
 
 def _class(key: str, kind: type) -> Iterator[Entry]:

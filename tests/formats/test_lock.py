@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import gpulayer
-from tests.formats import lock
+from tests.formats import lock, paths
 from tests.formats.describe import describe
 from tests.formats.entry import Entry
 
@@ -40,11 +40,30 @@ def test_the_formats_match_the_lock(current):
         ("cli", lambda entries: [each for each in entries if each.key != "job logs -f"], "job logs -f was removed"),
         ("cli", lambda entries: [*entries, Entry("top --view", "value", "top", True)], "is new and required"),
         ("python", lambda entries: [each._replace(value="force") for each in entries], "Job.cancel(0) changed"),
+        ("types", lambda entries: [each for each in entries if each.key != "Copied.files"], "Copied.files was removed"),
         ("levels", lambda entries: [*entries, Entry("Job.name", "1")], "level 1 is released"),
     ],
 )
 def test_a_change_to_a_released_interface_is_reported(current, name, change, expected):
     assert [each for each in lock.violations(current | {name: change(current[name])}) if expected in each]
+
+
+@pytest.mark.parametrize(
+    ("source", "is_locked"),
+    [
+        ('def main(): ...\nif __name__ == "__main__":\n    main()', True),
+        ('from elsewhere import main\nif __name__ == "__main__":\n    raise SystemExit(main())', True),
+        ('def main(): ...\nif __name__ == "__main__":\n    pass', False),
+        ("def main(): ...", False),
+    ],
+)
+def test_a_program_counts_only_while_it_calls_its_entry_point(current, tmp_path, monkeypatch, source, is_locked):
+    (tmp_path / "node").mkdir()
+    (tmp_path / "node" / "private.py").write_text(source)
+    monkeypatch.setattr(paths, "PACKAGE", tmp_path)
+    found = lock.violations(current | {"paths": list(paths.paths())})
+    assert ("paths: node/private.py was removed or renamed" not in found) == is_locked
+    assert "paths: gateway/__main__.py was removed or renamed" in found
 
 
 def test_a_released_line_cannot_be_deleted_from_the_lock(current, tmp_path):
@@ -115,6 +134,9 @@ BREAKING = {
     "names: cluster-file.is_needless was removed": (r"\bis_needless\b", "is_obsolete"),
     "api: POST /v1/cluster/rotate-keys was removed": (r"/v1/cluster/rotate-keys", "/v1/keys/rotate"),
     "Node.gpus_excluded was removed": (r"gpus_excluded: Annotated", "excluded: Annotated"),
+    "types: TargetGroup was removed": (r'\n    "TargetGroup",', ""),
+    "paths: gpulayer.cli.slurm_commands:sbatch_in_job was removed": (r"\bsbatch_in_job\b", "submit_in_job"),
+    "paths: gateway/__main__.py was removed": (r"main\(\*sys\.argv\[1:\]\)", "pass"),
     "levels: JobSpec.git was removed": (r'"JobSpec\.git"', '"JobSpec.gt"'),
     "levels: JobSpec.inpts is in the feature table, but in no format": (r'"JobSpec\.inputs"', '"JobSpec.inpts"'),
 }
