@@ -34,6 +34,7 @@ SUBMIT_FLAGS = frozenset(
         "--interactive",
         "--slurm",
         "--movable",
+        "--stateful",
         # End of the generated lines.
         "--detach",
         "--dry-run",

@@ -174,6 +174,7 @@ def service(
     on_nodes: str | Iterable[str] = (),
     exclude_node: str | Iterable[str] = (),
     movable: bool = False,
+    stateful: bool = False,
     # End of the generated lines.
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
@@ -213,6 +214,7 @@ def service(
     - With `stop_target="top"`, the stop signal goes to the job's program first, and to its children after it.
     - A `preemptible` job returns to the queue when a job of higher `priority` needs its resources.
     - A `movable` service keeps no state, and may move to another node so that a waiting job fits.
+    - A `stateful` service has files that matter. Each replica stays on its host, and keeps its directory in an update.
     """
     return request_of("service", locals())
 

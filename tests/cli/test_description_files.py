@@ -110,6 +110,10 @@ shared = true
 expose-port = 5432
 check-command = ["test", "-f", "a b"]
 
+[services.notebook]
+command = ["x"]
+stateful = true
+
 [services.portless]
 command = ["x"]
 port = false

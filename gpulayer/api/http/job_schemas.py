@@ -6,6 +6,7 @@ from gpulayer.model.jobs.declarations import OPTIONS, JobKind
 from gpulayer.model.jobs.image import VARIABLE_PATTERN
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.options import Option
+from gpulayer.model.jobs.spec_rules import STATEFUL_CONFLICTS
 from gpulayer.model.nodes.node import ACCELERATOR_KINDS
 from gpulayer.model.serving.gateway import HOLD_SECONDS
 from gpulayer.wire.api.fields import Json
@@ -121,6 +122,13 @@ _PINNED_OR_LISTED: list[Json] = [
     {"title": "without a list of nodes", "properties": {"on_nodes": {"const": []}}},
     {"title": "not pinned to a node", "properties": {"node": _UNSET}},
 ]
+_STATEFUL_OR_NOT: list[Json] = [
+    {"title": "not stateful", "properties": {"stateful": {"const": False}}},
+    {
+        "title": "stateful",
+        "properties": {OPTIONS[name].json: {"enum": [OPTIONS[name].default]} for name in STATEFUL_CONFLICTS},
+    },
+]
 _ON_ONE_NODE_OR_SEVERAL: list[Json] = [
     {"title": "on one node", "properties": {"nodes": _UNSET, "same": _UNSET}},
     {
@@ -190,6 +198,7 @@ JOB_SCHEMAS: dict[str, Json] = {
                 _PRIVATE_OR_NOT,
                 _ON_ONE_NODE_OR_SEVERAL,
                 _PINNED_OR_LISTED,
+                _STATEFUL_OR_NOT,
             )
         ]
     },

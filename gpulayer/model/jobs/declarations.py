@@ -208,7 +208,7 @@ class JobFields(Struct, frozen=True, kw_only=True):
             "How long a daemon may be down, while its host is up, before its replicas are placed again.",
             group="failures",
             in_place=True,
-            default_text="1m for a service; for a batch, 5m if it can start again, else 1d",
+            default_text="1m for a service, no limit with --stateful; for a batch, 5m if it can start again, else 1d",
         ),
     ] = LOST_AFTER_SECONDS
     lost_after_silent_seconds: Annotated[
@@ -921,6 +921,18 @@ class JobFields(Struct, frozen=True, kw_only=True):
     ] = ()
     may_use_unshared: bool = False
     """Not an option: an admin has submitted it, so `uses` may name every model that is not private."""
+    stateful: Annotated[
+        bool,
+        option(
+            "flag",
+            "The service's files matter, as a notebook's do. Each replica stays on its host, waits for that host "
+            "through a drain or an outage, and keeps its working directory in an update.",
+            group="files",
+            service_only=True,
+            in_place=True,
+            since=Since(6, "stateful services"),
+        ),
+    ] = False
 
 
 OPTIONS: Mapping[str, Option] = {each.attribute: each for each in options_of(JobFields)}

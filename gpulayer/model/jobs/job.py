@@ -18,6 +18,9 @@ from gpulayer.model.jobs.requirements import Requirements as Requirements
 from gpulayer.model.jobs.spec_rules import validate_spec
 from gpulayer.model.serving.gateway import DRAIN_SECONDS, Policy
 
+# Nothing answers for a stateful replica while it drains, and the WebSocket of an open notebook never closes.
+STATEFUL_DRAIN_SECONDS = 10.0
+
 
 class JobSpec(JobFields, frozen=True, kw_only=True):
     """One revision of a job: everything that decides what runs and how. An invalid one cannot be built."""
@@ -113,7 +116,9 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
         """How long a withdrawn replica may finish its requests; 0 if it is not drained."""
         if self.drain_timeout_seconds is not None:
             return self.drain_timeout_seconds
-        return DRAIN_SECONDS if self.is_exposed else 0.0
+        if not self.is_exposed:
+            return 0.0
+        return STATEFUL_DRAIN_SECONDS if self.stateful else DRAIN_SECONDS
 
     @property
     def policy(self) -> Policy:
@@ -140,12 +145,14 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
 
     @property
     def _keeps_no_state(self) -> bool:
+        if self.stateful:
+            return False
         return self.movable or self.is_autoscaled or bool(self.models) or self.preemptible
 
     @property
     def is_at_most_once(self) -> bool:
-        """Whether a replica must never have two instances at once: true for batches and for services with a lease."""
-        return self.kind == "batch" or self.stop_after_seconds is not None
+        """Whether an instance must stop before its successor starts: a batch, or a service with a lease or state."""
+        return self.kind == "batch" or self.stop_after_seconds is not None or self.stateful
 
     @property
     def silent_host_grace_seconds(self) -> float:

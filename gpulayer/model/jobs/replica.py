@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.check import CheckStatus
+from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.signals import SIGNAL_NAMES
 
 REASON_CODES: tuple[str, ...] = (
@@ -113,6 +114,8 @@ REASON_CODES: tuple[str, ...] = (
     "shutdown",
     "syncing",
     "saving",
+    "awaits_host",
+    "files_unavailable",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
 DRAIN_REASONS = ("replaced", "scaled_down", "moved", "yielded")
@@ -326,6 +329,18 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """Where rank 0 looks first for its checkpoint, so that this rank can fetch its files at the same time."""
     planned_save_seconds: float = 0.0
     """The time that plans allow for its save after a timeout or a recall (model/jobs/save_time.py)."""
+    inherits: Directory | None = None
+    """The directory that it starts with. It works in one on its own node, and copies one from another node."""
+    lost_at_utc: float = 0.0
+    """For a service's instance in `Replica.lost`: when it was declared lost."""
+    has_returned_soon: bool = False
+    """It was lost only briefly, so its files count for more than its replacement's (returned_copies.py)."""
+
+    @property
+    def directory_attempt(self) -> int:
+        """The attempt in whose sandbox its working directory is."""
+        is_taken_over = self.inherits is not None and self.inherits.node == self.node
+        return self.inherits.attempt if self.inherits is not None and is_taken_over else self.attempt
 
     def host(self, advertise: str) -> str:
         """Return the address on which it must listen."""

@@ -28,6 +28,15 @@ from gpulayer.model.jobs.variables import (
 _BOUNDED = [each for each in OPTIONS.values() if each.is_bounded and not each.part]
 _SERVICE_ONLY = [each for each in OPTIONS.values() if each.service_only]
 _BATCH_ONLY = [each for each in OPTIONS.values() if each.batch_only]
+STATEFUL_CONFLICTS = {
+    "min_replicas": "because autoscaling removes replicas whatever files they have",
+    "max_replicas": "because autoscaling removes replicas whatever files they have",
+    "preemptible": "which lets other jobs take the replica's host",
+    "movable": "which declares that the service keeps no state",
+    "reuse": "which passes the directory on to other jobs",
+    "nodes": "because the ranks of a group move together",
+    "on_worker_loss": "because each replica waits for its own host",
+}
 
 
 def validate_spec(spec: JobFields) -> None:
@@ -151,6 +160,17 @@ def _validate_service(spec: JobFields) -> None:
     for each in _BATCH_ONLY:
         if each.value_in(spec) != each.default:
             raise InvalidOption(each, " is for batch jobs", hint="submit a batch job, or remove {field}")
+    if spec.stateful:
+        _validate_stateful(spec)
+
+
+def _validate_stateful(spec: JobFields) -> None:
+    for name, why in STATEFUL_CONFLICTS.items():
+        other = OPTIONS[name]
+        if other.value_in(spec) != other.default:
+            problem = " cannot be combined with {other}, " + why
+            hint = "remove one of them; in an update, unset it"
+            raise InvalidOption(OPTIONS["stateful"], problem, hint=hint, other=other)
 
 
 def _validate_ports(spec: JobFields) -> None:

@@ -20,6 +20,7 @@ from gpulayer.model.access.token_counts import TokenLedger
 from gpulayer.model.access.trust import Authority, CaRotation, JoinToken, KeyRing
 from gpulayer.model.ids import JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.jobs.batch import PARALLELISM_MAX
+from gpulayer.model.jobs.directories import Directory, NextStart
 from gpulayer.model.jobs.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import TOGETHER_MAX
@@ -104,6 +105,9 @@ class Replica(Struct, frozen=True, kw_only=True):
     """The sandbox of its latest requeued attempt, with whose files its later attempts start."""
     outage: Reason | None = None
     """Why the last of `lost` is unreachable, if the replica waits for that instance (core/cluster/outages.py)."""
+    directory: Directory | None = None
+    """The most recent working directory of a service that may have files of its own (core/cluster/directories.py)."""
+    next_start: NextStart | None = None
 
     @property
     def awaited_instance(self) -> Assignment | None:

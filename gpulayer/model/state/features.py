@@ -391,6 +391,14 @@ _ROWS: tuple[Feature, ...] = (
         name="weights from other jobs",
         formats=("Requirements.has_job_paths", "SettleWeights", "Job.pending", "Job.dropped_update"),
     ),
+    Feature(
+        level=6,
+        name="keeping a service's directory",
+        formats=(
+            *("Replica.directory", "Replica.next_start", "Assignment.inherits"),
+            *("Assignment.lost_at_utc", "Assignment.has_returned_soon"),
+        ),
+    ),
     # Add new features above this line.
 )
 

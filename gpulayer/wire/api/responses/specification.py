@@ -119,4 +119,5 @@ class Specification(TypedDict):
     after_each: list[str]
     movable: bool
     uses: list[str]
+    stateful: bool
     # End of the generated lines.

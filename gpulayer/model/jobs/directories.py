@@ -1,0 +1,28 @@
+"""Name the working directories of a service's replicas. core/cluster/directories.py has their rules."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from gpulayer.model.ids import NodeId
+
+
+class Directory(Struct, frozen=True, kw_only=True):
+    """A working directory. It stays in the sandbox of the attempt that created it, also when later attempts use it."""
+
+    node: NodeId
+    attempt: int
+    """The attempt that created it."""
+    revision: int
+    """The revision that last ran in it, or a later one that runs identically."""
+    bundle: str | None = None
+    """The digest of that revision's bundle. A new bundle replaces only the files that still equal this one's."""
+
+
+class NextStart(Struct, frozen=True, kw_only=True):
+    """Where and with which files a user wants a replica to start. It lasts until an instance has those files."""
+
+    node: NodeId | None = None
+    """None for the node that the replica would get anyway."""
+    source: Directory | None = None
+    """None for an empty directory."""
