@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.arrays import ArrayProgress
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
+from gpulayer.cli.overlaps import overlap_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
 from gpulayer.cli.render import exit_text, note, print_json, print_line, reason_code, reason_sentence
 from gpulayer.cli.set_aside import set_aside_lines
@@ -293,9 +294,9 @@ def until_ended(
                 has_succeeded = status["state"] == "succeeded"
                 # A local run reports its files itself.
                 names = new_files(job) if has_succeeded and not in_foreground else []
-                set_aside = list(set_aside_lines(status))
-                output.close(message_follows=bool(names or set_aside) or not has_succeeded)
-                for line in set_aside:
+                warnings = [*overlap_lines(status), *set_aside_lines(status)]
+                output.close(message_follows=bool(names or warnings) or not has_succeeded)
+                for line in warnings:
                     note(f"gpulayer: {line}")
                 if names:
                     note(f"gpulayer: {_how_to_copy(job, names, is_one_process=replicas == 1 and tasks is None)}")

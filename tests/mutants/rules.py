@@ -94,6 +94,7 @@ HEALING_AND_MODELS = (
         "core/cluster/rival_attempts.py", "core/cluster/test_returned_copies.py core/cluster/test_absent_instances.py"
     ),
     Rule("core/cluster/save_limits.py", "core/placement/test_save_time.py core/cluster/test_save_limits.py"),
+    Rule("core/cluster/shared_directory.py", "core/cluster/test_shared_directory.py core/leader/test_node_loss.py"),
     Rule(
         "core/cluster/shutdowns.py",
         "core/cluster/test_returned_copies.py core/cluster/test_host_stops.py core/leader/test_shutdown_notes.py "

@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import outages, returned_copies
+from gpulayer.core.cluster import outages, returned_copies, shared_directory
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import KeepInstance, MarkLost, Reconcile
 from gpulayer.core.cluster.eviction import is_leaving
@@ -85,6 +85,7 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], c
                 replica = waiting
                 events += (outages.event_of_wait(state, job, replica),)
                 continue
+            job = shared_directory.with_loss_noted(state, job, replica, instance)
             was_own = instance is replica.assignment
             replica = without_instance(replica, instance.attempt)
             if job.starts_together:

@@ -4,6 +4,9 @@
        ^                        └──> awaited ── WAIT_SECONDS, or the node's removal ──> lost
        └────── the node returns ────────┘
 
+A retry would write to the same files as an attempt of `run` or `--workdir` (shared_directory.py). Such an attempt stays
+assigned for up to WAIT_SECONDS, for as long as its host answers.
+
 An awaited replica has no assignment, so it counts against neither a limit nor an array's parallelism.
 """
 
@@ -51,6 +54,18 @@ def patience_seconds(job: Job, replica: Replica, instance: Assignment) -> float:
     if spec.lost_after_seconds == LOST_AFTER_SECONDS:
         return spec.lost_after_silent_seconds or 0.0
     return spec.lost_after_seconds if spec.lost_after_silent_seconds is None else 0.0
+
+
+def shared_directory_seconds(job: Job) -> float:
+    """Return for how long no retry starts in the directory of an attempt whose host is up without its daemon."""
+    spec = job.spec
+    if spec.lost_after_seconds != LOST_AFTER_SECONDS:
+        return spec.lost_after_seconds
+    if spec.timeout_seconds is None:
+        return WAIT_SECONDS
+    # The shim needs no daemon to end the run at its timeout.
+    stop_seconds = spec.stop_seconds + extra_seconds(spec, job.save_seconds_max)
+    return min(WAIT_SECONDS, spec.timeout_seconds + stop_seconds)
 
 
 def awaiting(state: ClusterState, job: Job, replica: Replica, instance: Assignment, why: Reason) -> Replica | None:

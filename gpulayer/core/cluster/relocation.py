@@ -22,7 +22,7 @@ from gpulayer.core.cluster.instances import (
     without_instance,
 )
 from gpulayer.core.cluster.termination import finish
-from gpulayer.model.jobs.replica import Assignment, Reason, Saved
+from gpulayer.model.jobs.replica import Assignment, Outcome, Reason, Saved
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
@@ -92,12 +92,11 @@ def retry_elsewhere(state: ClusterState, job: Job, replica: Replica, command: Re
     instance = replica.assignment
     outcome = command.outcome
     assert instance is not None
-    never_executed = outcome.result == "failed" and outcome.exit is None and outcome.reason.code in _NEVER_EXECUTED
     is_wanted = job.spec.kind == "batch" and job.stopping is None and instance.withdrawn is None and not replica.others
     tried = replica.failed_nodes(state.time_utc)
     # The planner returns to a node that was tried only if no other node fits.
     if (
-        not (never_executed and command.released and is_wanted and _has_moves_left(state, replica))
+        not (was_never_executed(outcome) and command.released and is_wanted and _has_moves_left(state, replica))
         or instance.node in tried
     ):
         return None
@@ -107,6 +106,10 @@ def retry_elsewhere(state: ClusterState, job: Job, replica: Replica, command: Re
     waiting = failed_on(without_instance(replica, instance.attempt), instance.node, state.time_utc)
     events = (_moved(state, job, instance, outcome.reason), released_event(state, job, instance))
     return finish(state, with_replica(job, waiting), events)
+
+
+def was_never_executed(outcome: Outcome) -> bool:
+    return outcome.result == "failed" and outcome.exit is None and outcome.reason.code in _NEVER_EXECUTED
 
 
 def _has_moves_left(state: ClusterState, replica: Replica) -> bool:

@@ -12,6 +12,7 @@ from gpulayer.core.cluster import (
     registry,
     relocation,
     rival_attempts,
+    shared_directory,
     updates,
 )
 from gpulayer.core.cluster import commands as cmd
@@ -44,8 +45,18 @@ def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
         return Applied(state=state, result=found)
     job, replica = found
 
-    # 1. An update or a group may handle the end in its own way.
+    # 1. In a shared directory, the outcome does not count if a later attempt has started.
     instance = replica.instance(command.attempt)
+    if instance is not None and replica.outcome is None:
+        has_executed = not relocation.was_never_executed(command.outcome)
+        job = shared_directory.after_end(state, job, replica, instance, has_executed=has_executed)
+        replica = job.replica(command.replica)
+        instance = replica.instance(command.attempt)
+        assert instance is not None
+        if instance.withdrawn is None and shared_directory.may_be_superseded(state, job, replica, instance):
+            return _undecided(state, job, replica)
+
+    # 2. An update or a group may handle the end in its own way.
     if instance is not None and replica.outcome is None:
         is_wanted_rank = job.spec.has_groups and job.stopping is None and not instance.withdrawn
         if is_wanted_rank:
@@ -56,7 +67,7 @@ def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
         if is_wanted_rank and (restarted := groups.rank_ended(state, job, instance, command)):
             return _counted_against_node(restarted, job, instance, command)
 
-    # 2. The report may be about another instance, repeated, or out of date.
+    # 3. The report may be about another instance, repeated, or out of date.
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
     if instance is not None and _is_standing_success(state, job, replica, instance, command.outcome):
         why = Reason(code="replica_ended", text=f"attempt {instance.attempt} has succeeded")
@@ -71,7 +82,7 @@ def replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
     if assignment is None or assignment.attempt != command.attempt:
         return _not_that_attempt(state, job, replica, command.attempt)
 
-    # 3. The replica gets another attempt, or ends.
+    # 4. The replica gets another attempt, or ends.
     if (retried := relocation.retry_elsewhere(state, job, replica, command)) is not None:
         return _counted_against_node(retried, job, assignment, command)
     return _record_outcome(state, job, replica, assignment, command)
@@ -130,7 +141,7 @@ def _is_standing_success(
 
 def _is_settled(instance: Assignment) -> bool:
     """Return whether its outcome has been counted, or the replica starts again whatever that is."""
-    return instance.withdrawn is not None and instance.withdrawn.code in ("retrying", "requeued")
+    return instance.withdrawn is not None and instance.withdrawn.code in ("retrying", "requeued", "superseded")
 
 
 def _other_instance_ended(
@@ -141,16 +152,16 @@ def _other_instance_ended(
     if is_undecided and rival_attempts.keeps_the_work(state, job):
         is_undecided = replica.assignment is not None and replica.assignment.recalled is not None
     if is_undecided:
-        newer = f"attempt {replica.attempts} of {job.name}.{replica.index}"
-        return rejected(
-            state,
-            "refused",
-            f"it is not known yet whether {newer} has started",
-            "",
-        )
+        return _undecided(state, job, replica)
     if command.released:
         return _release(state, job, replica, instance)
     return finish(state, with_replica(job, with_instance(replica, stopped(instance, command.outcome.reason))), ())
+
+
+def _undecided(state: ClusterState, job: Job, replica: Replica) -> Applied:
+    """Refuse a report for now. The node repeats it."""
+    newer = f"attempt {replica.attempts} of {job.name}.{replica.index}"
+    return rejected(state, "refused", f"it is not known yet whether {newer} has started", "")
 
 
 def _ended_again(state: ClusterState, job: Job, replica: Replica, command: cmd.ReplicaEnded) -> Applied:
@@ -208,6 +219,7 @@ def replica_refused(state: ClusterState, command: cmd.ReplicaRefused) -> Applied
         return _not_that_attempt(state, job, replica, command.attempt)
     state, observed_events = _with_observed(state, assignment.node, command.observed)
     freed = without_instance(replica, command.attempt)
+    freed = shared_directory.with_unstarted(state, job, freed, command.attempt)
     events: tuple[Event, ...] = (released_event(state, job, assignment),)
     if replica.outcome is None and assignment is replica.assignment:  # otherwise only the release matters
         name = node_name(state, assignment.node)

@@ -1,13 +1,15 @@
 """Choose between a batch attempt that returns with its lost node and the attempt that has replaced it.
 
 Both are recalled, so that each node says whether its attempt runs or how it has ended. A success stands, and otherwise
-the older run stays. The rules for a service are in returned_copies.py.
+the older run stays. That holds only for attempts with directories of their own (see shared_directory.py).
+The rules for a service are in returned_copies.py.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import shared_directory
 from gpulayer.core.cluster.commands import ReplicaAccepted
 from gpulayer.core.cluster.instances import node_name, stopped, with_instance, with_primary
 from gpulayer.model.jobs.replica import Assignment, Reason, Saved
@@ -34,10 +36,13 @@ def recalled(replica: Replica, returned: Assignment) -> Replica:
 
 def after_answer(state: ClusterState, job: Job, replica: Replica, answer: ReplicaAccepted) -> Replica:
     """Keep only the oldest attempt once its node has answered that it runs, unless it is of no use."""
+    replica = shared_directory.without_superseded(state, job, replica)
     rivals = sorted((each for each in replica.instances if each.withdrawn is None), key=lambda each: each.attempt)
     if replica.attempts == 1 or not rivals or rivals[0].recalled is not None:
         return replica
     kept = rivals[0]
+    if shared_directory.may_be_superseded(state, job, replica, kept):
+        return replica  # the later attempt's node has yet to answer
     drained_by_utc = state.nodes[kept.node].drained_by_utc
     must_stop = drained_by_utc is not None and drained_by_utc <= state.time_utc
     if must_stop or (answer.has_no_work and answer.attempt == kept.attempt):

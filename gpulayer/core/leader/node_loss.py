@@ -5,6 +5,7 @@ Once gossip suspects a node, the leader and two other members probe its host eve
 - If gossip declares the node dead and no probe is answered, the host is silent. Services with a port are lost at once,
   and everything else after `lost_after_silent`.
 - A batch may keep its assignment for longer than that, although its node is lost (core/cluster/outages.py).
+  If its retry would share its directory, only the time for which the host has been silent counts.
 - A host that was shut down needs no probes. A service with files there waits for it (core/cluster/shutdowns.py).
 
 A firewall can block a node that gossip never declares dead: one that sends but does not receive stays suspect, and one
@@ -30,9 +31,9 @@ from typing import TypeAlias, assert_never
 from msgspec import Struct
 
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster import shutdowns
+from gpulayer.core.cluster import shared_directory, shutdowns
 from gpulayer.core.cluster.commands import MarkLost, ReplicaEnded
-from gpulayer.core.cluster.outages import patience_seconds
+from gpulayer.core.cluster.outages import patience_seconds, shared_directory_seconds
 from gpulayer.core.leader.core import ProposalFailed, Propose, StateAdvanced
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.declarations import LOST_AFTER_SECONDS
@@ -474,7 +475,12 @@ class LossDetector:
             # The hosts that have just made a quorum may have been switched on together with this one.
             return max(lost_at, Instant(max(self._last_seen(instance.node), self._began) + seconds))
         job = self._state.jobs[instance.replica.job]
-        patience = patience_seconds(job, job.replica(instance.replica.index), instance)
+        replica = job.replica(instance.replica.index)
+        patience = patience_seconds(job, replica, instance)
+        if shared_directory.may_meet_a_retry(self._state, job, replica, instance):
+            # The host counts as answering until probes say otherwise, so that a new leader waits for its own.
+            given_up_at = self._last_seen(instance.node) + max(patience, shared_directory_seconds(job))
+            return max(lost_at, Instant(min(given_up_at, doubt.silent_since + patience)))
         return max(lost_at, Instant(self._last_seen(instance.node) + patience)) if patience else lost_at
 
     def _lost_at(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:

@@ -12,6 +12,7 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.shared_directory import overlaps_with_retries
 from gpulayer.core.views.batches import (
     shown_replicas,
     tasks_view,
@@ -115,6 +116,7 @@ def job_view(
         retention=job.retention,
         set_aside=job.set_aside,
         interruptions=job.interruptions,
+        overlaps=tuple(overlaps_with_retries(job)),
         use=job.use,
         reservation=job.reservation if job.reservation is not None and job.waiting_replicas() else None,
     )

@@ -7,7 +7,8 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.outages import has_default_times
+from gpulayer.core.cluster.outages import has_default_times, shared_directory_seconds
+from gpulayer.core.cluster.shared_directory import is_shared
 from gpulayer.core.cluster.shutdowns import wait_seconds
 from gpulayer.core.views.batches import (
     checkpoint_view,
@@ -311,6 +312,11 @@ def with_node_warning(
         hint = hint_for("node_unreachable")
     elif node.state == "silent":
         hint = _hint_without_retries(job.spec, replica, now_utc)
+    elif node.state == "unsupervised" and _holds_back_a_retry(job, replica):
+        hint = (
+            f"start the daemon on {view.node}; the replica may still write to its directory, so no retry starts "
+            f"for up to {format_duration(shared_directory_seconds(job))} while that host is up"
+        )
     warning = Reason(code=code, text=f"{view.node} is {node.state}: {node.reason}", hint=hint)
     if node.is_shut_down:
         warning = Reason(code=code, text=f"{view.node} was {node.reason}", hint=f"switch on {view.node}")
@@ -324,6 +330,12 @@ def with_node_warning(
             wait = f"wait until the daemon on {view.node} responds again; `gpulayer node list` shows its state"
             view = replace(view, reason=replace(view.reason, hint=wait))
     return replace(view, is_verified=node.is_verified, warning=with_hint(warning, job.name))
+
+
+def _holds_back_a_retry(job: Job, replica: Replica) -> bool:
+    spec = job.spec
+    has_retries = replica.losses < spec.retry_max_attempts or replica.retries < spec.retries
+    return is_shared(spec) and has_retries and spec.stop_after_seconds is None and job.stopping is None
 
 
 def _hint_without_retries(spec: JobSpec, replica: Replica, now_utc: float) -> str:

@@ -23,7 +23,7 @@ from gpulayer.model.jobs.replica import (
 )
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
-from gpulayer.model.state.cluster import Interruption, Reservation, Rollout
+from gpulayer.model.state.cluster import Interruption, Overlap, Reservation, Rollout
 
 JobState: TypeAlias = Literal[
     "waiting",
@@ -150,6 +150,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     retention: Retention = Retention()
     set_aside: tuple[SetAside, ...] = ()
     interruptions: tuple[Interruption, ...] = ()
+    overlaps: tuple[Overlap, ...] = ()
     use: ResourceUse | None = None
     reservation: Reservation | None = None
     number: int = 0

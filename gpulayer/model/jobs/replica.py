@@ -116,6 +116,7 @@ REASON_CODES: tuple[str, ...] = (
     "saving",
     "awaits_host",
     "files_unavailable",
+    "superseded",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
 DRAIN_REASONS = ("replaced", "scaled_down", "moved", "yielded")

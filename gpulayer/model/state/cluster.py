@@ -108,6 +108,8 @@ class Replica(Struct, frozen=True, kw_only=True):
     directory: Directory | None = None
     """The most recent working directory of a service that may have files of its own (core/cluster/directories.py)."""
     next_start: NextStart | None = None
+    unstarted_attempts: tuple[int, ...] = ()
+    """The latest attempts that are known to have executed nothing (core/cluster/shared_directory.py)."""
 
     @property
     def awaited_instance(self) -> Assignment | None:
@@ -293,6 +295,21 @@ class Interruption(Struct, frozen=True, kw_only=True):
     text: str
 
 
+class Overlap(Struct, frozen=True, kw_only=True):
+    """An attempt was given up while it may still have written to the directory that its retry uses."""
+
+    replica: int
+    attempt: int
+    node: str
+
+    @property
+    def text(self) -> str:
+        return (
+            f"two attempts of replica {self.replica} have written to its directory: attempt {self.attempt} "
+            f"may still have been running on {self.node} when a retry started; check the files"
+        )
+
+
 class Job(Struct, frozen=True, kw_only=True):
     id: JobId
     name: str
@@ -362,6 +379,8 @@ class Job(Struct, frozen=True, kw_only=True):
     """How long after the stop signal it may still write a save (model/jobs/save_time.py)."""
     interruptions: tuple[Interruption, ...] = ()
     """The latest ones, oldest first."""
+    overlaps: tuple[Overlap, ...] = ()
+    """The latest ones, oldest first (core/cluster/shared_directory.py)."""
     use: ResourceUse | None = None
     """Of the attempts that have ended one of its replicas."""
     displaced_at_utc: float = 0.0

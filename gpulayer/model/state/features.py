@@ -399,6 +399,7 @@ _ROWS: tuple[Feature, ...] = (
             *("Assignment.lost_at_utc", "Assignment.has_returned_soon"),
         ),
     ),
+    Feature(level=6, name="attempts that share a directory", formats=("Job.overlaps", "Replica.unstarted_attempts")),
     # Add new features above this line.
 )
 

@@ -95,6 +95,7 @@ function summary(job, address) {
       Interrupted:
         job.interruptions?.length > 0 &&
         job.interruptions.map((each) => h("div", `attempt ${each.attempt}: ${each.text} `, muted(ago(each.at_utc)))),
+      Warning: job.overlaps?.length > 0 && job.overlaps.map((each) => h("div", each.text)),
       "Removed for lack of room": job.results?.removed_sandboxes > 0 && [
         `the files of ${number(job.results.removed_sandboxes)} of its sandboxes, on ${job.results.removed_from} `,
         muted(ago(job.results.removed_at_utc)),

@@ -301,6 +301,13 @@ class InterruptionJson(TypedDict):
     text: str
 
 
+class OverlapJson(TypedDict):
+    replica: Count
+    attempt: Annotated[Count, doc("The earlier attempt.")]
+    node: Annotated[str, doc("Where the earlier attempt ran.")]
+    text: str
+
+
 class SetAsideJson(TypedDict):
     paths: Annotated[list[str], doc("Up to 10 saves, within the checkpoint.")]
     command: Annotated[str, doc("Fetches them.")]
@@ -316,6 +323,9 @@ class JobStatusJson(JobFields):
     set_aside: Annotated[list[SetAsideJson], doc("What the latest 10 restores of a checkpoint have left out.")]
     interruptions: Annotated[
         list[InterruptionJson], doc("The latest times that the cluster stopped, moved or lost an attempt.")
+    ]
+    overlaps: Annotated[
+        list[OverlapJson], doc("The latest 10 attempts that may still have run when a retry started in their workdir.")
     ]
     gateway: Annotated[JobGateway | None, doc("How the service is exposed; null if it is not.")]
     autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
@@ -533,6 +543,10 @@ def full_status(
         "interruptions": [
             {"at_utc": each.at_utc, "replica": each.replica, "attempt": each.attempt, "text": each.text}
             for each in view.interruptions
+        ],
+        "overlaps": [
+            {"replica": each.replica, "attempt": each.attempt, "node": each.node, "text": each.text}
+            for each in view.overlaps
         ],
         "autoscaling": autoscaling,
         "expected_start_utc": None if outlook is None or view.state == "idle" else outlook["start_by_utc"],

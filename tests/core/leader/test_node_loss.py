@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.commands import Command, MarkLost, ReplicaEnded
+from gpulayer.core.cluster.commands import Command, MarkLost, NoteShutdown, ReplicaEnded, ReplicaPrepared, StopJob
 from gpulayer.core.leader.core import ProposalFailed, Propose, StateAdvanced
 from gpulayer.core.leader.node_loss import (
     BLOCKED_ROUNDS,
@@ -29,9 +29,11 @@ from gpulayer.core.leader.node_loss import (
 )
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.declarations import LOST_AFTER_SECONDS, LOST_AFTER_SILENT_SECONDS
+from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.member import MemberState
+from gpulayer.model.nodes.node import Shutdown
 from gpulayer.model.units import Instant
-from tests.core.cluster.states import Cluster, admit, batch, service, submit, succeeded
+from tests.core.cluster.states import Cluster, admit, batch, ended, failed, service, submit, succeeded
 from tests.wording import pin
 
 STEP = 0.25
@@ -459,3 +461,99 @@ def test_a_new_batch_keeps_its_assignment_for_five_minutes_on_a_lost_node(answer
     assert [command.attempts for _, command in world.loss_commands] == [()]
     world.go(2)
     assert world.cluster.job("j-train").replicas[0].awaited_instance
+
+
+def in_one_directory(**options):
+    """Return a world in which n2 runs replica 0 of a batch job with a `--workdir` and a retry."""
+    world = World(4)
+    world.cluster.state = replace(world.cluster.state, feature_level=5)
+    options = {"workdir": "/home/ann", "retry_max_attempts": 0, "retries": 1, "on_nodes": ("n2", "n3")} | options
+    world.cluster.do(submit(batch(**options)))
+    world.cluster.plan()
+    for each in world.cluster.state.instances():
+        world.cluster.do(ReplicaPrepared(job=each.replica.job, replica=each.replica.index, attempt=1))
+    world.step(StateAdvanced(state=world.cluster.state))
+    assert world.cluster.state.assignments(id_of("n2"))
+    return world
+
+
+def assert_given_up_after(world, seconds):
+    world.go(seconds - 2)
+    assert world.cluster.state.assignments(id_of("n2"))
+    world.go(5)
+    assert not world.cluster.state.assignments(id_of("n2"))
+
+
+@pytest.mark.parametrize(
+    ("options", "answers", "seconds"),
+    [
+        ({}, True, 900),
+        ({"completions": 1}, True, 900),
+        ({"nodes": 2, "replicas": 2}, True, 900),
+        ({"retries": 0, "retry_max_attempts": 1}, True, 900),
+        ({"lost_after_silent_seconds": 20}, True, 900),
+        ({"lost_after_silent_seconds": 20}, False, 20),
+        ({"lost_after_seconds": 120}, True, 120),
+        ({"timeout_seconds": 400, "stop_grace_seconds": 10}, True, 410),
+        ({"stop_after_seconds": 5}, True, 60),
+        ({"workdir": None}, True, 300),
+        ({"retries": 0}, True, 300),
+        ({}, False, 300),
+    ],
+)
+def test_no_retry_starts_in_the_directory_of_an_attempt_whose_host_answers(monkeypatch, options, answers, seconds):
+    monkeypatch.setattr("gpulayer.core.cluster.outages.WAIT_SECONDS", 900.0)
+    world = in_one_directory(**options)
+    world.see("n2", "dead", answers=answers)
+    assert_given_up_after(world, seconds)
+
+
+def test_a_host_that_falls_silent_later_gets_its_five_minutes_from_then():
+    world = in_one_directory()
+    world.see("n2", "dead", answers=True)
+    world.go(400)
+    world.see("n2", "dead", answers=False)
+    assert_given_up_after(world, 300)
+
+
+def test_a_new_leader_probes_the_host_before_it_starts_a_retry_in_its_directory():
+    world = in_one_directory()
+    world.see("n2", "dead", answers=True)
+    world.go(400)
+    world.losses = LossDetector(id_of("n1"), Instant(world.now))
+    world.step(StateAdvanced(state=world.cluster.state))
+    world.look()
+    world.go(60)
+    assert world.cluster.state.assignments(id_of("n2"))
+
+
+def test_a_gang_does_not_start_again_beside_a_rank_that_nothing_has_stopped():
+    world = in_one_directory(nodes=2, replicas=2)
+    world.see("n2", "dead", answers=True)
+    (rank,) = world.cluster.state.assignments(id_of("n3"))
+    world.cluster.do(
+        ended(
+            failed(),
+            job=rank.replica.job,
+            replica=rank.replica.index,
+        )
+    )
+    world.step(StateAdvanced(state=world.cluster.state))
+    world.go(400)
+    assert world.cluster.state.assignments(id_of("n2"))
+
+
+@pytest.mark.parametrize("how", ["it has failed", "the job is cancelled", "its host was shut down"])
+def test_an_attempt_in_a_shared_directory_is_not_awaited_if(how):
+    world = in_one_directory()
+    (instance,) = world.cluster.state.assignments(id_of("n2"))
+    if how == "it has failed":
+        world.outcomes[instance.id] = failed()
+    elif how == "the job is cancelled":
+        world.cluster.do(StopJob(job=instance.replica.job, reason=Reason(code="cancelled")))
+    else:
+        world.cluster.do(NoteShutdown(node=instance.node, shutdown=Shutdown(at_utc=1)))
+    world.step(StateAdvanced(state=world.cluster.state))
+    world.see("n2", "dead", answers=True)
+    world.go(301)
+    assert not world.cluster.state.assignments(id_of("n2"))
