@@ -108,7 +108,7 @@ def prune(
     """Remove ended jobs (default: all), and return the `id`, `name`, `owner` and `files` of each.
 
     Their logs and files can no longer be requested. `state`, `owner` and `older_than`, in seconds since a job ended,
-    narrow the selection. Raises Refused if a named job is live.
+    narrow the selection. Raises Refused if a named job is live. A job whose files a live job needs stays.
 
     `free` also deletes their files, and those of jobs that were pruned earlier. It takes only your own jobs, unless you
     give ids or an `owner`, and none whose files another job needs.

@@ -40,7 +40,9 @@ class CheckpointSweep:
             case "needed":
                 self._verify_at.pop(name, None)
             case "superseded":
-                await self._remove(name)
+                is_being_read = not name.serial and str(name.attempt) in self._store.transfers
+                if not is_being_read:  # otherwise a later sweep removes it
+                    await self._remove(name)
             case "uncommitted":
                 if self._store.age_seconds(name) > UNCOMMITTED_SECONDS:
                     await self._remove(name)

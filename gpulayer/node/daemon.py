@@ -57,6 +57,7 @@ from gpulayer.node.gateway.catalog_store import CatalogStore
 from gpulayer.node.gateway.manager import Gateway
 from gpulayer.node.gateway.use_collector import UseCollector
 from gpulayer.node.leader.closed_nodes import ClosedNodes
+from gpulayer.node.leader.disk_watch import announce_low_disks
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.leader.notice_details import NoticeDetails
 from gpulayer.node.leader.planning import Planning
@@ -90,7 +91,6 @@ from gpulayer.runtime.observe.lag import LagMonitor
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.pki.secret_keys import open_version
 from gpulayer.runtime.process.environment import with_user
-from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.storage.data_dir import DataDir, Membership, membership
 from gpulayer.runtime.storage.event_store import EventStore
@@ -152,6 +152,7 @@ class Daemon:
             checkpoints=self._checkpoints,
             freeable_bytes=lambda: self._disk.freeable_bytes,
         )
+        self._checkpoints.store.transfers = host.supervisor.sandboxes.transfers
         self._disk: DiskKeeper = DiskKeeper(
             Stores(
                 data.path,
@@ -217,7 +218,7 @@ class Daemon:
             self._chunks,
             store,
             partial(transfer.serve, saved),
-            partial(serve_results, Sandboxes(path.absolute()).root),
+            lambda link: serve_results(self._host.supervisor.sandboxes, link),  # the host is made later
         )
         self._checkpoints = Restorer(saved, self._blobs, self._node, self._name_of, self._is_up)
         self._weights = WeightFetcher(
@@ -448,6 +449,7 @@ class Daemon:
         nursery.start_soon(self._disk.run)
         nursery.start_soon(keep_filling_gaps, self.facade)
         nursery.start_soon(announce_standstills, self.facade)
+        nursery.start_soon(announce_low_disks, self.facade)
         if self._config.backup is not None:
             nursery.start_soon(keep_backing_up, self.facade, self._config.backup)
 

@@ -1,12 +1,14 @@
 """Daemons on small disks, and jobs that leave results."""
 
+import json
 import shutil
 import subprocess
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 
 import gpulayer as gl
+from tests.integration.daemon import UnixConnection
 from tests.integration.local_cluster import Hosts
 from tests.root import require_root
 
@@ -45,6 +47,22 @@ def result(client, name, mib, **options):
 
 def has_files(node, job):
     return (node.data_dir / "sandboxes" / f"{job.id}.0.1" / "work").exists()
+
+
+@contextmanager
+def stalled_copy(node, job):
+    """Begin to download a result, and never read it. The result must be larger than the buffers on its way."""
+    body = json.dumps({"path": "model"}).encode() + b"\n"
+    head = f"POST /v1/jobs/{job.id}/download HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\n"
+    with closing(UnixConnection(node.socket, timeout=60)) as connection:
+        connection.connect()
+        link = connection.sock
+        link.sendall(f"{head}Transfer-Encoding: chunked\r\n\r\n{len(body):x}\r\n".encode() + body + b"\r\n")
+        received = b""
+        while b"model" not in received:
+            received += (piece := link.recv(4096))
+            assert piece, received
+        yield
 
 
 def leave_free(node, mib):

@@ -112,7 +112,7 @@ HEALING_AND_MODELS = (
     Rule("core/diagnosis/comparison.py", "core/diagnosis/test_comparison.py"),
     Rule("core/diagnosis/outage.py", "core/diagnosis/test_outage.py"),
     Rule("core/disk/arrivals.py", "core/disk/test_order.py"),
-    Rule("core/disk/pruning.py", "core/views/test_needed_files.py"),
+    Rule("core/disk/pruning.py", "core/disk/test_needed_files.py"),
     Rule(
         "core/gateway/gpu_holders.py", "core/gateway/test_gpu_holders.py sim/test_stand_ins.py sim/test_model_room.py"
     ),
@@ -166,8 +166,8 @@ HEALING_AND_MODELS = (
     Rule("core/serving/probe.py", "core/serving/test_first_start.py"),
     Rule("core/views/event_access.py", "core/cluster/test_changes.py"),
     Rule(
-        "core/views/needed_files.py",
-        "core/views/test_needed_files.py core/automatic/test_files.py core/leader/test_leader.py",
+        "core/disk/needed_files.py",
+        "core/disk/test_needed_files.py core/automatic/test_files.py core/leader/test_leader.py",
     ),
     Rule("core/views/open_replicas.py", "core/gateway/test_closed_replicas.py"),
     Rule("core/views/problems.py", "core/views/test_current_problems.py core/views/test_problem_cases.py"),

@@ -1,7 +1,7 @@
 """The process that reads one path from many sandboxes of this node, and writes the frames of files/collection.py.
 
 Standard input is the request in JSON. The sandbox of a job with an account is read by a child with that account, which
-sees no other sandbox.
+sees no other sandbox. The daemon keeps the sandboxes in place (result_streams.py).
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import json
 import os
 import socket
 import sys
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,6 @@ from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, task_frame
 from gpulayer.runtime.checkpoints.work_path import alias_of
-from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.process.sandbox_account import account_in, enter_sandbox
 
 _output = open(1, "wb", buffering=PAYLOAD_BYTES_MAX, closefd=False)  # noqa: SIM115
@@ -30,24 +28,22 @@ def main(request: dict[str, Any]) -> None:
         sandbox = Path(request["root"], name)
         job, index, _ = name.split(".")
         workdir = request["workdirs"].get(job)
-        with ExitStack() as stack:
-            try:
-                has_account = account_in(sandbox) is not None
-                stack.enter_context(kept_in_place(sandbox / "work"))
-                os.stat(sandbox / "work")
-            except (OSError, ValueError):
-                problem = "the directory has expired, was removed for lack of room, or --reuse has passed it on"
-                _write(task_frame(index, problem=problem, code="expired"))
-                continue
-            arguments = index, name, workdir or str(sandbox / "work"), alias_of(sandbox), request
-            if not has_account:
-                _send(*arguments)
-                continue
-            _output.flush()
-            if not (child := os.fork()):
-                _send_as(sandbox, *arguments)
-            if os.waitpid(child, 0)[1]:
-                sys.exit(1)  # it may have written half of a frame
+        try:
+            has_account = account_in(sandbox) is not None
+            os.stat(sandbox / "work")
+        except (OSError, ValueError):
+            problem = "the directory has expired, was removed for lack of room, or --reuse has passed it on"
+            _write(task_frame(index, problem=problem, code="expired"))
+            continue
+        arguments = index, name, workdir or str(sandbox / "work"), alias_of(sandbox), request
+        if not has_account:
+            _send(*arguments)
+            continue
+        _output.flush()
+        if not (child := os.fork()):
+            _send_as(sandbox, *arguments)
+        if os.waitpid(child, 0)[1]:
+            sys.exit(1)  # it may have written half of a frame
     _output.flush()
 
 

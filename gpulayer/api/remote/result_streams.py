@@ -30,7 +30,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.session import Frame, FrameReader, Kind
 from gpulayer.runtime.net.blob_links import BlobLink, LinkBroken
 from gpulayer.runtime.process.child_env import without_users_modules
-from gpulayer.runtime.process.sandboxes import attempt_id
+from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
 from gpulayer.wire.api.errors import error_from_json
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -73,8 +73,8 @@ async def read_from(node: NodeFacade, holder: NodeId, asked: ReadRequest, sink: 
     """Raises GpulayerError."""
     resuming = replace(asked, held=sink.held)
     if holder == node.node_id:
-        root = node.replicas.supervisor.sandboxes.root
-        await trio.to_thread.run_sync(_read_here, root, resuming, sink, limiter=_threads)
+        sandboxes = node.replicas.supervisor.sandboxes
+        await trio.to_thread.run_sync(_read_here, sandboxes, resuming, sink, limiter=_threads)
         return
     try:
         async with node.links.to(holder) as link:
@@ -86,9 +86,9 @@ async def read_from(node: NodeFacade, holder: NodeId, asked: ReadRequest, sink: 
     await _read_from_older_release(node, holder, asked, sink)
 
 
-def _read_here(root: Path, asked: ReadRequest, sink: Sink) -> None:
+def _read_here(sandboxes: Sandboxes, asked: ReadRequest, sink: Sink) -> None:
     reader = FrameReader()
-    with closing(_output(root, asked, sink.passed)) as pieces:
+    with sandboxes.transfers.holding(asked.sandboxes), closing(_output(sandboxes.root, asked, sink.passed)) as pieces:
         for piece in pieces:
             trio.from_thread.check_cancelled()
             sink.take([each for each in reader.feed(piece) if each.kind != Kind.ACK])
@@ -103,8 +103,8 @@ def _read_there(link: BlobLink, asked: ReadRequest, sink: Sink) -> None:
         raise Refused(problem.decode(errors="replace"), hint="copy the files again")
 
 
-def serve_results(root: Path, link: BlobLink) -> None:
-    """Answer a peer's request for the sandboxes in `root`. Blocks."""
+def serve_results(sandboxes: Sandboxes, link: BlobLink) -> None:
+    """Answer a peer's request for files of this node. Blocks."""
     try:
         asked = msgspec.msgpack.decode(link.receive_sized(REQUEST_BYTES_MAX), type=ReadRequest)
     except msgspec.DecodeError as error:
@@ -114,7 +114,7 @@ def serve_results(root: Path, link: BlobLink) -> None:
     link.allow_busy_peer()
     problem = ""
     try:
-        with closing(_output(root, asked, None)) as pieces:
+        with sandboxes.transfers.holding(asked.sandboxes), closing(_output(sandboxes.root, asked, None)) as pieces:
             for piece in pieces:
                 link.send_sized(piece)
     except Refused as error:

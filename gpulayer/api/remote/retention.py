@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.weight_sets import ask
-from gpulayer.core.cluster.commands import KeepResults, NoteEmptyJobs, RemoveResults
-from gpulayer.core.disk.results import Standing, Standings, awaited_jobs, may_lose_environment, standing_of
+from gpulayer.core.cluster.commands import AnnounceDisk, KeepResults, NoteEmptyJobs, RemoveResults
+from gpulayer.core.disk.needed_files import needed_files
+from gpulayer.core.disk.results import Standing, Standings, standing_of
 from gpulayer.core.leader.forgetting import asks_if_empty
-from gpulayer.core.views.needed_files import used_by_live_jobs
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.state.cluster import Job
@@ -36,6 +36,9 @@ class Query(Struct, frozen=True, kw_only=True):
     removal: RemoveResults | None = None
     release: KeepResults | None = None
     empty: NoteEmptyJobs | None = None
+    announcement: AnnounceDisk | None = None
+    node: NodeId | None = None
+    """The node that asks about `jobs`."""
 
 
 class Answer(Struct, frozen=True, kw_only=True):
@@ -56,7 +59,8 @@ async def standings_of(node: NodeFacade, jobs: Collection[JobId]) -> Standings:
     found: dict[JobId, Standing] = {}
     ordered = list(jobs)
     for start in range(0, len(ordered), JOBS_MAX):
-        found |= (await to_leader(node, Query(jobs=tuple(ordered[start : start + JOBS_MAX])))).standings.jobs
+        query = Query(jobs=tuple(ordered[start : start + JOBS_MAX]), node=node.node_id)
+        found |= (await to_leader(node, query)).standings.jobs
     return Standings(found)
 
 
@@ -75,7 +79,7 @@ async def to_leader(node: NodeFacade, query: Query) -> Answer:
 
 
 async def answer(node: NodeFacade, query: Query) -> Answer:
-    if (command := query.removal or query.release or query.empty) is not None:
+    if (command := query.removal or query.release or query.empty or query.announcement) is not None:
         if node.cluster.state.feature_level < level_of(type(command).__name__):
             return Answer()
         await node.cluster.propose(command)
@@ -83,16 +87,11 @@ async def answer(node: NodeFacade, query: Query) -> Answer:
     await node.cluster.read()
     state = node.cluster.state
     listed = (state.jobs[id] for id in query.jobs[:JOBS_MAX] if id in state.jobs)
-    awaited = awaited_jobs(state)
-    needed = used_by_live_jobs(state) | awaited
-    standings = {
-        job.id: replace(
-            standing_of(state, job, awaited),
-            may_lose_environment=may_lose_environment(job, needed),
-            asks_if_empty=asks_if_empty(state, job),
-        )
-        for job in listed
-    }
+    needed = needed_files(state)
+    standings = {}
+    for job in listed:
+        standing = standing_of(state, job, needed.get(job.id, ()), query.node)
+        standings[job.id] = replace(standing, asks_if_empty=asks_if_empty(state, job))
     return Answer(standings=Standings(standings))
 
 

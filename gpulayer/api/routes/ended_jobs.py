@@ -1,6 +1,6 @@
 """Run an ended job again, and remove ended jobs."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, Literal
 
@@ -21,11 +21,11 @@ from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle, with_model_rights
 from gpulayer.core.cluster import resumption
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
-from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
+from gpulayer.core.disk.needed_files import needed_files
+from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on, shared_files
 from gpulayer.core.leader.forgetting import FORGET_BATCH
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import spec_of_rerun
-from gpulayer.core.views.needed_files import awaited_sources, live_inputs, needed_files
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
@@ -40,7 +40,13 @@ from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.fields import Fields, merged
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
 from gpulayer.wire.api.origins import OriginBody
-from gpulayer.wire.api.responses.job_actions import PrunedFilesJson, PrunedJobJson, PrunedJson, RerunJobJson
+from gpulayer.wire.api.responses.job_actions import (
+    PrunedFilesJson,
+    PrunedJobJson,
+    PrunedJson,
+    RerunJobJson,
+    StayingJobJson,
+)
 from gpulayer.wire.api.schema import doc
 
 # A response may have 10,000 jobs, and each names these nodes.
@@ -150,14 +156,14 @@ def _with_resources(spec: JobSpec, resources: dict[str, Any]) -> JobSpec:
 async def prune(request: Request, body: PruneBody) -> PrunedJson:
     """Remove ended jobs from the cluster's state. Their logs and files can no longer be requested.
 
-    A user removes only their own. Kept jobs stay.
+    A user removes only their own. Kept jobs stay, and so do those whose files a live job needs.
     """
     node = node_of(request)
     earlier = await pruned_earlier(node) if body.free else []
     state = node.cluster.state
     until_utc = node.cluster.time_utc() - body.older_than_seconds
     candidates = _candidates(state, caller_of_request(request), body, earlier)
-    chosen = _removable(state, body, [job for job in candidates if _passes_filters(job, body, until_utc)])
+    chosen, staying = _removable(state, body, [job for job in candidates if _passes_filters(job, body, until_utc)])
 
     if body.dry_run:
         query = FilesQuery(tuple(chosen), "measure")
@@ -165,11 +171,11 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
         await _forget(node, [job for job in chosen if job.id in state.jobs])
         # A job may have been kept, or become needed, during the commit.
         committed = node.cluster.state
-        needed = needed_files(committed, chosen) if body.free else {}
+        needed = {*needed_files(committed), *shared_files(committed, chosen)} if body.free else set()
         chosen = [job for job in chosen if job.id not in committed.jobs and job.id not in needed]
         query = FilesQuery(tuple(chosen), "delete" if body.free else "remember")
     details = _details(state, chosen, await prune_files(node, query))
-    return {"jobs": [{"id": job.id, "name": job.name} for job in chosen], "details": details}
+    return {"jobs": [{"id": job.id, "name": job.name} for job in chosen], "details": details, "staying": staying}
 
 
 def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: Sequence[EndedJob]) -> list[EndedJob]:
@@ -196,30 +202,37 @@ def _candidates(state: ClusterState, caller: Caller, body: PruneBody, earlier: S
     return meant
 
 
-def _removable(state: ClusterState, body: PruneBody, jobs: Sequence[EndedJob]) -> list[EndedJob]:
-    """Leave out the jobs that must stay. Raises Refused if the request names one."""
-    needed = needed_files(state, jobs) if body.free else {}
-    sources = awaited_sources(state)
-    if body.jobs is None:
-        inputs = live_inputs(state)
-        jobs = [job for job in jobs if job.id not in inputs]
+def _removable(
+    state: ClusterState, body: PruneBody, jobs: Sequence[EndedJob]
+) -> tuple[list[EndedJob], list[StayingJobJson]]:
+    """Return the jobs that may go, and those that stay for another job. Raises Refused for some that are named."""
+    needed = needed_files(state)
+    shared = shared_files(state, jobs) if body.free else {}
     removable = []
+    staying: list[StayingJobJson] = []
     for job in jobs:
-        if job.id in state.jobs and state.jobs[job.id].is_kept:
-            hint = f"release it first: gpulayer job keep {job.id} --release"
-            refusal = Refused(f"the results of {job.name} are kept", hint=hint)
-        elif job.id in sources:
-            hint = f"try again once {sources[job.id]} has its weights"
-            refusal = Refused(f"job {sources[job.id]} needs the files of {job.name}", hint=hint)
-        elif job.id in needed:
-            hint = f"once {needed[job.id]} has ended, prune it first, without --free"
-            refusal = Refused(f"job {needed[job.id]} needs the files of {job.name}", hint=hint)
-        else:
+        by_cause = {need.cause: need.by for need in needed.get(job.id, ())}
+        other = by_cause.get("weights") or next(iter(by_cause.values()), None) or shared.get(job.id)
+        if other is None:
             removable.append(job)
             continue
         if body.jobs is not None:
-            raise refusal
-    return removable
+            _refuse_named(job, by_cause, other, frees=body.free)
+        if "kept" not in by_cause:
+            staying.append({"id": job.id, "name": job.name, "needed_by": other})
+    return removable, staying
+
+
+def _refuse_named(job: EndedJob, causes: Container[str], other: str, *, frees: bool) -> None:
+    """Raise Refused wherever release 0.6.0 did. Scripts rely on the success of any other request."""
+    if "kept" in causes:
+        hint = f"release it first: gpulayer job keep {job.id} --release"
+        raise Refused(f"the results of {job.name} are kept", hint=hint)
+    message = f"job {other} needs the files of {job.name}"
+    if "weights" in causes:
+        raise Refused(message, hint=f"try again once {other} has its weights")
+    if frees:
+        raise Refused(message, hint=f"once {other} has ended, prune it first, without --free")
 
 
 def _details(

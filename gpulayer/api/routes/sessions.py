@@ -468,7 +468,8 @@ async def _prepare_copy(
         hint = "it has not started, its files were removed (see gpulayer job status), or --reuse has passed them on"
         raise NotFound(f"the directory of {place.name} does not exist on {node.node_name}", hint=hint)
     asked = CopyRequest(action, str(sandbox), root, path, exclude, request.headers.get(RESUME_HEADER, ""), device)
-    return partial(copies.copy, asked, node.restorer.store, kept, account is not None)
+    transfers = node.replicas.supervisor.sandboxes.transfers
+    return partial(copies.copy, asked, node.restorer.store, transfers, kept, account is not None)
 
 
 def _announce(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:

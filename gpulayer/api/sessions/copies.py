@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 import subprocess
 from collections.abc import Callable
@@ -21,8 +22,8 @@ from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, FrameReader, Kind
 from gpulayer.runtime.checkpoints.store import CheckpointStore
 from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.net.channels import PAUSE_SECONDS_MAX
-from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.storage.room import space_of
+from gpulayer.runtime.storage.transfers import Transfers
 from gpulayer.wire.api.fields import Json
 
 # The time for an interrupted upload to remove its staged files.
@@ -31,7 +32,9 @@ CLEANUP_SECONDS_MAX = 5.0
 BUDGETED_BYTES_MIN = 2**20
 
 
-async def copy(request: CopyRequest, store: CheckpointStore, kept: str, has_account: bool, stream: CopyStream) -> Json:
+async def copy(
+    request: CopyRequest, store: CheckpointStore, transfers: Transfers, kept: str, has_account: bool, stream: CopyStream
+) -> Json:
     """Copy files while the directory `kept` can be neither removed nor taken over by another replica."""
 
     def has_room(size: int) -> bool:
@@ -45,8 +48,9 @@ async def copy(request: CopyRequest, store: CheckpointStore, kept: str, has_acco
         return serve_copy(request, alias_of(Path(request.sandbox)), io)
 
     with ExitStack() as stack:
+        await trio.to_thread.run_sync(stack.enter_context, transfers.holding([Path(request.sandbox).name]))
         try:
-            await trio.to_thread.run_sync(stack.enter_context, kept_in_place(Path(kept)))
+            await trio.to_thread.run_sync(os.stat, kept, abandon_on_cancel=True)  # it may have gone just before
         except OSError as error:
             message = f"cannot open the replica's directory: {error.strerror}"
             raise NotFound(message, hint="it is being removed, or --reuse has passed it on") from error

@@ -4,6 +4,8 @@
 from collections import Counter
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+from msgspec.structs import replace
+
 from gpulayer.cli.commands.job_control import wait_limit
 from gpulayer.cli.commands.jobs import job_handle
 from gpulayer.cli.connection import LOCAL, Connection
@@ -14,14 +16,16 @@ from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_sentence
 from gpulayer.cli.run.rerun import rerun_from_here
 from gpulayer.cli.upload_progress import UploadPrinter
-from gpulayer.client import job_calls
-from gpulayer.client.sync import Job
+from gpulayer.client import cluster_calls, job_calls
+from gpulayer.client.sync import Job, send
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.units import counted, format_bytes, parse_duration
 
 if TYPE_CHECKING:
-    from gpulayer.wire.api.responses.job_actions import PrunedJobJson
+    from gpulayer.wire.api.responses.job_actions import PrunedJobJson, StayingJobJson
+
+STAYING_SHOWN_MAX = 10
 
 
 @Help(
@@ -126,14 +130,13 @@ def job_prune(
 ) -> int:
     """Remove ended jobs from the cluster, and print their ids and names. Live and kept jobs are never removed.
 
-    The logs and files of a removed job can no longer be requested, so copy its results first. Without --free, they
-    stay on the disk until a week after the job's end.
+    Neither is a job whose files a live job needs. The logs and files of a removed job can no longer be
+    requested, so copy its results first. Without --free, they stay on the disk until a week after the job's end.
 
     Parameters
     ----------
     job
-        Only these jobs. A name stands for every ended job of that name. Default: all ended jobs, except those whose
-        files a live job takes.
+        Only these jobs. A name stands for every ended job of that name. Default: all ended jobs.
     state
         Only the jobs that ended this way.
     older_than
@@ -150,9 +153,13 @@ def job_prune(
         if not whole_job(name, "prune"):
             raise InvalidRequest("a job name is empty", hint="give its name or id; see gpulayer job list --all")
     seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")
-    removed = connection.client().prune(
-        job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run, free=free
+    client = connection.client()
+    call = cluster_calls.prune(
+        client, job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run, free=free
     )
+    response: Any = send(client, replace(call, read=lambda whole: whole))
+    removed = call.read(response)
+    _note_staying(response.get("staying", []))  # absent before 0.7.0
     if json:
         print_json(removed)
     else:
@@ -163,6 +170,13 @@ def job_prune(
     if free and not dry_run and any(map(_may_have_files, removed)):
         return 1
     return 0
+
+
+def _note_staying(jobs: "list[StayingJobJson]") -> None:
+    for job in jobs[:STAYING_SHOWN_MAX]:
+        note(f"{job['name']} stays listed, because {job['needed_by']} needs its files")
+    if len(jobs) > STAYING_SHOWN_MAX:
+        note(f"{counted(len(jobs) - STAYING_SHOWN_MAX, 'more job')} stay for the same reason")
 
 
 def _may_have_files(job: "PrunedJobJson") -> bool:

@@ -239,6 +239,7 @@ HANDLERS = dict(
         _handles(cmd.SetDestination, notifications.set_destination),
         _handles(cmd.RemoveDestination, notifications.remove_destination),
         _handles(cmd.Announce, notifications.announce),
+        _handles(cmd.AnnounceDisk, notifications.announce_disk),
         _handles(cmd.NoticesDelivered, notifications.notices_delivered),
         _handles(cmd.RecordSet, applied_sets.record_set),
         _handles(cmd.ChangeServices, _change_services),

@@ -896,6 +896,14 @@ class Announce(Struct, frozen=True, kw_only=True):
     """For a test: the only destination to notify."""
 
 
+class AnnounceDisk(Struct, frozen=True, kw_only=True):
+    """Record an event about a node's disk. Unlike Announce, it commits also if the leader's own disk is nearly full."""
+
+    node: NodeId
+    kind: Literal["node.disk_low", "node.disk_recovered", "node.cannot_free_space"]
+    text: str
+
+
 class NoticesDelivered(Struct, frozen=True, kw_only=True):
     """Remove the first `count` notices and the `omitted` counts from an outbox that has had `deliveries` so far."""
 
@@ -1095,6 +1103,7 @@ Command: TypeAlias = (
     | SetDestination
     | RemoveDestination
     | Announce
+    | AnnounceDisk
     | NoticesDelivered
     | RecordSet
     | ChangeServices

@@ -77,6 +77,13 @@ def announce(state: ClusterState, command: cmd.Announce) -> Applied:
     return Applied(state=state, result=Accepted(), events=(event,))
 
 
+def announce_disk(state: ClusterState, command: cmd.AnnounceDisk) -> Applied:
+    if (node := state.nodes.get(command.node)) is None:
+        return rejected(state, "not_found", f"there is no node {command.node}")
+    event = event_of(state, command.kind, command.text[:TEXT_MAX], node=node.name, data=(("id", node.id),))
+    return Applied(state=state, result=Accepted(), events=(event,))
+
+
 def notices_delivered(state: ClusterState, command: cmd.NoticesDelivered) -> Applied:
     outbox = state.outboxes.get(command.destination)
     if outbox is None or outbox.deliveries != command.deliveries:

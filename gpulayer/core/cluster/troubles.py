@@ -34,6 +34,10 @@ def standstill_of(job: str) -> Trouble:
     return Trouble(kind="job.stalled", subject=job)
 
 
+def low_disk_of(node: str) -> Trouble:
+    return Trouble(kind="node.disk_low", subject=node)
+
+
 def notified_fault(state: ClusterState, gpu: Accelerator) -> Fault:
     """Return the GPU's fault for notifications, to which a failed driver check counts too."""
     if gpu.unhealthy.startswith(SELF_TEST_FAILED) and state.feature_level >= level_of("Node.shutdown"):
@@ -60,6 +64,8 @@ def trouble_begun(state: ClusterState, event: Event) -> Trouble | None:
             return standstill_of(event.job)
         case "node.lost" if "id" in data:
             return Trouble(kind="node.lost", subject=data["id"])
+        case "node.disk_low":
+            return low_disk_of(data["id"])
         case "backup.failed":
             return BACKUP_TROUBLE
         case "schedule.skipped" if "schedule" in data:
@@ -83,6 +89,8 @@ def recoveries(state: ClusterState, event: Event) -> Iterator[Recovery]:
             yield Recovery(ends=BACKUP_TROUBLE, kind=event.kind, text=event.text)
         case "node.returned":
             yield Recovery(ends=Trouble(kind="node.lost", subject=data["id"]), kind=event.kind, text=event.text)
+        case "node.disk_recovered":
+            yield Recovery(ends=low_disk_of(data["id"]), kind=event.kind, text=event.text)
         case "node.changed":
             for gpu in state.nodes[NodeId(data["id"])].capabilities.accelerators:
                 if not notified_fault(state, gpu):

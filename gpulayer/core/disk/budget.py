@@ -6,8 +6,9 @@ There is one rule for sandboxes, weights, setups, caches and bundles:
 2. When room is short, items go in the order of their `Cost`, and the least recently used first.
 3. Results go last, each from the owner who holds most. A sandbox that is still growing counts towards its owner, so a
    job that writes without end takes nothing from those who hold less.
-4. No result goes unless that ends the shortage. One that is fresh or awaited goes only if the shortage is urgent.
+4. No result goes unless that ends the shortage. One that is fresh goes only if the shortage is urgent.
 5. A model's last copy goes after the old results and before the others, and also only if that ends the shortage.
+6. Needed files never go (needed_files.py).
 
 Every function takes time in proportion to the number of items, apart from sorting them.
 """
@@ -106,7 +107,7 @@ def _for_shortage(items: Sequence[Item], shortage: Shortage, freed: int, up_to: 
 
 
 def _rank(item: Item) -> Cost:
-    return Cost.OLD_RESULT if item.cost is Cost.RESULT and item.is_old and not item.is_awaited else item.cost
+    return Cost.OLD_RESULT if item.cost is Cost.RESULT and item.is_old else item.cost
 
 
 def _caches(items: Iterable[Item], up_to: Cost) -> list[Item]:
@@ -118,9 +119,7 @@ def _results(items: Sequence[Item], unit: Unit, *, is_urgent: bool) -> list[Item
     """Return the results and the last copies that may go, in order."""
     last_copies = sorted((each for each in items if each.cost is Cost.LAST_COPY), key=age_of)
     forgotten = sorted((each for each in items if each.cost is Cost.FORGOTTEN), key=age_of)
-    results = sorted(
-        (each for each in items if each.cost is Cost.RESULT), key=lambda each: (each.is_awaited, *age_of(each))
-    )
+    results = sorted((each for each in items if each.cost is Cost.RESULT), key=age_of)
     growing: Counter[str] = Counter()
     for each in items if unit != "count" else ():
         if size := each.growing.of(unit):
@@ -139,7 +138,7 @@ def _results(items: Sequence[Item], unit: Unit, *, is_urgent: bool) -> list[Item
         goes_early = _rank(result) is Cost.OLD_RESULT and unit != "count"
         (old if goes_early else newer).append(result)
     # Likewise, a result that may not go yet shields the newer results of owners who hold less.
-    in_turn = takewhile(lambda each: is_urgent or not (each.is_fresh or each.is_awaited), newer)
+    in_turn = takewhile(lambda each: is_urgent or not each.is_fresh, newer)
     return [*forgotten, *old, *last_copies, *in_turn]
 
 

@@ -44,7 +44,9 @@ class Cost(IntEnum):
     """A user made it, and it may be the only copy."""
     KEPT = 8
     """A result that its owner keeps. Never removed."""
-    IN_USE = 9
+    NEEDED = 9
+    """Files that must stay for another reason (needed_files.py). Never removed."""
+    IN_USE = 10
     """A replica needs it, or the node cannot find out whether one does. Never removed."""
 
     @property
@@ -79,8 +81,8 @@ class Item(Struct, frozen=True, kw_only=True, gc=False):
     """For a result: its owner has had no time to collect or keep it."""
     is_old: bool = False
     """For a result: it goes before a model's last copy, and before any newer result."""
-    is_awaited: bool = False
-    """For a result: a live job takes it as an input."""
+    description: str = ""
+    """For needed files: whose they are, and why they are needed."""
     logs: Size = Size()
     """For a sandbox: the part of `size` that stays if only the job's files go."""
     growing: Size = Size()

@@ -11,13 +11,16 @@ from gpulayer.core.disk.budget import removable
 from gpulayer.core.disk.items import Cost, Item
 from gpulayer.core.disk.levels import Space
 from gpulayer.model.nodes.disk import DiskPart, DiskUse
+from gpulayer.model.units import format_bytes
 
 MIB = 2**20
+NEEDED_NAMED_MAX = 3
 PARTS = (
     "running",
     "checkpoints",
     "arriving",
     "kept",
+    "needed",
     "results",
     "uploads",
     "weights",
@@ -67,7 +70,21 @@ def report_of(name: str, space: Space, items: Sequence[Item]) -> Report:
 def _part_of(item: Item) -> str:
     if item.cost is Cost.KEPT:
         return "kept"
+    if item.cost is Cost.NEEDED:
+        return "needed"
     return "results" if item.kind in ("local_results", "environments") else item.kind
+
+
+def needed_in_the_way(items: Sequence[Item]) -> str:
+    """Name the largest needed files, for a node that cannot free disk space. Empty if they are too small to matter."""
+    sizes = Counter[str]()
+    for item in items:
+        if item.cost is Cost.NEEDED:
+            sizes[item.description] += item.size.bytes
+    if sizes.total() < MIB:
+        return ""
+    largest = "; ".join(f"{format_bytes(size)} of {what}" for what, size in sizes.most_common(NEEDED_NAMED_MAX))
+    return f"{format_bytes(sizes.total())} of files are needed: {largest}"
 
 
 def rounded(report: Report) -> DiskUse:

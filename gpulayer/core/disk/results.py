@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.disk.budget import Shortage
 from gpulayer.core.disk.items import Cost, Item, Size
-from gpulayer.model.ids import JobId
+from gpulayer.core.disk.needed_files import Need
+from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.retention import KEPT_SHARE
 from gpulayer.model.scheduling.owner_limits import LIFTED
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -37,11 +38,13 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     kept_mib_max: float | None = None
     """For a kept job: the owner's --max-kept, as in ClusterPolicy.kept_mib."""
     is_awaited: bool = False
-    """A live job takes inputs from it, or it starts again with its own files."""
+    """For the nodes and leaders of release 0.6.0, which have no `needs`: a live job needs some of its files."""
     may_lose_environment: bool = False
     """No job needs the packages in its ended sandboxes. A leader of an earlier release never sets this."""
     asks_if_empty: bool = False
     """The node is to report if the job has left no files."""
+    needs: tuple[Need, ...] = ()
+    """Why its files on the asking node must stay."""
 
 
 class Standings(Struct, frozen=True):
@@ -52,6 +55,8 @@ class Standings(Struct, frozen=True):
 class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
     name: str
     job: JobId
+    replica: int = 0
+    attempt: int = 0
     job_name: str
     user: str
     """The owner, if the job had the role `user`. A leader of an earlier release names no owners."""
@@ -64,26 +69,40 @@ class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
     is_being_read: bool = False
 
 
-def awaited_jobs(state: ClusterState) -> set[JobId]:
-    requeued = {job.id for job in state.live_jobs() if job.spec.slurm and any(each.requeues for each in job.replicas)}
-    sources = {id for job in state.live_jobs() if job.pending for id in job.pending.sources}
-    return requeued | sources | {each.job for job in state.live_jobs() for each in job.spec.inputs}
-
-
-def standing_of(state: ClusterState, job: Job, awaited: Container[JobId] = ()) -> Standing:
+def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node: NodeId | None = None) -> Standing:
+    """`needs` is the job's entry in `needed_files`. `node` is None if a node of release 0.6.0 asks."""
+    # A checkpoint has a record on its node, which protects exactly its sandbox.
+    of_results = [each for each in needs if each.cause != "checkpoint"]
+    # The tasks of an array end long before the array does.
+    has_ended = not job.is_live or job.tasks is not None
     return Standing(
         owner=job.owner,
         is_live_service=job.is_live and job.spec.kind == "service",
         kept_at_utc=job.retention.kept_at_utc,
         kept_mib_max=state.policy.kept_mib(job.owner) if job.is_kept else None,
-        is_awaited=job.id in awaited,
+        is_awaited=any(each.cause != "kept" for each in of_results),
+        may_lose_environment=has_ended and job.spec.reuse is None and not of_results,
+        needs=tuple(_on_node(each, node) for each in needs),
     )
 
 
-def may_lose_environment(job: Job, needed: Container[str]) -> bool:
-    """`needed` has the jobs whose files a live job uses. The tasks of an array end long before the array does."""
-    has_ended = not job.is_live or job.tasks is not None
-    return has_ended and not job.is_kept and job.spec.reuse is None and job.id not in needed
+def _on_node(need: Need, node: NodeId | None) -> Need:
+    if need.places is None:
+        return need
+    return replace(need, places=tuple(each for each in need.places if each.node == node))
+
+
+def need_of(sandbox: EndedSandbox, standing: Standing | None) -> Need | None:
+    """Return why one sandbox must stay: the answer of `needed_files`, and what only the node knows."""
+    if standing is not None:
+        if standing.kept_at_utc is not None:
+            return Need("kept")
+        if standing.is_awaited and not standing.needs:  # the leader runs release 0.6.0
+            return Need("input")
+        for need in standing.needs:
+            if need.covers(sandbox.replica, sandbox.attempt):
+                return need
+    return Need("transfer") if sandbox.is_being_read else None
 
 
 def items_of_sandbox(sandbox: EndedSandbox, standings: Standings | None, now_utc: float) -> list[Item]:
@@ -104,9 +123,10 @@ def items_of_sandbox(sandbox: EndedSandbox, standings: Standings | None, now_utc
 def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float) -> Item:
     """Without `standings`, the node has not reached a leader, and any job may be kept."""
     standing = None if standings is None else standings.jobs.get(sandbox.job)
-    if standing is not None and standing.kept_at_utc is not None:
-        cost = Cost.KEPT
-    elif standings is None or sandbox.is_being_read:
+    need = need_of(sandbox, standing)
+    if need is not None:
+        cost = Cost.KEPT if need.cause == "kept" else Cost.NEEDED
+    elif standings is None:
         cost = Cost.IN_USE
     else:
         cost = Cost.FORGOTTEN if standing is None else Cost.RESULT
@@ -123,7 +143,7 @@ def result_of(sandbox: EndedSandbox, standings: Standings | None, now_utc: float
         owner=(standing and standing.owner) or sandbox.user,
         is_fresh=is_expected and now_utc - sandbox.ended_at_utc < FRESH_SECONDS,
         is_old=now_utc - sandbox.ended_at_utc > OLD_SECONDS,
-        is_awaited=standing is not None and standing.is_awaited,
+        description="" if need is None else f"{sandbox.job_name} ({need.reason})",
     )
 
 

@@ -7,8 +7,7 @@ from itertools import islice
 
 from gpulayer.core.cluster.commands import Command, ForgetJobs
 from gpulayer.core.cluster.retention import may_be_noted_as_empty
-from gpulayer.core.disk.results import awaited_jobs
-from gpulayer.core.views.needed_files import live_inputs, used_by_live_jobs
+from gpulayer.core.disk.needed_files import needed_files, nodes_with
 from gpulayer.model.ids import RETRY_KEY_PREFIX, JobId, NodeId
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.fair_share import eviction_order
@@ -110,22 +109,23 @@ def overdue(state: ClusterState) -> ForgetJobs:
 
 
 def _surplus_jobs(state: ClusterState) -> list[JobId]:
-    """Each owner loses the jobs that left no files first, then the oldest, and last those that live jobs need."""
+    """Each owner loses the jobs that left no files first, and then the oldest. A job whose files are needed stays."""
     ended = [job for job in state.jobs.values() if job.ended_at_utc is not None and not job.is_kept]
     surplus = min(FORGET_BATCH, len(ended) - ENDED_JOBS_MAX)
     if surplus <= 0:
         return []
+    needed = needed_files(state)
+    ended = [job for job in ended if job.id not in needed]
     ended.sort(key=lambda job: (max(job.ended_at_utc or 0.0, job.retention.released_at_utc), job.id))
-    needed = used_by_live_jobs(state) | awaited_jobs(state) | live_inputs(state)
     totals = Counter(job.owner for job in ended)
     seen = Counter[str]()
     early = set()
     for job in ended:
         seen[job.owner] += 1
         is_among_latest = seen[job.owner] > totals[job.owner] * (1 - LATEST_SHARE)
-        if not is_among_latest and job.id not in needed and job.retention.is_empty:
+        if not is_among_latest and job.retention.is_empty:
             early.add(job.id)
-    ended.sort(key=lambda job: (job.id in needed, job.id not in early))
+    ended.sort(key=lambda job: job.id not in early)
     return list(islice(eviction_order([(job.id, job.owner, 1) for job in ended]), surplus))
 
 
@@ -136,13 +136,18 @@ def asks_if_empty(state: ClusterState, job: Job) -> bool:
 
 
 def _long_lost(state: ClusterState) -> list[NodeId]:
-    """Return the expired lost nodes, except voters, which still count towards the quorum."""
+    """Return the expired lost nodes, except those with needed files, and voters, which count towards the quorum."""
     old = [
         node.id
         for _, node in sorted(state.nodes.items())
         if _has_expired(node, state) and node.id not in state.voters | state.outgoing
     ]
-    held = state.holding_nodes() if old else frozenset[NodeId]()
+    if not old:
+        return []
+    held = set(state.holding_nodes())
+    for id, needs in needed_files(state).items():
+        for need in needs if id in state.jobs else ():
+            held |= nodes_with(state.jobs[id], need)
     return [node for node in old if node not in held]
 
 

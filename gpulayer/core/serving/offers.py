@@ -153,7 +153,8 @@ def _disk_obstacles(asked: Asked, engine: Engine, build: Build, node: Node) -> l
     disks = {disk.name: disk for disk in asked.disks.get(node.name, ())}
     if (disk := disks.get("weights") or disks.get("data")) is None:
         return []
-    room = (disk.total_mib - sum(part.used_mib for part in disk.parts if part.name in ("other", "kept"))) * 2**20
+    fixed_mib = sum(part.used_mib for part in disk.parts if part.name in ("other", "kept", "needed"))
+    room = (disk.total_mib - fixed_mib) * 2**20
     model_bytes = 0 if key_of(asked.reference) in stored else asked.facts.weight_bytes
     needed = max(EXPECTED_BYTES, LEAST_BYTES + model_bytes)
     if needed <= room:

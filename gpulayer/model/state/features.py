@@ -400,6 +400,7 @@ _ROWS: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=6, name="attempts that share a directory", formats=("Job.overlaps", "Replica.unstarted_attempts")),
+    Feature(level=6, name="notifications about disks", formats=("AnnounceDisk",)),
     # Add new features above this line.
 )
 

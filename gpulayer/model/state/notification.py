@@ -32,6 +32,8 @@ LATER_TROUBLE = (
     "job.model_displaced",
     "job.files_left",
     "job.stalled",
+    "node.disk_low",
+    "node.cannot_free_space",
 )
 KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired", "job.interrupted")
 TEST = "notification.test"

@@ -26,11 +26,12 @@ from gpulayer.core.disk.budget import Shortage, Victim
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.levels import Space
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
-from gpulayer.core.disk.report import Report, report_of
+from gpulayer.core.disk.report import Report, needed_in_the_way, report_of
 from gpulayer.core.disk.results import EndedSandbox, Standing, Standings, over_limit, too_many
 from gpulayer.core.disk.schedule import Schedule
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.jobs.retention import REMOVALS_MAX
+from gpulayer.model.units import format_bytes
 from gpulayer.node.disk import pruned_jobs, records
 from gpulayer.node.disk.empty_jobs import EmptyJobs
 from gpulayer.node.disk.stores import FileSystem, Stores
@@ -53,6 +54,8 @@ AHEAD_BYTES = 4 * 2**30
 RELEASE_SECONDS_MAX = 5.0
 # `job keep` waits this long for exact sizes. The walk goes on, so a repeated request gets them.
 KEEP_SECONDS_MAX = 2.0
+# While needed files hold up other work, the admins are reminded this often.
+REMINDER_SECONDS = 6 * 3600.0
 
 
 class _Survey(NamedTuple):
@@ -89,6 +92,9 @@ class DiskKeeper:
         self._is_requested = False
         self._lacks_answer = False
         """The leader did not answer a request of the latest survey."""
+        self._shortage = ""
+        """Says which needed files have held up other work, until the leader has that."""
+        self._shortage_announced_at = -math.inf
         self._token = trio.lowlevel.current_trio_token()
 
     @property
@@ -167,6 +173,7 @@ class DiskKeeper:
                 if is_confirmed:
                     break
         await self._report(survey)
+        await self._announce_shortage(survey)
         if survey.standings is not None and survey.ended:
             empty = self._empty_jobs
             if empty.is_due() and (asked := await self._in_thread(empty.to_search, survey.ended, survey.standings)):
@@ -174,6 +181,22 @@ class DiskKeeper:
             with suppress(OSError):
                 for job, figures in (await self._over_limit(survey.ended, survey.standings)).items():
                     await records.release(self._node(), job, figures)
+
+    async def _announce_shortage(self, survey: _Survey) -> None:
+        for report in self.reports:
+            space = report.space
+            if space.free_bytes + report.freeable_now < space.floor_bytes:
+                items = next(each.items for each in survey.file_systems.values() if each.name == report.name)
+                await self._note_shortage(f"has only {format_bytes(space.free_bytes)} of free disk space", items)
+        if self._shortage and await records.announce_shortage(self._node(), self._shortage):
+            self._shortage = ""
+            self._shortage_announced_at = now()
+
+    async def _note_shortage(self, problem: str, items: Sequence[Item]) -> None:
+        if now() < self._shortage_announced_at + REMINDER_SECONDS:
+            return
+        if needed := await self._in_thread(needed_in_the_way, items):
+            self._shortage = f"{self._node().node_name} {problem}, and cannot free enough, because {needed}"
 
     def _for_shortages(self, survey: _Survey) -> list[Victim]:
         victims = []
@@ -193,6 +216,11 @@ class DiskKeeper:
             for _ in range(CHOICES_MAX):
                 survey = await self._survey(also=demand.spare_of)
                 choice = await self._in_thread(_for_demand, survey, demand)
+                is_for_a_job = demand.up_to is Cost.RESULT and demand.spare_of is None and not demand.is_trial
+                if not choice.is_enough and is_for_a_job and not demand.limits:
+                    items = await self._in_thread(_items_beside, survey, demand)
+                    await self._note_shortage(f"needs disk space for {format_bytes(demand.size_bytes)}", items)
+                    self.survey_soon()
                 if not choice.is_enough or demand.is_trial:
                     return choice.is_enough
                 if await self._in_thread(self._stores.are_as_surveyed, choice.victims):
@@ -289,7 +317,7 @@ class DiskKeeper:
         """Remove the caches, and then the results that the leader allows. Return whether that was all of them."""
         node = self._node()
         live = node.replicas.supervisor.live
-        if not await records.may_lose_environments(node, victims, survey.ended):
+        if not await records.may_still_go(node, victims, survey.ended):
             return False
         if caches := [each for each in victims if not each.item.cost.is_result]:
             log.info("disk.freed", items=len(caches), bytes=sum(each.item.size.bytes for each in caches))
@@ -335,13 +363,18 @@ def _expired(survey: _Survey) -> list[Victim]:
     return budget.expired((item for each in survey.file_systems.values() for item in each.items), time.time())
 
 
+def _items_beside(survey: _Survey, demand: Demand) -> list[Item]:
+    """Return the items on the demand's file system. Raises OSError."""
+    file_system = survey.file_systems.get(os.stat(demand.path).st_dev)
+    return [] if file_system is None else file_system.items
+
+
 def _for_demand(survey: _Survey, demand: Demand) -> budget.Choice:
     """Raises OSError."""
     lacking = demand.size_bytes + demand.reserve_bytes - space_of(demand.path).free_bytes
     deferred = max(0, demand.size_bytes - AHEAD_BYTES)
     shortage = Shortage(cause="space", unit="bytes", amount=lacking, deferred=deferred)
-    file_system = survey.file_systems.get(os.stat(demand.path).st_dev)
-    items = [] if file_system is None else file_system.items
+    items = _items_beside(survey, demand)
     if demand.spare_of is not None:
         standing = survey.standings.jobs.get(demand.spare_of) if survey.standings is not None else None
         size = Size(demand.size_bytes)

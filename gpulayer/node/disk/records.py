@@ -16,10 +16,10 @@ from gpulayer.api.remote.retention import Query, standings_of, to_leader
 from gpulayer.api.remote.weight_sets import needed_by
 from gpulayer.api.routes.bundles import NEEDED_PATH
 from gpulayer.core.bundle_holders import needed_bundles
-from gpulayer.core.cluster.commands import KeepResults, RemoveResults
+from gpulayer.core.cluster.commands import AnnounceDisk, KeepResults, RemoveResults
 from gpulayer.core.cluster.retention import describe_removal
 from gpulayer.core.disk.budget import Victim
-from gpulayer.core.disk.results import EndedSandbox
+from gpulayer.core.disk.results import EndedSandbox, need_of
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import JobId
@@ -63,14 +63,22 @@ async def _needed_bundles(node: NodeFacade) -> list[str]:
     return list(json.loads(await ask_leader(node, head))["bundles"])
 
 
-async def may_lose_environments(node: NodeFacade, victims: Iterable[Victim], sandboxes: Iterable[EndedSandbox]) -> bool:
-    """Ask the leader again, because a job may have been kept while its sandbox was being measured."""
-    names = {each.item.name for each in victims if each.item.kind == "environments"}
-    if not names:
+async def may_still_go(node: NodeFacade, victims: Collection[Victim], sandboxes: Iterable[EndedSandbox]) -> bool:
+    """Ask the leader again, because files may have become needed while their sandbox was being measured."""
+    results = {each.item.name for each in victims if each.item.kind == "results"}
+    environments = {each.item.name for each in victims if each.item.kind == "environments"}
+    chosen = [each for each in sandboxes if each.name in results or each.name in environments]
+    if not chosen:
         return True
-    jobs = {each.job for each in sandboxes if each.name in names}
-    standings = await _unless_leaderless(lambda: standings_of(node, jobs))
-    return standings is not None and all(each.may_lose_environment for each in standings.jobs.values())
+    standings = await _unless_leaderless(lambda: standings_of(node, {each.job for each in chosen}))
+    if standings is None:
+        return False
+    for sandbox in chosen:
+        standing = standings.jobs.get(sandbox.job)
+        keeps_environment = standing is not None and not standing.may_lose_environment
+        if need_of(sandbox, standing) is not None or (sandbox.name in environments and keeps_environment):
+            return False
+    return True
 
 
 def grouped(
@@ -120,6 +128,12 @@ async def release(node: NodeFacade, job: JobId, figures: str) -> None:
     """Stop keeping a job whose results have outgrown their owner's limit."""
     query = Query(release=KeepResults(job=job, kept=False, over_limit=f"on {node.node_name}, {figures}"))
     await _unless_leaderless(lambda: to_leader(node, query))
+
+
+async def announce_shortage(node: NodeFacade, text: str) -> bool:
+    """Notify the admins that needed files hold up other work. Return whether the leader has answered."""
+    query = Query(announcement=AnnounceDisk(node=node.node_id, kind="node.cannot_free_space", text=text))
+    return await _unless_leaderless(lambda: to_leader(node, query)) is not None
 
 
 async def _unless_leaderless(request: Callable[[], Awaitable[T]]) -> T | None:

@@ -36,6 +36,7 @@ ENDING = (
     cmd.KeepResults,
     cmd.RemoveResults,
     cmd.RevokeToken,
+    cmd.AnnounceDisk,
     cmd.NoticesDelivered,
 )
 # An election takes a second, and the new leader settles pending entries at once.

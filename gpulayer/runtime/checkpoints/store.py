@@ -98,6 +98,8 @@ class CheckpointStore:
         self._make_room = make_room
         self._sandboxes = Sandboxes(data_dir.absolute())
         self.arrivals = Arrivals(self._sandboxes.root)
+        self.transfers = self._sandboxes.transfers
+        """The daemon replaces it with the one that all of its readers share."""
         self._fetched_at: dict[AttemptId, float] = {}
         """When this node last fetched each attempt's checkpoint, by the monotonic clock."""
         self._last_offered: tuple[Name, _End, list[CheckpointEntry], Settled] | None = None
@@ -239,6 +241,7 @@ class CheckpointStore:
         seen_at = (self._sandboxes.read_attempt(name.attempt) or {}).get("work_path")
         aliases = (self._sandboxes.work(name.attempt), *([Path(seen_at)] if seen_at else []))
         tree = Tree(self._work(name.attempt), record.path, aliases)
+        tree.until_closed.enter_context(self.transfers.holding([str(name.attempt)]))
         tree.entries = written(tree.entries, set(record.received))
         return tree
 

@@ -14,7 +14,7 @@ import shutil
 import signal
 import stat
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
@@ -59,6 +59,7 @@ class Tree:
         self.digests: dict[bytes, bytes] = {}
         """The SHA-256 of each file that has been hashed. `read` verifies those that are known beforehand."""
         self._prefixes = [os.fsencode(os.path.normpath(each / path)) + b"/" for each in (root, *aliases)]
+        self.until_closed = ExitStack()
         self._held: dict[bytes, int] = {}
         self._reader: TreeReader | None = None
         os.stat(root)  # a missing `path` is an empty checkpoint, but a missing root is an error
@@ -174,6 +175,7 @@ class Tree:
             self._reader.close()
         self._held = {}
         self._reader = None
+        self.until_closed.close()
 
 
 def _is_unchanged(fd: int, entry: CheckpointEntry) -> bool:

@@ -10,19 +10,19 @@ after a crash, and a previous owner no longer leads to it. A directory without a
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import re
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.jobs.replica import SandboxState
 from gpulayer.runtime.storage.removal import remove_tree, usage_below
+from gpulayer.runtime.storage.transfers import Transfers
 
 # The keys are part of the node's record and of the replicated state. Other keys are still reused, but not preferred.
 KEYS_REPORTED_MAX = 32
@@ -39,8 +39,9 @@ class Link(NamedTuple):
 
 
 class ReusedDirectories:
-    def __init__(self, sandboxes: Path) -> None:
+    def __init__(self, sandboxes: Path, transfers: Transfers) -> None:
         self._sandboxes = sandboxes
+        self._transfers = transfers
         self._root = sandboxes / "reused"
         self._lock = threading.Lock()
         self._owners: set[Path] | None = None
@@ -63,7 +64,7 @@ class ReusedDirectories:
                 fitting = (
                     link for _, link in stopped if not bytes_max or usage_below([link.directory])[0] <= bytes_max
                 )
-                if not any(_take(link, sandbox) for link in fitting):
+                if not any(self._take(link, sandbox) for link in fitting):
                     os.symlink(f"../reused/{key}/{sandbox.name}/work", sandbox / "work")
             if self._owners is not None:
                 self._owners.add(sandbox)
@@ -98,6 +99,15 @@ class ReusedDirectories:
         for directory in unowned:
             remove_tree(directory)
 
+    def _take(self, link: Link, sandbox: Path) -> bool:
+        """Move the link into the sandbox. Return False if the directory is being copied, or has just been pruned."""
+        try:
+            with self._transfers.excluded_from(link.sandbox.name):
+                os.rename(link.sandbox / "work", sandbox / "work")
+        except (BlockingIOError, FileNotFoundError):
+            return False
+        return True
+
     def _links(self) -> list[Link]:
         sandboxes = self._sandboxes.iterdir() if self._owners is None else self._owners
         links = [link for sandbox in sandboxes if (link := link_in(sandbox)) is not None]
@@ -118,54 +128,6 @@ def link_in(sandbox: Path) -> Link | None:
             return None
         raise
     return found and Link(sandbox, found["key"], sandbox.parent / "reused" / found["key"] / found["name"])
-
-
-@contextmanager
-def kept_in_place(work: Path) -> Iterator[None]:
-    """Keep a sandbox's working directory from being removed, or taken by another sandbox, while it is being copied.
-
-    Does nothing for a --workdir. Raises OSError if the directory has just been removed or taken.
-    """
-    if (work.name, work.parent.parent.name) != ("work", "sandboxes"):
-        yield
-        return
-    with _locked(_guard_of(work.parent), fcntl.LOCK_SH):
-        os.lstat(work)  # it may have gone before the lock
-        yield
-
-
-@contextmanager
-def without_readers(sandbox: Path) -> Iterator[None]:
-    """Keep copies out of a sandbox. Raises BlockingIOError while one is in progress."""
-    with _locked(_guard_of(sandbox), fcntl.LOCK_EX):
-        yield
-
-
-def _guard_of(sandbox: Path) -> Path:
-    """Return the directory whose lock guards the sandbox's working directory."""
-    link = link_in(sandbox)
-    return sandbox if link is None else link.directory
-
-
-def _take(link: Link, sandbox: Path) -> bool:
-    """Move the link into the sandbox. Return False if the directory is being copied, or has just been pruned."""
-    try:
-        with _locked(link.directory, fcntl.LOCK_EX):
-            os.rename(link.sandbox / "work", sandbox / "work")
-    except (BlockingIOError, FileNotFoundError):
-        return False
-    return True
-
-
-@contextmanager
-def _locked(directory: Path, mode: int) -> Iterator[None]:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        # An exclusive lock is held only for a rename, so a reader can wait for it.
-        fcntl.flock(fd, mode if mode == fcntl.LOCK_SH else mode | fcntl.LOCK_NB)
-        yield
-    finally:
-        os.close(fd)
 
 
 def _last_used(link: Link) -> float:

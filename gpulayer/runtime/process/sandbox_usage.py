@@ -10,14 +10,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 import structlog
-from msgspec.structs import replace
 
 from gpulayer.core.disk.items import Size
 from gpulayer.core.disk.results import EndedSandbox
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process import saved_usage
-from gpulayer.runtime.process.reused_directories import without_readers
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.storage.installed_packages import package_directories, remove_packages
 from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree, usage_below
@@ -71,7 +69,7 @@ class SandboxUsage:
                 budget = budget - 1
             if found is not None and found.has_link and not (self._sandboxes.root / name / _WORK).is_symlink():
                 found = None  # a later sandbox has taken its directory
-            if found is not None and found.sandbox.is_being_read and not self._is_being_read(attempt):
+            if found is not None and found.sandbox.is_being_read != (name in self._sandboxes.transfers):
                 found = None
             self._known[name] = found or self._measure(attempt)
         return [each.sandbox for each in self._known.values()], others
@@ -83,7 +81,6 @@ class SandboxUsage:
         """Measure a sandbox that is about to go. If it has changed, the next survey has the new figures."""
         before = self._known.get(str(attempt))
         now = self._measure(attempt, trusts_saved=False)
-        now = now._replace(sandbox=replace(now.sandbox, is_being_read=self._is_being_read(attempt)))
         self._known[str(attempt)] = now
         return before is not None and before.sandbox == now.sandbox
 
@@ -108,21 +105,20 @@ class SandboxUsage:
         sandbox = EndedSandbox(
             name=str(attempt),
             job=attempt.replica.job,
+            replica=attempt.replica.index,
+            attempt=attempt.attempt,
             job_name=str(content.get("job_name") or attempt.replica.job),
             user=str(content.get("user") or ""),
             ended_at_utc=self._sandboxes.ended_at_utc(attempt),
             size=Size(usage.files.bytes + logs[0], usage.files.inodes + logs[1]),
             logs=Size(*logs),
             packages=Size() if str(attempt) in self._with_irremovable_packages else usage.packages,
+            is_being_read=self._is_being_read(attempt),
         )
         return _Measured(sandbox, time.monotonic(), has_link=(path / _WORK).is_symlink())
 
     def _is_being_read(self, attempt: AttemptId) -> bool:
-        try:
-            with without_readers(self._sandboxes.path(attempt)):
-                return False
-        except OSError as error:
-            return isinstance(error, BlockingIOError)
+        return str(attempt) in self._sandboxes.transfers
 
     def remove(self, attempt: AttemptId, *, keeps_logs: bool) -> None:
         """Remove a sandbox, or only its job's files, unless a copy has just begun. Then call `remove_unowned`."""
@@ -130,7 +126,7 @@ class SandboxUsage:
         self._known.pop(str(attempt), None)
         remove_tree(path / _REMOVED)  # what a crash has left
         try:
-            with without_readers(path):
+            with self._sandboxes.transfers.excluded_from(path.name):
                 _detach_work(path)
         except BlockingIOError:
             return
@@ -150,7 +146,7 @@ class SandboxUsage:
         path = self._sandboxes.path(attempt)
         self._known.pop(str(attempt), None)
         saved_usage.discard(path)
-        # Holding the lock would make a copy of the results fail, and a copy skips environments.
+        # A copy that begins meanwhile need not wait, because it skips environments.
         if self._is_being_read(attempt):
             return
         with suppress(OSError), saved_usage.keeping_time(path):

@@ -36,6 +36,7 @@ from gpulayer.runtime.process.sandbox_account import account_in, hand_over
 from gpulayer.runtime.storage.job_caches import Fate, JobCaches
 from gpulayer.runtime.storage.removal import usage_below
 from gpulayer.runtime.storage.setup_cache import SetupCache
+from gpulayer.runtime.storage.transfers import Transfers
 from gpulayer.shim import linux, notes
 from gpulayer.shim.account import Account, parse_account
 
@@ -59,7 +60,8 @@ def attempt_id(name: str) -> AttemptId | None:
 class Sandboxes:
     def __init__(self, data_dir: Path) -> None:
         self.root = data_dir / "sandboxes"
-        self.reused = ReusedDirectories(self.root)
+        self.transfers = Transfers()
+        self.reused = ReusedDirectories(self.root, self.transfers)
         self.setups = SetupCache(self.root)
         self.caches = JobCaches(self.root)
         self.states: dict[AttemptId, SandboxState] = {}

@@ -154,7 +154,8 @@ class NodeReplica(TypedDict):
 
 class DiskPartJson(TypedDict):
     name: Annotated[
-        str, doc("running, checkpoints, arriving, kept, results, uploads, weights, setups, caches, bundles or other.")
+        str,
+        doc("running, checkpoints, arriving, kept, needed, results, uploads, weights, setups, caches, bundles, other."),
     ]
     used_mib: Count
     freeable_mib: Annotated[Count, doc("How much of it the node removes if the disk runs short.")]

@@ -12,6 +12,7 @@ from gpulayer.core.disk import results
 from gpulayer.core.disk.budget import choose, expired
 from gpulayer.core.disk.items import Cost, Size
 from gpulayer.core.disk.levels import Space
+from gpulayer.core.disk.needed_files import Need
 from gpulayer.core.disk.results import Standing, Standings, local_result_of, over_limit, result_of, too_many
 from gpulayer.core.leader import forgetting
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
@@ -84,7 +85,8 @@ def local_result(*, days=2):
         (3.1, [result(days=400)], False),
         (2, [result(days=0.9)], False),
         (2, [local_result(days=0.9)], False),
-        (2, [result(is_awaited=True)], False),
+        (0.5, [result(needs=(Need("input"),))], False),
+        (0.5, [result(is_awaited=True)], False),
         (2, [result(gib=0.5)], False),
         (0.5, [result(kept_at_utc=0)], False),
         (0.5, [result(has_leader=False)], False),
@@ -168,6 +170,7 @@ READER = replace(batch("live"), after=("j-oldest",), inputs=(Input(name="oldest"
         (3, False, batch("live"), []),
         (1, True, batch("live"), ["j-middle"]),
         (2, False, READER, ["j-middle"]),
+        (0, False, READER, ["j-middle", "j-newest"]),
         (2, False, batch("live", workdir="/data/sandboxes/j-oldest.0.1/work"), ["j-middle"]),
     ],
 )

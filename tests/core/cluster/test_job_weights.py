@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.model_access import old_weights_warning
-from gpulayer.core.disk.results import awaited_jobs
+from gpulayer.core.disk.needed_files import needed_files
 from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model
 from gpulayer.files.weight_scan import means_job_path
 from gpulayer.model.errors import InvalidRequest
@@ -65,9 +65,13 @@ class Site(Cluster):
 
 def test_a_placeholder_keeps_its_revision_and_may_become_a_group():
     site = Site(AWAITED)
-    assert (site.tuned.waiting_replicas(), site.tuned.newest_revision, awaited_jobs(site.state)) == ([], 1, {"j-train"})
+    assert (site.tuned.waiting_replicas(), site.tuned.newest_revision, {*needed_files(site.state)}) == (
+        [],
+        1,
+        {"j-train"},
+    )
     site.do(site.settlement(replace(model(NEW), nodes=2)))
-    assert (site.tuned.waiting_replicas(), site.tuned.revision, awaited_jobs(site.state)) == ([0, 1], 1, set())
+    assert (site.tuned.waiting_replicas(), site.tuned.revision, needed_files(site.state)) == ([0, 1], 1, {})
 
 
 @pytest.mark.parametrize(("weights", "revision"), [(NEW, 3), (OLD, 2)])

@@ -10,6 +10,7 @@ from gpulayer.core.disk import results
 from gpulayer.core.disk.budget import Shortage, choose, expired, removable
 from gpulayer.core.disk.items import Cost, Size
 from gpulayer.core.disk.levels import Space
+from gpulayer.core.disk.needed_files import Need
 from gpulayer.core.disk.report import report_of
 from gpulayer.core.disk.results import (
     FORGOTTEN_SECONDS,
@@ -73,12 +74,12 @@ def test_a_growing_sandbox_displaces_only_its_owner_and_those_who_hold_more():
     assert gone([replace(running, growing=Size()), *items[1:]], 36) == ["bob-1", "ann-1"]
 
 
-def test_a_fresh_or_awaited_result_goes_only_in_an_urgent_shortage_and_shields_smaller_owners():
-    items = [item("ann-1", 30, at=1, is_awaited=True), item("ann-2", 30, at=2, is_fresh=True), item("bob-1", 20)]
+def test_a_fresh_result_goes_only_in_an_urgent_shortage_and_shields_smaller_owners():
+    items = [item("ann-1", 30, at=1, is_fresh=True), item("ann-2", 30, at=2, is_fresh=True), item("bob-1", 20)]
     assert (gone(items, 10, least=0), gone(items, 10, least=1), gone(items, 40, least=1)) == (
         [],
-        ["ann-2"],
-        ["ann-2", "ann-1"],
+        ["ann-1"],
+        ["ann-1", "ann-2"],
     )
     assert gone([*items, item("ann-0", 30)], 10, least=0) == ["ann-0"]
     assert gone(items[:1], 10, least=0) == []
@@ -149,18 +150,19 @@ def test_a_node_is_full_of_kept_results_only_if_they_are_the_cause(kept_mib, res
 @pytest.mark.parametrize(
     ("standing", "is_being_read", "expected"),
     [
-        (None, False, (Cost.FORGOTTEN, "user", False, False)),
-        (Standing(), False, (Cost.RESULT, "user", True, False)),
-        (Standing("ann", is_live_service=True), False, (Cost.RESULT, "ann", False, False)),
-        (Standing("ann", is_awaited=True), True, (Cost.IN_USE, "ann", True, True)),
-        (Standing("ann", kept_at_utc=1.0), False, (Cost.KEPT, "ann", True, False)),
+        (None, False, (Cost.FORGOTTEN, "user", False)),
+        (Standing(), False, (Cost.RESULT, "user", True)),
+        (Standing("ann", is_live_service=True), False, (Cost.RESULT, "ann", False)),
+        (Standing("ann", is_awaited=True), False, (Cost.NEEDED, "ann", True)),
+        (Standing("ann"), True, (Cost.NEEDED, "ann", True)),
+        (Standing("ann", kept_at_utc=1.0), False, (Cost.KEPT, "ann", True)),
     ],
 )
 def test_a_sandbox_is_worth_what_the_leader_knows_of_its_job(standing, is_being_read, expected):
     ended = replace(sandbox("a", at=1e6), user="user", is_being_read=is_being_read)
     standings = Standings({"a": standing} if standing else {})
     found = result_of(ended, standings, 1e6 + results.FRESH_SECONDS - 1)
-    assert (found.cost, found.owner, found.is_fresh, found.is_awaited) == expected
+    assert (found.cost, found.owner, found.is_fresh) == expected
     assert not result_of(ended, standings, 1e6 + results.FRESH_SECONDS).is_fresh
 
 
@@ -172,7 +174,8 @@ def test_the_standing_of_a_service_follows_its_release_and_its_end():
     cluster.do(KeepResults(job="j-web", kept=False))
     assert standing_of(cluster.state, cluster.job()) == Standing("ann", is_live_service=True)
     cluster.do(StopJob(job="j-web", reason=CANCELLED))
-    assert standing_of(cluster.state, cluster.job(), {"j-web"}) == Standing("ann", is_awaited=True)
+    needs = (Need("input", "report"),)
+    assert standing_of(cluster.state, cluster.job(), needs) == Standing("ann", is_awaited=True, needs=needs)
 
 
 @pytest.mark.parametrize(
@@ -232,12 +235,3 @@ def test_no_more_goes_than_all_shortages_need_together(shortages, up_to, names, 
 )
 def test_a_surplus_saves_only_the_last_owners_results_and_logs(older, last_cost, expected):
     assert gone([older, item("ann-2", 10, last_cost, logs=Size(3, 0))], older.size.bytes + 6) == expected
-
-
-@pytest.mark.parametrize(("slurm", "requeues", "awaited"), [(True, 1, {"j-a"}), (True, 0, set()), (False, 1, set())])
-def test_a_requeued_slurm_job_awaits_its_own_files(slurm, requeues, awaited):
-    cluster = Shared()
-    cluster.submit("ann", batch("a", replicas=2, slurm=slurm))
-    job = cluster.job("j-a")
-    job = replace(job, replicas=(replace(job.replica(0), requeues=requeues), job.replica(1)))
-    assert results.awaited_jobs(replace(cluster.state, jobs={job.id: job})) == awaited

@@ -7,7 +7,8 @@ from gpulayer.core.cluster.commands import KeepResults, StopJob
 from gpulayer.core.disk.arrivals import ArrivalCosts, Claim
 from gpulayer.core.disk.budget import Shortage, choose
 from gpulayer.core.disk.items import Cost, Size
-from gpulayer.core.disk.results import OLD_SECONDS, Standing, Standings, items_of_sandbox, may_lose_environment
+from gpulayer.core.disk.needed_files import Need, needed_files
+from gpulayer.core.disk.results import OLD_SECONDS, Standing, Standings, items_of_sandbox, standing_of
 from gpulayer.core.placement.plan import plan
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.core.weights.last_copies import last_copies
@@ -32,7 +33,7 @@ def test_a_last_copy_goes_between_old_and_new_results_and_only_if_that_helps():
 
 
 def test_an_old_result_stays_if_it_is_an_input_or_need_not_go():
-    assert gone([replace(OLD, is_awaited=True), LAST], 10) == ["llm"]
+    assert gone([replace(OLD, cost=Cost.NEEDED), LAST], 10) == ["llm"]
     assert gone([OLD, item("llm", 50, Cost.LAST_COPY)], 20) == ["llm"]
     assert gone([OLD, item("ann-new", 50)], 20) == ["ann-new"]
 
@@ -48,7 +49,7 @@ def test_a_flood_takes_no_old_result_of_a_smaller_owner():
     ("standings", "is_being_read", "expected"),
     [
         (Standings({"a": Standing(may_lose_environment=True)}), False, {Cost.RESULT: 3, Cost.ENVIRONMENT: 7}),
-        (Standings({"a": Standing(may_lose_environment=True)}), True, {Cost.IN_USE: 10}),
+        (Standings({"a": Standing(may_lose_environment=True)}), True, {Cost.NEEDED: 10}),
         (Standings({"a": Standing()}), False, {Cost.RESULT: 10}),
         (Standings(), False, {Cost.FORGOTTEN: 10}),
         (None, False, {Cost.IN_USE: 10}),
@@ -66,10 +67,11 @@ def test_the_leader_consents_for_ended_jobs_and_tasks_that_nothing_needs():
     cluster.do(
         *(StopJob(job=f"j-{spec.name}", reason=CANCELLED) for spec in ended), KeepResults(job="j-kept", kept=True)
     )
-    assert {job.name for job in cluster.state.jobs.values() if may_lose_environment(job, {"j-input"})} == {
-        "plain",
-        "sweep",
+    needed = {**needed_files(cluster.state), "j-input": [Need("input")]}
+    standings = {
+        job.name: standing_of(cluster.state, job, needed.get(id, ())) for id, job in cluster.state.jobs.items()
     }
+    assert {name for name, each in standings.items() if each.may_lose_environment} == {"plain", "sweep"}
 
 
 def with_capabilities(state, id, **changes):
@@ -117,7 +119,7 @@ def test_a_batch_prefers_a_disk_with_room_but_does_not_wait_for_one(spec, nodes)
     assert [each.node for each in plan(state, {}).placements] == nodes
 
 
-@pytest.mark.parametrize("other", [LAST, item("ann-new", 10), item("ann-input", 10, is_old=True, is_awaited=True)])
+@pytest.mark.parametrize("other", [LAST, item("ann-new", 10), item("ann-input", 10, Cost.NEEDED, is_old=True)])
 def test_a_writer_may_be_limited_to_old_results(other):
     def victims(amount):
         choice = choose([OLD, other], [Shortage(cause="space", unit="bytes", amount=amount)], Cost.OLD_RESULT)

@@ -3,9 +3,9 @@
 import pytest
 
 import gpulayer as gl
-from gpulayer.runtime.process.reused_directories import kept_in_place
 from tests.accounts import UserOf
-from tests.integration.small_disks import MIB, has_files, result
+from tests.integration.daemon import wait_for
+from tests.integration.small_disks import MIB, has_files, result, stalled_copy
 
 
 def colleague(node, name):
@@ -74,11 +74,18 @@ def test_the_filters_also_apply_to_jobs_that_were_pruned_before_a_restart(daemon
     client = daemon.restart9().client()
     assert client.prune(free=True, state="failed") == client.prune(free=True, older_than=3600) == []
     assert client.prune([], free=True) == []
-    with kept_in_place(work_of(daemon, job)):  # as during a copy
-        assert daemon.cli("job", "prune", "--free", "train").returncode == 1
-    assert has_files(daemon, job)
     client.prune("train", free=True)
     assert (has_files(daemon, job), has_files(daemon, other)) == (False, True)
+
+
+@pytest.mark.full
+def test_free_spares_a_result_while_it_is_being_copied(daemon):
+    job = result(daemon.client(), "train", 20)
+    with stalled_copy(daemon, job):
+        assert daemon.cli("job", "prune", "--free", "train").returncode == 1
+    assert has_files(daemon, job)
+    wait_for(lambda: daemon.cli("job", "prune", "--free", "train").returncode == 0)
+    assert not has_files(daemon, job)
 
 
 @pytest.mark.full

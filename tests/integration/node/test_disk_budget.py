@@ -11,12 +11,11 @@ import pytest
 import gpulayer as gl
 from gpulayer.core.disk.schedule import CHANGED_SECONDS
 from gpulayer.node.disk.keeper import POLL_SECONDS
-from gpulayer.runtime.process.reused_directories import kept_in_place
 from tests.client.peers import port_of
 from tests.fakes.webhook import Receiver
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
-from tests.integration.small_disks import MIB, events, has_files, leave_free, result
+from tests.integration.small_disks import MIB, events, has_files, leave_free, result, stalled_copy
 from tests.integration.small_disks import small_disks as small_disks
 
 
@@ -257,7 +256,7 @@ def test_the_sandboxes_of_a_forgotten_job_expire_with_an_event(daemon):
 
 
 @pytest.mark.full
-def test_a_fresh_result_stays_until_the_shortage_is_urgent_and_an_input_goes_last(small_disks):
+def test_a_fresh_result_stays_until_the_shortage_is_urgent_and_an_input_even_then(small_disks):
     node = small_disks()[1]
     ann = client_of(node, "ann")
     needed, scratch = result(ann, "prepare", 20), result(ann, "scratch", 20)
@@ -276,10 +275,10 @@ def test_a_result_stays_while_it_is_being_copied_or_if_its_removal_would_free_no
     ann = client_of(node, "ann")
     copied, linked, emptied, last = (result(ann, name, 20) for name in ("copied", "linked", "emptied", "last"))
     wait_for(lambda: parts(node).get("results") == (80, 80))
-    work = {each: node.data_dir / "sandboxes" / f"{each.id}.0.1" / "work" for each in (copied, linked, emptied)}
+    work = {each: node.data_dir / "sandboxes" / f"{each.id}.0.1" / "work" for each in (linked, emptied)}
     os.link(work[linked] / "model", node.data_dir / "elsewhere")
     (work[emptied] / "model").unlink()
-    with kept_in_place(work[copied]):
+    with stalled_copy(node, copied):
         leave_free(node, 13)
         wait_for(lambda: not has_files(node, last))
     assert [has_files(node, each) for each in (copied, linked, emptied)] == [True] * 3

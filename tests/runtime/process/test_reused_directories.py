@@ -11,7 +11,6 @@ import pytest
 
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.process import reused_directories
-from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.process.sandbox_usage import SandboxUsage
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from tests.runtime.process.attempts import DAY, an_attempt, remove_ended
@@ -75,7 +74,7 @@ def test_a_crash_right_after_the_takeover_keeps_the_new_owner(sandboxes: Sandbox
 
 def test_a_directory_is_not_taken_during_a_copy(sandboxes: Sandboxes) -> None:
     first = start(sandboxes, A)
-    with kept_in_place(sandboxes.work(A)):
+    with sandboxes.transfers.holding([str(A)]):
         assert start(sandboxes, B) != first
     assert start(sandboxes, C, B) == first
 

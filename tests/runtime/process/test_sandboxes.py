@@ -13,7 +13,6 @@ import pytest
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.process import sandbox_usage
-from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.process.sandbox_usage import SandboxUsage
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
 from gpulayer.runtime.storage.own_files import has_left_no_files
@@ -178,7 +177,7 @@ def test_only_installed_packages_go_with_an_environment(tmp_path: Path) -> None:
     (work / "hollow/lib").symlink_to(tmp_path / "outside/lib")
     assert usage.survey(())[0][0].packages.bytes == 20 * 2**16
 
-    with kept_in_place(work):
+    with sandboxes.transfers.holding([str(attempt)]):
         usage.remove_environments(attempt)
     assert packages.exists()
     usage.remove_environments(attempt)

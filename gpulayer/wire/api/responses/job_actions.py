@@ -72,9 +72,14 @@ class PrunedJobJson(Named):
     unanswered: Annotated[list[str], doc("Up to 10 nodes that may have files of the job, and have not answered.")]
 
 
+class StayingJobJson(Named):
+    needed_by: Annotated[str, doc("The name of a job that needs its files.")]
+
+
 class PrunedJson(TypedDict):
     jobs: list[Named]
     details: Annotated[list[PrunedJobJson], doc("The same jobs, with their owners and files.")]
+    staying: NotRequired[Annotated[list[StayingJobJson], doc("The selected jobs that stay for another job.")]]
 
 
 class HeldJson(Named):

@@ -1,15 +1,17 @@
-"""Which files of ended jobs a prune must leave, and which nodes it must ask."""
+"""Which files must stay, which of them a prune must leave, and which nodes it must ask."""
 
 import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.dependencies import pending_for
-from gpulayer.core.disk.pruning import ended_job, may_have_run_on
-from gpulayer.core.views.needed_files import awaited_sources, live_inputs, needed_files, used_by_live_jobs
+from gpulayer.core.disk.needed_files import Need, Place, needed_files
+from gpulayer.core.disk.pruning import ended_job, may_have_run_on, shared_files
+from gpulayer.core.leader.forgetting import LOST_NODES_KEPT_SECONDS, overdue
 from gpulayer.model.jobs.inputs import Input
+from gpulayer.model.jobs.replica import Saved
 from gpulayer.model.state.cluster import Tasks
 from tests.core.cluster.states import batch, service
-from tests.core.sketch import ENDED, NOW, job, state
+from tests.core.sketch import ENDED, NOW, job, node, state
 
 OLD = job(batch("old", reuse="cache"), **ENDED)
 SANDBOX = "/data/sandboxes/j-old.0.1"
@@ -19,7 +21,15 @@ PENDING = pending_for(state(), service(weights=("job://j-old/out",)), 2)
 
 
 def needed(pruned, *others):
-    return needed_files(state(*pruned, *others), [ended_job(each) for each in pruned])
+    cluster = state(*pruned, *others)
+    by_live_jobs = {
+        id: needs[0].by for id, needs in needed_files(cluster).items() if id in {each.id for each in pruned}
+    }
+    return shared_files(cluster, [ended_job(each) for each in pruned]) | by_live_jobs
+
+
+def causes(*jobs):
+    return {id: [need.cause for need in needs] for id, needs in needed_files(state(*jobs)).items()}
 
 
 @pytest.mark.parametrize(
@@ -55,9 +65,38 @@ def test_a_job_that_worked_in_the_directory_of_another_stays_listed(workdir):
 
 def test_the_whole_chain_of_resumed_jobs_is_in_use():
     chain = state(OLD, job(batch("second"), resumes="j-old", **ENDED), job(batch(), resumes="j-second"))
-    assert live_inputs(chain) == used_by_live_jobs(chain) == {"j-old", "j-second"}
-    assert live_inputs(state(job(WITH_INPUT))) == {"j-old"}
-    assert awaited_sources(state(job(batch()), job(service(), pending=PENDING))) == {"j-old": "web"}
+    assert set(needed_files(chain)) == {"j-old", "j-second"}
+    assert causes(job(WITH_INPUT)) == {"j-old": ["input"]}
+    assert causes(job(batch()), job(service(), pending=PENDING)) == {"j-old": ["weights"]}
+
+
+@pytest.mark.parametrize(
+    ("spec", "attempts", "is_needed"),
+    [
+        (batch("a"), 1, True),
+        (batch("a"), 3, True),
+        (service("a", movable=True), 1, True),
+        (service("a", movable=True), 2, False),
+    ],
+)
+def test_a_requeued_replica_needs_only_the_sandbox_that_it_starts_from(spec, attempts, is_needed):
+    requeued = job(spec, replica={"attempts": attempts, "requeued_from": Saved(node="b", attempt=1)})
+    expected = {"j-a": [Need("requeue", "a", (Place("b", 0, 1),))]}
+    assert needed_files(state(requeued)) == (expected if is_needed else {})
+    assert needed_files(state(replace(requeued, **ENDED))) == {}
+
+
+def test_a_checkpoint_is_needed_in_its_sandbox_but_not_as_a_spare_copy():
+    saves = (Saved(node="a", attempt=2), Saved(node="b", attempt=2, serial=7))
+    (need,) = needed_files(state(job(batch(checkpoint="ck"), replica={"checkpoints": saves})))["j-train"]
+    assert (need.places, need.covers(0, 2), need.covers(0, 1)) == ((Place("a", 0, 2),), True, False)
+
+
+@pytest.mark.parametrize(("reader", "removed"), [(batch(), ("b",)), (WITH_INPUT, ())])
+def test_a_node_that_was_lost_long_ago_stays_while_it_has_needed_files(reader, removed):
+    lost = node("b", lost_at_utc=NOW - LOST_NODES_KEPT_SECONDS)
+    cluster = state(lost, job(batch("old"), replica={"last_node": "b"}, **ENDED), job(reader))
+    assert overdue(cluster).nodes == removed
 
 
 def test_the_earlier_run_of_an_array_stays_as_long_as_its_rerun():
@@ -67,7 +106,7 @@ def test_the_earlier_run_of_an_array_stays_as_long_as_its_rerun():
     assert needed([first], rerun) == {"j-first": "old"}
     assert needed([first, rerun]) == {}
     assert set(needed([first, rerun], job(WITH_INPUT))) == {"j-first", "j-old"}
-    assert live_inputs(state(first, rerun, job(WITH_INPUT))) == {"j-first", "j-old"}
+    assert set(causes(first, rerun, job(WITH_INPUT))) == {"j-first", "j-old"}
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,162 @@
+"""Answer the question "may these files go?" for everything that deletes or abandons files. Pure.
+
+For example, `report` was submitted with `--after train:out`. Until `report` has ended, `needed_files` returns a Need
+for `train`. A full disk then spares the sandboxes of `train`, `job prune` leaves the job listed, and `leave` says where
+its files stay.
+
+    cause        the files are
+    kept         the results of a job that its owner keeps
+    input        named by a live job, with --after JOB:PATH or as a path in its command, variables or --workdir
+    weights      yet to be stored as the weights of a model
+    resume       the checkpoint of an ended job, from which a live job resumes
+    checkpoint   the latest checkpoint of a live job
+    requeue      those with which a requeued replica starts again
+
+Only a node knows which of its sandboxes are being read. It adds that cause, `transfer` (results.py).
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple, TypeAlias
+
+from msgspec import Struct
+
+from gpulayer.core.cluster import checkpoints
+from gpulayer.core.results import plan_of
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.jobs.replica import Saved
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
+
+SANDBOX_PATH = re.compile(r"/(j-[a-z0-9]{1,32})\.[0-9*]")
+
+_REASONS = {
+    "kept": "kept by its owner",
+    "input": "an input of {by}",
+    "weights": "the weights of {by}",
+    "resume": "the checkpoint of {by}",
+    "checkpoint": "its checkpoint",
+    "requeue": "the files of its next attempt",
+    "transfer": "being copied",
+}
+
+
+class Place(NamedTuple):
+    """One sandbox of a job."""
+
+    node: NodeId
+    replica: int
+    attempt: int
+
+
+class Need(Struct, frozen=True, omit_defaults=True):
+    """A reason why files of a job must stay."""
+
+    cause: str
+    """No Literal, because a node must also respect the causes of a later release's leader."""
+    by: str = ""
+    """The name of the job that needs them."""
+    places: tuple[Place, ...] | None = None
+    """None for all of the job's sandboxes."""
+
+    @property
+    def reason(self) -> str:
+        return _REASONS.get(self.cause, "needed").format(by=self.by or "a live job")
+
+    def covers(self, replica: int, attempt: int) -> bool:
+        return self.places is None or any((each.replica, each.attempt) == (replica, attempt) for each in self.places)
+
+
+Needs: TypeAlias = Mapping[JobId, Sequence[Need]]
+
+
+def needed_files(state: ClusterState) -> Needs:
+    """Return the jobs whose files must stay, each with the reasons. The files of all other jobs may go."""
+    found = defaultdict[JobId, list[Need]](list)
+    for job in state.jobs.values():
+        if job.is_kept:
+            found[job.id].append(Need("kept", job.name))
+
+    # A thousand jobs may have one input. The first of them stands for all.
+    sources: dict[tuple[JobId, str], Need] = {}
+    for job in state.live_jobs():
+        for id, cause in _sources_of(job):
+            sources.setdefault((id, cause), Need(cause, job.name))
+        for id, need in _sandboxes_needed_by(state, job):
+            found[id].append(need)
+
+    runs = earlier_runs(state, {id for id, _ in sources})
+    for (id, _), need in sources.items():
+        for each in (id, *runs.get(id, ())):
+            found[each].append(need)
+    return dict(found)
+
+
+def nodes_with(job: Job, need: Need) -> set[NodeId]:
+    """Return the nodes that are known to have these files. The state forgets the nodes of most tasks of an array."""
+    if need.places is not None:
+        return {each.node for each in need.places}
+    recorded = (*job.replicas, *(job.tasks.records if job.tasks else ()))
+    return {each.last_node for each in recorded if each.last_node is not None}
+
+
+def earlier_runs(state: ClusterState, jobs: Iterable[JobId]) -> dict[JobId, list[JobId]]:
+    """Return the earlier runs that complete the results of each array among `jobs`."""
+    arrays = [state.jobs[id] for id in jobs if id in state.jobs and state.jobs[id].tasks is not None]
+    if not arrays:
+        return {}
+    # A plan searches all jobs, and most arrays have run only once.
+    namesakes = Counter(job.name for job in state.jobs.values())
+    rerun = (job for job in arrays if namesakes[job.name] > 1)
+    return {job.id: [run.job for run in plan_of(state, job).runs if run.job != job.id] for job in rerun}
+
+
+def paths_of(job: Job) -> str:
+    """Return the text in which a job may name a path that it depends on."""
+    texts = [job.spec.workdir or ""]
+    if job.is_live:
+        texts += job.spec.argv
+        texts += [value for _, value in job.spec.env]
+    return "\n".join(texts)
+
+
+def _sources_of(job: Job) -> Iterator[tuple[JobId, str]]:
+    """Yield the jobs of which a live job may read any sandbox, each with the cause."""
+    for id in job.pending.sources if job.pending else ():
+        yield id, "weights"
+    for each in job.spec.inputs:
+        yield JobId(each.job), "input"
+    for id in SANDBOX_PATH.findall(paths_of(job)):
+        yield JobId(id), "input"
+
+
+def _sandboxes_needed_by(state: ClusterState, job: Job) -> Iterator[tuple[JobId, Need]]:
+    saves = [(replica.index, each) for replica in job.replicas for each in checkpoints.needed(job, replica)]
+    if own := _places_of(saves, writer=None):
+        yield job.id, Need("checkpoint", job.name, own)
+
+    # The whole chain stays listed, because a job that never saved passes on the checkpoint that it was given.
+    heir: Job | None = job
+    while heir is not None and heir.resumes is not None:
+        yield heir.resumes, Need("resume", job.name, _places_of(saves, writer=heir.resumes))
+        heir = state.jobs.get(heir.resumes)
+
+    requeued = [(each.index, saved) for each in job.replicas if (saved := _requeued_from(job, each)) is not None]
+    if requeued:
+        yield job.id, Need("requeue", job.name, _places_of(requeued, writer=None))
+
+
+def _places_of(saves: Iterable[tuple[int, Saved]], writer: JobId | None) -> tuple[Place, ...]:
+    """Return the sandboxes among the saves. A save with a serial number is a spare copy."""
+    in_sandboxes = ((index, each) for index, each in saves if each.job == writer and not each.serial)
+    return tuple(sorted(Place(each.node, index, each.attempt) for index, each in in_sandboxes))
+
+
+def _requeued_from(job: Job, replica: Replica) -> Saved | None:
+    saved = replica.requeued_from
+    if saved is None or job.spec.kind == "batch":
+        return saved
+    # Only a service's very next attempt starts with those files (core/cluster/requeues.py).
+    return saved if saved.attempt == replica.attempts else None
