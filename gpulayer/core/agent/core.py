@@ -10,6 +10,8 @@ Invariants:
   replicas are still adopted, and services restart according to their policy (P10). After ServeAlone, that includes
   the services that ended with the host.
 - Other attempts found at startup are left alone, and their events tracked, until the assignments are current.
+- A stop is final. Only a log that has gone back in time, as after a restore, asks for a stopped attempt again. A
+  service's attempt is then refused, so the leader places a new one. A batch's is never executed again (P4).
 """
 
 from __future__ import annotations
@@ -26,9 +28,9 @@ from gpulayer.core.base import Tick
 from gpulayer.core.replica import drain, life_state, life_status, lifecycle
 from gpulayer.core.replica import messages as msg
 from gpulayer.core.replica.life_state import Lifecycle
-from gpulayer.core.replica.reasons import unkillable
+from gpulayer.core.replica.reasons import STOPPED_BEFORE, unkillable
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.model.jobs.replica import Exit, Reason, ReplicaStatus
+from gpulayer.model.jobs.replica import Exit, Outcome, Reason, ReplicaStatus
 from gpulayer.model.units import NEVER, Instant
 
 # A commit takes milliseconds and an election up to two seconds, so a report is lost by then. Repeating it is harmless.
@@ -63,6 +65,16 @@ class _Leftover(Struct, frozen=True, kw_only=True):
     run: int
     pid: int | None
     pids_unkillable: tuple[int, ...] = ()
+
+
+class _Closed(Struct, frozen=True, kw_only=True):
+    """What is remembered of an attempt that has ended and is no longer assigned."""
+
+    history: tuple[tuple[Instant, str], ...] = ()
+    outcome: Outcome | None = None
+    """Set if it has ended by itself under this daemon."""
+    found: msg.FoundAttempt | None = None
+    """Set if it had already ended when this daemon started."""
 
 
 class _Found(Struct, frozen=True, kw_only=True):
@@ -116,7 +128,7 @@ class Agent:
     _found: dict[AttemptId, _Found] | None = field(default=None, init=False)
     _attempts: dict[AttemptId, _Attempt] = field(default_factory=dict, init=False)
     _leftovers: dict[AttemptId, _Leftover] = field(default_factory=dict, init=False)
-    _closed: dict[AttemptId, tuple[tuple[Instant, str], ...]] = field(default_factory=dict, init=False)
+    _closed: dict[AttemptId, _Closed] = field(default_factory=dict, init=False)
 
     @property
     def has_begun(self) -> bool:
@@ -197,7 +209,7 @@ class Agent:
     def history(self, attempt: AttemptId) -> tuple[tuple[Instant, str], ...]:
         """Return an attempt's history, oldest first. It is empty for an unknown attempt."""
         entry = self._attempts.get(attempt)
-        return entry.life.history if entry is not None else self._closed.get(attempt, ())
+        return entry.life.history if entry is not None else self._closed.get(attempt, _Closed()).history
 
     def check(self) -> None:
         """Assert the invariants that hold between steps."""
@@ -222,18 +234,20 @@ class Agent:
         for attempt_id in sorted(self._attempts.keys() - self._orders.keys()):
             effects += self._unordered(attempt_id, now)
         for attempt_id in sorted(self._found.keys() - self._orders.keys()):
-            effects += self._end_leftover(self._found.pop(attempt_id).at_now(now))
+            effects += self._end_leftover(self._found.pop(attempt_id).at_now(now), now)
         for attempt_id, order in sorted(self._orders.items()):
             attempt = self._attempts.get(attempt_id)
-            if attempt is not None:
+            if attempt is not None and _has_been_given_up(attempt, order):
+                effects += self._unordered(attempt_id, now)  # the order is answered once its processes are gone
+            elif attempt is not None:
                 effects += self._ordered_again(attempt, order, now)
             elif attempt_id in self._leftovers:
-                pass  # refused once its processes are gone
+                pass  # answered once its processes are gone
             elif attempt_id in self._found:
                 here = self._found.pop(attempt_id).at_now(now)
                 effects += self._enter(order, lifecycle.adopt(order, here, now, advertise=self.advertise), now)
             elif attempt_id in self._closed:
-                effects += self._refuse(order, now)
+                effects += self._answer_closed(order, now)
             else:
                 effects += self._enter(order, lifecycle.begin(order, now, advertise=self.advertise), now)
         return effects
@@ -246,10 +260,9 @@ class Agent:
         for attempt_id in sorted(found.keys() & orders.keys()):
             here = found[attempt_id].at_now(now)
             order = orders[attempt_id]
-            is_wanted = order.assignment.withdrawn is None and not order.outcome_known
             # Adopt only live runs. An ended one may have been released and rescheduled before this daemon started, and
             # cleaning up after a dead shim would be a stop.
-            if here.last is None or not here.last.alive or not here.shim_alive or not is_wanted:
+            if here.last is None or not here.last.alive or not here.shim_alive or not _is_wanted(order):
                 continue
             if here.last.is_setup:
                 continue  # its success would start the command
@@ -268,11 +281,19 @@ class Agent:
             effects += self._enter(order, lifecycle.adopt(order, here, now, advertise=self.advertise), now)
         return effects
 
-    def _refuse(self, order: msg.Order, now: Instant) -> list[msg.AgentEffect]:
-        """Fail an attempt that already ran here and whose outcome was not kept. A batch must not run twice (P4)."""
-        reason = Reason(code="interrupted", text="already stopped on this node while its assignment was unknown")
-        self._closed.pop(order.assignment.id, None)
-        return self._enter(order, lifecycle.refuse(order, reason, now, advertise=self.advertise), now)
+    def _answer_closed(self, order: msg.Order, now: Instant) -> list[msg.AgentEffect]:
+        """Answer the assignment of an attempt that has already ended here, without starting it."""
+        closed = self._closed.pop(order.assignment.id)
+        last = closed.found.last if closed.found is not None else None
+        has_ended_by_itself = last is not None and last.exit is not None and last.exit.ended_by == "itself"
+        if order.spec.kind == "service":
+            stepped = lifecycle.decline(order, STOPPED_BEFORE, now, advertise=self.advertise)
+        elif closed.found is not None and last is not None and has_ended_by_itself and not last.is_setup:
+            stepped = lifecycle.adopt(order, closed.found, now, advertise=self.advertise)
+        else:
+            outcome = closed.outcome or Outcome(result="failed", reason=STOPPED_BEFORE)
+            stepped = lifecycle.refuse(order, outcome, now, advertise=self.advertise)
+        return self._enter(order, stepped, now)
 
     def _ordered_again(self, attempt: _Attempt, order: msg.Order, now: Instant) -> list[msg.AgentEffect]:
         """Apply an update to an existing assignment. The lifecycle ignores repeated requests."""
@@ -307,8 +328,7 @@ class Agent:
         attempt = self._attempts[attempt_id]
         attempt.is_ordered = False
         if life_status.is_over(attempt.life):
-            self._close(attempt_id, attempt.life.history)
-            return []
+            return self._close(attempt_id, _closed(attempt.life), now)
         return self._deliver(attempt, msg.Withdrawn(reason=_NO_ORDER), now)
 
     # --- attempts -----------------------------------------------------------------------------------------------
@@ -334,7 +354,7 @@ class Agent:
         attempt.life, effects = lifecycle.step(attempt.life, event, now)
         emitted = self._emit(attempt, effects, now)
         if not attempt.is_ordered and life_status.is_over(attempt.life):
-            self._close(attempt.life.order.assignment.id, attempt.life.history)
+            emitted += self._close(attempt.life.order.assignment.id, _closed(attempt.life), now)
         return emitted
 
     def _emit(self, attempt: _Attempt, effects: Iterable[msg.ReplicaEffect], now: Instant) -> list[msg.AgentEffect]:
@@ -377,21 +397,23 @@ class Agent:
     def _report_due(attempt: _Attempt) -> Instant:
         return Instant(attempt.reported + REPORT_AGAIN_AFTER) if attempt.reported is not None else Instant(-math.inf)
 
-    def _close(self, attempt_id: AttemptId, history: tuple[tuple[Instant, str], ...]) -> None:
+    def _close(self, attempt_id: AttemptId, closed: _Closed, now: Instant) -> list[msg.AgentEffect]:
+        """Forget an attempt, and answer an assignment that has appeared while it was being stopped."""
         self._attempts.pop(attempt_id, None)
         self._leftovers.pop(attempt_id, None)
-        self._closed[attempt_id] = history
+        self._closed[attempt_id] = closed
         while len(self._closed) > CLOSED_MAX:
             del self._closed[next(iter(self._closed))]  # the oldest
+        order = (self._orders or {}).get(attempt_id)
+        return [] if order is None else self._answer_closed(order, now)
 
     # --- leftovers ----------------------------------------------------------------------------------------------
 
-    def _end_leftover(self, found: msg.FoundAttempt) -> list[msg.AgentEffect]:
+    def _end_leftover(self, found: msg.FoundAttempt, now: Instant) -> list[msg.AgentEffect]:
         last = found.last
         if last is None or last.gone:
-            if last is not None:
-                self._close(found.attempt, ())
-            return [_unordered_effect(found.attempt, msg.Discard())]
+            answer = [] if last is None else self._close(found.attempt, _Closed(found=found), now)
+            return [_unordered_effect(found.attempt, msg.Discard()), *answer]
         self._leftovers[found.attempt] = _Leftover(run=last.run, pid=last.pid if last.alive else None)
         announce = msg.Announce(
             kind="replica.stopping",
@@ -416,12 +438,10 @@ class Agent:
                 ended = msg.Announce(
                     kind="replica.ended", text="the unassigned run has stopped", data=(("run", str(run)),)
                 )
-                self._close(attempt_id, ())
                 effects: list[msg.AgentEffect] = [
                     _unordered_effect(attempt_id, effect) for effect in (ended, msg.Discard())
                 ]
-                order = self._orders.get(attempt_id) if self._orders is not None else None
-                return effects if order is None else effects + self._refuse(order, now)
+                return effects + self._close(attempt_id, _Closed(), now)
             case msg.Unkillable(run=run, pids=pids) if run == leftover.run and pids != leftover.pids_unkillable:
                 self._leftovers[attempt_id] = replace(leftover, pids_unkillable=pids)
                 return [
@@ -431,13 +451,35 @@ class Agent:
                 return []
 
 
+def _is_wanted(order: msg.Order) -> bool:
+    return order.assignment.withdrawn is None and not order.outcome_known
+
+
+def _has_been_given_up(attempt: _Attempt, order: msg.Order) -> bool:
+    """Return whether `order` asks for an attempt that cannot go on, although it has the same id."""
+    if not _is_wanted(order):
+        return False
+    was_told_to_stop = not attempt.is_ordered or not _is_wanted(attempt.order)
+    # A restored log counts attempts again from the backup's number, so it may use this one for another revision.
+    before = attempt.order.assignment
+    after = order.assignment
+    may_have_waited = before.awaits_files or after.awaits_files  # the end of that wait sets the time again
+    is_placed_anew = before.placed_at_utc != after.placed_at_utc and not may_have_waited
+    return was_told_to_stop or (order.spec.kind == "service" and is_placed_anew)
+
+
+def _closed(life: Lifecycle) -> _Closed:
+    outcome = life.phase.outcome if isinstance(life.phase, life_state.Ended) else None
+    is_its_own = outcome is not None and outcome.result in ("succeeded", "failed")
+    return _Closed(history=life.history, outcome=outcome if is_its_own else None)
+
+
 def _may_serve_alone(order: msg.Order, last: msg.FoundRun | None) -> bool:
     """A partition would have left exactly these running. The ranks of a group start only together."""
     spec = order.spec
-    is_wanted = order.assignment.withdrawn is None and not order.outcome_known
     may_run_twice = spec.kind == "service" and spec.restart != "never" and not spec.is_at_most_once
     has_ended_with_host = last is not None and not last.is_setup and last.exit is not None and last.exit.is_by_host
-    return is_wanted and may_run_twice and has_ended_with_host and not spec.has_groups
+    return _is_wanted(order) and may_run_twice and has_ended_with_host and not spec.has_groups
 
 
 def _unordered_effect(attempt: AttemptId, effect: msg.ReplicaEffect) -> msg.AttemptEffect:

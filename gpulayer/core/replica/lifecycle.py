@@ -37,7 +37,7 @@ from typing import TypeAlias, assert_never
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.replica import drain
+from gpulayer.core.replica import drain, reasons
 from gpulayer.core.replica import messages as msg
 from gpulayer.core.replica.life_state import (
     HISTORY_MAX,
@@ -94,7 +94,7 @@ from gpulayer.core.replica.transitions.stopping import (
     with_kill_time,
     with_save_limit,
 )
-from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.jobs.replica import Outcome, Reason
 from gpulayer.model.units import NEVER, Instant
 
 _OfTheAttempt: TypeAlias = (
@@ -107,6 +107,11 @@ _OfTheAttempt: TypeAlias = (
     | Tick
 )
 """The events that belong to no particular run."""
+
+# These stops follow a withdrawal, which is final. If the attempt is wanted afterwards, a backup has been restored.
+_GIVEN_UP = tuple(
+    f"stop:{why}" for why in ("cancelled", "replaced", "scaled_down", "moved", "node_drained", "preempted", "yielded")
+)
 
 
 def begin(order: msg.Order, now: Instant, *, advertise: str) -> Step:
@@ -151,6 +156,8 @@ def adopt(order: msg.Order, found: msg.FoundAttempt, now: Instant, *, advertise:
     withdrawn = order.assignment.withdrawn
     if withdrawn is not None:
         life = replace(life, phase=Stopping(process=process, reason=withdrawn, cancelled=True))
+    elif order.spec.kind == "service" and last.gone and exit_found(last).ended_by in _GIVEN_UP:
+        return decline(order, reasons.STOPPED_BEFORE, now, advertise=advertise)
     life, effects = on_exited(life, process, exit_found(last), now)
     if not last.gone and not found.shim_alive:
         effects.insert(0, sweep_run(last.run))
@@ -173,10 +180,16 @@ def release(order: msg.Order, found: msg.FoundAttempt | None, now: Instant, *, a
     return _finish_step(life, (life, list[msg.ReplicaEffect](stop)), now)
 
 
-def refuse(order: msg.Order, reason: Reason, now: Instant, *, advertise: str) -> Step:
-    """Fail an assignment without starting it, because it may have been executed before."""
+def refuse(order: msg.Order, outcome: Outcome, now: Instant, *, advertise: str) -> Step:
+    """End an assignment without starting it, because it may have been executed before."""
     life = Lifecycle(order=order, advertise=advertise, phase=Ended(outcome=None, gone=True))
-    return _finish_step(life, end_attempt(life, "failed", reason, None, gone=True), now)
+    return _finish_step(life, end_attempt(life, outcome.result, outcome.reason, outcome.exit, gone=True), now)
+
+
+def decline(order: msg.Order, reason: Reason, now: Instant, *, advertise: str) -> Step:
+    """Hand an assignment back to the leader, which places a new attempt. That counts as no failure."""
+    life = Lifecycle(order=order, advertise=advertise, phase=Ended(outcome=None, gone=True))
+    return _finish_step(life, end_declined(life, reason, ()), now)
 
 
 def step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:

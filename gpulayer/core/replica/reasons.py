@@ -13,6 +13,7 @@ from gpulayer.model.units import format_duration, format_size
 _NAMES_SHOWN = 5
 _SIGKILL = 9
 SHUT_DOWN = "stopped by a shutdown of its host"
+STOPPED_BEFORE = Reason(code="interrupted", text="already stopped on this node while its assignment was unknown")
 
 
 def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | None = None) -> Reason:

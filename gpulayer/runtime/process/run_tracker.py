@@ -17,6 +17,7 @@ import trio
 from gpulayer.core.cluster.commands import ReplicaReleased
 from gpulayer.core.replica import messages
 from gpulayer.core.replica.gpu_ids import UUID_REJECTED, GpuNames, rejects_uuid
+from gpulayer.core.replica.reasons import STOPPED_BEFORE
 from gpulayer.core.replica.start_errors import LINE_CHARS_MAX, has_driver_error
 from gpulayer.model.jobs.replica import Exit, Reason
 from gpulayer.runtime.process import adoption, orphans
@@ -103,7 +104,9 @@ class RunTracker:
                 hello = await link.hello(timeout_seconds=REPLY_SECONDS_MAX)
         if run.is_gone or run.is_started or run.is_orphaned:
             return  # the link's reader has already handled it
-        if hello.get("last_run") != run.number:
+        last_exit = hello.get("last_exit")
+        was_stopped = isinstance(last_exit, dict) and str(last_exit.get("ended_by")).startswith("stop:")
+        if hello.get("last_run") != run.number or (was_stopped and hello.get("run") is None):
             self._on_start_refused(run, error)
             return
         self._log.info("run.found", run=run.number)
@@ -121,6 +124,12 @@ class RunTracker:
         code = str(error.get("code"))
         node = self._services.node_name
         text = f"{error.get('message') or 'the shim gave no reason'} (on {node})"
+        order = self._services.order(self._context.id)
+        if code == "stale_run" and order is not None and order.spec.kind == "service":
+            # A restored backup has assigned an attempt that ended before this daemon started.
+            self.release_port(run)
+            self._emit(messages.StartRefused(run=run.number, reason=STOPPED_BEFORE))
+            return
         if code in ("busy", "stale_run"):
             # The shim may have executed the command, so the code must not invite a retry on another node (P4).
             reason = Reason(code="interrupted", text=text)

@@ -347,6 +347,68 @@ def test_a_batch_that_was_ended_as_a_leftover_is_not_executed_again_should_an_or
     ]
 
 
+def reports(table: Table) -> list[str]:
+    return [report.outcome.result for _, report in table.asked(Report)] + ["refused"] * len(table.asked(ReportRefused))
+
+
+@pytest.mark.parametrize(("spec", "expected"), [(SERVICE, "refused"), (BATCH, "failed")])
+@pytest.mark.parametrize("stop", ["withdrawn", "unassigned"])
+@pytest.mark.parametrize("restored", ["during the stop", "before the release", "later"])
+def test_a_stopped_attempt_that_a_restored_backup_assigns_again(spec, expected, stop, restored) -> None:
+    """A service gets a new attempt. Neither may end as cancelled, which nobody has asked for in the restored log."""
+    a = order(spec=spec)
+    table = Table(a)
+    table.tell(a, started())
+    table.orders(*([order(spec=spec, withdrawn=CANCELLED)] if stop == "withdrawn" else []))
+    stopped = RunExited(exit=Exit(run=1, signal=15, ended_by="stop:cancelled"))
+    if restored == "during the stop":
+        assert table.orders(a) == []
+    table.tell(a, stopped, TreeGone(run=1))
+    if restored == "later":
+        table.orders()
+    if restored != "during the stop":
+        table.orders(a)
+    assert (reports(table), table.asked(StartRun)) == ([expected], [])
+    table.wait(REPORT_AGAIN_AFTER)
+    assert reports(table) == [expected]
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_batch_that_has_succeeded_since_a_backup_has_still_succeeded(has_restarted: bool) -> None:
+    a = order(spec=BATCH)
+    if has_restarted:
+        table = Table(found=(found(a, shim_alive=False, alive=False, gone=True, exit=exited(0).exit),))
+    else:
+        table = Table(a)
+        table.tell(a, started(), exited(0), TreeGone(run=1))
+        table.orders()
+    table.orders(a)
+    assert (reports(table), table.asked(StartRun)) == (["succeeded"], [])
+
+
+@pytest.mark.parametrize(("ended_by", "expected"), [("stop:replaced", ["refused"]), ("stop:shutdown", [])])
+def test_a_service_that_was_withdrawn_under_an_earlier_daemon_gets_a_new_attempt(ended_by, expected) -> None:
+    a, exit = order(), Exit(run=1, signal=15, ended_by=ended_by, ended_at_utc=1.0)
+    assert reports(Table(a, found=(found(a, shim_alive=False, alive=False, gone=True, exit=exit),))) == expected
+
+
+def test_a_running_service_does_not_pass_for_another_assignment_with_its_id() -> None:
+    forgotten, placed_anew = order(attempt=2, revision=2, placed_at_utc=10.0), order(attempt=2, placed_at_utc=20.0)
+    table = Table(forgotten)
+    table.tell(forgotten, started())
+    table.orders(placed_anew)
+    assert len(table.asked(StopRun)) == 1
+    table.tell(forgotten, exited(0), TreeGone(run=1))
+    assert reports(table) == ["refused"]
+
+
+def test_the_end_of_a_wait_for_files_does_not_make_another_assignment() -> None:
+    table = Table(order(awaits_files=True, placed_at_utc=10.0))
+    table.tell(order(), started())
+    table.orders(order(placed_at_utc=20.0))
+    assert table.asked(StopRun) == []
+
+
 def test_the_next_attempt_of_a_replica_is_independent_of_the_one_before() -> None:
     first, second = order(withdrawn=CANCELLED), order(attempt=2)
     table = Table(replace(first, assignment=replace(first.assignment, withdrawn=None)))
