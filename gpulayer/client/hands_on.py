@@ -7,6 +7,7 @@ import posixpath
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import Literal, TypeAlias
 
 from gpulayer.client import validation
@@ -20,6 +21,7 @@ from gpulayer.files.resume_frames import held_frames
 from gpulayer.files.staging import Staging, kept_note
 from gpulayer.files.tree_copy import name_of
 from gpulayer.files.tree_receiver import TreeReceiver, directory_for
+from gpulayer.files.tree_stream import STANDARD_OUTPUT, StreamReceiver, is_stream_destination, not_one_file
 from gpulayer.model.errors import Refused, Unreachable, WaitTimeout
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Collected, Copied, Frame, Kind, malformed
 from gpulayer.model.meter import Meter
@@ -71,8 +73,13 @@ def copy_from(
     on_transfer: OnTransfer,
 ) -> Copied:
     remote = _remote(path)
-    local = validation.path("destination", destination)
+    local = _local(destination)
     body = {"path": remote, "replica": replica, "attempt": attempt, "exclude": _patterns(exclude)}
+    transfer = Transfer(on_transfer)
+    if is_stream_destination(local):
+        transfer.may_repeat = False  # another session would write the first bytes again
+        with closing(StreamReceiver(local, transfer.meter)) as stream:
+            return transfer.run(lambda: open_session("download", body), partial(_take_all, stream, transfer))
     protect: Literal["none", "newer", "all"]
     if overwrite:
         protect = "none"
@@ -82,7 +89,6 @@ def copy_from(
     else:
         protect = "newer"
     parent = directory_for(local, must_be_directory=with_slashes(local).endswith("/"))
-    transfer = Transfer(on_transfer)
     staging: Staging | None = None
 
     def receive(session: Session) -> Copied:
@@ -98,15 +104,19 @@ def copy_from(
         transfer.meter.become(Meter())
         tree = TreeReceiver(local, name=name_of(remote), protect=protect, resumes_in=resumes_in, meter=transfer.meter)
         with closing(tree):
-            if not any(map(tree.take, transfer.frames(session))):
-                raise malformed("the copy ended early")
-        with suppress(Unreachable):  # the files are in place; END only says that the node has released the sandbox
-            while session.result is None:
-                session.poll()
-        return tree.result
+            return _take_all(tree, transfer, session)
 
     with ExitStack() as stack:
         return transfer.run(lambda: open_session("download", body, "1"), receive)
+
+
+def _take_all(receiver: TreeReceiver | StreamReceiver, transfer: Transfer, session: Session) -> Copied:
+    if not any(map(receiver.take, transfer.frames(session))):
+        raise malformed("the copy ended early")
+    with suppress(Unreachable):  # the files are in place; END only says that the node has released the sandbox
+        while session.result is None:
+            session.poll()
+    return receiver.result
 
 
 def _send_held(session: Session, staging: Staging) -> None:
@@ -124,7 +134,9 @@ def collect(
     on_transfer: OnTransfer,
 ) -> Collected:
     remote = _remote(path)
-    local = validation.path("destination", destination)
+    local = _local(destination)
+    if is_stream_destination(local):
+        raise not_one_file(local)
     patterns = _patterns(exclude)
     transfer = Transfer(on_transfer)
     receiver = CollectionReceiver(local, remote, patterns, overwrite=overwrite, report=report, meter=transfer.meter)
@@ -169,6 +181,12 @@ def copy_to(
 ) -> Copied:
     upload = Upload(validation.path("source", source), _remote(path), _patterns(exclude), Transfer(on_transfer))
     return upload.run(open_session, replica)
+
+
+def _local(destination: Path) -> str:
+    path = validation.path("destination", destination)
+    # Only the string means standard output, because pathlib shortens ./- to -.
+    return f"./{path}" if path == STANDARD_OUTPUT and not isinstance(destination, str) else path
 
 
 def _remote(path: Path) -> str:

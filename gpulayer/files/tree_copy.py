@@ -50,6 +50,19 @@ class CopiedEntry(Struct, omit_defaults=True):
     """For the top: the size of all files when the copy began."""
     is_passed: bool = False
     """The receiver is on this host, and has got the open file instead of its bytes."""
+    inode: int = 0
+    """With `ctime_ns`, it lets the receiver recognize the source itself. Releases before 0.7.0 send neither."""
+    ctime_ns: int = 0
+
+    def is_from(self, found: os.stat_result) -> bool:
+        """Return whether a file of the receiver is the source of this entry.
+
+        Device numbers differ between the hosts of a shared directory, and an inode number alone may be a coincidence.
+        So the file must also be as it was sent, or have been written since.
+        """
+        is_unchanged = found.st_ctime_ns == self.ctime_ns
+        is_written_since = found.st_mtime_ns > self.mtime_ns
+        return self.inode != 0 and _inode_of(found) == self.inode and (is_unchanged or is_written_since)
 
     @property
     def label(self) -> str:
@@ -250,6 +263,8 @@ class _FileSender(NamedTuple):
             before = os.fstat(fd)
             _check_regular(before, path)
             entry = CopiedEntry(sent_as, "file", before.st_size, mode_on_linux(path, before), before.st_mtime_ns, "")
+            entry.inode = _inode_of(before)
+            entry.ctime_ns = before.st_ctime_ns
             if "/" not in sent_as:
                 entry.tree_bytes = entry.size
             if self.held:
@@ -268,6 +283,10 @@ class _FileSender(NamedTuple):
                 raise changed_meanwhile(path)
         finally:
             os.close(fd)
+
+
+def _inode_of(found: os.stat_result) -> int:
+    return found.st_ino % 2**63  # Windows has numbers of 128 bits
 
 
 def is_as_sent(fd: int, entry: CopiedEntry, *, may_grow: bool) -> bool:

@@ -28,6 +28,7 @@ from gpulayer.files.tree_copy import (
     explained,
     is_as_sent,
 )
+from gpulayer.files.tree_stream import is_stream
 from gpulayer.files.tree_writer import TreeWriter, UnsafeEntry
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.jobs.session import Copied, Frame, Kind, malformed
@@ -69,11 +70,11 @@ def held_in(staging: str) -> dict[str, int]:
 
 def directory_for(destination: str, *, must_be_directory: bool = False, written_as: str | None = None) -> str:
     """Return the directory that a copy arrives in. `written_as` is the destination before its links were resolved."""
-    whole_path = os.path.abspath(destination)
     if os.path.isdir(destination):
-        return whole_path
-    parent = os.path.dirname(whole_path)
-    if os.path.isdir(parent) and not must_be_directory:
+        return os.path.abspath(destination)
+    _refuse_stream(destination)
+    parent = os.path.dirname(_followed(destination))
+    if os.path.isdir(parent) and not must_be_directory and not _is_dangling(destination):
         return parent
     if dangling := dangling_link(written_as or destination):
         raise NotFound(f"cannot write {written_as or destination!r}: {dangling}", hint=DANGLING_HINT)
@@ -81,8 +82,29 @@ def directory_for(destination: str, *, must_be_directory: bool = False, written_
     raise NotFound(f"the directory {missing!r} does not exist", hint="create it, or choose another destination")
 
 
+def _followed(destination: str) -> str:
+    """Return the whole path of a destination, or of the file that it links to."""
+    is_link_to_file = os.path.islink(destination) and os.path.isfile(destination)
+    return os.path.realpath(destination) if is_link_to_file else os.path.abspath(destination)
+
+
+def _is_dangling(path: str) -> bool:
+    return os.path.islink(path) and not os.path.exists(path)
+
+
+def _refuse_stream(target: str) -> None:
+    if is_stream(target):
+        raise Refused(
+            f"a copy cannot replace {target!r}, which is a device, a socket or a pipe, or a link to one",
+            hint="skip it with --exclude, or choose another destination; nothing was changed",
+        )
+
+
 class TreeReceiver:
-    """Writes a tree into `destination` if that is a directory, and otherwise as `destination`. Call `close`."""
+    """Writes a tree into `destination` if that is a directory, and otherwise as `destination`. Call `close`.
+
+    If `destination` itself is a link, it is followed, as by `cp`. The links below it are replaced instead.
+    """
 
     def __init__(
         self,
@@ -115,7 +137,7 @@ class TreeReceiver:
         self.skipped: list[str] = []
         self._protect = protect
         self._protects_top = protects_top
-        self._destination = os.path.abspath(destination)
+        self._destination = _followed(destination)
         self._is_into = os.path.isdir(destination)
         parent = directory_for(destination, must_be_directory=must_be_directory)
         with explained("write", parent):
@@ -130,6 +152,8 @@ class TreeReceiver:
         self._name = name
         self._writer: TreeWriter | None = None
         """Creates the entries below the top, once the top has arrived as a directory."""
+        self._existing_top: str | None = None
+        """Where the tree arrives, if something is there already."""
         self._entries = 0
         self._tree_bytes = 0
         self._file: _OpenFile | None = None
@@ -190,6 +214,10 @@ class TreeReceiver:
         self._entries += 1
         if len(parts) > DEPTH_MAX or self._entries >= ENTRIES_MAX:
             raise Refused(f"a copy may have {ENTRIES_MAX} entries in {DEPTH_MAX} levels", hint="pack it with tar first")
+        if not below and os.path.lexists(self._top_for(first)):
+            self._existing_top = self._top_for(first)
+        if kind == "file" and self._existing_top is not None:
+            _refuse_source_itself(entry, "/".join((self._existing_top, *below)))
         try:
             self._create(entry, "/".join(below) if below else None)
         except UnsafeEntry as unsafe:
@@ -282,11 +310,13 @@ class TreeReceiver:
             shutil.copymode(path, held_as)
             os.replace(held_as, path)
 
+    def _top_for(self, name: str) -> str:
+        """Return the path that a tree with this name gets."""
+        top = os.path.normpath(f"{self._destination}/{name}") if self._is_into else self._destination
+        return os.path.realpath(top) if name == "." else top
+
     def _commit(self, name: str) -> None:
-        destination = os.path.normpath(f"{self._destination}/{name}") if self._is_into else self._destination
-        if name == ".":
-            destination = os.path.realpath(destination)
-        moves = list(_moves(self._tree, destination))
+        moves = list(_moves(self._tree, self._top_for(name)))
         if edited := [target for source, target in moves if self._is_protected(source, target)]:
             more = f" and {len(edited) - 3} more" if len(edited) > 3 else ""
             raise Refused(
@@ -311,6 +341,19 @@ def _leaves_the_directory(name: str) -> GpulayerError:
     return malformed(f"the path {name!r:.200} leaves the copied directory")
 
 
+def _refuse_source_itself(entry: CopiedEntry, target: str) -> None:
+    """A process that has the file open would go on writing to the one that the copy has replaced."""
+    try:
+        is_source = entry.is_from(os.stat(target))
+    except (OSError, ValueError):
+        return
+    if is_source:
+        raise Refused(
+            f"{target!r} is the same file as the source of the copy",
+            hint="the job works in that directory, so use the file where it is, or copy it elsewhere",
+        )
+
+
 def _is_real_directory(path: str) -> bool:
     found = os.lstat(path)
     return stat.S_ISDIR(found.st_mode) and not is_link(found)
@@ -322,6 +365,7 @@ def _moves(source: str, target: str) -> Iterator[tuple[str, str]]:
     if os.path.lexists(target) and is_directory != _is_real_directory(target):
         what = "a directory cannot replace the file or link" if is_directory else "a file cannot replace the directory"
         raise Refused(f"{what} {target!r}", hint="remove it, or choose another destination")
+    _refuse_stream(target)
     if is_directory and os.path.lexists(target):
         for name in os.listdir(source):
             yield from _moves(f"{source}/{name}", f"{target}/{name}")

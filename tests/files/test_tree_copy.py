@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 from gpulayer.files.collection import CollectionReceiver
-from gpulayer.files.tree_copy import frames_of, inside
+from gpulayer.files.tree_copy import CopiedEntry, frames_of, inside
 from gpulayer.files.tree_receiver import TreeReceiver
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, StorageFailed
 from gpulayer.model.jobs.session import Frame, Kind
@@ -222,3 +222,57 @@ def test_a_tree_that_is_removed_during_the_copy_does_not_pass_for_complete(tmp_p
     source.rename(tmp_path / "removed")
     with pytest.raises(NotFound):
         list(frames)
+
+
+@pytest.mark.parametrize(
+    ("path", "destination"),
+    [("src", "."), ("src/.", "src"), ("src/sub/big", "src/sub"), ("src/sub/big", "src/link"), ("src", "alias")],
+)
+def test_a_file_is_not_copied_onto_itself(source, tmp_path, path, destination):
+    (tmp_path / "alias").symlink_to(".")
+    before = (source / "sub/big").stat()
+    with pytest.raises(Refused, match="is the same file"):
+        copy(f"{tmp_path}/{path}", tmp_path / destination)
+    assert os.path.samestat((source / "sub/big").stat(), before)
+
+
+def test_a_file_that_has_grown_since_it_was_sent_is_still_the_same_file(tmp_path):
+    (log := tmp_path / "log").write_text("one\n")
+    os.utime(log, (1, 1))
+    frames = list(frames_of(str(log), "log", may_grow=True))
+    with log.open("a") as file:
+        file.write("two\n")
+    with pytest.raises(Refused, match="is the same file"):
+        receive(frames, log)
+    assert log.read_text() == "one\ntwo\n"
+
+
+def test_an_earlier_copy_with_the_inode_number_of_its_source_on_another_host_is_replaced(source, into):
+    copy(source / "sub/big", into)
+    first, *rest = frames_of(str(source / "sub/big"), "big", may_grow=False)
+    entry = CopiedEntry.of(first)
+    entry.inode, entry.ctime_ns = (into / "big").stat().st_ino, entry.ctime_ns - 1
+    assert receive([entry.frame(), *rest], into).files == 1
+
+
+def test_a_link_that_is_named_as_the_destination_is_followed(source, into, tmp_path):
+    (tmp_path / "real").write_text("old")
+    (into / "link").symlink_to(tmp_path / "real")
+    copy(source / "sub/big", into / "link")
+    assert ((into / "link").is_symlink(), (tmp_path / "real").stat().st_size) == (True, 700_000)
+    (tmp_path / "real").unlink()
+    with pytest.raises(NotFound, match="which does not exist"):
+        copy(source / "sub/big", into / "link")
+
+
+@pytest.mark.parametrize("kind", ["pipe", "link to a pipe", "link to a descriptor"])
+def test_a_pipe_or_a_link_like_those_in_dev_is_never_replaced(source, into, tmp_path, kind):
+    with open(tmp_path / "open", "w") as file:
+        os.mkfifo(into / "big" if kind == "pipe" else tmp_path / "pipe")
+        if kind != "pipe":
+            (into / "big").symlink_to(tmp_path / "pipe" if "pipe" in kind else f"/proc/self/fd/{file.fileno()}")
+        before = (into / "big").lstat()
+        for path, destination in (("sub/big", into), ("sub/big", into / "big"), ("sub/.", into)):
+            with pytest.raises(Refused, match="a device, a socket or a pipe"):
+                copy(f"{source}/{path}", destination)
+    assert os.path.samestat((into / "big").lstat(), before)

@@ -16,6 +16,7 @@ from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import note, print_json
 from gpulayer.client.sync import Job
 from gpulayer.files.tree_copy import is_excluded, name_of
+from gpulayer.files.tree_stream import is_standard_output
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.session import CopyProgress
 from gpulayer.model.units import counted
@@ -30,6 +31,7 @@ _REMOTE = re.compile(r"([^/:.][^/:]*):(.*)", re.DOTALL)
     examples={
         "Copy a directory from a job.": "gpulayer job cp train:checkpoints .",
         "Collect one file from every task of a sweep.": "gpulayer job cp 'sweep.*:result.json' results",
+        "Print a file of a job.": "gpulayer job cp train:metrics.json -",
         "Copy a file into a replica.": "gpulayer job cp config.toml web.1:config.toml",
     }
 )
@@ -58,7 +60,7 @@ def job_cp(
     source
         Such as train:checkpoints, or a local path. Write ./NAME for a local name with a colon.
     destination
-        Such as . or web.1:config.toml.
+        Such as . or web.1:config.toml, or - to write one file to standard output.
     exclude
         Skip the names or relative paths that match, such as '*.tmp'. Repeatable. Virtual environments are skipped too.
     overwrite
@@ -74,6 +76,9 @@ def job_cp(
             "exactly one of the source and the destination must be JOB[.N]:PATH",
             hint="for example: gpulayer job cp train:model.pt .",
         )
+    is_printed = remote_source is not None and is_standard_output(destination)
+    if is_printed and json:
+        raise InvalidRequest("--json and the copied file cannot both go to standard output", hint="remove --json")
     if remote[1].endswith(".*"):
         if attempt is not None or not remote_source:
             raise InvalidRequest("JOB.* can only be a source, and takes no --attempt", hint="name one task: JOB.N")
@@ -94,13 +99,13 @@ def job_cp(
                 attempt=attempt,
                 exclude=exclude,
                 overwrite=overwrite,
-                on_transfer=progress.show,
+                on_transfer=None if is_printed else progress.show,
             )
         else:
             copied = job.copy_to(source, path, replica=replica, exclude=exclude, on_transfer=progress.show)
     if json:
         print_json(copied)
-    else:
+    elif not is_printed:
         note(f"copied {counted(copied['files'], 'file')}, {copied['bytes']:,} bytes")
         _note_skipped(copied["skipped"], exclude, top_names=1)
     return 0
