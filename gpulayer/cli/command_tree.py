@@ -53,6 +53,7 @@ GROUPS = {
             "release": ("job_hold:job_release", "Start a held replica again."),
             "wait": ("job_control:job_wait", "Wait for one or more jobs to end."),
             "restart": ("job_control:job_restart", "Restart a service or one replica."),
+            "move": ("job_move:job_move", "Move a stateful replica and its files to another node."),
             "scale": ("job_control:job_scale", "Change a service's number of replicas."),
             "update": ("updates:job_update", "Update a running service, or a batch job's limits."),
             "rollback": ("updates:job_rollback", "Roll a service back to an earlier revision."),

@@ -35,6 +35,7 @@ _SCRIPT_HEAD_BYTES = 4096
 _SCRIPT_BYTES_MAX = 256 * 1024
 # $NAME and ${NAME} of a shell, and os.environ["NAME"], os.environ.get("NAME") and os.getenv("NAME") of Python.
 _VARIABLE_READ = r"""(?:\$\{?|(?:environ\[|environ\.get\(|getenv\()\s*["'])(\w+)"""
+_NOTEBOOK = re.compile(r"\bjupyter[ -](lab|notebook|server)\b|jupyter/.*notebook|\bmarimo edit\b|\bcode-server\b")
 _SET_BY_NODES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PWD", "TERM")
 
 
@@ -61,12 +62,21 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
         notes.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     notes += option_notes(spec)
     notes += _checkpoint_without_copy(spec, client)
+    notes += _notes_on_state(spec)
     if IS_WINDOWS:
         notes += _habits_of_windows(spec, files_of(request))
     if suggestion := command_lint.missing_check(spec):
         notes.append(str(suggestion))
     for text in notes:
         note(f"note: {text}")
+
+
+def _notes_on_state(spec: JobSpec) -> Iterator[str]:
+    is_notebook = _NOTEBOOK.search(" ".join((*spec.argv, spec.image or ""))) is not None
+    if is_notebook and spec.may_own_files and not spec.stateful:
+        yield "add --stateful to a notebook; otherwise a drain, an outage or an update leaves its files behind"
+    if spec.stateful and spec.image is not None:
+        yield "--stateful keeps the sandbox and the volumes; whatever else the container writes is lost when it stops"
 
 
 def option_notes(spec: JobSpec) -> Iterator[str]:

@@ -34,7 +34,7 @@ _REMIND_SECONDS = 5.0
 _REPEAT_SECONDS = 60.0
 _NAMED_MAX = 5
 # Replica warnings that are printed while waiting, because the user can fix them at once.
-_GPU_WARNINGS = ("no_gpu_index", "gpu_not_held", "gpu_shared")
+_URGENT_WARNINGS = ("files_kept", "no_gpu_index", "gpu_not_held", "gpu_shared")
 _LAST_LINES = 5
 # A run's last lines are accompanied by the shim's notes about its start, its end and the consequence.
 _LINES_ABOUT_A_RUN = 4
@@ -145,7 +145,7 @@ class _Progress(ABC):
             note(self.prefix + transfer)
         for replica in status["replicas"]:
             warning = replica["warning"]
-            if warning and warning["code"] in _GPU_WARNINGS and warning["text"] not in self._warnings:
+            if warning and warning["code"] in _URGENT_WARNINGS and warning["text"] not in self._warnings:
                 self._warnings.add(warning["text"])
                 note(f"{self.prefix}warning: {warning['text']}")
                 self._advise(warning["hint"])

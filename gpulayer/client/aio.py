@@ -383,6 +383,7 @@ class Job:
     logs = _stream(job_calls.logs)
     restart = _method(job_calls.restart)
     hold = _method(job_calls.hold)
+    move = _method(job_calls.move)
     release = _method(job_calls.release)
     keep = _method(job_calls.keep)
     scale = _method(job_calls.scale)

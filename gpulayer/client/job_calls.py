@@ -40,6 +40,7 @@ if TYPE_CHECKING:
         HeldJson,
         KeptJson,
         ListedRevision,
+        MovedJson,
         RerunJobJson,
         RestartedJson,
         ScaledJson,
@@ -231,6 +232,11 @@ def hold(self: Handle, replica: int | None = None) -> Call[HeldJson]:
 def release(self: Handle, replica: int | None = None) -> Call[HeldJson]:
     """Start the command of a held replica (default: of every held one) again."""
     return post(f"{job_path(self.id)}/release", {} if replica is None else {"replica": replica})
+
+
+def move(self: Handle, node: str | None = None, *, replica: int | None = None, empty: bool = False) -> Call[MovedJson]:
+    """Request that a stateful replica moves to `node` with its directory, or with `empty` starts without its files."""
+    return post(f"{job_path(self.id)}/move", {"node": node, "replica": replica, "empty": empty})
 
 
 def keep(self: Handle, kept: bool = True) -> Call[KeptJson]:

@@ -338,6 +338,8 @@ def request_of(kind: JobKind, arguments: Mapping[str, Any], surface: Surface = "
     if kind == "batch" and values.get("lost_after_seconds") == LOST_AFTER_SECONDS:
         # Every request has this value by default, so only the other option can show that the user has chosen it.
         values.setdefault("lost_after_silent_seconds", LOST_AFTER_SECONDS)
+    if values.get("stateful") and surface == "cli" and "lost_after_seconds" in values:
+        values["lost_after_seconds"] = as_limit_of_stateful(values["lost_after_seconds"])
     is_named = "name" in values
     try:
         spec = build_spec(
@@ -347,3 +349,8 @@ def request_of(kind: JobKind, arguments: Mapping[str, Any], surface: Surface = "
         raise error.shown_on(surface) from None
     bundle = None if spec.bundle is None else bundle_source(arguments["bundle"])
     return JobRequest(spec=spec, is_named=is_named, bundle=bundle)
+
+
+def as_limit_of_stateful(lost_after_seconds: float) -> float:
+    """Return what to store for a --lost-after that a user has typed. The default value itself means no limit."""
+    return lost_after_seconds + 1.0 if lost_after_seconds == LOST_AFTER_SECONDS else lost_after_seconds

@@ -25,7 +25,7 @@ from gpulayer.cli.preflight import comma_notes, secret_notes
 from gpulayer.cli.render import Row, ago, note, note_hint, print_json, print_table, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
-from gpulayer.client.requests import JobRequest, changes_of
+from gpulayer.client.requests import JobRequest, as_limit_of_stateful, changes_of
 from gpulayer.client.sync import Job, new_files
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
@@ -76,7 +76,8 @@ def job_update(
 ) -> None:
     """Update a running service without an outage.
 
-    Replicas are replaced in turn. Each new one is ready before the old one stops, unless there is no room for both.
+    Replicas are replaced in turn. Each new one is ready before the old one stops, unless there is no room for both,
+    or the service is --stateful: it then stops first, and keeps its directory.
     Options that are not given keep their values. A repeatable option such as --model replaces its whole list, except
     --env, --label and --secret. If a new replica fails, the service is rolled back and the command exits with 1.
 
@@ -124,6 +125,8 @@ def job_update(
         validate_change(changes["check"], spec.get("check"))
     if dropped_secrets or changes.get("secrets"):
         changes["secrets"] = _secrets_after(spec, dropped_secrets, changes.get("secrets", []))
+    if changes.get("stateful", spec.get("stateful")) and changes.get("lost_after_seconds") is not None:
+        changes["lost_after_seconds"] = as_limit_of_stateful(changes["lost_after_seconds"])
     _note_likely_mistakes(replacement, changes)
     written = new_files(handle)
 
@@ -256,7 +259,8 @@ def _note_files_left(job: Job, before: "JobStatusJson", written: list[str]) -> N
         return
     old = before["replicas"][0]
     try:
-        if job.spec().get("reuse"):
+        spec = job.spec()
+        if spec.get("reuse") or spec.get("stateful"):
             return  # the next replica on that node takes over the directory
         after = job.status()
     except GpulayerError:

@@ -477,7 +477,7 @@ def _closed(life: Lifecycle) -> _Closed:
 def _may_serve_alone(order: msg.Order, last: msg.FoundRun | None) -> bool:
     """A partition would have left exactly these running. The ranks of a group start only together."""
     spec = order.spec
-    may_run_twice = spec.kind == "service" and spec.restart != "never" and not spec.is_at_most_once
+    may_run_twice = spec.kind == "service" and spec.restart != "never" and spec.stop_after_seconds is None
     has_ended_with_host = last is not None and not last.is_setup and last.exit is not None and last.exit.is_by_host
     return _is_wanted(order) and may_run_twice and has_ended_with_host and not spec.has_groups
 

@@ -23,6 +23,7 @@ from gpulayer.core.cluster import (
     checkpoints,
     clock,
     credentials,
+    directories,
     eviction,
     feature_levels,
     gates,
@@ -93,6 +94,7 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
         is_named = isinstance(entry.command, cmd.StopJob | cmd.StopJobs)
         events = tuple(event.made_by(entry.by, is_named=is_named) for event in events)
     after = policy.charged(stamped, applied.state)
+    after = directories.recorded(stamped, after)
     after = interruptions.recorded(after, events)
     after = notifications.with_notices(stamped, after, events)
     events = tuple(changes.annotated(stamped, after, entry, event) for event in events)
@@ -185,6 +187,7 @@ HANDLERS = dict(
         _handles(cmd.PostponeRollout, updates.postpone_rollout),
         _handles(cmd.PermitRestart, relocation.permit_restart),
         _handles(cmd.MoveReplica, relocation.move_replica),
+        _handles(cmd.RestartWithFiles, directories.restart_with_files),
         _handles(cmd.StopGroup, groups.stop_group),
         _handles(cmd.CommitPlan, plans.commit_plan),
         _handles(cmd.ReplicaEnded, _replica_ended),

@@ -15,6 +15,7 @@ from gpulayer.model.access.keys import Batch, KeyRules, Limits
 from gpulayer.model.access.people import PersonRole, SignInSettings
 from gpulayer.model.access.trust import Authority, CaStep, GossipKey
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
+from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.image import ImagePin
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Reason, Saved, SetAside
@@ -549,6 +550,7 @@ class ReplicaPrepared(Struct, frozen=True, kw_only=True):
     replica: int
     attempt: int
     set_aside: SetAside | None = None
+    kept_files: tuple[str, ...] = ()
 
 
 class FilesArrived(Struct, frozen=True, kw_only=True):
@@ -738,6 +740,18 @@ class MoveReplica(Struct, frozen=True, kw_only=True):
     """The replica's restarts, including this move."""
     keeps_files: bool = False
     """It moves to another GPU of its node, and starts there with a copy of its working directory."""
+
+
+class RestartWithFiles(Struct, frozen=True, kw_only=True):
+    """Stop a service's replica on a user's request, and start it on another node or with another directory."""
+
+    job: JobId
+    replica: int
+    current: Directory | None
+    """The directory that the replica had when the user asked. The command is rejected if that has changed."""
+    source: Directory | None
+    """None for an empty directory."""
+    node: NodeId | None = None
 
 
 class ForgetJobs(Struct, frozen=True, kw_only=True):
@@ -1116,6 +1130,7 @@ Command: TypeAlias = (
     | CountTokens
     | ReplaceEngine
     | KeepEngine
+    | RestartWithFiles
     | SettleWeights
     | StartStandIn
     | EndStandIn

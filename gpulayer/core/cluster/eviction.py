@@ -74,9 +74,22 @@ def _update_leaving(job: Job, replica: Replica, instance: Assignment, nodes: Map
         is_leaving(job, each, nodes[each.node]) for each in (job.peers(instance) if job.spec.has_groups else [instance])
     )
     if leaves and (job.spec.is_at_most_once or job.spec_of(instance.revision).is_at_most_once):
-        why = Reason(code="moved", text=f"moving off {node.name}; only one instance may run at a time")
-        return stopped_there(replica, instance, why)
+        return stopped_there(replica, instance, _reason_to_stop_first(job, instance, node))
+    # A user's move stops the instance only when its successor is placed (directories.py).
+    leaves |= replica.next_start is not None and replica.next_start.node not in (None, instance.node)
     return replica if leaves == instance.leaving else with_instance(replica, replace(instance, leaving=leaves))
+
+
+def _reason_to_stop_first(job: Job, instance: Assignment, node: Node) -> Reason:
+    if not job.spec.stateful:
+        text = f"moving off {node.name}; only one instance may run at a time"
+    elif "draining" in node.marks:
+        text = f"stopped by the drain of {node.name}; it starts again there after the uncordon"
+    elif job.is_outdated(instance):
+        text = f"stopped for revision {job.revision}, which keeps its directory"
+    else:
+        text = f"stopped because of a fault on {node.name}; it starts again there, in its directory"
+    return Reason(code="moved", text=text)
 
 
 def block_over(node: Node, instance: Assignment) -> Block | None:

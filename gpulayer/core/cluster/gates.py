@@ -3,7 +3,7 @@
     closed ── ReplicaPrepared ──> prepared ── every rank of the gang is prepared ──> open
 
 No rank therefore spends its rendezvous timeout on another's image or setup. And the cluster knows which sandbox has a
-replica's checkpoint before any program can change it.
+replica's checkpoint, or a stateful service's files, before any program can change them.
 
 Before that, a batch with GPUs awaits its inputs and its checkpoint, until FilesArrived. It keeps its turn, but holds no
 GPU yet: its owner is not charged, and a job with a higher priority takes its room as it would take a reservation.
@@ -21,8 +21,9 @@ from gpulayer.core.cluster.commands import FilesArrived, ReplicaPrepared
 from gpulayer.core.cluster.instances import running, with_instance, with_replica
 from gpulayer.core.cluster.termination import finish
 from gpulayer.model.ids import AttemptId, ReplicaId
+from gpulayer.model.jobs.directories import KEPT_FILES_MAX
 from gpulayer.model.jobs.replica import Assignment, Saved
-from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.features import level_of
 
 _LEVEL = level_of("Assignment.gate")
@@ -30,8 +31,9 @@ _LEVEL = level_of("Assignment.gate")
 SET_ASIDE_MAX = 10
 
 
-def first_state(state: ClusterState, job: Job) -> Literal["open", "closed"]:
-    has_gate = job.spec.checkpoint is not None or (job.spec.nodes or 1) > 1
+def first_state(state: ClusterState, job: Job, replica: Replica) -> Literal["open", "closed"]:
+    depends_on_files = job.spec.checkpoint is not None or job.spec.stateful or replica.next_start is not None
+    has_gate = depends_on_files or (job.spec.nodes or 1) > 1
     return "closed" if has_gate and state.feature_level >= _LEVEL else "open"
 
 
@@ -61,7 +63,8 @@ def replica_prepared(state: ClusterState, command: ReplicaPrepared) -> Applied:
     job, replica, instance = found
     if instance.gate != "closed":
         return finish(state, job, ())
-    replica = with_instance(replica, replace(instance, gate="prepared", awaits_files=False))
+    prepared = replace(instance, gate="prepared", awaits_files=False, kept_files=command.kept_files[:KEPT_FILES_MAX])
+    replica = replace(with_instance(replica, prepared), next_start=None)
     if job.spec.checkpoint is not None:
         sandbox = Saved(node=instance.node, attempt=instance.attempt, at_utc=state.time_utc)
         replica = replace(replica, checkpoints=(sandbox, *replica.checkpoints[1:]))

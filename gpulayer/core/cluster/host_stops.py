@@ -62,11 +62,14 @@ def requeued(state: ClusterState, command: ReplicaEnded) -> Applied | None:
     if not is_free_retry and not _expects_interruptions(job):
         replica = replace(replica, losses=replica.losses + 1)
     if filled_disk:
+        if not job.spec.stateful:
+            replica = replace(replica, directory=None)  # with those files, it would be killed again at once
         delay = DELAY_SECONDS[min(len(replica.failed_nodes(state.time_utc)), len(DELAY_SECONDS) - 1)]
         if delay and replica.assignment is None:
             replica = replace(replica, retry_at_utc=state.time_utc + delay, last_failure=cause)
         kind = "replica.relocated"
-        text = f"moving from {node} to another node: {cause.text}"
+        then = f"waiting for disk space on {node}" if job.spec.stateful else f"moving from {node} to another node"
+        text = f"{then}: {cause.text}"
     else:
         kind = "replica.interrupted"
         text = f"back in the queue: {cause.text} ({node})"

@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import outages, returned_copies, shared_directory
+from gpulayer.core.cluster import directories, outages, returned_copies, shared_directory
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import KeepInstance, MarkLost, Reconcile
 from gpulayer.core.cluster.eviction import is_leaving
@@ -91,7 +91,9 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], c
             if job.starts_together:
                 replica = replace(replica, losses=most_losses)
             elif not job.spec.has_groups:  # a rank that returns has no peers left
-                replica = _remembered(replica, instance)
+                replica = _remembered(state, job, replica, instance)
+            if job.spec.stateful and instance.withdrawn is None:  # its --lost-after is over
+                replica = directories.without_host(replica, node.id)
             summary = f"{job.name}.{replica.index} lost with node {node.name}"
             if was_own and replica.assignment is None and replica.outcome is None:
                 outcome = _outcome_of_loss(job, replica, instance, reason)
@@ -126,10 +128,12 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], c
     return finish(state, job, events)
 
 
-def _remembered(replica: Replica, instance: Assignment) -> Replica:
+def _remembered(state: ClusterState, job: Job, replica: Replica, instance: Assignment) -> Replica:
     """Record a lost instance, unless it was being stopped anyway."""
     if instance.withdrawn is not None or replica.outcome is not None:
         return replica
+    if job.spec.may_own_files and state.feature_level >= directories.LEVEL:
+        instance = replace(instance, lost_at_utc=state.time_utc)
     return replace(replica, lost=(*replica.lost, instance)[-LOST_COPIES_MAX:])
 
 
@@ -186,6 +190,7 @@ def reconcile(state: ClusterState, command: Reconcile) -> Applied:
             kept = replace(replica, lost=tuple(instance for instance in replica.lost if instance.node != node.id))
             for instance in lost:
                 instance = replace(instance, leaving=is_leaving(job, instance, node), own_files="")
+                instance = returned_copies.as_returned(state, instance)
                 if job.is_live and instance.id in found:
                     back += 1
                     kept = _with_returned(state, job, kept, instance)
@@ -218,6 +223,8 @@ def _with_returned(state: ClusterState, job: Job, replica: Replica, instance: As
             else Reason(code="replica_ended", text="the replica has ended")
         )
         return replace(replica, others=(*replica.others, stopped(instance, why)))
+    if job.spec.stateful:
+        return returned_copies.with_stateful_original(job, replica, instance)
     own = replica.assignment
     if job.spec.kind == "service" and job.spec.is_at_most_once and (replica.instances or instance.leaving):
         why = Reason(code="moved", text="rescheduled elsewhere, and only one instance may run at a time")

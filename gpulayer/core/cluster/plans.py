@@ -9,7 +9,7 @@ from functools import reduce
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import checkpoints, gates, making_room
+from gpulayer.core.cluster import checkpoints, directories, gates, making_room
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.claims import trimmed
@@ -26,6 +26,7 @@ from gpulayer.model.scheduling.quota import has_limits, held_by_owner, is_exempt
 from gpulayer.model.state.cluster import ClusterState, Job, Replica, without_claims
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
+from gpulayer.model.state.hosts import required_node
 from gpulayer.model.units import MILLI, format_gpus
 
 _OWN_PORT_LEVEL = level_of("Assignment.master_port")
@@ -116,7 +117,8 @@ def _placed_replicas(
             continue
         replica = replicas.get(placement.replica) or job.replica(placement.replica)
         milli = sum(share.milli for share in placement.devices)
-        if not _is_within_quota(state, job, replica, held, milli):
+        is_bound_elsewhere = required_node(state, job, replica) not in (None, node.id)
+        if is_bound_elsewhere or not _is_within_quota(state, job, replica, held, milli):
             dropped.append(placement)
             continue
         assignment = gates.awaiting_files(state, job, _assignment(placement, job, replica, state))
@@ -137,7 +139,8 @@ def _with_instance(state: ClusterState, replica: Replica, placement: cmd.Placeme
         return with_primary(replica, assignment)
     # This is a move: the old instance keeps running until the new one is ready.
     last_attempt = replica.assignment.attempt if state.feature_level >= level_of("Replica.last_attempt") else 0
-    return replace(replica, others=(*replica.others, assignment), last_attempt=last_attempt)
+    moving = replace(replica, others=(*replica.others, assignment), last_attempt=last_attempt)
+    return moving if replica.next_start is None else directories.stopped_for_move(moving, replica.assignment)
 
 
 def _commit_without(state: ClusterState, command: cmd.CommitPlan, broken: Container[JobId]) -> Applied:
@@ -262,6 +265,7 @@ def _devices_hold(placement: cmd.Placement, needs: Requirements, node: Node, hel
 
 
 def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: ClusterState) -> Assignment:
+    inherits = directories.to_inherit(state, job, replica, placement.node)
     return Assignment(
         replica=ReplicaId(job.id, placement.replica),
         attempt=placement.attempt,
@@ -277,11 +281,12 @@ def _assignment(placement: cmd.Placement, job: Job, replica: Replica, state: Clu
         placed_at_utc=state.time_utc if state.feature_level >= level_of("Assignment.placed_at_utc") else 0.0,
         borrowed_from=placement.borrowed_from,
         planned_save_seconds=placement.planned_save_seconds,
-        gate=gates.first_state(state, job),
+        gate=gates.first_state(state, job, replica),
         sandbox_mib_max=int(state.policy.limit(job.owner, "max_sandbox_mib") or 0),
         checkpoints=checkpoints.sources(state, replica, placement.node),
         is_on_loopback=starts_on_loopback(state, job),
-        requeued_from=directories_for(job, replica, placement.node),
+        requeued_from=directories_for(job, replica, placement.node) if inherits is None else (),
+        inherits=inherits,
     )
 
 

@@ -4,6 +4,8 @@ The rules for a batch are in rival_attempts.py.
 
 A service: both nodes report what their instance has written (FilesFound), until one instance is left. The leader keeps
 the one with the work once that is ready (core/leader/duplicate_replicas.py). The other's sandbox stays on its node.
+
+A stateful service is replaced only after its --lost-after. Nobody is asked then, because its work may be in $HOME.
 """
 
 from __future__ import annotations
@@ -15,15 +17,26 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import rival_attempts
 from gpulayer.core.cluster.applied import Applied, event_of, rejected
 from gpulayer.core.cluster.commands import FilesFound
-from gpulayer.core.cluster.instances import node_name, running, with_instance, with_replica
+from gpulayer.core.cluster.directories import directory_of
+from gpulayer.core.cluster.instances import (
+    node_name,
+    running,
+    stopped,
+    stopped_there,
+    with_instance,
+    with_primary,
+    with_replica,
+)
 from gpulayer.core.cluster.termination import finish
 from gpulayer.model.ids import AttemptId, ReplicaId
-from gpulayer.model.jobs.replica import Assignment
+from gpulayer.model.jobs.replica import Assignment, Reason
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.state.event import Event
 from gpulayer.model.state.features import level_of
 
 _LEVEL = level_of("FilesFound")
+# A replacement that has served for no longer than this has little work, compared with an original that has any.
+SOON_SECONDS = 600.0
 
 
 def keeps_the_work(state: ClusterState, job: Job) -> bool:
@@ -45,6 +58,27 @@ def compared(job: Job, replica: Replica, returned: Assignment) -> Replica:
     return replica
 
 
+def as_returned(state: ClusterState, instance: Assignment) -> Assignment:
+    """Note whether a lost instance has come back soon."""
+    is_soon = bool(instance.lost_at_utc) and state.time_utc - instance.lost_at_utc <= SOON_SECONDS
+    return replace(instance, lost_at_utc=0.0, has_returned_soon=is_soon)
+
+
+def with_stateful_original(job: Job, replica: Replica, original: Assignment) -> Replica:
+    """Merge a returned instance into a stateful replica, which keeps only one of the two."""
+    has_replacement = replica.directory is not None
+    if original.gate != "open" or (has_replacement and not original.has_returned_soon):
+        why = Reason(code="moved", text="it was replaced while its node was away")
+        return replace(replica, others=(*replica.others, stopped(original, why)))
+    why = Reason(code="moved", text=f"attempt {original.attempt} has returned with its files")
+    may_overlap = job.spec.stop_after_seconds is not None and bool(replica.instances)
+    for instance in replica.instances:
+        replica = stopped_there(replica, instance, why)
+    replica = replace(with_primary(replica, original), directory=directory_of(job, original), next_start=None)
+    # It then starts again in that directory.
+    return stopped_there(replica, original, why) if original.leaving or may_overlap else replica
+
+
 def files_found(state: ClusterState, command: FilesFound) -> Applied:
     found = running(state, AttemptId(ReplicaId(command.job, command.replica), command.attempt))
     if found is None or not found[2].own_files:
@@ -56,11 +90,13 @@ def files_found(state: ClusterState, command: FilesFound) -> Applied:
 def with_the_work(instances: Sequence[Assignment]) -> Sequence[Assignment]:
     """Return the instances that may stay, or none while that is unknown. The one that has been serving comes first.
 
-    What a replacement writes as it starts, such as an empty database, is no work that the original lacks.
+    An original that has returned soon comes even before that. What a replacement writes as it starts, such as an empty
+    database, is no work that the original lacks.
     """
     if not all(each.own_files for each in instances):
         return instances
-    for instance in instances:
+    returned_soon = sorted((each for each in instances if each.has_returned_soon), key=lambda each: each.attempt)
+    for instance in (*returned_soon, *instances):
         if instance.own_files == "asked":
             return ()
         if instance.own_files == "from_use":

@@ -6,6 +6,8 @@ The node puts the shutdown into its gossip record, which needs no leader. The le
 
 from __future__ import annotations
 
+import math
+
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
@@ -42,7 +44,9 @@ def has_ended_quorum(state: ClusterState) -> bool:
 
 
 def wait_seconds(node: Node, spec: JobSpec, instance: Assignment, *, may_be_unrecorded: bool = False) -> float:
-    """Return for how long an instance waits for a host that was shut down, beyond the times after a crash."""
+    """Return for how long an instance waits for the host that has its files, beyond the usual times of a failover."""
+    if spec.stateful:
+        return stateful_wait_seconds(spec, instance)
     has_files_there = may_be_unrecorded if node.shutdown is None else instance.id in node.shutdown.with_files
     is_meant_to_stay = instance.withdrawn is None and not instance.leaving and spec.may_own_files
     if not has_files_there or not is_meant_to_stay or node.is_ephemeral:
@@ -50,3 +54,13 @@ def wait_seconds(node: Node, spec: JobSpec, instance: Assignment, *, may_be_unre
     if spec.lost_after_silent_seconds is not None:
         return spec.lost_after_silent_seconds
     return WAIT_SECONDS if spec.lost_after_seconds == LOST_AFTER_SECONDS else spec.lost_after_seconds
+
+
+def stateful_wait_seconds(spec: JobSpec, instance: Assignment) -> float:
+    """A stateful replica waits through any kind of outage, and without a limit unless its owner has set one."""
+    has_files = instance.gate == "open" or instance.inherits is not None
+    if not has_files or instance.withdrawn is not None:
+        return 0.0
+    if spec.lost_after_silent_seconds is not None:
+        return spec.lost_after_silent_seconds
+    return math.inf if spec.lost_after_seconds == LOST_AFTER_SECONDS else spec.lost_after_seconds

@@ -50,6 +50,7 @@ from gpulayer.model.jobs.access_options import declared_after
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Assignment, Outcome, Reason
+from gpulayer.model.jobs.spec_rules import STATEFUL_CONFLICTS
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.scheduling.pool import keeps_proven_revision, may_postpone
 from gpulayer.model.state.cluster import ClusterState, Job, PastRevision, Replica, Rollout
@@ -70,6 +71,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     spec = replace(command.spec, replicas=size or job.spec.replicas)
     if spec.image == job.spec.image and spec.image_pin is None and not command.renews and not command.back_to:
         spec = replace(spec, image_pin=job.spec.image_pin)  # only --renew follows a tag that has moved
+    if command.back_to and not runs_alike(job.spec, spec):
+        spec = _as_stateful_as(job.spec, spec)
     if command.revision != job.revision:
         return rejected(
             state,
@@ -333,6 +336,7 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
     spec = replace(job.spec_of(back_to), replicas=job.spec.replicas)
     if state.feature_level >= level_of("JobSpec.shared"):
         spec = _no_more_open_than(job.spec, spec)
+    spec = _as_stateful_as(job.spec, spec)
     rollout = replace(job.rollout, since_utc=state.time_utc, back_to=None, moving=(), failed_pulls=())
     if state.feature_level >= level_of("Job.claims"):
         # A rollback cannot fail, so a trial period would only keep the failed revision serving, possibly for ever.
@@ -352,6 +356,15 @@ def _no_more_open_than(current: JobSpec, earlier: JobSpec) -> JobSpec:
     if current.private and (earlier.expose or earlier.models):
         return replace(earlier, private=True, shared=False, public=False, expose_port=None)
     return replace(earlier, shared=earlier.shared and current.shared, public=earlier.public and current.public)
+
+
+def _as_stateful_as(current: JobSpec, earlier: JobSpec) -> JobSpec:
+    """A rollback to a revision from before `--stateful` must not leave the service's files behind."""
+    if not current.stateful or earlier.stateful:
+        return earlier
+    autoscaling = (name for name, each in OPTIONS.items() if each.group == "autoscaling")
+    conflicting = {name: getattr(current, name) for name in (*STATEFUL_CONFLICTS, *autoscaling)}
+    return replace(earlier, stateful=True, **conflicting)
 
 
 def _revised(
@@ -433,6 +446,12 @@ def _with_revision(replica: Replica, job: Job, alike: Collection[int], proven_up
             )
         return instance
 
+    if replica.directory is not None and replica.directory.revision in alike:
+        replica = replace(replica, directory=replace(replica.directory, revision=job.revision))
+    if (start := replica.next_start) is not None and start.node is not None:
+        is_running = replica.assignment is not None and replica.assignment.gate == "open"
+        if is_running and (not job.spec.stateful or job.spec.node_names != job.spec_of(job.revision - 1).node_names):
+            replica = replace(replica, next_start=None)  # the new options overrule a move that has not begun
     if replica.retry_at_utc:  # the backoff was for the previous revision's image
         replica = replace(replica, retry_at_utc=0.0)
     own = judge(replica.assignment) if replica.assignment is not None else None

@@ -78,7 +78,7 @@ def while_away(specs: Collection[JobSpec], *, others: int) -> str:
     if not others:
         return "they keep running and are adopted when the daemon returns; until then, one that exits is not restarted"
     text = "they keep running and are adopted when the daemon returns"
-    if times := [spec.lost_after_seconds for spec in specs if spec.kind == "service"]:
+    if times := [spec.lost_after_seconds for spec in specs if spec.kind == "service" and not spec.stateful]:
         text += f"; after {format_duration(min(times))} (--lost-after), services are rescheduled"
     return text
 

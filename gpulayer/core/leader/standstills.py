@@ -40,7 +40,7 @@ class Standstills:
         self._announced.intersection_update(stalled)
         found = []
         for id, problem in stalled.items():
-            seconds = REBOOT_SECONDS if problem.code == "node_shut_down" else LASTING_SECONDS
+            seconds = REBOOT_SECONDS if problem.code in ("node_shut_down", "awaits_host") else LASTING_SECONDS
             if now - self._since[id] >= seconds and not self._is_known(state, id, problem):
                 self._announced.add(id)
                 found.append(Announce(kind="job.stalled", text=f"{problem.text}; {problem.hint}", job=id))

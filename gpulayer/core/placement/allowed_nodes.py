@@ -1,4 +1,4 @@
-"""Decide which nodes a job may use at all, whatever they have free: by its lists of names, and by its owner's limit.
+"""Decide which nodes a job may use at all, whatever they have free: by its options, its files and its owner's limit.
 
 An exclusive replica gets all GPUs of its node, but a limit admits a replica by the number that it requests. Under a GPU
 limit, an exclusive job therefore runs only on nodes that have no more than that number.
@@ -18,6 +18,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.quota import limits_of
 from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.hosts import required_nodes
 from gpulayer.model.units import MILLI
 
 
@@ -26,7 +27,17 @@ def refusal_of(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> Re
         return refusal
     if (nodes := _nodes_beside_its_jobs(state, spec, owner)) and node.id not in nodes:
         return NotPlaceable(node=node.name, reason="a job that uses this model needs its room")
+    if (hosts := hosts_of_its_files(state, spec, owner)) and node.id not in hosts:
+        return PinnedElsewhere(node=node.name, pinned=" or ".join(sorted(state.nodes[id].name for id in hosts)))
     return None
+
+
+def hosts_of_its_files(state: ClusterState, spec: JobSpec, owner: str) -> tuple[NodeId, ...]:
+    """Return the nodes to which a stateful service is bound. choosing.py matches each replica with its own."""
+    jobs = state.live_jobs_named(spec.name) if spec.stateful else ()
+    job = next((each for each in jobs if each.owner == owner), None)
+    # `spec` may be that of an update, whose options release the service from its node.
+    return () if job is None else required_nodes(state, replace(job, spec=spec))
 
 
 def _nodes_beside_its_jobs(state: ClusterState, spec: JobSpec, owner: str) -> tuple[NodeId, ...]:
@@ -53,6 +64,7 @@ def is_allowed(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> bo
 def restriction_of(state: ClusterState, spec: JobSpec, owner: str) -> Hashable:
     """Return None if every node is allowed. Otherwise it is equal for equal requirements with the same nodes."""
     parts = *spec.node_names, _nodes_beside_its_jobs(state, spec, owner), _has_fixed_size(state, spec, owner)
+    parts += (hosts_of_its_files(state, spec, owner),)
     return parts if any(parts) else None
 
 

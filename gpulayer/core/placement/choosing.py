@@ -34,6 +34,7 @@ from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.accounts import reuse_key
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.state.cluster import Claim, ClusterState, Job, Replica
+from gpulayer.model.state.hosts import required_node
 from gpulayer.model.units import MILLI
 from gpulayer.model.versions import accepts
 
@@ -76,9 +77,11 @@ class NodeChoice:
 
     def for_replica(self, job: Job, replica: int, own: Mapping[NodeId, int]) -> Ranking:
         """Return the best node and the runners-up. A replica goes home, or else avoids the nodes where it failed."""
+        state = self._index.state
+        if (host := required_node(state, job, job.replica(replica))) is not None:
+            return self.ranked(job, own, [host])
         if home := self._at_home(job, replica, own):
             return home
-        state = self._index.state
         failed = job.replica(replica).failed_nodes(state.time_utc)
         for avoided in (_with_no_newer_cuda(state, job.replica(replica), failed), failed) if failed else ():
             if avoided and (found := self.best_except(job, own, avoided)):
@@ -126,7 +129,7 @@ class NodeChoice:
 
     def _at_home(self, job: Job, replica: int, own: Mapping[NodeId, int]) -> Ranking:
         """Return the node that has the files of the replica's previous attempt, if it has room."""
-        if job.spec.checkpoint is None and job.spec.reuse is None:
+        if job.spec.checkpoint is None and job.spec.reuse is None and not job.spec.may_own_files:
             return []
         nodes = (node for node in home_of(self._index.state, job, job.replica(replica)) if node not in own)
         return next(filter(None, (self.ranked(job, own, [node]) for node in nodes)), [])
@@ -170,7 +173,8 @@ class NodeChoice:
             named = (index.by_name[name] for name in names if name in index.by_name)
             unreserved = (node for node in named if node not in own and node not in self._reservations.by_node)
             return self.ranked(job, own, unreserved)[: 1 + NEXT_BEST]
-        most = len(state.nodes) if spec.requirements.exclusive or job.pin else 1 + NEXT_BEST + len(spec.exclude_node)
+        is_narrowed = spec.requirements.exclusive or job.pin or spec.stateful
+        most = len(state.nodes) if is_narrowed else 1 + NEXT_BEST + len(spec.exclude_node)
         places = index.best(spec.requirements, most)
         allowed = (place for place in places if is_allowed(state, spec, job.owner, state.nodes[place[1]]))
         return list(islice(allowed, 1 + NEXT_BEST))

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
 from heapq import heappop, heappush, nsmallest
+from itertools import takewhile
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -35,6 +36,7 @@ from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.replica import Assignment, DeviceShare
 from gpulayer.model.scheduling.pool import first_instance, has_weights, yields_between_runs
 from gpulayer.model.state.cluster import Claim, Job, without_claims
+from gpulayer.model.state.hosts import required_node
 
 # A plan is one log entry, which is limited to 1 MiB and 1,000 events (one per placement).
 PLACEMENTS_MAX = TOGETHER_MAX
@@ -268,6 +270,7 @@ class Draft:
         placed = dict[int, NodeId]()
         for claim in claims:
             left = [index for index in admitted if index not in placed]
+            left = [index for index in left if self._host_of(job, index) in (None, claim.node)]
             verdict = self.choice.verdict(job, self._state.nodes[claim.node], own)
             has_room = self._has_room_on(job, claim.node)
             if left and isinstance(verdict, Score) and has_room and len(self.placements) < self.placements_max:
@@ -318,6 +321,8 @@ class Draft:
         waiting, earlier_nodes = self._paused.pop(job.id) if job.id in self._paused else (job.waiting_replicas(), [])
         own.update(earlier_nodes)
         waiting.sort(key=together.__contains__)
+        if job.spec.stateful:
+            waiting.sort(key=partial(self._turn_of_stateful, job, own))
 
         # The job's own claims are free for its replicas.
         claims = self.claims.release(job)
@@ -338,6 +343,15 @@ class Draft:
             self._make_room(job, progress.rest, progress.refused_count, progress.own, standing)
         elif progress.together and progress.stop is not _Stop.NO_ROOM:
             self.together.append(job.id)
+
+    def _turn_of_stateful(self, job: Job, own: Mapping[NodeId, int], replica: int) -> int:
+        """Order the replicas so that none takes another's host, and none waits behind one whose host is away."""
+        if self._host_of(job, replica) is None:
+            return 1
+        return 0 if self.choice.for_replica(job, replica, own) else 2
+
+    def _host_of(self, job: Job, replica: int) -> NodeId | None:
+        return required_node(self._state, job, job.replica(replica)) if job.spec.stateful else None
 
     def _is_losing_a_model(self, job: Job) -> bool:
         """Return whether a model that the job uses has just been stopped. The job is about to leave the queue."""
@@ -502,7 +516,8 @@ class Draft:
                 own[node] += 1
                 hidden += [node] if self._index.hide(node) else []
         if placed < len(replicas) and job.spec.spread == "any" and job.tasks is None:
-            placed += self._place_beside(job, replicas[placed:], own)
+            unbound = takewhile(lambda replica: self._host_of(job, replica) is None, replicas[placed:])
+            placed += self._place_beside(job, list(unbound), own)
         return placed
 
     def _place_gangs(

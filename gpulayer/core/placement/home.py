@@ -17,6 +17,10 @@ def home_of(state: ClusterState, job: Job, replica: Replica) -> list[NodeId]:
     keeps_files = job.spec.has_groups or (job.spec.kind == "batch" and job.spec.reuse is not None)
     if keeps_files and replica.last_node is not None:
         nodes = [replica.last_node]
+    elif replica.next_start is not None and replica.next_start.source is not None:
+        nodes = [replica.next_start.source.node]
+    elif replica.assignment is None and replica.directory is not None and replica.directory.revision == job.revision:
+        nodes = [replica.directory.node]
     cause = replica.last_failure and replica.last_failure.code
     failed = replica.failed_nodes(state.time_utc)
     if job.spec.has_groups:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from gpulayer.core.placement.allowed_nodes import refusal_of, restriction_of
+from gpulayer.core.placement.allowed_nodes import hosts_of_its_files, refusal_of, restriction_of
 from gpulayer.core.placement.fit import Choice, fit, left_of
 from gpulayer.core.placement.gangs import domains
 from gpulayer.core.placement.index import Index
@@ -88,6 +88,8 @@ def _on_empty_nodes(index: Index, spec: JobSpec, owner: str) -> Reason | None:
         return waiting_reason(replace(found, node=node.name) for found, nodes in refused for node in nodes)
     if spec.nodes is not None:
         return _obstacle_to_gangs(state, spec, spec.nodes, fitting) if able else None
+    if spec.stateful and hosts_of_its_files(state, spec, owner):
+        return None  # each replica has a node already
     if able and not spec.shares_nodes and spec.replicas > able:
         if spec.node is not None:
             text = f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but the job is pinned to one"

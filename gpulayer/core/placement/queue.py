@@ -45,6 +45,8 @@ def family_of(job: Job) -> Hashable:
     needs = job.spec.requirements
     has_instances = any(replica.instances for replica in job.replicas)
     has_started_tasks = job.tasks is not None and job.attempts > 0
+    if spec.stateful:
+        return job.id  # it may be bound to a node
     if job.rollout or has_instances or has_started_tasks or job.claims or spec.is_autoscaled:
         return job.id  # its own replicas exclude nodes or restart its wait, or traffic decides what it may do
     shape = _other_requirements(needs), tuple(needs.limits), needs.image is None
@@ -190,7 +192,8 @@ class Queue:
                 for instance in each.instances
             ]
             waiting = job.waiting_replicas(), job.refusing_nodes, job.spare, [(c.node, c.devices) for c in job.claims]
-            self._digests[id] = digest_of(id, job.revision, job.spec.priority, waiting, history, victims)
+            homes = [(each.index, each.directory, each.next_start) for each in job.replicas if each.directory]
+            self._digests[id] = digest_of(id, job.revision, job.spec.priority, waiting, history, victims, homes)
             self._digest ^= self._digests[id]
         self._digested = {}
         return self._digest

@@ -53,6 +53,8 @@ class WhatIf:
         self, state: ClusterState, job: Job, instance: Assignment, closed_nodes: Mapping[NodeId, str]
     ) -> bool:
         """Return whether another node, on which this instance's replica has not failed, has room for it now."""
+        if job.spec.stateful:
+            return False
         self._index.follow(state)
         excluded = {instance.node, *job.replica(instance.replica.index).failed_nodes(state.time_utc)}
         with Draft(self._index, closed_nodes) as draft:

@@ -12,6 +12,8 @@ from gpulayer.model.trees.tree_rules import TreeCheck
 
 ENTRIES_MAX = 100_000
 DEPTH_MAX = 32
+# A service's whole directory may have a data set. Its list must still fit into one message.
+DIRECTORY_ENTRIES_MAX = 500_000
 # The quiet time that a copy asks for at first, and the least that it accepts when the job saves very often.
 QUIET_SECONDS_MAX, QUIET_SECONDS_MIN = 5.0, 0.05
 
@@ -75,15 +77,17 @@ def written(entries: Sequence[CheckpointEntry], received: Collection[CheckpointE
     return [each for each in entries if each.path in files or each.path in parents] if received else list(entries)
 
 
-def is_valid(entries: Sequence[CheckpointEntry]) -> bool:
-    """Return whether the entries can be created, and nothing in them leads outside."""
-    if len(entries) > ENTRIES_MAX or len({each.path for each in entries}) < len(entries):
+def is_valid(entries: Sequence[CheckpointEntry], *, is_directory: bool = False) -> bool:
+    """Return whether the entries can be created, and nothing leads outside, except the links of a whole directory."""
+    entries_max = DIRECTORY_ENTRIES_MAX if is_directory else ENTRIES_MAX
+    if len(entries) > entries_max or len({each.path for each in entries}) < len(entries):
         return False
     check = TreeCheck()
     for each in entries:
         # Latin-1 maps every byte to a character, and keeps `/`, `.` and NUL.
         fault = check.fault_of(each.path.decode("latin-1"), each.kind, each.target.decode("latin-1"))
-        if fault or each.size < 0 or abs(each.mtime_ns) >= 2**63:
+        is_permitted_link = is_directory and fault == "link"
+        if (fault and not is_permitted_link) or each.size < 0 or abs(each.mtime_ns) >= 2**63:
             return False
     return True
 

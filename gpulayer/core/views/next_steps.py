@@ -64,6 +64,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return "starts when a node meets its requirements"
         case "waiting" if view.reason is not None and view.reason.code == "quota":
             return "starts when its owner's quota has room"
+        case "waiting" | "unready" if view.reason is not None and view.reason.code in ("awaits_host", "node_drained"):
+            return "starts again with its files when its host is back"
         case "waiting":
             return "starts when capacity is free"
         case "assigned":

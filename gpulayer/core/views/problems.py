@@ -26,8 +26,10 @@ _NO_ROOM = ("no_capacity", "never_fits", "blocked")
 _FAULTS = (
     *HOST_FAULT_REASONS,
     "address_lost",
+    "awaits_host",
     "bundle_unavailable",
     "checkpoint_unavailable",
+    "files_unavailable",
     "node_shut_down",
     "node_unreachable",
 )

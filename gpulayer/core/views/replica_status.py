@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.outages import has_default_times, shared_directory_seconds
 from gpulayer.core.cluster.shared_directory import is_shared
 from gpulayer.core.cluster.shutdowns import wait_seconds
+from gpulayer.core.views import stateful
 from gpulayer.core.views.batches import (
     checkpoint_view,
     reason_not_queued,
@@ -95,7 +96,11 @@ def replica_view(
         )
         view = replace(view, state="unready", reason=why, warning=why, is_verified=False)
     elif assignment is None:
-        why = reason_of_stranded(job, replica, nodes) or _reason_to_wait(job, replica, waiting_reasons, node_names)
+        why = (
+            reason_of_stranded(job, replica, nodes)
+            or stateful.reason_to_await_host(job, replica, nodes)
+            or _reason_to_wait(job, replica, waiting_reasons, node_names)
+        )
         view = replace(view, state="waiting", reason=why, node="")
     elif assignment.withdrawn is not None:
         view = _withdrawn(view, assignment.withdrawn, status)
@@ -104,6 +109,10 @@ def replica_view(
     else:
         view = _placed(view, assignment, status)
         view = _with_run_warnings(view, job, assignment, status, nodes, now_utc)
+        if replica.next_start is not None and replica.is_to_move:
+            view = replace(view, warning=stateful.warning_of_move(job, replica, nodes, waiting_reasons(replica.index)))
+        elif view.warning is None:
+            view = replace(view, warning=stateful.warning_of_kept_files(job, assignment))
 
     # 3. A group restarts as a whole, so its head shows the crash loop, even while the group waits.
     is_head_of_group = job.spec.has_groups and view.rank == 0
@@ -167,6 +176,8 @@ def _reason_of_shutdown(job: Job, assignment: Assignment, nodes: Mapping[NodeId,
     node = nodes.get(assignment.node)
     if node is None or node.shutdown is None or not (seconds := wait_seconds(node, job.spec, assignment)):
         return None
+    if job.spec.stateful:
+        return stateful.reason_of_absent_host(job, assignment, node.name, f"was {node.shutdown.text}")
     limit = format_duration(seconds)
     return Reason(
         code="node_shut_down",
@@ -302,7 +313,7 @@ def with_node_warning(
     node = seen.get(replica.assignment.node) if replica.assignment is not None else None
     if node is None:
         return view
-    if node.is_shut_down and view.reason is not None and view.reason.code == "node_shut_down":
+    if node.is_shut_down and view.reason is not None and view.reason.code in ("node_shut_down", "awaits_host"):
         return replace(view, is_verified=False)
     code = _CODE_BY_NODE_STATE.get(node.state)
     if code is None:
@@ -320,6 +331,8 @@ def with_node_warning(
     warning = Reason(code=code, text=f"{view.node} is {node.state}: {node.reason}", hint=hint)
     if node.is_shut_down:
         warning = Reason(code=code, text=f"{view.node} was {node.reason}", hint=f"switch on {view.node}")
+    if node.state == "silent" and replica.assignment is not None:
+        warning = stateful.reason_of_absent_host(job, replica.assignment, view.node, "does not respond") or warning
     if view.state == "assigned" and view.reason is not None and view.reason.code == "starting":
         # The node never reported this replica, so "starting" would be a guess.
         view = replace(view, reason=with_hint(warning, job.name))

@@ -6,6 +6,9 @@ from msgspec import Struct
 
 from gpulayer.model.ids import NodeId
 
+# How many of the files that an update has not replaced are named to the user.
+KEPT_FILES_MAX = 10
+
 
 class Directory(Struct, frozen=True, kw_only=True):
     """A working directory. It stays in the sandbox of the attempt that created it, also when later attempts use it."""

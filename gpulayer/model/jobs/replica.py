@@ -116,6 +116,7 @@ REASON_CODES: tuple[str, ...] = (
     "saving",
     "awaits_host",
     "files_unavailable",
+    "files_kept",
     "superseded",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
@@ -332,6 +333,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """The time that plans allow for its save after a timeout or a recall (model/jobs/save_time.py)."""
     inherits: Directory | None = None
     """The directory that it starts with. It works in one on its own node, and copies one from another node."""
+    kept_files: tuple[str, ...] = ()
+    """Files of its bundle that were not applied to that directory, because the service had changed them."""
     lost_at_utc: float = 0.0
     """For a service's instance in `Replica.lost`: when it was declared lost."""
     has_returned_soon: bool = False

@@ -395,8 +395,9 @@ _ROWS: tuple[Feature, ...] = (
         level=6,
         name="keeping a service's directory",
         formats=(
-            *("Replica.directory", "Replica.next_start", "Assignment.inherits"),
-            *("Assignment.lost_at_utc", "Assignment.has_returned_soon"),
+            *("Replica.directory", "Replica.next_start", "Assignment.inherits", "RestartWithFiles"),
+            *("Assignment.lost_at_utc", "Assignment.has_returned_soon", "Assignment.kept_files"),
+            "ReplicaPrepared.kept_files",
         ),
     ),
     Feature(level=6, name="attempts that share a directory", formats=("Job.overlaps", "Replica.unstarted_attempts")),

@@ -55,7 +55,7 @@ class Restorer:
     is_up: Callable[[NodeId], bool]
     """False for a node whose host is known to be gone, which is not worth waiting for."""
 
-    def _sources(self) -> Sources:
+    def sources(self) -> Sources:
         return Sources(self.store, self.links, self.node, self.is_up)
 
     async def fetch(
@@ -70,7 +70,7 @@ class Restorer:
         """Bring here what a restore will most likely need, and return whether that has worked."""
         async with self.store.arrivals.taken(arrival_key(replica, places), meter) as arrival:
             sources = replace(
-                self._sources(), arrival=arrival, is_ahead=True, up_to=Cost.UNUSED if is_a_guess else Cost.RESULT
+                self.sources(), arrival=arrival, is_ahead=True, up_to=Cost.UNUSED if is_a_guess else Cost.RESULT
             )
 
             async def fill() -> None:
@@ -89,7 +89,7 @@ class Restorer:
     async def wait_for_first_rank(self, order: Order) -> None:
         """Wait until rank 0 has its checkpoint. While `restore` waits for that, this node refuses a drain's copy."""
         with suppress(Unusable):  # `restore` reports it
-            await _Choice(self._sources(), self.name_of).first_rank(order)
+            await _Choice(self.sources(), self.name_of).first_rank(order)
 
     async def restore(self, order: Order, owner: tuple[int, int] | None, report: Report, meter: Meter) -> Reason | None:
         """Return why the attempt cannot start on this node, or None."""
@@ -97,9 +97,9 @@ class Restorer:
         if await trio.to_thread.run_sync(self.store.has, Name(own.id)):
             return None
         if not own.checkpoints:
-            return await self._restore(order, owner, report, self._sources())
+            return await self._restore(order, owner, report, self.sources())
         async with self.store.arrivals.taken(arrival_key(own.replica, own.checkpoints), meter) as arrival:
-            if failure := await self._restore(order, owner, report, replace(self._sources(), arrival=arrival)):
+            if failure := await self._restore(order, owner, report, replace(self.sources(), arrival=arrival)):
                 return failure
             self.store.note_fetched(stored_name(own.replica, own.checkpoints[0]).attempt)
             with suppress(OSError):  # the sweep tries again
@@ -156,7 +156,7 @@ class Restorer:
     async def has_settled(self, replica: ReplicaId, saved: Saved) -> bool:
         """Return whether a place responds, and has a checkpoint to which no copy would be preferred."""
         with suppress(Unusable):
-            async with self._sources().opened(replica, saved, patience_seconds=0) as source:
+            async with self.sources().opened(replica, saved, patience_seconds=0) as source:
                 return not source.offer.settled().is_wanting
         return False
 
@@ -164,7 +164,7 @@ class Restorer:
         """Return whether a copy is to be restored in place of a sandbox. One that does not respond may be."""
         if settled.is_wanting:
             with suppress(Unusable):
-                async with self._sources().opened(replica, copy, patience_seconds=0) as source:
+                async with self.sources().opened(replica, copy, patience_seconds=0) as source:
                     return settled.is_improved_by(source.offer.entries)
         return settled.is_wanting
 

@@ -66,6 +66,8 @@ class Sources:
     is_ahead: bool = False
     up_to: Cost = Cost.RESULT
     """What may be removed for room."""
+    is_directory: bool = False
+    """The source is a service's whole working directory on another node."""
 
     async def despite_interruptions(self, fill: Callable[[], Awaitable[T]]) -> T:
         """Try a source again, because the next one may be an older save."""
@@ -161,7 +163,7 @@ class Sources:
 
         def ask() -> CheckpointOffer:
             link.begin_checkpoint()
-            transfer.send(link, Request("fetch", str(name), is_ahead=self.is_ahead))
+            transfer.send(link, Request("fetch", str(name), is_ahead=self.is_ahead, is_directory=self.is_directory))
             return transfer.receive(link, CheckpointOffer)
 
         offer = await link.run(ask)

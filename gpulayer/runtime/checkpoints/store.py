@@ -245,6 +245,15 @@ class CheckpointStore:
         tree.entries = written(tree.entries, set(record.received))
         return tree
 
+    def open_directory(self, attempt: AttemptId) -> Tree:
+        """Return a service's whole working directory. Raises FileNotFoundError, and Changed while it is in use."""
+        if any(self._end_of(each).how == "running" for each in self._sandboxes.users_of(attempt)):
+            raise Changed
+        work = self._sandboxes.work(attempt)
+        tree = Tree(work.resolve(), aliases=(work,), is_directory=True)
+        tree.until_closed.enter_context(self.transfers.holding([str(attempt)]))
+        return tree
+
     def _open_copy(self, name: Name) -> Tree:
         tree = Tree(self.root / str(name))
         try:

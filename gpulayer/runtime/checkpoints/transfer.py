@@ -20,6 +20,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, is_valid
 from gpulayer.core.replica.unfinished_saves import FileState, Settled, settle
@@ -52,6 +53,8 @@ class Request(Struct, frozen=True):
     """The committed copy, which stays until the new one is committed."""
     is_ahead: bool = False
     """No attempt starts from these files yet."""
+    is_directory: bool = False
+    """It asks for the whole working directory of a service's attempt (directories.py)."""
 
 
 class CheckpointOffer(Struct, frozen=True):
@@ -66,6 +69,7 @@ class CheckpointOffer(Struct, frozen=True):
     has_digests: bool = False
     resumes: bool = False
     """The sender follows `Wanted.starts`, which releases before 0.6.0 do not."""
+    is_directory: bool = False
 
     def settled(self) -> Settled:
         if not self.torn:
@@ -92,7 +96,7 @@ def receive(link: BlobLink, kind: type[T]) -> T:
         message = msgspec.msgpack.decode(link.receive_sized(MESSAGE_BYTES_MAX), type=kind)
     except msgspec.DecodeError as error:
         raise LinkBroken(f"a message is malformed: {error}") from None
-    if isinstance(message, CheckpointOffer) and not is_valid(message.entries):
+    if isinstance(message, CheckpointOffer) and not is_valid(message.entries, is_directory=message.is_directory):
         raise LinkBroken("the checkpoint has a path that leaves its directory")
     return message
 
@@ -115,12 +119,17 @@ def _offer(tree: Tree, settled: Settled) -> CheckpointOffer:
     )
 
 
-def offer_of(store: CheckpointStore, name: Name, *, is_ahead: bool = False) -> tuple[CheckpointOffer, Tree | None]:
+def offer_of(
+    store: CheckpointStore, name: Name, *, is_ahead: bool = False, is_directory: bool = False
+) -> tuple[CheckpointOffer, Tree | None]:
     """Open one of this node's checkpoints. The caller closes the tree."""
     tree = None
     if not is_ahead:
         store.note_passed_on(name, ())  # this reader may prefer a copy
     try:
+        if is_directory:
+            tree = store.open_directory(name.attempt)
+            return replace(_offer(tree, Settled(tuple(tree.entries))), is_directory=True), tree
         tree = store.open(name)
         return _offer(tree, store.settle_to_offer(name, tree)), tree
     except (OSError, Changed) as error:
@@ -215,7 +224,7 @@ def serve(store: CheckpointStore, link: BlobLink) -> None:
             except OSError as error:
                 return send(link, Wanted(problem=describe(error, offer.entries)))
         return send(link, Wanted())
-    offer, tree = offer_of(store, name, is_ahead=request.is_ahead)
+    offer, tree = offer_of(store, name, is_ahead=request.is_ahead, is_directory=request.is_directory)
     if tree is None:
         return send(link, offer)
     with closing(tree), suppress(Changed, OSError):

@@ -18,7 +18,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
-from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, ENTRIES_MAX, CheckpointEntry
+from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, DIRECTORY_ENTRIES_MAX, ENTRIES_MAX, CheckpointEntry
+from gpulayer.files.environments import is_environment
 from gpulayer.files.held_files import STAGING_PREFIX
 from gpulayer.files.large_files import Appender
 from gpulayer.files.tree_reader import DIRECTORY_FLAGS, TreeReader
@@ -50,9 +51,12 @@ class Tree:
     """The entries of `path` below `root`, as they were at one moment. Raises OSError. Call `close`.
 
     `aliases` are other paths of `root`, which the job may have used in its links.
+    `is_directory` lists a service's whole directory: with its links to data elsewhere, and without its environments.
     """
 
-    def __init__(self, root: Path, path: str = "", aliases: Sequence[Path] = ()) -> None:
+    def __init__(self, root: Path, path: str = "", aliases: Sequence[Path] = (), *, is_directory: bool = False) -> None:
+        self._is_directory = is_directory
+        self._entries_max = DIRECTORY_ENTRIES_MAX if is_directory else ENTRIES_MAX
         self.entries: list[CheckpointEntry] = []
         self.skipped: list[bytes] = []
         """Links that lead outside, sockets and pipes."""
@@ -80,14 +84,16 @@ class Tree:
         for name in reader.names_in(directory):
             if name.startswith(STAGING_PREFIX):
                 continue
-            if len(self.entries) >= ENTRIES_MAX or depth >= DEPTH_MAX:
-                raise OSError(errno.EFBIG, f"it has more than {ENTRIES_MAX} entries or {DEPTH_MAX} levels")
+            if len(self.entries) >= self._entries_max or depth >= DEPTH_MAX:
+                raise OSError(errno.EFBIG, f"it has more than {self._entries_max} entries or {DEPTH_MAX} levels")
             path = f"{directory}/{name}" if directory else name
             kind, status, written_target = reader.entry(path)
             stored_path = os.fsencode(path)
             mode = status.st_mode & 0o777
             if kind == "file":
                 self.entries.append(CheckpointEntry(stored_path, "file", status.st_size, status.st_mtime_ns, mode))
+            elif kind == "directory" and self._is_directory and is_environment(reader.whole_path(path)):
+                self.skipped.append(stored_path)
             elif kind == "directory":
                 self.entries.append(CheckpointEntry(stored_path, "directory", 0, status.st_mtime_ns, mode))
                 self._list(reader, path, depth + 1)
@@ -100,7 +106,7 @@ class Tree:
         for prefix in self._prefixes:
             if target.startswith(prefix):
                 target = b"../" * path.count(b"/") + target.removeprefix(prefix)
-        return target if stays_inside(os.fsdecode(path), os.fsdecode(target)) else b""
+        return target if self._is_directory or stays_inside(os.fsdecode(path), os.fsdecode(target)) else b""
 
     def hold(self) -> None:
         """Open the largest files. Raises Changed if any file other than a log is open for writing."""
@@ -198,14 +204,15 @@ def _is_open_for_writing(fd: int) -> bool:
 class NewTree:
     """A tree that is built at `path`, which only the daemon can reach. Raises OSError. Call `close`."""
 
-    def __init__(self, path: Path, owner: tuple[int, int] | None = None) -> None:
+    def __init__(self, path: Path, owner: tuple[int, int] | None = None, *, is_directory: bool = False) -> None:
         self.path = path
+        self._is_directory = is_directory
         self._owner = owner
         self.digests: dict[bytes, bytes] = {}
         """The SHA-256 of the files, as far as they are known."""
         self._entries: list[CheckpointEntry] = []
         self._fd = self._created()
-        self._writer = TreeWriter(self._fd)
+        self._writer = TreeWriter(self._fd, keeps_any_link=self._is_directory)
 
     def _created(self) -> int:
         remove_tree(self.path)
@@ -216,7 +223,7 @@ class NewTree:
         old = self._fd
         self._fd = self._created()
         self._entries = []
-        self._writer = TreeWriter(self._fd)
+        self._writer = TreeWriter(self._fd, keeps_any_link=self._is_directory)
         self.digests = {}
         os.close(old)
 

@@ -2,6 +2,8 @@
 
 A service runs again in its sandbox after a reboot, so its files are synced. A batch that starts after a reboot has not
 run yet. Its files are therefore written again then, which spares every task a sync.
+
+The markers describe the working directory, so they are in the sandbox that holds it (inherited_directories.py).
 """
 
 from __future__ import annotations
@@ -10,14 +12,21 @@ from contextlib import suppress
 
 from gpulayer.files.atomic import atomic_write
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.inherited_directories import holder_of
 from gpulayer.shim.results import sync_tree
 
 
 def is_placed(context: AttemptContext, marker: str, version: str = "") -> bool:
+    return placed_version(context, marker) == version
+
+
+def placed_version(context: AttemptContext, marker: str) -> str | None:
+    """Return the version that a marker records, or None without a valid marker."""
     with suppress(OSError, ValueError):
-        *stored, boot_id = (context.directory / marker).read_text().split()
-        return "".join(stored) == version and (boot_id == context.services.boot_id or _is_service(context))
-    return False
+        *stored, boot_id = (holder_of(context.directory) / marker).read_text().split()
+        if boot_id == context.services.boot_id or _is_service(context):
+            return "".join(stored)
+    return None
 
 
 def mark_placed(context: AttemptContext, marker: str, version: str = "") -> None:
@@ -25,7 +34,7 @@ def mark_placed(context: AttemptContext, marker: str, version: str = "") -> None
     content = f"{version} {context.services.boot_id}\n".lstrip().encode()
     if _is_service(context):
         sync_tree(context.directory / "work")
-        atomic_write(context.directory / marker, content)
+        atomic_write(holder_of(context.directory) / marker, content)
     else:
         (context.directory / marker).write_bytes(content)
 

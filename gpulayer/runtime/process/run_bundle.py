@@ -2,22 +2,44 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 import trio
 
 from gpulayer.core.replica.messages import StartDelayed
+from gpulayer.files.atomic import atomic_write
 from gpulayer.model.errors import GpulayerError, StorageFailed, Unreachable
+from gpulayer.model.jobs.directories import KEPT_FILES_MAX
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
-from gpulayer.runtime.process.placed_files import is_placed, mark_placed
+from gpulayer.runtime.process.placed_files import is_placed, mark_placed, placed_version
+from gpulayer.runtime.process.sandbox_account import give_tree
+from gpulayer.runtime.storage.bundle_merge import merge
+from gpulayer.runtime.storage.removal import remove_tree
 
 # A holder's daemon may be restarting, and a batch that fails to start is not tried again.
 UNAVAILABLE_SECONDS_MAX = 60.0
 RETRY_SECONDS = 2.0
 _MARKER = "bundle.done"
+_KEPT = "bundle.kept"
+
+
+def kept_files(sandbox: Path) -> tuple[str, ...]:
+    """Return some of the files that the attempt's bundle has not replaced, because the service had changed them."""
+    with suppress(OSError, ValueError):
+        paths = json.loads((sandbox / _KEPT).read_bytes())
+        return tuple(path.encode(errors="replace").decode()[-120:] for path in paths)
+    return ()
+
+
+def _make_empty(*directories: Path) -> None:
+    for directory in directories:
+        remove_tree(directory)
+        directory.mkdir(mode=0o700)
 
 
 class RunBundle:
@@ -36,10 +58,43 @@ class RunBundle:
         """Raises OSError if the result cannot be recorded."""
         if digest is None or await trio.to_thread.run_sync(self._is_unpacked, digest):
             return None
-        failure = await self._until_stopped(run, partial(self._context.services.provide_bundle, digest, self._work))
+        order = self._context.services.order(self._context.id)
+        if order is not None and order.assignment.inherits is not None:
+            failure = await self._merge(digest, run)
+        else:
+            failure = await self._until_stopped(run, partial(self._context.services.provide_bundle, digest, self._work))
         if failure is None:
             await trio.to_thread.run_sync(mark_placed, self._context, _MARKER, digest)
         return failure
+
+    async def _merge(self, digest: str, run: int) -> Reason | None:
+        """Apply the bundle to a directory in which an earlier attempt has worked."""
+        provide = self._context.services.provide_bundle
+        old, new = (self._context.directory / name for name in ("bundle.old", "bundle.next"))
+        earlier = await trio.to_thread.run_sync(placed_version, self._context, _MARKER)
+
+        async def provide_both() -> None:
+            await provide(digest, new)
+            # Without the old bundle, every file that differs from the new one counts as the service's work.
+            with suppress(GpulayerError):
+                if earlier and earlier != digest:
+                    await provide(earlier, old)
+
+        try:
+            await trio.to_thread.run_sync(_make_empty, old, new)
+            if failure := await self._until_stopped(run, provide_both):
+                return failure
+            await trio.to_thread.run_sync(self._apply, old, new)
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(remove_tree, old)
+                await trio.to_thread.run_sync(remove_tree, new)
+        return None
+
+    def _apply(self, old: Path, new: Path) -> None:
+        give_tree(new, self._context.runs_as.account)
+        kept = merge(old, new, self._work.resolve())
+        atomic_write(self._context.directory / _KEPT, json.dumps(kept[:KEPT_FILES_MAX]).encode())
 
     def _is_unpacked(self, digest: str) -> bool:
         with suppress(OSError):

@@ -186,7 +186,7 @@ class RunContainer:
                 raise Refused(text, hint="omit --workdir, and use sh -c 'cd DIR && …'")
             return work_as_seen
         # An image's own program may depend on the image's working directory.
-        uses_sandbox = has_program(tuple(argv)) or spec.bundle is not None or spec.reuse is not None
+        uses_sandbox = has_program(tuple(argv)) or spec.bundle is not None or spec.reuse is not None or spec.stateful
         return spec.workdir or (work_as_seen if uses_sandbox else None)
 
     def _spec(self, mark: Mark, env: Mapping[str, str], argv: Sequence[str]) -> ContainerSpec:

@@ -12,6 +12,7 @@ from gpulayer.core.replica.messages import Order, StartDelayed
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.checkpoints.restore import Report
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.run_bundle import kept_files
 
 REPORT_AGAIN_SECONDS = 2.0
 # The pause grows from the time of a commit to that of a slow peer's setup.
@@ -43,17 +44,21 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     if order.assignment.gang is not None:
         waiting = Reason(code="waiting_for_ranks", text="prepared; waiting for the other ranks")
         context.emit(StartDelayed(run=run, reason=waiting))
+    kept = await trio.to_thread.run_sync(kept_files, context.directory) if order.assignment.inherits else ()
+    if kept:
+        notes.append(
+            f"warning: the bundle has not replaced {', '.join(map(repr, kept))}, which the service had changed"
+        )
+    prepared = ReplicaPrepared(
+        job=id.replica.job, replica=id.replica.index, attempt=id.attempt, set_aside=restored.set_aside, kept_files=kept
+    )
     pause = POLL_SECONDS[0]
     report_at = 0.0
     limit = order.spec.start_timeout_seconds
     deadline = trio.current_time() + (limit or math.inf)
     while (latest := services.order(id)) is None or latest.assignment.gate != "open":
         if latest is not None and latest.assignment.gate == "closed" and trio.current_time() >= report_at:
-            services.report(
-                ReplicaPrepared(
-                    job=id.replica.job, replica=id.replica.index, attempt=id.attempt, set_aside=restored.set_aside
-                )
-            )
+            services.report(prepared)
             report_at = trio.current_time() + REPORT_AGAIN_SECONDS
         if trio.current_time() >= deadline:
             return Reason(code="never_ready", text="another rank did not start within the start timeout")

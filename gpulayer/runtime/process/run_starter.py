@@ -30,6 +30,7 @@ from gpulayer.runtime.net.interfaces import gang_interface
 from gpulayer.runtime.process.adoption import START_HINTS, boottime, run_id_of
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.environment import run_environment
+from gpulayer.runtime.process.inherited_directories import is_handed_on
 from gpulayer.runtime.process.job_socket import JobSocket, socket_directories, socket_variables
 from gpulayer.runtime.process.ports import NoPort, choose_port
 from gpulayer.runtime.process.reused_directories import link_in
@@ -39,6 +40,7 @@ from gpulayer.runtime.process.run_bundle import RunBundle
 from gpulayer.runtime.process.run_cache import cache_of, claim_cache, with_cache_variables
 from gpulayer.runtime.process.run_confinement import confinement
 from gpulayer.runtime.process.run_container import RunContainer, check_volumes, open_to_any_user, write_group_file
+from gpulayer.runtime.process.run_directory import await_directory, holder_for, place_copied_directory
 from gpulayer.runtime.process.run_gate import pass_gate
 from gpulayer.runtime.process.run_image import RunImage
 from gpulayer.runtime.process.run_inputs import place_inputs
@@ -149,6 +151,8 @@ class RunStarter:
             return failure
         if failure := await self.bundle.fetch(order.spec.bundle, run):
             return failure
+        if failure := await await_directory(self._context, order, run):
+            return failure
         if order.spec.image is not None and (failure := await self._prepare_image(run, order)):
             return StartRefused(run=run, reason=failure) if failure.code in IMAGE_FAILURES else failure
         return await await_files(self._context, order, run) or await self._wait_for_key(run, order)
@@ -179,9 +183,11 @@ class RunStarter:
         """Provide the bundle, the inputs, the setup, the checkpoint and the cache. Raises OSError."""
         context = self._context
         image = self.image.local
+        lines = earlier_files(order) if effect.run == 1 else []
+        if failure := await place_copied_directory(context, order, effect.run, lines):
+            return failure
         if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
             return failure
-        lines = earlier_files(order) if effect.run == 1 else []
         lines += sharing_notes(self._gpu_readings())
         if failure := await place_requeued_files(context, order.assignment, effect.run, lines):
             return failure
@@ -385,7 +391,10 @@ class RunStarter:
         }
         key = reuse_key(spec.reuse, spec.requirements.user)
         bytes_max = order.assignment.sandbox_mib_max * 2**20
-        services.sandboxes.make(context.id, context.content, reuse=key, live=live, bytes_max=bytes_max)
+        if (holder := holder_for(order)) is not None:
+            # Programs store the paths that they are given, such as $HOME, and this sandbox may go before the directory.
+            context.content["work_path"] = os.path.realpath(services.sandboxes.work(holder))
+        services.sandboxes.make(context.id, context.content, reuse=key, live=live, bytes_max=bytes_max, holder=holder)
         if context.runs_as.account is not None and spec.image is not None:
             write_group_file(context.directory, context.runs_as.account)
 
@@ -404,7 +413,7 @@ class RunStarter:
         self._verified = stat.st_ino, stat.st_mtime_ns
         with suppress(FileExistsError):
             work = self._context.directory / "work"
-            os.makedirs(work.resolve() if link_in(work.parent) else work, 0o700)
+            os.makedirs(work.resolve() if link_in(work.parent) or is_handed_on(work.parent) else work, 0o700)
         if (account := self._context.runs_as.account) is not None:
             hand_over(self._context.directory, account)
         return True

@@ -16,6 +16,7 @@ from gpulayer.core.disk.results import EndedSandbox
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.checkpoints.work_path import moved_work
 from gpulayer.runtime.process import saved_usage
+from gpulayer.runtime.process.inherited_directories import holder_of, is_handed_on
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.storage.installed_packages import package_directories, remove_packages
 from gpulayer.runtime.storage.removal import freed_by_removing, remove_tree, usage_below
@@ -54,11 +55,14 @@ class SandboxUsage:
         others = []
         stale_before = time.monotonic() - MEASURE_AGAIN_SECONDS
         budget = MEASURED_AGAIN_MAX
-        for name, attempt in self._sandboxes.listed():
+        listed = list(self._sandboxes.listed())
+        # The size of a running attempt includes the directory that it has inherited.
+        lent = {holder_of(self._sandboxes.root / name).name for name, attempt in listed if attempt in in_use}
+        for name, attempt in listed:
             if attempt in in_use:
                 others.append(attempt)
                 continue
-            if name in self._irremovable:
+            if name in self._irremovable or name in lent:
                 continue
             found = known.get(name)
             if found is None and moved_work(self._sandboxes.root / name) is not None:
@@ -75,7 +79,7 @@ class SandboxUsage:
         return [each.sandbox for each in self._known.values()], others
 
     def size_of(self, attempt: AttemptId) -> Size:
-        return Size(*usage_below(self._sandboxes.directories(attempt)))
+        return Size(*usage_below(self._sandboxes.directories_in_use(attempt)))
 
     def is_as_surveyed(self, attempt: AttemptId) -> bool:
         """Measure a sandbox that is about to go. If it has changed, the next survey has the new figures."""
@@ -91,7 +95,8 @@ class SandboxUsage:
         saved = saved_usage.read(path)
         if trusts_saved and saved is not None and saved.stamp == stamp:
             return saved
-        packages = freed_by_removing(path / _WORK / each for each in package_directories(path / _WORK))
+        environments = () if is_handed_on(path) else package_directories(path / _WORK)
+        packages = freed_by_removing(path / _WORK / each for each in environments)
         usage = saved_usage.Usage(stamp=stamp, files=Size(*freed_by_removing(roots)), packages=Size(*packages))
         if usage != saved:
             saved_usage.save(path, usage)

@@ -7,7 +7,7 @@
     usage.json     the size of the job's files; written by the daemon after the attempt's end
     shim.json, shim.sock, runs/, logs/   written by the shim
     sockets/       the sockets of a job that may use Slurm's commands (job_socket.py)
-    work/          the default working directory; with --reuse, a link (reused_directories.py)
+    work/          the default working directory; or a link (reused_directories.py, inherited_directories.py)
     tmp/           the temporary directory of a job with an account, which owns this and work/
 
 All functions block, so the supervisor calls them in threads. Directories with other names are left alone.
@@ -31,6 +31,8 @@ from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.check import CheckStage
 from gpulayer.model.jobs.replica import Exit, SandboxState
 from gpulayer.runtime.checkpoints.work_path import moved_work
+from gpulayer.runtime.process import saved_usage
+from gpulayer.runtime.process.inherited_directories import heir_of, holder_of, is_handed_on, take_over
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
 from gpulayer.runtime.process.sandbox_account import account_in, hand_over
 from gpulayer.runtime.storage.job_caches import Fate, JobCaches
@@ -60,7 +62,7 @@ def attempt_id(name: str) -> AttemptId | None:
 class Sandboxes:
     def __init__(self, data_dir: Path) -> None:
         self.root = data_dir / "sandboxes"
-        self.transfers = Transfers()
+        self.transfers = Transfers(lambda name: holder_of(self.root / name).name)
         self.reused = ReusedDirectories(self.root, self.transfers)
         self.setups = SetupCache(self.root)
         self.caches = JobCaches(self.root)
@@ -88,11 +90,12 @@ class Sandboxes:
         reuse: str | None = None,
         live: Container[AttemptId] = (),
         bytes_max: int = 0,
+        holder: AttemptId | None = None,
     ) -> Path:
         """Durably create the sandbox and its attempt.json. Idempotent.
 
         With the key `reuse`, it takes over the working directory of a sandbox that is not in `live`, if there is one
-        with the same account and within `bytes_max`.
+        with the same account and within `bytes_max`. With a `holder`, it works in the directory of that attempt.
         """
         path = self.path(attempt)
         account = parse_account(content.get("account"))
@@ -104,7 +107,12 @@ class Sandboxes:
                 path.mkdir(mode=0o700)
             sync_directory(self.root)
         (path / "runs").mkdir(mode=0o700, exist_ok=True)  # here, so that it is durable before the first marker
-        if reuse is None:
+        if holder is not None:
+            if not self.work(holder).is_dir():  # that attempt was stopped before it had a sandbox
+                self.make(holder, {**content, "attempt": holder.attempt})
+            saved_usage.discard(self.path(holder))
+            take_over(path, self.path(holder))
+        elif reuse is None:
             (path / "work").mkdir(mode=0o700, exist_ok=True)
         else:
             stopped_at = partial(self._stopped_at_utc, live, account)
@@ -116,9 +124,9 @@ class Sandboxes:
         return path
 
     def _stopped_at_utc(self, live: Container[AttemptId], account: Account | None, sandbox: Path) -> float | None:
-        """Return when a sandbox stopped; None if it is live, or ran under another account."""
+        """Return when a sandbox stopped; None if it is live, has an heir, or ran under another account."""
         attempt = attempt_id(sandbox.name)
-        if attempt is None or attempt in live:
+        if attempt is None or attempt in live or heir_of(sandbox) is not None:
             return None
         try:
             before = account_in(sandbox)
@@ -212,12 +220,18 @@ class Sandboxes:
                 found.append(moved)
         return found
 
+    def directories_in_use(self, attempt: AttemptId) -> list[Path]:
+        """Like `directories`, for a running attempt. It answers for the directory that it has inherited, too."""
+        sandbox = self.path(attempt)
+        inherited = [(sandbox / "work").resolve()] if is_handed_on(sandbox) else []
+        return self.directories(attempt) + inherited
+
     def sizes(self, attempts: Iterable[AttemptId]) -> dict[AttemptId, int]:
         """Return the bytes that each attempt has stored, also in its cache. Its logs have a limit of their own."""
         found = {}
         for attempt in attempts:
             cache = self.caches.files_of(self.path(attempt))
-            found[attempt] = usage_below(self.directories(attempt), without=("logs",))[0]
+            found[attempt] = usage_below(self.directories_in_use(attempt), without=("logs",))[0]
             found[attempt] += 0 if cache is None else usage_below([cache])[0]
         return found
 
@@ -238,6 +252,16 @@ class Sandboxes:
         return Fate.WENT_WELL if ended_by == "stop:restart_requested" else Fate.DISPLACED
 
     def ended_at_utc(self, attempt: AttemptId) -> float:
+        """Return when the sandbox's working directory was last in use."""
+        return max(map(self._own_end_utc, self.users_of(attempt)))
+
+    def users_of(self, attempt: AttemptId) -> list[AttemptId]:
+        """Return the attempt, and the later one that has last worked in its directory."""
+        heir = heir_of(self.path(attempt))
+        later = None if heir is None else attempt_id(heir.name)
+        return [attempt] if later is None else [attempt, later]
+
+    def _own_end_utc(self, attempt: AttemptId) -> float:
         runs = self.runs(attempt)
         noted = runs[-1].exit.get("ended_at_utc") if runs and runs[-1].exit else None
         if isinstance(noted, int | float):

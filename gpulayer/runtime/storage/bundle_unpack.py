@@ -37,7 +37,7 @@ def unpack(store: ChunkStore, digest: str, work: Path, check_cancelled: Callable
                 _give_to(owner, group, staged)
         if work.is_symlink():
             _remove_earlier(work.resolve(), {e.path: e.kind == "directory" for group in groups for e in group.entries})
-        _move_into(staged, work)
+        move_into(staged, work)
     finally:
         remove_tree(staged)
 
@@ -52,15 +52,20 @@ def _remove_earlier(work: Path, paths: dict[str, bool]) -> None:
     with suppress(FileNotFoundError, ValueError):
         earlier = json.loads(record.read_bytes())
     for path in sorted(earlier.keys() - paths.keys(), reverse=True):
-        *parents, name = path.split("/")
-        with suppress(OSError), ExitStack() as stack:
-            entry = _opened(stack, work, parents) / name
-            if earlier[path]:
-                remove_tree(_opened(stack, entry, ()) / "__pycache__")  # it would keep a deleted package importable
-                entry.rmdir()
-            else:
-                entry.unlink()
+        remove_entry(work, path, is_directory=earlier[path])
     atomic_write(record, json.dumps(paths).encode())
+
+
+def remove_entry(work: Path, path: str, *, is_directory: bool) -> None:
+    """Remove a file, a link or an empty directory below `work`, if that is possible without following a link."""
+    *parents, name = path.split("/")
+    with suppress(OSError), ExitStack() as stack:
+        entry = _opened(stack, work, parents) / name
+        if is_directory:
+            remove_tree(_opened(stack, entry, ()) / "__pycache__")  # it would keep a deleted package importable
+            entry.rmdir()
+        else:
+            entry.unlink()
 
 
 def _opened(stack: ExitStack, directory: Path, names: Iterable[str]) -> Path:
@@ -110,7 +115,7 @@ def _give_to(owner: os.stat_result, group: Group, root: Path) -> None:
         os.lchown(f"{root}/{entry.path}", owner.st_uid, owner.st_gid)
 
 
-def _move_into(source: Path, work: Path) -> None:
+def move_into(source: Path, work: Path) -> None:
     """Merge a tree into the working directory. A link there is replaced, never followed, even if it has just appeared.
 
     Each directory of the target is therefore held open, and reached through its descriptor.

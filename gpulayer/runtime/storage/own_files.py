@@ -19,6 +19,7 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.replica import OwnFiles
 from gpulayer.runtime.host.diagnosis import NETWORK_FILE_SYSTEMS, file_system_of
 from gpulayer.runtime.process.adoption import is_setup
+from gpulayer.runtime.process.inherited_directories import holder_of
 from gpulayer.shim import notes
 
 SEARCH_SECONDS_MAX = 2.0
@@ -33,12 +34,13 @@ _LOG_DIRECTORIES = ("log", "logs")
 
 def note_first_ready(sandbox: Path) -> None:
     with suppress(OSError):
-        (sandbox / _READY).touch(exist_ok=False)
+        (holder_of(sandbox) / _READY).touch(exist_ok=False)
 
 
 def own_files(sandbox: Path, workdir: str | None) -> OwnFiles:
     """`workdir` is that of a job which does not work in its sandbox."""
     found: OwnFiles = "none"
+    sandbox = holder_of(sandbox)  # what earlier attempts have written in the directory counts too
     try:
         directory = os.path.realpath(sandbox / "work" / (workdir or ""))
         if workdir is not None and _is_shared(directory):

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
 
 class Transfers:
     """Any thread may call the methods. The names are those of sandboxes, such as j-abcdefghij.0.1."""
 
-    def __init__(self) -> None:
+    def __init__(self, holder_of: Callable[[str], str] = str) -> None:
+        """`holder_of` returns the sandbox that has another one's working directory."""
+        self._holder_of = holder_of
         self._lock = threading.Lock()
         self._counts = Counter[str]()
 
@@ -26,6 +28,8 @@ class Transfers:
     @contextmanager
     def holding(self, names: Collection[str]) -> Iterator[None]:
         """Keep these sandboxes' files in place. Check afterwards that they exist. Blocks for at most a rename."""
+        # A first attempt has inherited nothing, which spares a large array as many system calls.
+        names = {*names, *(self._holder_of(name) for name in names if not name.endswith(".1"))}
         with self._lock:
             self._counts.update(names)
         try:

@@ -54,6 +54,7 @@ const FIELDS = [
   { key: "expose", label: "Expose at the gateway", type: "checkbox", kind: "service" },
   { key: "public", label: "Serve requests without a key", type: "checkbox", kind: "service" },
   { key: "private", label: "Accept only my keys", type: "checkbox", kind: "service" },
+  { key: "stateful", label: "Keep its files, as for a notebook", type: "checkbox", kind: "service" },
   { key: "spread", label: "Replicas may share a node", type: "checkbox", kind: "service", json: () => "any" },
   {
     key: "port",

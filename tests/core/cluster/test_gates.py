@@ -44,7 +44,10 @@ def test_only_a_checkpoint_or_a_second_rank_closes_the_gate(spec, expected):
 
 def test_the_gate_is_open_while_a_node_may_be_too_old_to_report():
     cluster = started(gang())
-    assert gates.first_state(replace(cluster.state, feature_level=LEVEL - 1), cluster["g"]) == "open"
+    assert (
+        gates.first_state(replace(cluster.state, feature_level=LEVEL - 1), cluster["g"], cluster["g"].replica(0))
+        == "open"
+    )
 
 
 def test_the_gates_of_a_gang_open_together_when_its_last_rank_is_prepared():

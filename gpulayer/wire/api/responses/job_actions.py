@@ -86,6 +86,13 @@ class HeldJson(Named):
     replicas: list[Count]
 
 
+class MovedJson(Named):
+    replica: Count
+    node: Annotated[str | None, doc("The node that it moves to; null for any node.")]
+    previous_node: Annotated[str | None, doc("The node that has its directory; null if it has none yet.")]
+    previous_attempt: Annotated[int | None, doc("The attempt that created that directory.")]
+
+
 class KeptJson(Named):
     results: ResultsJson
 

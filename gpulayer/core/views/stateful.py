@@ -1,0 +1,70 @@
+"""Explain what a stateful replica waits for, and which files of its bundle it lacks. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from gpulayer.core.cluster.shutdowns import stateful_wait_seconds
+from gpulayer.model.ids import NodeId
+from gpulayer.model.jobs.replica import Assignment, Reason
+from gpulayer.model.nodes.node import Node
+from gpulayer.model.state.cluster import Job, Replica
+from gpulayer.model.units import format_duration
+
+
+def reason_to_await_host(job: Job, replica: Replica, nodes: Mapping[NodeId, Node]) -> Reason | None:
+    """Return why a stateful replica without an instance cannot start on its host, if the host itself is the cause."""
+    directory = replica.directory
+    host = None if directory is None else nodes.get(directory.node)
+    is_moving = replica.next_start is not None and replica.next_start.node is not None
+    if not job.spec.stateful or host is None or is_moving or not job.spec.may_run_on(host.name):
+        return None
+    name = f"{job.name}.{replica.index}"
+    if host.shutdown is not None or host.lost_at_utc is not None:
+        how = "is unreachable" if host.shutdown is None else f"was {host.shutdown.text}"
+        text = f"waits for {host.name}, which has its files and {how}"
+        return Reason(code="awaits_host", text=text, hint=hint_for_absent_host(name, host.name))
+    if not host.marks:
+        return None
+    return Reason(
+        code="node_drained",
+        text=f"waits for the end of the maintenance of {host.name}, which has its files",
+        hint=f"`gpulayer node uncordon {host.name}` starts it again; `gpulayer job move {name} NODE` moves it",
+    )
+
+
+def reason_of_absent_host(job: Job, instance: Assignment, host: str, how: str) -> Reason | None:
+    """Return the wait of a placed stateful replica whose host is down. `how` continues `which has its files and`."""
+    seconds = stateful_wait_seconds(job.spec, instance) if job.spec.stateful else 0.0
+    if not seconds:
+        return None
+    limit = "" if math.isinf(seconds) else f" up to {format_duration(seconds)}"
+    hint = hint_for_absent_host(f"{job.name}.{instance.replica.index}", host)
+    return Reason(code="awaits_host", text=f"waits{limit} for {host}, which has its files and {how}", hint=hint)
+
+
+def hint_for_absent_host(replica: str, host: str) -> str:
+    return f"bring {host} back; to start elsewhere without the files, run `gpulayer job move {replica} --empty`"
+
+
+def warning_of_move(job: Job, replica: Replica, nodes: Mapping[NodeId, Node], lack: Reason | None) -> Reason | None:
+    """Return what the move of a running replica waits for. `lack` is the planner's reason."""
+    target = None if replica.next_start is None else replica.next_start.node
+    own = replica.assignment
+    if own is None or target is None or target not in nodes:
+        return None
+    text = f"moves to {nodes[target].name} when it fits there, and runs here until then"
+    hint = f"`gpulayer job move {job.name}.{replica.index} {nodes[own.node].name}` cancels the move"
+    return Reason(code="moved", text=text if lack is None else f"{text}: {lack.text}", hint=hint)
+
+
+def warning_of_kept_files(job: Job, instance: Assignment) -> Reason | None:
+    if not instance.kept_files:
+        return None
+    names = ", ".join(map(repr, instance.kept_files))
+    return Reason(
+        code="files_kept",
+        text=f"its bundle has not replaced {names}, which the service had changed",
+        hint=f"to use the bundle's version, run `gpulayer job cp FILE {job.name}.{instance.replica.index}:FILE`",
+    )

@@ -1,0 +1,119 @@
+"""Give a service's instance the directory that its assignment names (core/cluster/directories.py).
+
+One on this node is taken over as it is (inherited_directories.py). One on another node is copied, and stays there too.
+An instance that depends on those files never starts without them: it waits for their node, or fails.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+
+import trio
+
+from gpulayer.core.replica.messages import Order, StartDelayed
+from gpulayer.model.ids import AttemptId
+from gpulayer.model.jobs.directories import Directory
+from gpulayer.model.jobs.replica import Reason
+from gpulayer.runtime.checkpoints.directories import copy_directory
+from gpulayer.runtime.checkpoints.restore import Restorer
+from gpulayer.runtime.checkpoints.sources import Unusable
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.placed_files import is_placed, mark_placed
+from gpulayer.runtime.process.run_bundle import RETRY_SECONDS
+from gpulayer.runtime.storage.own_files import note_first_ready
+
+POLL_SECONDS = 0.2
+_COPIED = "copied.done"
+_SKIPPED_NAMED_MAX = 5
+
+
+def holder_for(order: Order) -> AttemptId | None:
+    """Return the earlier attempt on this node in whose directory the instance works."""
+    own = order.assignment
+    return None if own.directory_attempt == own.attempt else AttemptId(own.replica, own.directory_attempt)
+
+
+async def await_directory(context: AttemptContext, order: Order, run: int) -> Reason | None:
+    """Wait until no earlier attempt uses the directory on this node. Return why the run cannot start, or None."""
+    if (holder := holder_for(order)) is None:
+        return None
+    is_required = order.spec.stateful or order.assignment.gate != "open"
+    if is_required and not await trio.to_thread.run_sync(os.path.isdir, context.services.sandboxes.work(holder)):
+        return _unavailable(order, f"the directory of attempt {holder.attempt} is no longer on its node")
+    if not await _is_in_use(context, holder):
+        return None
+
+    async def wait() -> None:
+        why = Reason(code="starting", text="waiting until the earlier attempt in its directory has stopped")
+        context.emit(StartDelayed(run=run, reason=why))
+        while await _is_in_use(context, holder):  # noqa: ASYNC110
+            await trio.sleep(POLL_SECONDS)
+        context.emit(StartDelayed(run=run, reason=None))
+
+    return await context.until_stopped(run, wait, "an earlier attempt was using its directory")
+
+
+async def _is_in_use(context: AttemptContext, holder: AttemptId) -> bool:
+    users = await trio.to_thread.run_sync(context.services.sandboxes.users_of, holder)
+    if context.id in users:
+        return False  # it has taken the directory over before an earlier run
+    live = await context.services.live_attempts()
+    return any(user in live for user in users)
+
+
+async def place_copied_directory(context: AttemptContext, order: Order, run: int, notes: list[str]) -> Reason | None:
+    """Return why the run cannot start, or None. Adds lines for the replica's log to `notes`. Raises OSError."""
+    source = order.assignment.inherits
+    restorer = context.services.checkpoints
+    if source is None or source.node == order.assignment.node or restorer is None:
+        return None
+    if order.assignment.gate == "open" or await trio.to_thread.run_sync(is_placed, context, _COPIED):
+        return None
+    # The files that arrive after this count as the service's work (runtime/storage/own_files.py).
+    await trio.to_thread.run_sync(note_first_ready, context.directory)
+    copy = partial(_copy, context, order, restorer, source, run, notes)
+    if failure := await context.until_stopped(run, copy, "its files were being copied"):
+        return failure
+    await trio.to_thread.run_sync(_mark_copied, context, source)
+    return None
+
+
+async def _copy(
+    context: AttemptContext, order: Order, restorer: Restorer, source: Directory, run: int, notes: list[str]
+) -> Reason | None:
+    node = restorer.name_of(source.node)
+    account = context.runs_as.account
+    owner = None if account is None else (account.uid, account.gid)
+    copy = partial(copy_directory, restorer.sources(), context.id.replica, source, context.directory / "work", owner)
+    copying = Reason(code="fetching", text=f"copying its files from {node}")
+    while True:
+        try:
+            skipped = await context.with_progress(run, copying, copy)
+            break
+        except OSError as error:
+            return _unavailable(order, f"cannot store its files from {node}: {error.strerror}")
+        except Unusable as error:
+            why = _unavailable(order, f"cannot get its files from {node}: {error}")
+            if error.is_permanent:
+                return why
+        context.emit(StartDelayed(run=run, reason=why))
+        await trio.sleep(RETRY_SECONDS)
+    notes.append(f"starting with the files of attempt {source.attempt}, copied from {node}")
+    if skipped:
+        names = ", ".join(repr(os.fsdecode(each)) for each in skipped[:_SKIPPED_NAMED_MAX])
+        notes.append(f"warning: {names} stayed on {node}; virtual environments, sockets and pipes are not copied")
+    return None
+
+
+def _mark_copied(context: AttemptContext, source: Directory) -> None:
+    """The bundle and the inputs have come with the directory, in the state in which the service has left them."""
+    mark_placed(context, "bundle.done", source.bundle or "")
+    mark_placed(context, "inputs.done")
+    mark_placed(context, _COPIED)
+
+
+def _unavailable(order: Order, text: str) -> Reason:
+    name = f"{order.job_name}.{order.assignment.replica.index}"
+    hint = f"see `gpulayer job files {name}`; to start without these files, run `gpulayer job move {name} --empty`"
+    return Reason(code="files_unavailable", text=text, hint=hint)
