@@ -60,6 +60,10 @@ class Channel:
         self._listener.close()  # also removes it from epoll
         self._listener = listener
 
+    @property
+    def has_connection(self) -> bool:
+        return bool(self._connections)
+
     def owns(self, fd: int) -> bool:
         return fd in self._connections or fd == self._listener.fileno()
 

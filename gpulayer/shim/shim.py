@@ -204,7 +204,7 @@ class Shim:
             self._run.poll()
         self._stop_if_unattended()
         if self._streams is not None:
-            self._streams.poll()
+            self._streams.poll(has_daemon=self._channel.has_connection)
         if self._save is not None and (_is_due(self._save.poll_at, now) or _is_due(self._kill_at, now)):
             self._wait_for_save(self._save, now)
         if not self._is_killing and _is_due(self._kill_at, now):
@@ -241,9 +241,10 @@ class Shim:
             self._on_tether_closed()
 
     def _stop_if_unattended(self) -> None:
-        if self._run is None or self._terminal is None:
+        if (run := self._run) is None or self._terminal is None:
             return
-        if self._terminal.poll(self._run.is_idle):
+        # Without a daemon, no client can attach, and no other job could use the GPUs either.
+        if self._terminal.poll(lambda: self._channel.has_connection and run.is_idle()):
             self._log.note(log_format.SUPERVISOR, self._last_run, "no client is attached: stopping the run")
             stop = Stop(self._attempt.stop_signal, self._attempt.stop_grace_seconds)
             self._stop("stop:unattended", stop, "unattended")
@@ -349,7 +350,11 @@ class Shim:
                 case "attach" | "terminal":
                     return self._use_terminal(connection, request)
                 case "streams":
-                    return self._attach_streams(connection)
+                    return self._attach_streams(connection, request)
+                case "streams_left":
+                    if self._streams is not None:
+                        self._streams.link.note_left()
+                    return {"ok": True}
                 case "hold":
                     return self._hold(connection, request)
                 case "held":
@@ -587,14 +592,14 @@ class Shim:
             if fd >= 0:
                 os.close(fd)
 
-    def _attach_streams(self, connection: Connection) -> Json:
+    def _attach_streams(self, connection: Connection, request: Json) -> Json:
         if not connection.received_fds:
             return failure("bad_request", "streams needs a socket")
         fd = connection.received_fds.pop(0)
         try:
             if self._streams is None:
                 return failure("no_streams", "no command with a client's streams is running")
-            self._streams.link.attach(fd)
+            self._streams.link.attach(fd, is_relayed=request.get("is_relayed") is True)
             return {"ok": True}
         finally:
             os.close(fd)

@@ -1,9 +1,12 @@
 """Deliver a run's output to the client of `gpulayer run`, across reconnections.
 
-    attached --- the connection ends ---> expected --- ABSENT_SECONDS_MAX ---> gone
+    attached --- the connection ends ---> expected --- its time is over ---> gone
 
 A run begins with its client expected, and a client may attach in any state. Unless the client is gone, a full window
 holds the run back, as a full pipe would. Afterwards the oldest messages are dropped, and only the log has them.
+
+A connection also ends with any daemon on its path, while the client keeps waiting. So a pipe or a file, which must get
+every byte, is awaited for as long as its client would wait, unless a daemon has seen that client leave.
 """
 
 from __future__ import annotations
@@ -17,10 +20,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from gpulayer.shim import stream_messages
-from gpulayer.shim.stream_messages import MESSAGE_BYTES_MAX, REST_NAME, WINDOW_BYTES, Message
+from gpulayer.shim.stream_messages import MESSAGE_BYTES_MAX, OUTAGE_SECONDS_MAX, REST_NAME, WINDOW_BYTES, Message
 
-# Longer than a restart of the daemon.
-ABSENT_SECONDS_MAX = 60.0
+# For a terminal, and for a client that has left. It is enough for a restart of the daemon, or to connect again.
+LEFT_SECONDS_MAX = 60.0
+# A client whose own daemon is up waits for this node's daemon until the attempt is given up, by default after a day.
+NODE_OUTAGE_SECONDS_MAX = 24 * 3600.0
 # What a message costs in memory beside its bytes.
 _OVERHEAD_BYTES = 64
 _RECEIVED_AT_ONCE_MAX = 32
@@ -38,6 +43,10 @@ class StreamLink:
         self._kept_bytes = 0
         self._waiting_since = time.monotonic()
         self._is_gone = False
+        self._has_left = False
+        self._is_relayed = False
+        """The client talks to another node's daemon."""
+        self._has_daemon = True
 
     @property
     def is_full(self) -> bool:
@@ -53,14 +62,28 @@ class StreamLink:
         is_stalled = self.is_full and not self._is_exact
         if self._is_gone or not (self._client is None or is_stalled):
             return None
-        return self._waiting_since + ABSENT_SECONDS_MAX
+        return self._waiting_since + self._seconds_to_wait()
 
-    def poll(self) -> None:
+    def _seconds_to_wait(self) -> float:
+        if self._has_left or not self._is_exact:
+            return LEFT_SECONDS_MAX
+        if self._is_relayed and not self._has_daemon:
+            return NODE_OUTAGE_SECONDS_MAX
+        return OUTAGE_SECONDS_MAX + LEFT_SECONDS_MAX
+
+    def note_left(self) -> None:
+        """Record that the client itself has closed its connection."""
+        self._has_left = True
+
+    def poll(self, *, has_daemon: bool) -> None:
+        if self._is_relayed and has_daemon and not self._has_daemon:
+            self._waiting_since = time.monotonic()  # the client could not connect until now
+        self._has_daemon = has_daemon
         if (at := self.poll_at) is not None and time.monotonic() >= at:
             self._is_gone = True
             self._drop_excess()
 
-    def attach(self, fd: int) -> None:
+    def attach(self, fd: int, *, is_relayed: bool) -> None:
         """Keep a copy of a client's socket, in place of any other, and send it all that is unconfirmed."""
         client = socket.fromfd(fd, socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if self._client is not None:
@@ -68,7 +91,9 @@ class StreamLink:
                 self._client.send(Message(stream_messages.REPLACED).encode(), socket.MSG_NOSIGNAL)
         self._detach()
         self._client = client
+        self._is_relayed = is_relayed
         self._is_gone = False
+        self._has_left = False
         client.setblocking(False)
         self._epoll.register(client, select.EPOLLIN)
         self.flush()
@@ -132,6 +157,7 @@ class StreamLink:
     def _confirm(self, number: int) -> None:
         self._waiting_since = time.monotonic()
         self._is_gone = False
+        self._has_left = False  # that was an earlier connection
         while self._kept_bytes and self._first_number < number:
             self._drop_oldest()
 

@@ -36,6 +36,8 @@ PAYLOAD_BYTES_MAX = 64 * 1024
 WINDOW_BYTES = 2**20
 # The client only looks at this much input, and leaves it in place until the command has taken it.
 FIRST_INPUT_BYTES = 4096
+# How long a client waits for a daemon that it cannot reach. The shim keeps its output at least as long.
+OUTAGE_SECONDS_MAX = 15 * 60.0
 # In the sandbox: the messages that were unconfirmed at the end of the run, each after its length.
 REST_NAME = "streams.rest"
 

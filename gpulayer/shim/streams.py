@@ -122,10 +122,10 @@ class Streams:
             with suppress(OSError):  # the terminal is full
                 self._keys = self._keys[os.write(self._master, self._keys) :]
 
-    def poll(self) -> None:
+    def poll(self, *, has_daemon: bool) -> None:
         """Call this after every event, and at `link.poll_at`."""
         was_abandoned = self.link.is_abandoned
-        self.link.poll()
+        self.link.poll(has_daemon=has_daemon)
         pipe = self._input
         if pipe is not None and not pipe.has_ended and self.link.is_abandoned and not was_abandoned:
             # The pipe stays open, because the command would take its end for the end of the data.

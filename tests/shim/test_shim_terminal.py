@@ -3,6 +3,7 @@
 import json
 import select
 import socket
+import time
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -45,6 +46,15 @@ def test_the_shim_stops_an_unattended_shell_only_when_it_is_idle(attempt, work):
     attempt.shell(f"{work}; touch finished; read line", terminal=True, unattended_seconds_max=0.05)
     assert attempt.client.wait_for("exited")["ended_by"] == "stop:unattended"
     attempt.file("finished")
+
+
+def test_an_idle_shell_is_kept_while_no_daemon_could_attach_a_client(attempt):
+    attempt.shell("read line", terminal=True, unattended_seconds_max=0.3)
+    attempt.client.close()
+    time.sleep(1)
+    attempt.client = type(attempt.client)(attempt.directory)
+    assert attempt.client.ask("hello")["run"] is not None
+    assert attempt.client.wait_for("exited")["ended_by"] == "stop:unattended"
 
 
 def test_output_without_a_client_does_not_block_and_its_end_is_replayed(attempt):

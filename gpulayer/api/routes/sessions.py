@@ -179,10 +179,12 @@ async def attach_to_streams(request: Request, body: AttemptBody) -> Response:
     async def begin(place: _Place) -> _Work[Duplex]:
         supervisor = node_of(request).replicas.supervisor
         _announce(request, place, "replica.exec", "attached to the command", is_frequent=True)
-        return partial(relay_streams, supervisor.streams_of(place.attempt), supervisor.sandbox_path(place.attempt))
+        shim = supervisor.streams_of(place.attempt)
+        sandbox = supervisor.sandbox_path(place.attempt)
+        return partial(relay_streams, shim, sandbox, is_relayed=PEER_REQUEST in request.scope)
 
     # Like a download, it also reads from an attempt that has ended.
-    return await _on_its_node(request, 0, begin, attempt=body.attempt, source="")
+    return await _on_its_node(request, 0, begin, attempt=body.attempt, source="", reports_leaving=True)
 
 
 @_session("/v1/jobs/{job}/download")
@@ -249,12 +251,13 @@ async def _on_its_node(
     *,
     attempt: int | None = None,
     source: str | None = None,
+    reports_leaving: bool = False,
 ) -> Response:
     """Serve a session on the replica's node."""
     place = await _place_of(request, replica, attempt, source, needs_workdir=False)
     if _is_here(request, place):
         return SessionResponse(_attended(request, place, await begin(place)))
-    return RelayResponse(node_of(request), place.node, _relayed(request, place))
+    return RelayResponse(node_of(request), place.node, _relayed(request, place), reports_leaving=reports_leaving)
 
 
 async def _copy_on_its_node(

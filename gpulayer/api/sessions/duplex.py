@@ -24,6 +24,8 @@ from gpulayer.wire.peer.messages import RequestHead
 
 # Closing first could reset the connection and destroy the end of the output, so the client gets this long to close.
 LINGER_SECONDS = 5.0
+# Closing a relayed session cancels its handler on the other node, which gets this long to see the end of the input.
+LEAVING_SECONDS = 1.0
 _START = {"type": "http.response.start", "status": 200, "headers": [(b"content-type", MEDIA_TYPE.encode())]}
 
 
@@ -32,6 +34,8 @@ class Duplex:
 
     def __init__(self, send: Send) -> None:
         self.on_resize: Callable[[int, int], None] = lambda rows, columns: None
+        self.is_disconnected = False
+        """The other side has closed the connection."""
         self._send = send
         self._sending = trio.StrictFIFOLock()
         self._put, self._frames = trio.open_memory_channel[Frame | GpulayerError](math.inf)  # the window bounds it
@@ -66,6 +70,7 @@ class Duplex:
             except GpulayerError as error:
                 reader = None
                 self._put.send_nowait(error)
+        self.is_disconnected = True
 
     def _queue(self, frame: Frame) -> None:
         if frame.kind == Kind.RESIZE:
@@ -113,7 +118,12 @@ async def last_frame(work: Awaitable[Json]) -> Frame:
 class RelayResponse(Response):
     """Passes a session's bytes to and from another node."""
 
-    def __init__(self, node: NodeFacade, owner: NodeId, head: RequestHead) -> None:
+    def __init__(self, node: NodeFacade, owner: NodeId, head: RequestHead, *, reports_leaving: bool = False) -> None:
+        """With `reports_leaving`, a client that disconnects ends the input. The owner can tell that from an outage.
+
+        That must not happen where the input goes to a command, which would take a part for the whole.
+        """
+        self._reports_leaving = reports_leaving
         self._node = node
         self._owner = owner
         self._head = head
@@ -128,18 +138,21 @@ class RelayResponse(Response):
         await send(_START)
         async with trio.open_nursery() as nursery:
             cancel_when_interrupted(nursery, scope)
-            cancel_after(nursery, lambda: _pass_input(receive, answer))
+            cancel_after(nursery, lambda: self._pass_input(receive, answer))
             with suppress(Unreachable):  # the client notices that END is missing
                 async for part in answer.parts():
                     await send({"type": "http.response.body", "body": part, "more_body": True})
             await _linger(send)
             nursery.cancel_scope.cancel()
 
-
-async def _pass_input(receive: Receive, answer: PeerAnswer) -> None:
-    while (message := await receive())["type"] != "http.disconnect":
-        with suppress(Unreachable):  # the response may still be arriving
-            await answer.send(message.get("body", b""), is_last=not message.get("more_body"))
+    async def _pass_input(self, receive: Receive, answer: PeerAnswer) -> None:
+        while (message := await receive())["type"] != "http.disconnect":
+            with suppress(Unreachable):  # the response may still be arriving
+                await answer.send(message.get("body", b""), is_last=not message.get("more_body"))
+        if self._reports_leaving:
+            with suppress(Unreachable):
+                await answer.send(b"", is_last=True)
+                await trio.sleep(LEAVING_SECONDS)
 
 
 async def _linger(send: Send) -> None:

@@ -21,6 +21,7 @@ from gpulayer.client.sync import Client, Job, open_session
 from gpulayer.client.waits import ENDED_STATES, forgotten
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable, WaitTimeout
+from gpulayer.shim.stream_messages import OUTAGE_SECONDS_MAX
 from gpulayer.system.console import Wakeups
 
 if TYPE_CHECKING:
@@ -31,7 +32,6 @@ RETRY_SECONDS = 0.25
 QUEUED_POLL_SECONDS = 15.0
 # How long the output of an ended attempt is awaited from a node that does not respond.
 ENDED_SECONDS_MAX = 30.0
-OUTAGE_SECONDS_MAX = 15 * 60.0
 # A daemon merges at most this many logs.
 _MERGED_TASKS_MAX = 100
 

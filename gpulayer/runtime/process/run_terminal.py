@@ -65,13 +65,19 @@ class RunTerminal:
                 raise Refused(text, hint="see gpulayer job status", code="replica_ended")
             return trio.SocketStream(trio.socket.from_stdlib_socket(ours.dup())), int(reply["offset"])
 
-    async def connect_streams(self) -> trio.socket.SocketType:
+    async def connect_streams(self, *, is_relayed: bool) -> trio.socket.SocketType:
         """Return a socket for the messages of shim/streams.py. Raises Refused and OSError."""
         ours, its = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with ours, its:
-            if (await self._request("streams", fds=[its.fileno()])).get("ok") is not True:
+            reply = await self._request("streams", fds=[its.fileno()], is_relayed=is_relayed)
+            if reply.get("ok") is not True:
                 raise Refused("the command is not running", hint="see gpulayer job status", code="replica_ended")
             return trio.socket.from_stdlib_socket(ours.dup())
+
+    async def note_client_left(self) -> None:
+        """Tell the shim that the client of its streams is not waiting, even if the caller is being cancelled."""
+        with trio.CancelScope(shield=True), suppress(Unreachable):  # the shim then only waits for longer
+            await self._request("streams_left")
 
     async def resize(self, rows: int, columns: int) -> None:
         await self._request("terminal", rows=rows, columns=columns)
