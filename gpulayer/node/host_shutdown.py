@@ -20,6 +20,7 @@ from gpulayer.core.replica.life_status import SYNCING
 from gpulayer.core.replica.messages import AttemptEvent, HostStopping, Order
 from gpulayer.core.replica.reasons import SHUT_DOWN
 from gpulayer.model.ids import AttemptId
+from gpulayer.model.jobs import save_time
 from gpulayer.model.jobs.replica import BY_SHUTDOWN, Exit, Outcome, Reason
 from gpulayer.model.nodes.node import Shutdown
 from gpulayer.model.state.features import level_of
@@ -37,7 +38,7 @@ log = structlog.get_logger()
 QUERY_SECONDS_MAX = 10.0
 # Without a leader, the reports follow after the boot.
 COMMIT_SECONDS_MAX = 3.0
-# Beyond the longest grace: for killed processes to exit, and again for the daemon's own stop.
+# Beyond the longest grace or save: for killed processes to exit, and again for the daemon's own stop.
 MARGIN_SECONDS = 30.0
 # Enough for a standby that has only just caught up.
 HAND_OVER_SECONDS_MAX = 5.0
@@ -154,8 +155,12 @@ async def hand_over_vote(context: NodeContext) -> None:
         log.warning("voter.not_handed_over", reason=f"this node {why}")
 
 
+def _stop_seconds_max(order: Order) -> float:
+    return order.spec.stop_seconds + save_time.extra_seconds(order.spec, order.save_seconds_max)
+
+
 async def _stop_replicas(context: NodeContext, host: ReplicaHost, notifier: ServiceNotifier) -> None:
-    seconds = MARGIN_SECONDS + max((order.spec.stop_seconds for order in context.orders.values()), default=0.0)
+    seconds = MARGIN_SECONDS + max(map(_stop_seconds_max, context.orders.values()), default=0.0)
     log.info("host.stopping", replicas=len(context.orders))
     host.supervisor.starts_runs = False
 

@@ -708,7 +708,9 @@ class Shim:
         run = self._run
         if run is not None and reason == "shutdown":
             run.record_before_shutdown()
-        if self._save is not None and (reason in URGENT_REASONS or stop.signal == signal.SIGKILL):
+        # A shutdown terminates the shim, and kills it when its own time is over. A save may use that time.
+        cuts_save = reason in URGENT_REASONS and reason != "shim_terminated"
+        if self._save is not None and (cuts_save or stop.signal == signal.SIGKILL):
             self._save.limit(0.0 if stop.signal == signal.SIGKILL else stop.grace_seconds)
         if self._is_tree_gone():
             return

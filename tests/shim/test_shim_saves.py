@@ -66,7 +66,7 @@ def test_a_save_ends_with_its_time(stopping, rules):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("cause", ["lease", "limit", "force", "termination"])
+@pytest.mark.parametrize("cause", ["lease", "limit", "force"])
 def test_a_save_is_cut(stopping, cause):
     client = stopping(WRITES)
     client.wait_for("saving")
@@ -74,10 +74,16 @@ def test_a_save_is_cut(stopping, cause):
         "lease": ("lease", {"until_boottime": time.clock_gettime(time.CLOCK_BOOTTIME)}),
         "limit": ("limit_save", {"seconds": GRACE}),
         "force": ("stop", {"signal": "KILL"}),
-        "termination": ("stop", {"reason": "shim_terminated"}),
     }[cause]
     client.ask(operation, **fields)
     assert client.wait_for("exited")["signal"] == 9
+
+
+def test_a_save_goes_on_when_a_shutdown_terminates_the_shim(stopping):
+    client = stopping(WRITES)
+    client.wait_for("saving")
+    client.ask("stop", reason="shim_terminated")
+    assert client.wait_for("exited")["signal"] is None
 
 
 def test_the_shim_and_the_copies_agree_on_logs():

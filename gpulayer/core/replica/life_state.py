@@ -164,7 +164,6 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     cut_at: Instant = NEVER
     """When the assignment's limit expires, if the shim would wait longer."""
     is_saving: bool = False
-    is_host_stopping: bool = False
     save_limit: msg.LimitSave = msg.LimitSave()
     """The limit that the shim was last sent."""
     streaks: Streaks = Streaks()

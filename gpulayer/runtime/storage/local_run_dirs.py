@@ -15,7 +15,7 @@ import secrets
 import shutil
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -98,8 +98,8 @@ def end_runs(path: Path, *, at_once: Callable[[], bool] = lambda: False) -> list
 
 def end_shims(path: Path, *, at_once: Callable[[], bool] = lambda: False) -> int:
     """Stop the shims that hold locks in this directory, with their runs, and return how many were asked to stop."""
-    graces = [number(each.content.get("stop_grace_seconds"), 0.0) for each in _sandboxes(path)]
-    deadline = time.monotonic() + max(graces, default=0.0) + END_SECONDS
+    stop_seconds = [_stop_seconds_max(each.content) for each in _sandboxes(path)]
+    deadline = time.monotonic() + max(stop_seconds, default=0.0) + END_SECONDS
     signalled: set[ShimProcess] = set()
     while holders := lock_holders(path / "sandboxes"):
         is_over = time.monotonic() >= deadline
@@ -113,6 +113,13 @@ def end_shims(path: Path, *, at_once: Callable[[], bool] = lambda: False) -> int
             break
         time.sleep(POLL_SECONDS)
     return len(signalled)
+
+
+def _stop_seconds_max(content: Mapping[str, object]) -> float:
+    """Return how long the shim with this attempt.json spares its run, which may be writing a save."""
+    save = content.get("save")
+    save_seconds = number(save.get("seconds_max"), 0.0) if isinstance(save, dict) else 0.0
+    return max(number(content.get("stop_grace_seconds"), 0.0), save_seconds)
 
 
 def remove_all_but_results(path: Path) -> bool:

@@ -81,12 +81,11 @@ def test_a_limit_reaches_a_run_that_the_previous_daemon_began_to_stop(outcome_kn
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
-@pytest.mark.parametrize(("save_seconds", "limits"), [(900.0, [LimitSave(seconds=10.0)]), (0.0, [])])
-def test_a_shutdown_limits_a_save_once(is_stopping, save_seconds, limits):
+def test_a_shutdown_does_not_limit_a_save(is_stopping):
     story = running(stop_grace_seconds=10.0)
-    story.life = replace(story.life, order=replace(story.life.order, save_seconds_max=save_seconds))
+    story.life = replace(story.life, order=replace(story.life.order, save_seconds_max=900.0))
     if is_stopping:
         story.observe(Withdrawn(reason=CANCELLED))
     story.observe(HostStopping())
-    assert story.asked(LimitSave) == limits
+    assert story.asked(LimitSave) == []
     assert story.observe(HostStopping()) == []

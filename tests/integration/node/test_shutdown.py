@@ -1,17 +1,21 @@
 """A shutdown stops replicas in good order, and a success waits for the disk. tests/whole_host has real reboots."""
 
 import os
+import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
 
 import pytest
 
+from gpulayer.model.jobs.save_time import SAVE_SECONDS_MAX
 from tests.integration.conftest import ONE_GPU
-from tests.integration.daemon import wait_for
+from tests.integration.daemon import SECONDS_MAX, wait_for
 from tests.integration.local_cluster import Hosts
+from tests.integration.slow_saves import SLOW_SAVER, wait_up
 
 SAVER = """
 test -e ck/saved && exec cat ck/saved
@@ -75,6 +79,32 @@ def stopping_systemd(directory):
     (directory / "systemctl").write_text("#!/bin/sh\necho stopping\n")
     (directory / "systemctl").chmod(0o755)
     return {"NOTIFY_SOCKET": str(directory / "notify"), "PATH": f"{directory}:/usr/bin:/bin"}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("how", ["system unit", "no unit", "container"])
+def test_a_save_that_outlasts_the_grace_period_is_finished_at_a_shutdown(make_daemon, tmp_path, how):
+    # A container's daemon allows a further 10 s for its shims to end.
+    seconds = 24 if how == "container" else 14
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(tmp_path / "notify"))
+        daemon = make_daemon(env=stopping_systemd(tmp_path) if how == "system unit" else {})
+        daemon.start(*["--stop-replicas"] * (how == "container"))
+        job = daemon.batch(["sh", "-c", SLOW_SAVER.replace("seq 14", f"seq {seconds}")], checkpoint="ck")
+        wait_up(daemon, job)
+        daemon.process.terminate()
+        if how == "no unit":  # systemd signals the whole session, and kills it after 90 s
+            for pid in daemon.shims_on_host():
+                os.kill(pid, signal.SIGTERM)
+        if how == "system unit":
+            manager.settimeout(SECONDS_MAX)
+            while not (asked := re.search(rb"EXTEND_TIMEOUT_USEC=([0-9]+)", manager.recv(4096))):
+                pass
+            assert int(asked[1]) > SAVE_SECONDS_MAX * 1e6
+    assert daemon.process.wait(SECONDS_MAX) == 0
+    wait_for(lambda: not daemon.runs_on_host())
+    assert daemon.start().wait_ended(job)["state"] == "succeeded"
+    assert daemon.output(job)[-1] == f"restored {seconds}"
 
 
 @pytest.fixture

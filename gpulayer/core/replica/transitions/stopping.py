@@ -80,10 +80,7 @@ def with_save_limit(life: Lifecycle, effects: list[msg.ReplicaEffect]) -> Step:
     """Send the shim each new limit on a save, so that the limit also holds without a daemon."""
     if not life.order.save_seconds_max or not isinstance(life.phase, Stopping | Ended) or is_gone(life.phase):
         return life, effects
-    limits = [] if life.grace_seconds_max is None else [life.grace_seconds_max]
-    if life.is_host_stopping:
-        limits.append(life.spec.stop_grace_seconds)
-    limit = msg.LimitSave(seconds=min(limits, default=None), is_first_rank_gone=life.order.is_first_rank_gone)
+    limit = msg.LimitSave(seconds=life.grace_seconds_max, is_first_rank_gone=life.order.is_first_rank_gone)
     if limit == life.save_limit:
         return life, effects
     return replace(life, save_limit=limit), [*effects, limit]
@@ -124,7 +121,7 @@ def on_withdrawn(life: Lifecycle, reason: Reason, now: Instant) -> Step:
 
 
 def on_host_stopping(life: Lifecycle) -> Step:
-    life = replace(life, is_host_stopping=True)
+    """Stop the run as usual. A save keeps its time, because only the service manager knows when that is over."""
     match life.phase:
         case Starting(process=process) | Ready(process=process) | Unready(process=process):
             return begin_stop(life, process, Reason(code="shutdown", text="the host is shutting down"), cancelled=False)
