@@ -12,6 +12,7 @@ an earlier release omits the keys that were added since. This module loads much 
 
 from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, MissingTasks
 from gpulayer.wire.api.current_problems import CurrentProblemJson
+from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, JobDirectoryJson, StayingFilesJson
 from gpulayer.wire.api.jobs import (
     AutoscalingJson,
     CheckpointJson,
@@ -210,6 +211,8 @@ __all__ = [
     "DescriptionJson",
     "DestinationJson",
     "DifferenceJson",
+    "DirectoryJson",
+    "DiscardedJson",
     "DiskJson",
     "DiskPartJson",
     "DrainingInstance",
@@ -230,6 +233,7 @@ __all__ = [
     "Holder",
     "InTheWayJson",
     "InterruptionJson",
+    "JobDirectoryJson",
     "JobFields",
     "JobGateway",
     "JobGit",
@@ -325,6 +329,7 @@ __all__ = [
     "SparedJson",
     "Specification",
     "StatusJson",
+    "StayingFilesJson",
     "StoppedJson",
     "SubmittedJson",
     "SuccessorInstance",

@@ -48,6 +48,7 @@ GROUPS = {
             "ssh-config": ("job_ssh:job_ssh_config", "Let ssh, rsync and VS Code reach a replica."),
             "ssh-proxy": ("job_ssh:job_ssh_proxy", "Carry one ssh connection; ssh-config uses it."),
             "cp": ("job_copy:job_cp", "Copy files from or to a replica."),
+            "files": ("job_files:job_files", "List a service's current and earlier directories."),
             "port-forward": ("job_forward:job_port_forward", "Make a replica's port reachable on this machine."),
             "hold": ("job_hold:job_hold", "Stop a replica's command, but keep its sandbox and GPUs."),
             "release": ("job_hold:job_release", "Start a held replica again."),

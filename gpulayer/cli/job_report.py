@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from gpulayer.cli.arrays import progress_text
 from gpulayer.cli.commands.job_keep import results_lines
+from gpulayer.cli.left_files import left_files_lines
 from gpulayer.cli.outlook import job_names, outlook_lines, start_by_text
 from gpulayer.cli.overlaps import overlap_lines
 from gpulayer.cli.render import ago, exit_text, job_state, pairs, print_line, reason_code, reason_text, utc
@@ -93,7 +94,7 @@ def _print_work_done(found: JobStatusJson) -> None:
     for each in found.get("interruptions", ()):  # absent before 0.5.0
         print_line(f"interrupted {ago(each['at_utc'])} ago: {each['text']}")
         print_line(f"  its files: gpulayer job cp {found['id']}.{each['replica']}:. DIR --attempt {each['attempt']}")
-    for line in (*overlap_lines(found), *set_aside_lines(found)):
+    for line in (*left_files_lines(found), *overlap_lines(found), *set_aside_lines(found)):
         print_line(line)
 
 

@@ -386,6 +386,8 @@ class Job:
     move = _method(job_calls.move)
     release = _method(job_calls.release)
     keep = _method(job_calls.keep)
+    directories = _method(job_calls.directories)
+    discard_directory = _method(job_calls.discard_directory)
     scale = _method(job_calls.scale)
     stop = _method(job_calls.stop)
     update = _method(job_calls.update)

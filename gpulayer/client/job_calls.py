@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
     from gpulayer.client.logs import LogLine
     from gpulayer.client.requests import JobRequest
+    from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson
     from gpulayer.wire.api.jobs import JobStatusJson
     from gpulayer.wire.api.responses.cluster import EventJson
     from gpulayer.wire.api.responses.endpoints import ReadyEndpoint, UrlJson
@@ -242,6 +243,23 @@ def move(self: Handle, node: str | None = None, *, replica: int | None = None, e
 def keep(self: Handle, kept: bool = True) -> Call[KeptJson]:
     """Keep the job and its results until `keep(False)` releases them. Raises Refused above the owner's limit."""
     return post(f"{job_path(self.id)}/keep", {"kept": kept})
+
+
+def directories(self: Handle, replica: int | None = None) -> Call[list[DirectoryJson]]:
+    """Return the current and the earlier working directories of a service's replica (default: of all)."""
+
+    def read(response: Any) -> list[DirectoryJson]:
+        return [each for each in response["directories"] if replica in (None, each["replica"])]
+
+    return Call(path=f"{job_path(self.id)}/directories", read=read)
+
+
+def discard_directory(self: Handle, attempt: int, replica: int | None = None) -> Call[DiscardedJson]:
+    """Delete the files that an attempt of a service has left behind. Raises Refused for a directory that is in use.
+
+    `replica` may be omitted if the service has only one.
+    """
+    return post(f"{job_path(self.id)}/directories/discard", {"attempt": attempt, "replica": replica})
 
 
 def scale(self: Handle, replicas: int) -> Call[ScaledJson]:

@@ -227,7 +227,10 @@ HISTORY = """
 0.6.0 POST /v1/runs origin.streams.stdout=pipe origin.streams.stdout=terminal spec
 0.6.0 POST /v1/tokens scope scope=own_models scope=shared_models
 0.6.0 POST /v1/weight-uploads/*/*/copy offset secret
+0.7.0 GET /v1/jobs/*/directories
+0.7.0 GET /v1/jobs/*/new-files ?replica
 0.7.0 JOB * stateful
+0.7.0 POST /v1/jobs/*/directories/discard attempt replica
 0.7.0 POST /v1/jobs/*/move empty node replica
 0.7.0 POST /v1/notifications/* events=node.cannot_free_space events=node.disk_low
 0.7.0 POST /v1/resources/fits stateful

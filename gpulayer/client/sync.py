@@ -362,6 +362,8 @@ class Job:
     move = _method(job_calls.move)
     release = _method(job_calls.release)
     keep = _method(job_calls.keep)
+    directories = _method(job_calls.directories)
+    discard_directory = _method(job_calls.discard_directory)
     scale = _method(job_calls.scale)
     stop = _method(job_calls.stop)
     update = _method(job_calls.update)
@@ -577,10 +579,13 @@ def open_session(client: Client, job: str, kind: str, body: Mapping[str, object]
     return Session(client._transport, f"{job_path(job)}/{kind}", body, resume_key)
 
 
-def new_files(job: Job) -> list[str]:
+def new_files(job: Job, replica: int = 0) -> list[str]:
     """Name some of what a succeeded job or a service has written in its sandbox, or nothing if that is not known."""
+    query = f"?replica={replica}" if replica else ""
     try:
-        return job._call(Call(path=f"{job_path(job.id)}/new-files", read=lambda response: list(response["names"])))
+        return job._call(
+            Call(path=f"{job_path(job.id)}/new-files{query}", read=lambda response: list(response["names"]))
+        )
     except GpulayerError:  # an earlier release lacks the operation
         return []
 

@@ -57,7 +57,7 @@ from gpulayer.node.gateway.catalog_store import CatalogStore
 from gpulayer.node.gateway.manager import Gateway
 from gpulayer.node.gateway.use_collector import UseCollector
 from gpulayer.node.leader.closed_nodes import ClosedNodes
-from gpulayer.node.leader.disk_watch import announce_low_disks
+from gpulayer.node.leader.disk_watch import announce_low_disks, remind_nodes
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.leader.notice_details import NoticeDetails
 from gpulayer.node.leader.planning import Planning
@@ -450,6 +450,7 @@ class Daemon:
         nursery.start_soon(keep_filling_gaps, self.facade)
         nursery.start_soon(announce_standstills, self.facade)
         nursery.start_soon(announce_low_disks, self.facade)
+        nursery.start_soon(remind_nodes, self.facade)
         if self._config.backup is not None:
             nursery.start_soon(keep_backing_up, self.facade, self._config.backup)
 

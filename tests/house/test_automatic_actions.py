@@ -32,6 +32,7 @@ TABLES = {
         "one replica": "only_a_final_failure",
         "idle shell": "a_shell_stops_only",
     },
+    "core/cluster/test_left_files.py": {"earlier directories": "a_keep_has_precedence"},
     "core/cluster/test_outages.py": {"loses power": "only_a_batch_that_may_run_again"},
     "core/cluster/test_returned_copies.py": {
         "shuts down": "who_waits_for_a_reboot",

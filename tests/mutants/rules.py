@@ -31,8 +31,15 @@ DELETION = (
     Rule("core/cluster/retention.py", "core/cluster/test_retention.py"),
     Rule("core/cluster/set_members.py", "core/cluster/test_set_members.py"),
     Rule("core/disk/budget.py", "core/disk"),
+    Rule("core/cluster/left_files.py", "core/cluster/test_left_files.py"),
+    Rule("core/disk/left_sandboxes.py", "core/cluster/test_left_files.py"),
+    Rule("core/leader/left_files.py", "core/cluster/test_left_files.py"),
+    Rule("core/leader/low_disks.py", "core/leader/test_low_disks.py"),
+    Rule("core/disk/needs.py", "core/cluster/test_left_files.py core/views/test_needed_files.py"),
+    Rule("core/views/shared_files.py", "core/views/test_needed_files.py"),
+    Rule("core/views/standings.py", "core/disk core/cluster/test_left_files.py"),
     Rule("core/disk/levels.py", "core/disk"),
-    Rule("core/disk/results.py", "core/disk core/cluster/test_retention.py"),
+    Rule("core/disk/results.py", "core/disk core/cluster/test_retention.py core/cluster/test_left_files.py"),
     Rule(
         "core/leader/forgetting.py",
         "core/leader/test_forgetting.py core/cluster/test_retention.py core/cluster/test_registry.py",
@@ -112,7 +119,7 @@ HEALING_AND_MODELS = (
     Rule("core/diagnosis/comparison.py", "core/diagnosis/test_comparison.py"),
     Rule("core/diagnosis/outage.py", "core/diagnosis/test_outage.py"),
     Rule("core/disk/arrivals.py", "core/disk/test_order.py"),
-    Rule("core/disk/pruning.py", "core/disk/test_needed_files.py"),
+    Rule("core/disk/pruning.py", "core/views/test_needed_files.py"),
     Rule(
         "core/gateway/gpu_holders.py", "core/gateway/test_gpu_holders.py sim/test_stand_ins.py sim/test_model_room.py"
     ),
@@ -166,8 +173,9 @@ HEALING_AND_MODELS = (
     Rule("core/serving/probe.py", "core/serving/test_first_start.py"),
     Rule("core/views/event_access.py", "core/cluster/test_changes.py"),
     Rule(
-        "core/disk/needed_files.py",
-        "core/disk/test_needed_files.py core/automatic/test_files.py core/leader/test_leader.py",
+        "core/views/needed_files.py",
+        "core/views/test_needed_files.py core/cluster/test_left_files.py "
+        "core/automatic/test_files.py core/leader/test_leader.py",
     ),
     Rule("core/views/open_replicas.py", "core/gateway/test_closed_replicas.py"),
     Rule("core/views/problems.py", "core/views/test_current_problems.py core/views/test_problem_cases.py"),

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Protocol
 
+from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
 from gpulayer.core.disk.report import Report
-from gpulayer.core.disk.results import Standing
+from gpulayer.core.disk.results import EndedSandbox, Standing
 from gpulayer.model.ids import JobId
 
 
@@ -26,6 +28,14 @@ class Disk(Protocol):
 
     async def prune_files(self, query: FilesQuery) -> list[JobFiles]:
         """Measure or delete the sandboxes of some jobs. A deletion that has begun outlasts a cancellation."""
+        ...
+
+    async def needed_sandboxes(self) -> list[tuple[EndedSandbox, Need]]:
+        """Return the ended sandboxes whose files must stay. Raises GpulayerError."""
+        ...
+
+    def check_left_files(self, jobs: Collection[JobId]) -> None:
+        """Begin to compare the directories that these services have left here with their records."""
         ...
 
     def survey_soon(self) -> None: ...

@@ -13,10 +13,19 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.weight_sets import ask
-from gpulayer.core.cluster.commands import AnnounceDisk, KeepResults, NoteEmptyJobs, RemoveResults
-from gpulayer.core.disk.needed_files import needed_files
-from gpulayer.core.disk.results import Standing, Standings, standing_of
+from gpulayer.core.cluster.commands import (
+    AnnounceDisk,
+    Command,
+    KeepResults,
+    NoteEmptyJobs,
+    NoteLeftFiles,
+    ReleaseLeftFiles,
+    RemoveResults,
+)
+from gpulayer.core.disk.results import Standing, Standings
 from gpulayer.core.leader.forgetting import asks_if_empty
+from gpulayer.core.views.needed_files import needed_files
+from gpulayer.core.views.standings import standing_of
 from gpulayer.model.errors import GpulayerError, NotFound
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.state.cluster import Job
@@ -25,6 +34,7 @@ from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/local/retention"
 KEEP_PATH = "/v1/local/retention/keep"
+LEFT_PATH = "/v1/local/retention/left"
 # Keeps a request far below the size limit of a body.
 JOBS_MAX = 10_000
 
@@ -37,8 +47,14 @@ class Query(Struct, frozen=True, kw_only=True):
     release: KeepResults | None = None
     empty: NoteEmptyJobs | None = None
     announcement: AnnounceDisk | None = None
+    left: NoteLeftFiles | None = None
+    left_release: ReleaseLeftFiles | None = None
     node: NodeId | None = None
     """The node that asks about `jobs`."""
+
+    @property
+    def command(self) -> Command | None:
+        return self.removal or self.release or self.empty or self.announcement or self.left or self.left_release
 
 
 class Answer(Struct, frozen=True, kw_only=True):
@@ -79,7 +95,7 @@ async def to_leader(node: NodeFacade, query: Query) -> Answer:
 
 
 async def answer(node: NodeFacade, query: Query) -> Answer:
-    if (command := query.removal or query.release or query.empty or query.announcement) is not None:
+    if (command := query.command) is not None:
         if node.cluster.state.feature_level < level_of(type(command).__name__):
             return Answer()
         await node.cluster.propose(command)
@@ -93,6 +109,14 @@ async def answer(node: NodeFacade, query: Query) -> Answer:
         standing = standing_of(state, job, needed.get(job.id, ()), query.node)
         standings[job.id] = replace(standing, asks_if_empty=asks_if_empty(state, job))
     return Answer(standings=Standings(standings))
+
+
+async def remind_of_left_files(node: NodeFacade, holder: NodeId, jobs: Collection[JobId]) -> None:
+    """On the leader: have a node compare these jobs' earlier directories with their records. Raises GpulayerError."""
+    if holder == node.node_id:
+        node.disk.check_left_files(jobs)
+    else:
+        await ask(node, holder, "POST", LEFT_PATH, bool, list(jobs)[:JOBS_MAX])
 
 
 async def obstacles_to_keep(node: NodeFacade, job: Job) -> list[str]:

@@ -21,12 +21,13 @@ from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle, with_model_rights
 from gpulayer.core.cluster import resumption
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
-from gpulayer.core.disk.needed_files import needed_files
-from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on, shared_files
+from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
 from gpulayer.core.leader.forgetting import FORGET_BATCH
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import spec_of_rerun
+from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.views.shared_files import shared_files
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.errors import Refused

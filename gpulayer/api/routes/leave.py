@@ -20,6 +20,7 @@ from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.bundle_copies import is_handed_over
+from gpulayer.api.remote.staying_files import files_here
 from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.core.cluster import checkpoints
 from gpulayer.core.cluster.commands import DrainNode, RemoveNode, StopJob
@@ -29,6 +30,7 @@ from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 from gpulayer.model.units import counted
+from gpulayer.wire.api.directories import StayingFilesJson
 from gpulayer.wire.api.fields import Json, dump
 from gpulayer.wire.api.schema import doc
 from gpulayer.wire.peer.messages import RequestHead
@@ -61,6 +63,7 @@ _LINES = [
     _line("left"),
     _line("left", warning={"type": "string", "description": "What remains to be done manually."}),
     _line("stopping", left={"const": 0}, copying={"type": "string", "description": "What another node is copying."}),
+    _line("left", files={"type": "array", "description": "Up to 100 places with needed files that stay on the host."}),
 ]
 _Left: TypeAlias = Annotated[Json, Meta(title="Left", extra_json_schema={"anyOf": _LINES})]
 
@@ -85,7 +88,9 @@ async def leave(request: Request, body: LeaveBody) -> Response:
                 hint="gpulayer leave --stop-all stops them and the daemon; replicas on other nodes are not affected",
             )
         node.lifecycle.end_all_here()
-        return _then_left(request, _leave_as_removed(node))
+        return _then_left(request, _leave_as_removed(node), [])
+    # Afterwards, this node can no longer ask the leader, and --stop-all has ended the jobs that need the files.
+    files = await files_here(node)
     deadline = trio.current_time() + WITHOUT_LEADER_SECONDS_MAX
     while _has_others(node):
         try:
@@ -98,14 +103,14 @@ async def leave(request: Request, body: LeaveBody) -> Response:
                 raise
             await trio.sleep(WAIT_SECONDS)
         else:
-            return _then_left(request, _leave_others(node, stop_all, first))
+            return _then_left(request, _leave_others(node, stop_all, first), files)
     live = _live(node.cluster.state)
     _check_may_stop(live, stop_all)
     await _stop(node, live)
-    return _then_left(request, _leave_alone(node))
+    return _then_left(request, _leave_alone(node), files)
 
 
-def _then_left(request: Request, steps: AsyncGenerator[Sequence[Item]]) -> Stream:
+def _then_left(request: Request, steps: AsyncGenerator[Sequence[Item]], files: list[StayingFilesJson]) -> Stream:
     """Stream the steps, then end the daemon, even if the client has disconnected."""
     node = node_of(request)
     has_left = False
@@ -117,7 +122,8 @@ def _then_left(request: Request, steps: AsyncGenerator[Sequence[Item]]) -> Strea
                 yield items
         warning = node.lifecycle.note_left()
         has_left = True
-        yield [Item.of({"state": "left", **({"warning": warning} if warning else {})})]
+        remarks = {"warning": warning, "files": files}
+        yield [Item.of({"state": "left", **{key: value for key, value in remarks.items() if value}})]
 
     async def end() -> None:
         if has_left:

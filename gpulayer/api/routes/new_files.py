@@ -5,7 +5,7 @@ from typing import Annotated, TypedDict
 
 import msgspec
 import trio
-from msgspec import Struct
+from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
@@ -30,13 +30,19 @@ class NewFilesJson(TypedDict):
     names: Annotated[list[str], doc(f"Up to {NAMES_MAX} files or directories. Empty if a short search finds none.")]
 
 
+class NewFilesQuery(Struct, frozen=True):
+    replica: Annotated[
+        Annotated[int, Meta(ge=0, le=2**31)] | None, doc("A replica of a service. Default: the first.")
+    ] = None
+
+
 class _PeerBody(Struct, frozen=True):
     of: str
 
 
 @operation("GET", "/v1/jobs/{job}/new-files", role="submit", users="own", errors=(404,))
-async def new_files(request: Request) -> NewFilesJson:
-    """Name some of what the first replica or task has written in its sandbox.
+async def new_files(request: Request, query: NewFilesQuery) -> NewFilesJson:
+    """Name some of what a replica, or the first task, has written in its sandbox.
 
     It searches a succeeded job, or a service that is neither movable nor a model.
     """
@@ -47,13 +53,14 @@ async def new_files(request: Request) -> NewFilesJson:
     if (has_succeeded or job.spec.may_own_files) and job.spec.workdir is None:
         # The node may be down, or of a release without the operation.
         with trio.move_on_after(_WAIT_SECONDS_MAX), suppress(GpulayerError, msgspec.ValidationError):
-            names = await _of_first_replica(current, job)
+            names = await _of_replica(current, job, query.replica)
     return {"names": names}
 
 
-async def _of_first_replica(current: ClusterView, job: Job) -> list[str]:
+async def _of_replica(current: ClusterView, job: Job, index: int | None) -> list[str]:
     first_task = job.tasks.succeeded[:1] if job.tasks else ()
-    replica = next(iter(current.view(job, also=first_task).replicas), None)
+    replicas = current.view(job, also=first_task).replicas
+    replica = next((each for each in replicas if index in (None, each.index)), None)
     if replica is None or not replica.attempt:
         return []
     attempt = AttemptId(ReplicaId(job.id, replica.index), replica.attempt)

@@ -10,6 +10,7 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, node_of, view_of
+from gpulayer.api.remote.staying_files import directories_on, files_on_absent_node
 from gpulayer.core.cluster import checkpoints
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
 from gpulayer.core.cluster.outages import has_default_times
@@ -184,7 +185,7 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
             await node.cluster.propose(report)
         await node.cluster.propose(replace(lost, is_final=True))
     await node.cluster.propose(RemoveNode(node=named))
-    return {"name": name, "id": named}
+    return {"name": name, "id": named, "files": files_on_absent_node(state, named)}
 
 
 def _away(node: NodeFacade, named: NodeId, name: str) -> NodeView | None:
@@ -282,4 +283,5 @@ def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJso
         "blocks": blocks_to_json(node),
         "stops_at_utc": node.drained_by_utc,
         "left": left,
+        "directories": directories_on(current.state, named),
     }

@@ -11,11 +11,12 @@ from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import BINARY, operation
 from gpulayer.api.http.request_context import body_of, node_of
 from gpulayer.api.remote import pruned_files
-from gpulayer.api.remote.retention import KEEP_PATH, PATH, KeepQuery, Query, answer, obstacles_to_keep
+from gpulayer.api.remote.retention import KEEP_PATH, LEFT_PATH, PATH, KeepQuery, Query, answer, obstacles_to_keep
 from gpulayer.core.cluster.commands import KeepResults
 from gpulayer.core.disk.pruning import FilesQuery
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.ids import JobId
 from gpulayer.wire.api.jobs import results_to_json
 from gpulayer.wire.api.responses.job_actions import KeptJson
 from gpulayer.wire.api.schema import doc
@@ -55,6 +56,13 @@ async def peer_obstacle_to_keep(request: Request) -> Response:
     """Say by how much a job's results on this node would exceed their owner's limit."""
     query = _decoded(request, KeepQuery)
     return _encoded(await node_of(request).disk.obstacle_to_keep(query.job, query.standing))
+
+
+@operation("POST", LEFT_PATH, role="peer", served_by="any_node", raw_body=BINARY)
+async def peer_check_left_files(request: Request) -> Response:
+    """Begin to search or delete the directories that some services have left on this node."""
+    node_of(request).disk.check_left_files(_decoded(request, list[JobId]))
+    return _encoded(True)
 
 
 @operation("GET", pruned_files.JOBS_PATH, role="peer", served_by="any_node")

@@ -13,7 +13,6 @@ from typing import Annotated, Literal, TypeAlias, TypeVar
 import msgspec
 import trio
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -133,6 +132,8 @@ class _FoundJob(Struct, frozen=True, kw_only=True):
     """The attempt and its node, by index."""
     is_array: bool = False
     workdir: str | None = None
+    left: dict[tuple[int, int], str | None] = {}
+    """The --workdir of each earlier directory of a service, by replica and attempt."""
 
 
 _Stream = TypeVar("_Stream")
@@ -288,10 +289,8 @@ async def _place_of(
         return msgspec.json.decode(request.headers[_PLACE_HEADER], type=_Place)
     current = views_of(request).now()
     place = await _locate(
-        current, request.path_params["job"], replica, caller_of_request(request), needs_workdir, source
+        current, request.path_params["job"], replica, caller_of_request(request), needs_workdir, source, attempt
     )
-    if attempt is not None and attempt != place.attempt.attempt:
-        place = await _other_attempt(current, place, attempt)
     if _is_here(request, place):
         return place
     seen = current.table.nodes[place.node]
@@ -330,7 +329,13 @@ def _attended(request: Request, place: _Place, run: _Work[_Stream]) -> _Work[_St
 
 
 async def _locate(
-    current: ClusterView, text: str, index: int | None, caller: Caller, needs_workdir: bool, source: str | None
+    current: ClusterView,
+    text: str,
+    index: int | None,
+    caller: Caller,
+    needs_workdir: bool,
+    source: str | None,
+    wanted: int | None = None,
 ) -> _Place:
     """Ask the leader, which also knows ended jobs. Without one, use the nodes' records. Checks the owner."""
     try:
@@ -345,6 +350,12 @@ async def _locate(
     if index is None:
         index = _default_replica(job, source)
     hint = f"see gpulayer job status {job.name}"
+    # A replica that was scaled away, or that waits for a node, still has its earlier directories.
+    has_other_attempt = wanted is not None and (index in job.replicas or (index, wanted) in job.left)
+    if wanted is not None and has_other_attempt:
+        current_attempt, current_node = job.replicas.get(index, (0, None))
+        if wanted != current_attempt or current_node is None:
+            return await _other_attempt(current, job, AttemptId(ReplicaId(job.id, index), wanted))
     if index not in job.replicas:
         raise NotFound(f"job {job.name} has no replica {index}", hint=hint)
     replica = ReplicaId(job.id, index)
@@ -391,6 +402,8 @@ async def _job_from_leader(
         replicas={each["index"]: (each["attempt"], node_ids.get(each["node"] or "")) for each in status["replicas"]},
         is_array=bool(status.get("tasks")),
         workdir=workdir,
+        # Absent before 0.7.0.
+        left={(each["replica"], each["attempt"]): each["workdir"] for each in status.get("left_files", ())},
     )
 
 
@@ -421,13 +434,16 @@ def _default_replica(job: _FoundJob, source: str | None) -> int:
     return min(placed or job.replicas, default=0)
 
 
-async def _other_attempt(current: ClusterView, place: _Place, number: int) -> _Place:
-    attempt = AttemptId(place.attempt.replica, number)
+async def _other_attempt(current: ClusterView, job: _FoundJob, attempt: AttemptId) -> _Place:
+    index = attempt.replica.index
+    name = f"{job.name}.{index}"
     kept = await _holders(current, [attempt])
     if attempt not in kept:
-        hint = f"gpulayer job events {place.name.rpartition('.')[0]} --json shows each attempt and its node"
-        raise NotFound(f"no reachable node has a sandbox of attempt {number} of {place.name}", hint=hint)
-    return replace(place, attempt=attempt, node=kept[attempt])
+        hint = f"gpulayer job events {job.name} --json shows each attempt and its node"
+        raise NotFound(f"no reachable node has a sandbox of attempt {attempt.attempt} of {name}", hint=hint)
+    # An update may have changed the --workdir since.
+    workdir = job.left.get((index, attempt.attempt), job.workdir)
+    return _Place(attempt=attempt, name=name, node=kept[attempt], workdir=workdir)
 
 
 async def _holders(current: ClusterView, attempts: list[AttemptId]) -> dict[AttemptId, NodeId]:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.commands.jobs import check_replica, job_handle, replica_count
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.left_files import WrittenFiles
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
 from gpulayer.cli.set_aside import set_aside_lines
@@ -179,7 +180,12 @@ def job_scale(
     wait_seconds = wait_limit(wait, detach)
     handle = connection.client().job(job)
     before = handle.status()
-    response = handle.scale(_number_of_replicas(replicas, before))
+    number = _number_of_replicas(replicas, before)
+    # Usually the highest indexes go.
+    highest = sorted((each["index"] for each in before["replicas"]), reverse=True)
+    written = WrittenFiles(handle, before, highest if number < replica_count(before) else [])
+    response = handle.scale(number)
+    written.note_left(response["stopped"])
     if response["warning"]:
         note(f"warning: {reason_sentence(response['warning'])}")
         note_hint(response["warning"]["hint"])
@@ -238,10 +244,12 @@ def job_stop(
     handle = connection.client().job(name)
     before = handle.status()
     check_replica(before, index)
+    written = WrittenFiles(handle, before, [index])
     response = handle.stop(index, shrink)
     if before.get("tasks"):
         print_json(response) if json else note(f"cancelling task {index} of {response['name']}; the other tasks go on")
         return
+    written.note_left([index])
     then = f"the service shrinks to {counted(response['replicas'], 'replica')}" if shrink else "it will be replaced"
     what = _group_of(before, index) or f"{response['name']}.{index}"
     summary = f"stopping {what}; {then}"

@@ -12,6 +12,7 @@ from pathlib import Path
 from gpulayer.cli.commands.systemd import disable_unit, scope_of_daemon
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.left_files import note_staying_files
 from gpulayer.cli.render import note
 from gpulayer.client.address import Address, UnixSocket
 from gpulayer.client.discovery import find_address
@@ -110,6 +111,7 @@ def leave_and_wait(client: Client, *, stop_all: bool) -> None:
                 reported = left
             if copying := progress.get("copying"):
                 note(f"waiting until another node has {copying}")
+            note_staying_files(progress.get("files", []), "the host")
     except Unreachable:
         # The daemon may exit before it has finished its response.
         if not has_left:

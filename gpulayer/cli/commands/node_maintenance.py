@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from gpulayer.cli.commands.recovery import confirm
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.left_files import note_directories, note_staying_files
 from gpulayer.cli.options import Json, NodeName
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import note, print_json, print_line, reason_sentence
@@ -173,6 +174,8 @@ def node_drain(
             print_line(f"  {line}")
     else:
         print_line(f"{state['name']}: drained; no replicas remain")
+    if not json:
+        note_directories(state.get("directories", []))  # absent before 0.7.0
 
 
 @Help(
@@ -213,6 +216,7 @@ def node_remove(
         )
     done = client.remove_node(node, abandon_replicas=abandon_replicas)
     print_json(done) if json else print_line(f"{done['name']}: removed from the cluster")
+    note_staying_files(done.get("files", []), f"the host of {done['name']}, in its data directory")
 
 
 def _wait_until_empty(client: Client, state: NodeCareJson) -> NodeCareJson:

@@ -18,6 +18,7 @@ from gpulayer.cli.job_options import (
     python_arguments,
     request_from_keys,
 )
+from gpulayer.cli.left_files import WrittenFiles
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.pending_weights import wait_for_weights
@@ -26,8 +27,8 @@ from gpulayer.cli.render import Row, ago, note, note_hint, print_json, print_tab
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.requests import JobRequest, as_limit_of_stateful, changes_of
-from gpulayer.client.sync import Job, new_files
-from gpulayer.model.errors import GpulayerError, InvalidRequest
+from gpulayer.client.sync import Job
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.options import InvalidOption
 from gpulayer.model.jobs.secret import merged_references
@@ -128,7 +129,7 @@ def job_update(
     if changes.get("stateful", spec.get("stateful")) and changes.get("lost_after_seconds") is not None:
         changes["lost_after_seconds"] = as_limit_of_stateful(changes["lost_after_seconds"])
     _note_likely_mistakes(replacement, changes)
-    written = new_files(handle)
+    written = WrittenFiles(handle, before, [each["index"] for each in before["replicas"]])
 
     try:
         response = handle.update(
@@ -144,7 +145,7 @@ def job_update(
         _report_batch(response, json=json)
     else:
         _note_removed(spec, handle.spec())
-        _note_files_left(handle, before, written)
+        written.note_left_by_update()
         _followed(handle, before, response, wait_seconds, detach=detach, json=json)
 
 
@@ -253,26 +254,6 @@ def _note_removed(before: "Specification", after: "Specification") -> None:
         note(f"note: the new revision removes {', '.join(removed)}; to keep a value, name it in the update too")
 
 
-def _note_files_left(job: Job, before: "JobStatusJson", written: list[str]) -> None:
-    """Say how to get the files that the first replica has `written`, if the update gives it a new sandbox."""
-    if not written or not before["replicas"]:
-        return
-    old = before["replicas"][0]
-    try:
-        spec = job.spec()
-        if spec.get("reuse") or spec.get("stateful"):
-            return  # the next replica on that node takes over the directory
-        after = job.status()
-    except GpulayerError:
-        return  # the update itself has succeeded
-    adopted = (old["index"], old["attempt"], after["revision"])
-    if any((replica["index"], replica["attempt"], replica["revision"]) == adopted for replica in after["replicas"]):
-        return
-    name = f"{job.name}.{old['index']}"
-    command = f"gpulayer job cp {job.id}.{old['index']}:. {job.name}-files --attempt {old['attempt']}"
-    note(f"note: the files that {name} has written ({', '.join(written)}) stay behind; copy them with: {command}")
-
-
 def _repeated_options(spec: "Specification") -> Iterator[str]:
     """Yield the values of the list options as flags. A header may hold a credential, so only its name is shown."""
     values = dict(spec)
@@ -352,9 +333,9 @@ def job_rollback(
     handle = connection.client().job(job)
     before = handle.status()
     spec = handle.spec()
-    written = new_files(handle)
+    written = WrittenFiles(handle, before, [each["index"] for each in before["replicas"]])
     response = handle.rollback(to, max_unavailable=max_unavailable, min_healthy=healthy)
-    _note_files_left(handle, before, written)
+    written.note_left_by_update()
     _note_removed(spec, handle.spec())
     _followed(handle, before, response, wait_seconds, detach=detach, json=json, otherwise="cancelling the renewal")
 

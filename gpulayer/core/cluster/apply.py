@@ -36,6 +36,7 @@ from gpulayer.core.cluster import (
     job_control,
     job_weights,
     keys,
+    left_files,
     lost_nodes,
     maintenance,
     making_room,
@@ -96,6 +97,7 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     after = policy.charged(stamped, applied.state)
     after = directories.recorded(stamped, after)
     after = interruptions.recorded(after, events)
+    after = left_files.recorded(stamped, after)  # after every rule that changes a replica's directory
     after = notifications.with_notices(stamped, after, events)
     events = tuple(changes.annotated(stamped, after, entry, event) for event in events)
     return replace(applied, state=after, events=events)
@@ -204,6 +206,8 @@ HANDLERS = dict(
         _handles(cmd.KeepResults, retention.keep_results),
         _handles(cmd.RemoveResults, retention.remove_results),
         _handles(cmd.NoteEmptyJobs, retention.note_empty_jobs),
+        _handles(cmd.NoteLeftFiles, left_files.note_left_files),
+        _handles(cmd.ReleaseLeftFiles, left_files.release_left_files),
         _handles(cmd.CheckpointCopied, checkpoints.copied),
         _handles(cmd.MarkLost, lost_nodes.mark_lost),
         _handles(cmd.Reconcile, lost_nodes.reconcile),

@@ -18,6 +18,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.image import ImagePin
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.model.jobs.replica import DeviceShare, Outcome, OwnFiles, Reason, Saved, SetAside
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Removal
@@ -779,6 +780,26 @@ class RemoveResults(Struct, frozen=True, kw_only=True):
     removals: tuple[Removal, ...]
 
 
+class NoteLeftFiles(Struct, frozen=True, kw_only=True):
+    """A node has found a service's own files in a directory that its replica no longer uses."""
+
+    job: JobId
+    replica: int
+    files: LeftFiles
+
+
+class ReleaseLeftFiles(Struct, frozen=True, kw_only=True):
+    """An earlier directory of a service's replica is no longer needed."""
+
+    job: JobId
+    replica: int
+    attempt: int
+    cause: Literal["over_limit", "discarded", "gone"]
+    """`gone` also if the directory has no files of the service's own."""
+    figures: str = ""
+    """For `over_limit`: the sizes and the limit."""
+
+
 class NoteEmptyJobs(Struct, frozen=True, kw_only=True):
     """Record that the only attempt of each of these ended jobs has left no files."""
 
@@ -1091,6 +1112,8 @@ Command: TypeAlias = (
     | KeepResults
     | RemoveResults
     | NoteEmptyJobs
+    | NoteLeftFiles
+    | ReleaseLeftFiles
     | CreateToken
     | RevokeToken
     | SetSignIn

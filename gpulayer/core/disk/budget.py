@@ -8,7 +8,7 @@ There is one rule for sandboxes, weights, setups, caches and bundles:
    job that writes without end takes nothing from those who hold less.
 4. No result goes unless that ends the shortage. One that is fresh goes only if the shortage is urgent.
 5. A model's last copy goes after the old results and before the others, and also only if that ends the shortage.
-6. Needed files never go (needed_files.py).
+6. Needed files never go (core/views/needed_files.py).
 
 Every function takes time in proportion to the number of items, apart from sorting them.
 """

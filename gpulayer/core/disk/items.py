@@ -45,7 +45,7 @@ class Cost(IntEnum):
     KEPT = 8
     """A result that its owner keeps. Never removed."""
     NEEDED = 9
-    """Files that must stay for another reason (needed_files.py). Never removed."""
+    """Files that must stay for another reason (needs.py). Never removed."""
     IN_USE = 10
     """A replica needs it, or the node cannot find out whether one does. Never removed."""
 

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.disk.budget import Shortage
 from gpulayer.core.disk.items import Cost, Item, Size
-from gpulayer.core.disk.needed_files import Need
-from gpulayer.model.ids import JobId, NodeId
+from gpulayer.core.disk.left_sandboxes import ServiceFiles
+from gpulayer.core.disk.needs import Need
+from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.retention import KEPT_SHARE
 from gpulayer.model.scheduling.owner_limits import LIFTED
-from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.units import Instant, format_bytes
 
 # The tasks of the largest array. This bounds the daemon's start time and memory on a large disk.
@@ -36,7 +36,7 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     is_live_service: bool = False
     kept_at_utc: float | None = None
     kept_mib_max: float | None = None
-    """For a kept job: the owner's --max-kept, as in ClusterPolicy.kept_mib."""
+    """For a kept job, and a service that may have left files: the owner's --max-kept, as in ClusterPolicy.kept_mib."""
     is_awaited: bool = False
     """For the nodes and leaders of release 0.6.0, which have no `needs`: a live job needs some of its files."""
     may_lose_environment: bool = False
@@ -45,11 +45,16 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     """The node is to report if the job has left no files."""
     needs: tuple[Need, ...] = ()
     """Why its files on the asking node must stay."""
+    service_files: ServiceFiles | None = None
 
 
 class Standings(Struct, frozen=True):
     jobs: Mapping[JobId, Standing] = {}
     """Lacks the jobs that the cluster has forgotten."""
+
+    def service_files(self, job: JobId) -> ServiceFiles | None:
+        standing = self.jobs.get(job)
+        return None if standing is None else standing.service_files
 
 
 class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
@@ -67,29 +72,9 @@ class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
     packages: Size = Size()
     """The part of `size` that installers have written."""
     is_being_read: bool = False
-
-
-def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node: NodeId | None = None) -> Standing:
-    """`needs` is the job's entry in `needed_files`. `node` is None if a node of release 0.6.0 asks."""
-    # A checkpoint has a record on its node, which protects exactly its sandbox.
-    of_results = [each for each in needs if each.cause != "checkpoint"]
-    # The tasks of an array end long before the array does.
-    has_ended = not job.is_live or job.tasks is not None
-    return Standing(
-        owner=job.owner,
-        is_live_service=job.is_live and job.spec.kind == "service",
-        kept_at_utc=job.retention.kept_at_utc,
-        kept_mib_max=state.policy.kept_mib(job.owner) if job.is_kept else None,
-        is_awaited=any(each.cause != "kept" for each in of_results),
-        may_lose_environment=has_ended and job.spec.reuse is None and not of_results,
-        needs=tuple(_on_node(each, node) for each in needs),
-    )
-
-
-def _on_node(need: Need, node: NodeId | None) -> Need:
-    if need.places is None:
-        return need
-    return replace(need, places=tuple(each for each in need.places if each.node == node))
+    revision: int | None = None
+    has_left_nothing: bool = False
+    """The node has searched it, and has found none of a service's own files."""
 
 
 def need_of(sandbox: EndedSandbox, standing: Standing | None) -> Need | None:
@@ -102,7 +87,45 @@ def need_of(sandbox: EndedSandbox, standing: Standing | None) -> Need | None:
         for need in standing.needs:
             if need.covers(sandbox.replica, sandbox.attempt):
                 return need
+        if _is_unreported(sandbox, standing):
+            return Need("unreported")
     return Need("transfer") if sandbox.is_being_read else None
+
+
+def _is_unreported(sandbox: EndedSandbox, standing: Standing) -> bool:
+    service = standing.service_files
+    if service is None or not standing.is_live_service or sandbox.has_left_nothing:
+        return False
+    return service.is_unreported(sandbox.replica, sandbox.attempt, sandbox.revision)
+
+
+def unreported_sandboxes(
+    sandboxes: Iterable[EndedSandbox], standings: Standings
+) -> Iterator[tuple[EndedSandbox, bool]]:
+    """Yield the sandboxes that a node is to search, each with whether its files belong to a later attempt.
+
+    That is so for a --workdir which the replica has used again, because all of those attempts have one directory.
+    """
+    seen = set[tuple[JobId, int, str]]()
+    for sandbox in sorted(sandboxes, key=lambda each: -each.attempt):
+        standing = standings.jobs.get(sandbox.job)
+        if standing is None or (service := standing.service_files) is None:
+            continue
+        is_superseded = False
+        if (workdir := service.of_revision(sandbox.revision).workdir) is not None:
+            key = sandbox.job, sandbox.replica, workdir
+            is_superseded = key in seen or service.still_works_in(sandbox.replica, workdir)
+            seen.add(key)
+        in_use = (each for each in standing.needs if each.cause in ("directory", "lost"))
+        is_in_use = any(each.covers(sandbox.replica, sandbox.attempt) for each in in_use)
+        if _is_unreported(sandbox, standing) and not is_in_use:
+            yield sandbox, is_superseded
+
+
+def may_be_discarded(sandbox: EndedSandbox, standings: Standings) -> bool:
+    """Return whether only its owner, who has discarded it, had a use for this sandbox."""
+    needs = (each for each in standings.jobs[sandbox.job].needs if each.covers(sandbox.replica, sandbox.attempt))
+    return all(each.yields_to_discard for each in needs)
 
 
 def items_of_sandbox(sandbox: EndedSandbox, standings: Standings | None, now_utc: float) -> list[Item]:
@@ -184,14 +207,50 @@ def over_limit(sandboxes: Iterable[EndedSandbox], standings: Standings, disk_byt
     for job in sorted(sizes, key=lambda each: (since[each], each)):
         standing = standings.jobs[job]
         owner = standing.owner
-        limit_mib = standing.kept_mib_max
-        limit = int(disk_bytes * KEPT_SHARE if limit_mib is None else limit_mib * 2**20)
-        if limit_mib == LIFTED or held[owner] + sizes[job] <= limit:
-            held[owner] += sizes[job]
+        if figures := _excess(sizes[job], held[owner], standing, disk_bytes):
+            found[job] = figures
         else:
-            size, before, most = (format_bytes(each) for each in (sizes[job], held[owner], limit))
-            found[job] = f"they take {size}, {owner or 'the owner'} keeps {before} there, and the limit is {most}"
+            held[owner] += sizes[job]
     return found
+
+
+def left_over_limit(
+    sandboxes: Iterable[EndedSandbox], standings: Standings, disk_bytes: int
+) -> list[tuple[EndedSandbox, str]]:
+    """Return the earlier directories of services that do not fit into their owner's limit here, with the figures.
+
+    Kept jobs have precedence, and then the directories that were left last. For example, with a limit of 100 GiB and a
+    kept job of 70 GiB, the older of two directories of 20 GiB does not fit.
+    """
+    held = Counter[str]()
+    left: list[tuple[float, EndedSandbox]] = []
+    for sandbox in sandboxes:
+        standing = standings.jobs.get(sandbox.job)
+        if standing is not None and standing.kept_at_utc is not None:
+            held[standing.owner] += sandbox.size.bytes
+        elif standing is not None and standing.is_live_service and standing.service_files is not None:
+            record = standing.service_files.record_of(sandbox.replica, sandbox.attempt)
+            if record is not None and record.state == "kept":
+                left.append((record.at_utc, sandbox))
+
+    found = []
+    for _, sandbox in sorted(left, key=lambda each: (each[0], each[1].name), reverse=True):
+        standing = standings.jobs[sandbox.job]
+        if figures := _excess(sandbox.size.bytes, held[standing.owner], standing, disk_bytes):
+            found.append((sandbox, figures))
+        else:
+            held[standing.owner] += sandbox.size.bytes
+    return found
+
+
+def _excess(size_bytes: int, held_bytes: int, standing: Standing, disk_bytes: int) -> str:
+    """Return the figures if these files do not fit beside what their owner keeps on the node, or an empty string."""
+    limit_mib = standing.kept_mib_max
+    limit = int(disk_bytes * KEPT_SHARE if limit_mib is None else limit_mib * 2**20)
+    if limit_mib == LIFTED or held_bytes + size_bytes <= limit:
+        return ""
+    size, before, most = (format_bytes(each) for each in (size_bytes, held_bytes, limit))
+    return f"they take {size}, {standing.owner or 'the owner'} keeps {before} there, and the limit is {most}"
 
 
 class Growth:

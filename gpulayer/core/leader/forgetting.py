@@ -7,7 +7,7 @@ from itertools import islice
 
 from gpulayer.core.cluster.commands import Command, ForgetJobs
 from gpulayer.core.cluster.retention import may_be_noted_as_empty
-from gpulayer.core.disk.needed_files import needed_files, nodes_with
+from gpulayer.core.views.needed_files import needed_files, nodes_with
 from gpulayer.model.ids import RETRY_KEY_PREFIX, JobId, NodeId
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.fair_share import eviction_order
@@ -147,7 +147,9 @@ def _long_lost(state: ClusterState) -> list[NodeId]:
     held = set(state.holding_nodes())
     for id, needs in needed_files(state).items():
         for need in needs if id in state.jobs else ():
-            held |= nodes_with(state.jobs[id], need)
+            nodes = nodes_with(state.jobs[id], need) & state.nodes.keys()
+            # The label declares that a host may vanish with whatever runs there. Each would otherwise stay forever.
+            held |= {each for each in nodes if not (need.cause == "lost" and state.nodes[each].is_ephemeral)}
     return [node for node in old if node not in held]
 
 

@@ -17,6 +17,7 @@ from gpulayer.core.views.batches import (
     shown_replicas,
     tasks_view,
 )
+from gpulayer.core.views.directories import left_behind
 from gpulayer.core.views.groups import UNREACHED, as_listed
 from gpulayer.core.views.hints import for_user, hint_for, with_hint, with_job_hint
 from gpulayer.core.views.replica_status import (
@@ -117,6 +118,7 @@ def job_view(
         set_aside=job.set_aside,
         interruptions=job.interruptions,
         overlaps=tuple(overlaps_with_retries(job)),
+        left_files=left_behind(job, node_names),
         use=job.use,
         reservation=job.reservation if job.reservation is not None and job.waiting_replicas() else None,
     )

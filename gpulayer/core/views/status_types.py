@@ -11,6 +11,7 @@ from gpulayer.core.views.batches import (
     CheckpointView,
     TasksView,
 )
+from gpulayer.core.views.directories import DirectoryView
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.check import CheckStatus
 from gpulayer.model.jobs.replica import (
@@ -151,6 +152,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     set_aside: tuple[SetAside, ...] = ()
     interruptions: tuple[Interruption, ...] = ()
     overlaps: tuple[Overlap, ...] = ()
+    left_files: tuple[DirectoryView, ...] = ()
     use: ResourceUse | None = None
     reservation: Reservation | None = None
     number: int = 0

@@ -23,6 +23,7 @@ from gpulayer.model.jobs.batch import PARALLELISM_MAX
 from gpulayer.model.jobs.directories import Directory, NextStart
 from gpulayer.model.jobs.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.model.jobs.limits import TOGETHER_MAX
 from gpulayer.model.jobs.pending_weights import PendingWeights
 from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Reason, Saved, SetAside
@@ -108,12 +109,19 @@ class Replica(Struct, frozen=True, kw_only=True):
     directory: Directory | None = None
     """The most recent working directory of a service that may have files of its own (core/cluster/directories.py)."""
     next_start: NextStart | None = None
+    left: tuple[LeftFiles, ...] = ()
+    """The earlier directories of a service's replica, oldest first (core/cluster/left_files.py)."""
+    unlisted_attempts: ranges.Ranges = ()
+    """The attempts whose directories were released, and dropped from `left` to bound its size."""
     unstarted_attempts: tuple[int, ...] = ()
     """The latest attempts that are known to have executed nothing (core/cluster/shared_directory.py)."""
 
     @property
     def awaited_instance(self) -> Assignment | None:
         return self.lost[-1] if self.outage is not None and self.outcome is None else None
+
+    def left_files(self, attempt: int) -> LeftFiles | None:
+        return next((each for each in self.left if each.attempt == attempt), None)
 
     def failed_nodes(self, time_utc: float) -> list[NodeId]:
         """Return the nodes that it recently left for failing, one entry per move."""

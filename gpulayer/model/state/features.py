@@ -402,6 +402,11 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=6, name="attempts that share a directory", formats=("Job.overlaps", "Replica.unstarted_attempts")),
     Feature(level=6, name="notifications about disks", formats=("AnnounceDisk",)),
+    Feature(
+        level=6,
+        name="a record of the files that services have left",
+        formats=("NoteLeftFiles", "ReleaseLeftFiles", "Replica.left", "Replica.unlisted_attempts"),
+    ),
     # Add new features above this line.
 )
 

@@ -10,7 +10,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
@@ -20,20 +20,23 @@ from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.remote.retention import standings_of
+from gpulayer.core.cluster.commands import ReleaseLeftFiles
 from gpulayer.core.disk import budget
 from gpulayer.core.disk.arrivals import ArrivalCosts, Claim
 from gpulayer.core.disk.budget import Shortage, Victim
 from gpulayer.core.disk.items import Cost, Item, Size
 from gpulayer.core.disk.levels import Space
+from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles
 from gpulayer.core.disk.report import Report, needed_in_the_way, report_of
-from gpulayer.core.disk.results import EndedSandbox, Standing, Standings, over_limit, too_many
+from gpulayer.core.disk.results import EndedSandbox, Standing, Standings, left_over_limit, need_of, over_limit, too_many
 from gpulayer.core.disk.schedule import Schedule
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.jobs.retention import REMOVALS_MAX
 from gpulayer.model.units import format_bytes
 from gpulayer.node.disk import pruned_jobs, records
 from gpulayer.node.disk.empty_jobs import EmptyJobs
+from gpulayer.node.disk.left_files import LeftFilesWatch
 from gpulayer.node.disk.stores import FileSystem, Stores
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.runtime.checkpoints.restore import arrival_key
@@ -77,6 +80,7 @@ class DiskKeeper:
         self.reports: tuple[Report, ...] = ()
         self._stores = stores
         self._empty_jobs = EmptyJobs(stores.sandboxes.root)
+        self._left_files = LeftFilesWatch(stores.sandboxes, node, delete=self._discard, on_change=self.survey_soon)
         self._arrival_costs = ArrivalCosts()
         self._node = node
         self._own_events = own_events
@@ -116,6 +120,10 @@ class DiskKeeper:
 
     def survey_soon(self) -> None:
         self._is_requested = True
+
+    def check_left_files(self, jobs: Collection[JobId]) -> None:
+        self._left_files.jobs.update(jobs)
+        self.survey_soon()
 
     # --- in the background ------------------------------------------------------------------------------------------
 
@@ -174,13 +182,43 @@ class DiskKeeper:
                     break
         await self._report(survey)
         await self._announce_shortage(survey)
+        if survey.standings is not None:
+            nursery.start_soon(self._left_files.check, survey.ended, survey.standings)
         if survey.standings is not None and survey.ended:
             empty = self._empty_jobs
             if empty.is_due() and (asked := await self._in_thread(empty.to_search, survey.ended, survey.standings)):
                 nursery.start_soon(empty.report, self._node(), asked)
             with suppress(OSError):
-                for job, figures in (await self._over_limit(survey.ended, survey.standings)).items():
+                too_large = await self._over_limit(survey.ended, survey.standings)
+                for job, figures in too_large.items():
                     await records.release(self._node(), job, figures)
+                if not too_large:  # otherwise the next survey knows what their owners still keep
+                    await self._release_left_files(survey.ended, survey.standings)
+
+    async def _release_left_files(self, ended: list[EndedSandbox], standings: Standings) -> None:
+        """Release the earlier directories of services that exceed their owner's limit. Raises OSError."""
+        disk_bytes = space_of(self._stores.sandboxes.root).total_bytes
+        if not (found := await self._in_thread(left_over_limit, ended, standings, disk_bytes)):
+            return
+        # Files may have been deleted by hand.
+        owners = {standings.jobs[sandbox.job].owner for sandbox, _ in found}
+        jobs = {id for id, each in standings.jobs.items() if each.owner in owners and each.needs}
+        has_changed = await self._in_thread(
+            self._stores.measure_again, [each.name for each in ended if each.job in jobs]
+        )
+        if has_changed:
+            self.survey_soon()
+            return
+        for sandbox, figures in found:
+            command = ReleaseLeftFiles(
+                job=sandbox.job, replica=sandbox.replica, attempt=sandbox.attempt, cause="over_limit", figures=figures
+            )
+            if await records.note_left_files(self._node(), command):
+                self.survey_soon()
+
+    async def _discard(self, attempt: AttemptId) -> None:
+        async with self._lock:
+            await self._in_thread(self._stores.discard, attempt, self._node().replicas.supervisor.live)
 
     async def _announce_shortage(self, survey: _Survey) -> None:
         for report in self.reports:
@@ -248,6 +286,16 @@ class DiskKeeper:
         self.survey_soon()
         return found.get(job, "")
 
+    async def needed_sandboxes(self) -> list[tuple[EndedSandbox, Need]]:
+        node = self._node()
+        async with self._lock:
+            ended, _ = await self._in_thread(self._stores.survey_sandboxes, node.replicas.supervisor.live)
+        standings = await standings_of(node, {each.job for each in ended})
+        needs = (
+            (each, need_of(each, standings.jobs.get(each.job))) for each in self._left_files.marked(ended, standings)
+        )
+        return [(sandbox, need) for sandbox, need in needs if need is not None]
+
     async def pruned_jobs(self) -> list[EndedJob]:
         return await self._in_thread(pruned_jobs.read, self._stores.sandboxes)
 
@@ -300,9 +348,11 @@ class DiskKeeper:
         # The owners of running sandboxes only decide whose results and uploads go first.
         if ended or has_weights or also is not None:
             jobs = await self._in_thread(lambda: {each.job for each in ended} | {each.replica.job for each in others})
+        jobs |= self._left_files.jobs
         needs = await records.needs_of(
             node, jobs if also is None else jobs | {also}, has_weights=has_weights, has_chunks=has_chunks
         )
+        ended = await self._in_thread(self._left_files.marked, ended, needs.standings)
         lacks_weights = has_weights and needs.weights is None
         lacks_bundles = has_chunks and needs.bundles is None
         self._lacks_answer = needs.standings is None or lacks_weights or lacks_bundles

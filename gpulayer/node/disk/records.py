@@ -16,7 +16,7 @@ from gpulayer.api.remote.retention import Query, standings_of, to_leader
 from gpulayer.api.remote.weight_sets import needed_by
 from gpulayer.api.routes.bundles import NEEDED_PATH
 from gpulayer.core.bundle_holders import needed_bundles
-from gpulayer.core.cluster.commands import AnnounceDisk, KeepResults, RemoveResults
+from gpulayer.core.cluster.commands import AnnounceDisk, KeepResults, NoteLeftFiles, ReleaseLeftFiles, RemoveResults
 from gpulayer.core.cluster.retention import describe_removal
 from gpulayer.core.disk.budget import Victim
 from gpulayer.core.disk.results import EndedSandbox, need_of
@@ -128,6 +128,13 @@ async def release(node: NodeFacade, job: JobId, figures: str) -> None:
     """Stop keeping a job whose results have outgrown their owner's limit."""
     query = Query(release=KeepResults(job=job, kept=False, over_limit=f"on {node.node_name}, {figures}"))
     await _unless_leaderless(lambda: to_leader(node, query))
+
+
+async def note_left_files(node: NodeFacade, command: NoteLeftFiles | ReleaseLeftFiles) -> bool:
+    """Return whether the command has committed."""
+    query = Query(left=command) if isinstance(command, NoteLeftFiles) else Query(left_release=command)
+    answer = await _unless_leaderless(lambda: to_leader(node, query))
+    return answer is not None and answer.is_recorded
 
 
 async def announce_shortage(node: NodeFacade, text: str) -> bool:

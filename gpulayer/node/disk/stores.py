@@ -203,6 +203,12 @@ class Stores:
         if has_removed_sandbox:
             self._usage.remove_unowned()
 
+    def discard(self, attempt: AttemptId, live: Container[AttemptId]) -> None:
+        """Delete a sandbox's files but not its logs, unless it is in use or being copied."""
+        if not self.is_any_in_use([attempt], live):
+            self._usage.remove(attempt, keeps_logs=True)
+            self._usage.remove_unowned()
+
     # --- for `job prune` --------------------------------------------------------------------------------------------
 
     def is_any_in_use(self, attempts: Iterable[AttemptId], live: Container[AttemptId]) -> bool:

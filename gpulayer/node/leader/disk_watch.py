@@ -1,12 +1,18 @@
-"""Read the nodes' conditions while this node leads, and announce the disks that stay nearly full."""
+"""While this node leads, announce the disks that stay nearly full, and remind nodes of the files left on them."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
 
 import trio
 
 from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.remote.retention import remind_of_left_files
+from gpulayer.core.leader.left_files import Reminders
 from gpulayer.core.leader.low_disks import LowDisks
 from gpulayer.model.errors import GpulayerError
+from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.state.features import level_of
 from gpulayer.runtime.ticks import next_tick
 
@@ -26,3 +32,19 @@ async def announce_low_disks(node: NodeFacade) -> None:
                 await node.cluster.propose(command)
         except GpulayerError:
             low_disks = LowDisks()  # the outboxes show which announcements have committed
+
+
+async def remind_nodes(node: NodeFacade) -> None:
+    async def remind(holder: NodeId, jobs: Sequence[JobId]) -> None:
+        with suppress(GpulayerError):  # it is reminded again
+            await remind_of_left_files(node, holder, jobs)
+
+    reminders = Reminders()
+    async with trio.open_nursery() as nursery:
+        while True:
+            await next_tick(POLL_SECONDS)
+            if not node.cluster.leads or not reminders.has_work(node.cluster.state):
+                continue
+            alive = {each.id for each in node.peers.table().nodes.values() if each.state == "alive"}
+            for holder, jobs in reminders.due(alive, trio.current_time()).items():
+                nursery.start_soon(remind, holder, jobs)

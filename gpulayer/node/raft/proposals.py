@@ -35,6 +35,8 @@ ENDING = (
     cmd.ForgetJobs,
     cmd.KeepResults,
     cmd.RemoveResults,
+    cmd.NoteLeftFiles,
+    cmd.ReleaseLeftFiles,
     cmd.RevokeToken,
     cmd.AnnounceDisk,
     cmd.NoticesDelivered,

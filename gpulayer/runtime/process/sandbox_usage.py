@@ -112,6 +112,7 @@ class SandboxUsage:
             job=attempt.replica.job,
             replica=attempt.replica.index,
             attempt=attempt.attempt,
+            revision=revision if isinstance(revision := content.get("revision"), int) else None,
             job_name=str(content.get("job_name") or attempt.replica.job),
             user=str(content.get("user") or ""),
             ended_at_utc=self._sandboxes.ended_at_utc(attempt),

@@ -70,6 +70,27 @@ function wakePhases(wake) {
   return [`${time(wake.seconds)}: ${parts.join(", ")} `, muted(ago(wake.ready_at_utc))];
 }
 
+const LEFT_FILES_REMARKS = {
+  waiting: "its latest directory",
+  lost: "if it has written any; the node is lost",
+  unreported: "if it has written any; the node has not reported yet",
+  kept: "kept while the service is live",
+  released: "they stay while the disk has room",
+};
+
+function leftFiles(job, directory) {
+  const amount = directory.bytes ? `, ${size(Math.ceil(directory.bytes / 2 ** 20))}` : "";
+  return h(
+    "div",
+    `${job.name}.${directory.replica}, attempt ${directory.attempt}: on `,
+    nodeLink(directory.node),
+    `${amount} `,
+    muted(`(${LEFT_FILES_REMARKS[directory.state] ?? directory.state})`),
+    h("div", "Copy them: ", h("code", directory.copy_command)),
+    directory.restore_command && h("div", "Put them back: ", h("code", directory.restore_command)),
+  );
+}
+
 function summary(job, address) {
   const scaling = job.autoscaling;
   const wait = scaling?.expected_wait_seconds;
@@ -119,6 +140,7 @@ function summary(job, address) {
     h(
       "div.long",
       facts({
+        "Earlier files": job.left_files?.length > 0 && job.left_files.map((each) => leftFiles(job, each)),
         URL: address && [
           isLink ? h("a", { href: address.url, target: "_blank", rel: "noreferrer" }, address.url) : address.url,
           " ",

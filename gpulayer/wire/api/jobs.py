@@ -29,6 +29,7 @@ from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.scheduling.pool import expected_wait_seconds, max_wait_seconds
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.units import share
+from gpulayer.wire.api.directories import DirectoryJson, directory_to_json
 from gpulayer.wire.api.outlook import OtherJob, OutlookJson
 from gpulayer.wire.api.schema import Count, Kind, Positive, Share, Utc, doc, one_of
 
@@ -327,6 +328,7 @@ class JobStatusJson(JobFields):
     overlaps: Annotated[
         list[OverlapJson], doc("The latest 10 attempts that may still have run when a retry started in their workdir.")
     ]
+    left_files: Annotated[list[DirectoryJson], doc("The directories of a service in which no instance works.")]
     gateway: Annotated[JobGateway | None, doc("How the service is exposed; null if it is not.")]
     autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
     expected_start_utc: Annotated[
@@ -548,6 +550,7 @@ def full_status(
             {"replica": each.replica, "attempt": each.attempt, "node": each.node, "text": each.text}
             for each in view.overlaps
         ],
+        "left_files": [directory_to_json(each) for each in view.left_files],
         "autoscaling": autoscaling,
         "expected_start_utc": None if outlook is None or view.state == "idle" else outlook["start_by_utc"],
         "outlook": outlook,
@@ -604,6 +607,7 @@ def without_private(status: JobStatusJson) -> JobStatusJson:
         **status,
         "command": [],
         "workdir": None,
+        "left_files": [{**each, "workdir": None} for each in status["left_files"]],
         "git": None,
         "origin": None,
         "replicas": [_without_output(each) for each in status["replicas"]],

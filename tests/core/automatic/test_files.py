@@ -12,7 +12,7 @@ from gpulayer.core.disk import results
 from gpulayer.core.disk.budget import choose, expired
 from gpulayer.core.disk.items import Cost, Size
 from gpulayer.core.disk.levels import Space
-from gpulayer.core.disk.needed_files import Need
+from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.results import Standing, Standings, local_result_of, over_limit, result_of, too_many
 from gpulayer.core.leader import forgetting
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.model_access import old_weights_warning
-from gpulayer.core.disk.needed_files import needed_files
+from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model
 from gpulayer.files.weight_scan import means_job_path
 from gpulayer.model.errors import InvalidRequest

@@ -10,7 +10,7 @@ from gpulayer.core.disk import results
 from gpulayer.core.disk.budget import Shortage, choose, expired, removable
 from gpulayer.core.disk.items import Cost, Size
 from gpulayer.core.disk.levels import Space
-from gpulayer.core.disk.needed_files import Need
+from gpulayer.core.disk.needs import Need
 from gpulayer.core.disk.report import report_of
 from gpulayer.core.disk.results import (
     FORGOTTEN_SECONDS,
@@ -19,8 +19,8 @@ from gpulayer.core.disk.results import (
     Standings,
     over_limit,
     result_of,
-    standing_of,
 )
+from gpulayer.core.views.standings import standing_of
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.model.scheduling.owner_limits import LIFTED
 from tests.core.cluster.states import CANCELLED, batch, service
@@ -168,7 +168,7 @@ def test_a_sandbox_is_worth_what_the_leader_knows_of_its_job(standing, is_being_
 
 def test_the_standing_of_a_service_follows_its_release_and_its_end():
     cluster = Shared()
-    cluster.submit("ann", service())
+    cluster.submit("ann", service(movable=True))
     cluster.do(SetOwnerLimits(owner="ann", changes={"max_kept_mib": 5.0}), KeepResults(job="j-web", kept=True))
     assert standing_of(cluster.state, cluster.job()).kept_mib_max == 5
     cluster.do(KeepResults(job="j-web", kept=False))

@@ -7,9 +7,11 @@ from gpulayer.core.cluster.commands import KeepResults, StopJob
 from gpulayer.core.disk.arrivals import ArrivalCosts, Claim
 from gpulayer.core.disk.budget import Shortage, choose
 from gpulayer.core.disk.items import Cost, Size
-from gpulayer.core.disk.needed_files import Need, needed_files
-from gpulayer.core.disk.results import OLD_SECONDS, Standing, Standings, items_of_sandbox, standing_of
+from gpulayer.core.disk.needs import Need
+from gpulayer.core.disk.results import OLD_SECONDS, Standing, Standings, items_of_sandbox
 from gpulayer.core.placement.plan import plan
+from gpulayer.core.views.needed_files import needed_files
+from gpulayer.core.views.standings import standing_of
 from gpulayer.core.weights.eviction import Needed, StoredSet, items_of
 from gpulayer.core.weights.last_copies import last_copies
 from gpulayer.core.weights.wants import Want

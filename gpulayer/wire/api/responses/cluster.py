@@ -3,6 +3,7 @@
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 from gpulayer.wire.api.current_problems import CurrentProblemJson
+from gpulayer.wire.api.directories import JobDirectoryJson, StayingFilesJson
 from gpulayer.wire.api.jobs import JobJson, Named, ReasonJson, ReservedStart
 from gpulayer.wire.api.node_types import AwayNodeJson, Block, GpuCount, Marks, NodeJson, VersionGroup
 from gpulayer.wire.api.schema import Count, Kind, Utc, doc, one_of
@@ -131,10 +132,15 @@ class NodeCareJson(Named):
     blocks: list[Block]
     stops_at_utc: Utc | None
     left: list[RemainingReplica]
+    directories: NotRequired[
+        Annotated[list[JobDirectoryJson], doc("Up to 100 directories that live services need on the node.")]
+    ]
 
 
 class RemovedJson(Named):
     """The node that was removed."""
+
+    files: NotRequired[Annotated[list[StayingFilesJson], doc("Up to 100 places with needed files on its host.")]]
 
 
 class LeaveProgress(TypedDict):
@@ -142,6 +148,7 @@ class LeaveProgress(TypedDict):
     left: NotRequired[Annotated[Count, doc("While stopping: the replicas that have not ended yet.")]]
     copying: NotRequired[Annotated[str, doc("While stopping: what another node is copying.")]]
     warning: NotRequired[Annotated[str, doc("What remains to be done manually.")]]
+    files: NotRequired[Annotated[list[StayingFilesJson], doc("At the end: up to 100 places with needed files.")]]
 
 
 class EventJson(TypedDict):

@@ -4,9 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.dependencies import pending_for
-from gpulayer.core.disk.needed_files import Need, Place, needed_files
-from gpulayer.core.disk.pruning import ended_job, may_have_run_on, shared_files
+from gpulayer.core.disk.needs import Need, Place
+from gpulayer.core.disk.pruning import ended_job, may_have_run_on
 from gpulayer.core.leader.forgetting import LOST_NODES_KEPT_SECONDS, overdue
+from gpulayer.core.views.needed_files import needed_files
+from gpulayer.core.views.shared_files import shared_files
 from gpulayer.model.jobs.inputs import Input
 from gpulayer.model.jobs.replica import Saved
 from gpulayer.model.state.cluster import Tasks

@@ -11,8 +11,13 @@ its files stay.
     resume       the checkpoint of an ended job, from which a live job resumes
     checkpoint   the latest checkpoint of a live job
     requeue      those with which a requeued replica starts again
+    directory    the latest directory of a live service's replica, or one that an instance starts with
+    lost         in the directory of a live service's instance on a lost node
+    left         the own files that a live service has left in an earlier directory
+    unreported   in an earlier directory of a live service, which its node has not searched yet
 
-Only a node knows which of its sandboxes are being read. It adds that cause, `transfer` (results.py).
+Only a node knows which of its sandboxes are being read, and which have no record. core/disk/results.py adds those,
+with the causes `transfer` and `unreported`.
 """
 
 from __future__ import annotations
@@ -20,54 +25,17 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
-
-from msgspec import Struct
+from typing import TypeAlias
 
 from gpulayer.core.cluster import checkpoints
+from gpulayer.core.cluster.left_files import held_directories, lost_directories
+from gpulayer.core.disk.needs import Need, Place
 from gpulayer.core.results import plan_of
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.replica import Saved
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
 
 SANDBOX_PATH = re.compile(r"/(j-[a-z0-9]{1,32})\.[0-9*]")
-
-_REASONS = {
-    "kept": "kept by its owner",
-    "input": "an input of {by}",
-    "weights": "the weights of {by}",
-    "resume": "the checkpoint of {by}",
-    "checkpoint": "its checkpoint",
-    "requeue": "the files of its next attempt",
-    "transfer": "being copied",
-}
-
-
-class Place(NamedTuple):
-    """One sandbox of a job."""
-
-    node: NodeId
-    replica: int
-    attempt: int
-
-
-class Need(Struct, frozen=True, omit_defaults=True):
-    """A reason why files of a job must stay."""
-
-    cause: str
-    """No Literal, because a node must also respect the causes of a later release's leader."""
-    by: str = ""
-    """The name of the job that needs them."""
-    places: tuple[Place, ...] | None = None
-    """None for all of the job's sandboxes."""
-
-    @property
-    def reason(self) -> str:
-        return _REASONS.get(self.cause, "needed").format(by=self.by or "a live job")
-
-    def covers(self, replica: int, attempt: int) -> bool:
-        return self.places is None or any((each.replica, each.attempt) == (replica, attempt) for each in self.places)
-
 
 Needs: TypeAlias = Mapping[JobId, Sequence[Need]]
 
@@ -86,6 +54,8 @@ def needed_files(state: ClusterState) -> Needs:
             sources.setdefault((id, cause), Need(cause, job.name))
         for id, need in _sandboxes_needed_by(state, job):
             found[id].append(need)
+        for need in _directories_needed_by(job) if job.spec.kind == "service" else ():
+            found[job.id].append(need)
 
     runs = earlier_runs(state, {id for id, _ in sources})
     for (id, _), need in sources.items():
@@ -100,6 +70,14 @@ def nodes_with(job: Job, need: Need) -> set[NodeId]:
         return {each.node for each in need.places}
     recorded = (*job.replicas, *(job.tasks.records if job.tasks else ()))
     return {each.last_node for each in recorded if each.last_node is not None}
+
+
+def needed_on(state: ClusterState, node: NodeId) -> Iterator[tuple[Job, Need]]:
+    """Yield the needed files that a node is known to have. Each Need has only that node's places."""
+    for id, needs in needed_files(state).items():
+        for need in needs if id in state.jobs else ():
+            if node in nodes_with(state.jobs[id], need):
+                yield state.jobs[id], need.on_node(node)
 
 
 def earlier_runs(state: ClusterState, jobs: Iterable[JobId]) -> dict[JobId, list[JobId]]:
@@ -146,6 +124,20 @@ def _sandboxes_needed_by(state: ClusterState, job: Job) -> Iterator[tuple[JobId,
     requeued = [(each.index, saved) for each in job.replicas if (saved := _requeued_from(job, each)) is not None]
     if requeued:
         yield job.id, Need("requeue", job.name, _places_of(requeued, writer=None))
+
+
+def _directories_needed_by(job: Job) -> Iterator[Need]:
+    places = defaultdict[str, list[Place]](list)
+    for replica in job.replicas:
+        for cause, directories in (("directory", held_directories), ("lost", lost_directories)):
+            for each in directories(job, replica).values():
+                if job.spec.may_own_files or job.spec_of(each.revision).may_own_files:
+                    places[cause].append(Place(each.node, replica.index, each.attempt))
+        for files in replica.left:
+            if files.is_needed:
+                cause = "left" if files.state == "kept" else "unreported"
+                places[cause].append(Place(files.node, replica.index, files.attempt))
+    return (Need(cause, job.name, tuple(each)) for cause, each in places.items())
 
 
 def _places_of(saves: Iterable[tuple[int, Saved]], writer: JobId | None) -> tuple[Place, ...]:

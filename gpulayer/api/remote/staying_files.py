@@ -1,0 +1,61 @@
+"""List the needed files that stay on a node when it is drained, leaves, or is removed."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from itertools import islice
+
+import trio
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.core.views.directories import directories_of
+from gpulayer.core.views.needed_files import needed_on
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.state.cluster import ClusterState
+from gpulayer.wire.api.directories import JobDirectoryJson, StayingFilesJson, directory_to_json
+
+LISTED_MAX = 100
+# The sandboxes of a job are named one by one up to this number, and otherwise with a `*`.
+SANDBOXES_NAMED_MAX = 5
+# Without a leader, `leave` itself fails with the better message.
+SURVEY_SECONDS_MAX = 10.0
+
+
+def directories_on(state: ClusterState, node: NodeId) -> list[JobDirectoryJson]:
+    """Return the directories on a node that live services need."""
+    names = {node: state.nodes[node].name}
+    services = (job for job in state.live_jobs() if job.spec.kind == "service" and job.stopping is None)
+    found: list[JobDirectoryJson] = []
+    for job in sorted(services, key=lambda each: (each.name, each.id)):
+        for view in directories_of(job, names):
+            may_have_files = job.spec_of(view.revision).may_own_files or view.state == "kept"
+            if may_have_files and view.state != "released":
+                # Every user may ask about a drain.
+                found.append({**directory_to_json(view), "workdir": None, "job": job.id, "name": job.name})
+    return found[:LISTED_MAX]
+
+
+def files_on_absent_node(state: ClusterState, node: NodeId) -> list[StayingFilesJson]:
+    """Return the needed files that the state knows to be on a node, with paths in its data directory."""
+    found: dict[str, StayingFilesJson] = {}
+    for job, need in needed_on(state, node):
+        sandboxes = ["*"] if need.places is None else [f"{each.replica}.{each.attempt}" for each in need.places]
+        for path in (f"sandboxes/{job.id}.{each}/work" for each in sandboxes):
+            found.setdefault(path, {"job": job.id, "name": job.name, "reason": need.reason, "path": path})
+    return list(islice(found.values(), LISTED_MAX))
+
+
+async def files_here(node: NodeFacade) -> list[StayingFilesJson]:
+    """Return this node's needed files. It knows every task of an array that has run here, unlike the state."""
+    groups = defaultdict[tuple[JobId, str, str], list[str]](list)
+    with trio.move_on_after(SURVEY_SECONDS_MAX), suppress(GpulayerError, OSError):
+        for sandbox, need in await node.disk.needed_sandboxes():
+            groups[sandbox.job, sandbox.job_name, need.reason].append(sandbox.name)
+    root = node.replicas.supervisor.sandboxes.root
+    found: list[StayingFilesJson] = []
+    for (id, name, reason), sandboxes in sorted(groups.items()):
+        for each in sorted(sandboxes) if len(sandboxes) <= SANDBOXES_NAMED_MAX else [f"{id}.*"]:
+            found.append({"job": id, "name": name, "reason": reason, "path": f"{root}/{each}/work"})
+    return found[:LISTED_MAX]

@@ -1,0 +1,88 @@
+"""List the current and the earlier working directories of a service's replicas. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+from gpulayer.core.cluster.left_files import copy_command, held_directories, lost_directories, restore_command
+from gpulayer.model.ids import NodeId
+from gpulayer.model.jobs.directories import Directory
+from gpulayer.model.jobs.left_files import LeftFiles
+from gpulayer.model.state.cluster import Job, Replica
+
+DirectoryState: TypeAlias = Literal["current", "waiting", "lost", "unreported", "kept", "released"]
+
+
+class DirectoryView(Struct, frozen=True, kw_only=True):
+    replica: int
+    attempt: int
+    node_id: NodeId
+    node: str
+    revision: int
+    state: DirectoryState
+    workdir: str | None = None
+    size_bytes: int | None = None
+    left_at_utc: float | None = None
+    copy_command: str
+    restore_command: str | None = None
+
+
+def directories_of(job: Job, node_names: Mapping[NodeId, str]) -> Iterator[DirectoryView]:
+    """Yield each replica's directories, the current one first. Those on a removed node are out of reach."""
+    for replica in job.replicas if job.spec.kind == "service" else ():
+        for view in _of_replica(job, replica, node_names):
+            if view.node_id in node_names:
+                yield view
+
+
+def left_behind(job: Job, node_names: Mapping[NodeId, str]) -> tuple[DirectoryView, ...]:
+    """Return the directories that no instance works in, for a job's status."""
+    if not job.spec.may_own_files and not any(replica.left for replica in job.replicas):
+        return ()
+    return tuple(each for each in directories_of(job, node_names) if each.state != "current")
+
+
+def _of_replica(job: Job, replica: Replica, node_names: Mapping[NodeId, str]) -> Iterator[DirectoryView]:
+    def view(directory: Directory, state: DirectoryState, files: LeftFiles | None = None) -> DirectoryView:
+        spec = job.spec_of(directory.revision)
+        is_reported = files is not None and files.state != "unreported"
+        workdir = spec.workdir if spec.image is None else None
+        if files is not None and is_reported:  # the revision may have been dropped since
+            workdir = files.workdir
+        could_start = job.is_live and job.spec.may_own_files and not replica.retired
+        may_restore = is_reported and could_start and workdir is None
+        return DirectoryView(
+            replica=replica.index,
+            attempt=directory.attempt,
+            node_id=directory.node,
+            node=node_names.get(directory.node, directory.node),
+            revision=directory.revision,
+            state=state,
+            workdir=workdir,
+            size_bytes=None if files is None else files.size_bytes or None,
+            left_at_utc=None if files is None else files.at_utc,
+            copy_command=copy_command(job, replica.index, directory.attempt),
+            restore_command=restore_command(job, replica.index, directory.attempt) if may_restore else None,
+        )
+
+    held = held_directories(job, replica)
+    in_use = {instance.directory_attempt for instance in replica.instances}
+    # The source of a move has no files of its own once its copy is the replica's directory.
+    own = replica.assignment
+    has_arrived = own is not None and replica.directory is not None and replica.directory.attempt == own.attempt
+    copied = own.inherits if own is not None and has_arrived else None
+    for attempt, directory in sorted(held.items(), reverse=True):
+        if attempt in in_use or not (job.is_live or replica.retired):
+            yield view(directory, "current")
+        elif directory != copied:
+            yield view(directory, "waiting" if job.is_live else "released")
+    for attempt, directory in sorted(lost_directories(job, replica).items(), reverse=True):
+        if attempt not in held:
+            yield view(directory, "lost")
+    for files in reversed(replica.left):
+        if files.state != "discarded":
+            state = files.state if job.is_live else "released"
+            yield view(files.directory, state, files)

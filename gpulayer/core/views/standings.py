@@ -1,0 +1,59 @@
+"""Describe a job for a node that has its sandboxes, so that the node can decide what they are worth. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from gpulayer.core.cluster.left_files import LEVEL, held_directories
+from gpulayer.core.disk.left_sandboxes import RevisionFiles, ServiceFiles
+from gpulayer.core.disk.needs import Need
+from gpulayer.core.disk.results import Standing
+from gpulayer.model.ids import NodeId
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.state.cluster import ClusterState, Job
+
+
+def standing_of(state: ClusterState, job: Job, needs: Sequence[Need] = (), node: NodeId | None = None) -> Standing:
+    """`needs` is the job's entry in `needed_files`. `node` is None if a node of release 0.6.0 asks."""
+    # A checkpoint has a record on its node, which protects exactly its sandbox.
+    of_results = [each for each in needs if each.cause != "checkpoint"]
+    # The tasks of an array end long before the array does.
+    has_ended = not job.is_live or job.tasks is not None
+    service = _service_files(state, job, node)
+    return Standing(
+        owner=job.owner,
+        is_live_service=job.is_live and job.spec.kind == "service",
+        kept_at_utc=job.retention.kept_at_utc,
+        kept_mib_max=state.policy.kept_mib(job.owner) if job.is_kept or service is not None else None,
+        is_awaited=any(each.cause != "kept" for each in of_results),
+        may_lose_environment=has_ended and job.spec.reuse is None and not of_results,
+        needs=tuple(each.on_node(node) for each in needs),
+        service_files=service,
+    )
+
+
+def _service_files(state: ClusterState, job: Job, node: NodeId | None) -> ServiceFiles | None:
+    """Return None for a job that can have left nothing on the node."""
+    if job.spec.kind != "service":
+        return None
+    left = {
+        each.index: records for each in job.replicas if (records := tuple(one for one in each.left if one.node == node))
+    }
+    specs = (job.spec, *(each.spec for each in job.past))
+    if not job.is_live or not any(spec.may_own_files for spec in specs):
+        return ServiceFiles(left=left, may_report=True) if left else None
+    here = (each for each in job.replicas if any(one.node == node for one in held_directories(job, each).values()))
+    return ServiceFiles(
+        current=_revision_files(job.spec),
+        past={each.number: _revision_files(each.spec) for each in job.past},
+        is_stateful=job.spec.stateful,
+        may_report=state.feature_level >= LEVEL,
+        replicas_here=frozenset(each.index for each in here),
+        left=left,
+        unlisted={each.index: each.unlisted_attempts for each in job.replicas if each.unlisted_attempts},
+    )
+
+
+def _revision_files(spec: JobSpec) -> RevisionFiles:
+    # The working directory of a container is no path of the host.
+    return RevisionFiles(spec.may_own_files, spec.workdir if spec.image is None else None, spec.bundle)

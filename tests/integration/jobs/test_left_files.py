@@ -1,0 +1,165 @@
+"""The files that a service leaves behind stay, and its owner learns where they are."""
+
+import shlex
+from contextlib import closing
+
+import pytest
+
+import gpulayer as gl
+from tests.accounts import UserOf
+from tests.fakes.webhook import Receiver
+from tests.integration.daemon import wait_for
+from tests.integration.small_disks import MIB, events, leave_free, result
+from tests.integration.small_disks import small_disks as small_disks
+
+
+def notebook(node, mib=0, **options):
+    """Return a service whose first attempt has saved a file."""
+    attempt = "$(basename $(dirname $PWD) | cut -d. -f3)"
+    save = f"head -c {mib * MIB} /dev/zero > data; echo attempt {attempt} > notes; echo saved"
+    request = gl.service(["sh", "-c", f"{save}; exec sleep 600"], name="notebook", port=False, **options)
+    job = node.client().submit(request)
+    wait_for(lambda: sum(line.text == "saved" for line in job.logs()) == options.get("replicas", 1))
+    return job
+
+
+def left(job):
+    return {(each["replica"], each["attempt"]): each["state"] for each in job.status()["left_files"]}
+
+
+def notes_of(node, job):
+    return node.data_dir / "sandboxes" / f"{job.id}.0.1" / "work" / "notes"
+
+
+def fetched(node, text, directory):
+    """Run the first command in `text` that copies files, and return the notes that it brings."""
+    command = text[text.index("gpulayer job cp") :].splitlines()[0]
+    words = [str(directory) if each.startswith("notebook-") else each for each in shlex.split(command)]
+    done = node.cli(*words[1:])
+    assert done.returncode == 0, done.stderr
+    return (directory / "notes").read_text()
+
+
+def update(node, number):
+    done = node.cli("job", "update", "notebook", "--env", f"N={number}", "--min-healthy", "0s")
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@pytest.mark.root
+def test_the_files_that_a_drain_leaves_behind_outlast_a_full_disk_until_they_are_discarded(small_disks, tmp_path):
+    leader, node = small_disks(2).all
+    leader.client().cordon("n1")
+    job = notebook(leader, 30)
+    leader.client().uncordon("n1")
+    with closing(Receiver()) as receiver:
+        leader.client().set_secret("URL", receiver.url)
+        assert leader.cli("notification", "set", "ops", "--format", "slack", "--webhook-secret", "URL").returncode == 0
+        drain = leader.cli("node", "drain", "n2", "--wait")
+        leader.client().uncordon("n2")
+        fresh = result(leader.client(), "fresh", 15, node="n2")
+        leave_free(node, 10)
+        wait_for(lambda: events(leader, "results.removed"))
+        assert [each["job"] for each in events(leader, "results.removed")] == [fresh.id]
+        wait_for(lambda: any(b"notebook.0 has left 30.0 MiB of files on n2" in body for _, body in receiver.tried))
+    status = leader.cli("job", "status", "notebook").stdout
+    assert "put them back: gpulayer job files notebook.0 --restore 1" in status
+    assert fetched(leader, drain.stderr, tmp_path / "a") == "attempt 1\n"
+
+    assert "in use" in leader.cli("job", "files", "notebook", "--discard", "2").stderr
+    assert "deleted the files" in leader.cli("job", "files", "notebook", "--discard", "1").stderr
+    assert (notes_of(node, job).exists(), left(job)) == (False, {})
+
+
+def test_an_update_says_where_the_files_stay_and_the_status_prints_a_command_that_fetches_them(daemon, tmp_path):
+    job = notebook(daemon)
+    assert "stay behind on n1" in update(daemon, 1).stderr
+    wait_for(lambda: left(job) == {(0, 1): "kept"}, what=lambda: left(job))
+    assert fetched(daemon, daemon.cli("job", "status", "notebook").stdout, tmp_path / "a") == "attempt 1\n"
+    assert [(each["attempt"], each["state"]) for each in job.directories()] == [(2, "current"), (1, "kept")]
+    assert "kept" in daemon.cli("job", "files", "notebook.0").stdout
+    with pytest.raises(gl.PermissionDenied):
+        UserOf(daemon, "bob").client().job(job.id).discard_directory(1)
+
+
+@pytest.mark.full
+def test_a_service_without_own_files_and_a_movable_one_leave_nothing(daemon):
+    client = daemon.client()
+    plain = client.submit(gl.service(["sh", "-c", "echo 1 > access.log; sleep 600"], name="plain", port=False))
+    movable = notebook(daemon, movable=True)
+    assert "stay behind" not in update(daemon, 1).stderr
+    assert daemon.cli("job", "update", "plain", "--env", "N=1", "--min-healthy", "0s").returncode == 0
+    wait_for(lambda: [each["state"] for each in plain.directories()] == ["current"])
+    assert (left(plain), left(movable), events(daemon, "job.files_left")) == ({}, {}, [])
+
+
+@pytest.mark.full
+def test_above_the_limit_the_oldest_directory_is_released_and_a_kept_job_is_not(daemon):
+    assert daemon.cli("policy", "set", "--max-kept", "10MiB").returncode == 0
+    job = notebook(daemon, 3)
+    for number in (1, 2):
+        update(daemon, number)
+    wait_for(lambda: left(job) == {(0, 1): "kept", (0, 2): "kept"}, what=lambda: left(job))
+    train = result(daemon.client(), "train", 5)
+    train.keep()
+    wait_for(lambda: left(job) == {(0, 1): "released", (0, 2): "kept"}, what=lambda: left(job))
+    (event,) = events(daemon, "results.over_limit")
+    assert ("attempt 1 of notebook.0" in event["text"], train.status()["results"]["kept"]) == (True, True)
+    assert notes_of(daemon, job).exists()
+
+
+@pytest.mark.full
+def test_the_files_of_a_replica_that_was_scaled_away_can_be_fetched(daemon, tmp_path):
+    job = notebook(daemon, replicas=2, spread="any")
+    done = daemon.cli("job", "scale", "notebook", "1")
+    assert "notebook.1 has written" in done.stderr
+    wait_for(lambda: (1, 1) in left(job))
+    assert fetched(daemon, done.stderr, tmp_path / "a") == "attempt 1\n"
+    assert fetched(daemon, daemon.cli("job", "status", "notebook").stdout, tmp_path / "b") == "attempt 1\n"
+
+
+@pytest.mark.full
+def test_an_earlier_directory_is_fetched_from_its_sandbox_after_an_update_to_a_workdir(daemon, tmp_path):
+    job = notebook(daemon)
+    (tmp_path / "home").mkdir()
+    assert daemon.cli("job", "update", "notebook", "--workdir", str(tmp_path / "home")).returncode == 0
+    update(daemon, 1)
+    wait_for(lambda: [each["state"] for each in job.directories()] == ["current", "kept"], what=job.directories)
+    assert fetched(daemon, daemon.cli("job", "status", "notebook").stdout, tmp_path / "a") == "attempt 1\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("way", ["leave", "remove"])
+def test_a_node_that_goes_names_the_needed_files_that_stay_on_its_host(cluster, way):
+    leader, node = cluster(2).all
+    client = leader.client()
+    client.cordon("n1")
+    job = notebook(leader)
+    kept, plain = (result(client, name, 0) for name in ("train", "plain"))
+    kept.keep()
+    client.uncordon("n1")
+    assert leader.cli("node", "drain", "n2", "--wait").returncode == 0
+    if way == "leave":
+        done = node.cli("leave")
+    else:
+        node.stop()
+        wait_for(lambda: client.node("n2")["state"] not in ("alive", "suspect"))
+        done = leader.cli("node", "remove", "n2")
+    assert done.returncode == 0, done.stderr
+    assert [f"sandboxes/{each.id}." in done.stderr for each in (job, kept, plain)] == [True, True, False], done.stderr
+    assert (notes_of(node, job).exists(), left(job)) == (True, {})
+
+
+@pytest.mark.full
+def test_a_node_that_was_down_deletes_a_discarded_directory_when_it_returns(cluster):
+    leader, node = cluster(2).all
+    leader.client().cordon("n1")
+    job = notebook(leader)
+    leader.client().uncordon("n1")
+    assert leader.cli("node", "drain", "n2", "--wait").returncode == 0
+    node.kill9()
+    assert left(job).keys() == {(0, 1)}
+    assert not job.discard_directory(1)["is_deleted"]
+    assert (left(job), notes_of(node, job).exists()) == ({}, True)
+    node.start()
+    wait_for(lambda: not notes_of(node, job).exists())
