@@ -86,8 +86,11 @@ class TreeReader:
             return TreeEntry("directory", status)
         return TreeEntry("file" if stat.S_ISREG(status.st_mode) else "special", status)
 
-    def open_file(self, path: str) -> int:
-        """Open what is at `path` now. It may no longer be the listed file, so the caller must check `os.fstat`."""
+    def open_file(self, path: str, *, is_at_rest: bool = False) -> int:
+        """Open what is at `path` now. It may no longer be the listed file, so the caller must check `os.fstat`.
+
+        `is_at_rest` means that nobody renames directories meanwhile.
+        """
         # A pipe that has replaced the file must not block the reader.
         flags = os.O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_BINARY
         if sys.platform == "win32":
@@ -96,6 +99,8 @@ class TreeReader:
             assert self._top is not None
             parent, _, name = path.rpartition("/")
             with self._naming(path):
+                if is_at_rest:
+                    return os.open(name, flags, dir_fd=self._descriptor_of(parent))
                 # The parent is opened again, so that the file of a directory that was renamed counts as removed.
                 directory = open_below(self._top, parent)
                 try:

@@ -210,10 +210,11 @@ class CheckpointUpkeep:
 
     async def _copy_ended(self, name: Name, standing: Standing) -> None:
         id = name.attempt
+        began = trio.current_time()
         try:
             async with self._slots:
                 with closing(await trio.to_thread.run_sync(self._store.open, name)) as tree:
-                    settled = await trio.to_thread.run_sync(self._store.settle, name, tree)
+                    settled = await trio.to_thread.run_sync(self._store.settle_to_offer, name, tree)
                     sandbox, last = standing.checkpoints[0], standing.checkpoints[-1]
                     has_own_copy = not name.serial and last.serial and last.writer == sandbox.writer
                     if has_own_copy and await self._restorer.is_better(_replica_of(id, standing), last, settled):
@@ -223,7 +224,8 @@ class CheckpointUpkeep:
                         if id.replica.index == 0:  # any other may be a rank, which restores only a part of its copy
                             self._store.note_passed_on(name, settled.entries)
         except _Arriving:
-            pass  # the next sweep asks again
+            # A later sweep asks again. Listing many files at every sweep would slow the transfer that is under way.
+            await trio.sleep(min(RESTORE_SECONDS_MAX, 4 * (trio.current_time() - began)))
         except (_NotCopied, GpulayerError, OSError, Changed) as error:
             if isinstance(error, Damaged):
                 self._store.mark_damaged(name)

@@ -17,12 +17,13 @@ DIRECTORY_ENTRIES_MAX = 500_000
 # The quiet time that a copy asks for at first, and the least that it accepts when the job saves very often.
 QUIET_SECONDS_MAX, QUIET_SECONDS_MIN = 5.0, 0.05
 
-_LOG = re.compile(rb"(?s).*(?:\.(?:log|txt|csv|jsonl|out|err|wandb|lock)|(?:^|/)events\.out\.tfevents[^/]*)")
+_LOG_SUFFIXES = (b".log", b".txt", b".csv", b".jsonl", b".out", b".err", b".wandb", b".lock")
+_TENSORBOARD = b"events.out.tfevents"
 _NUMBER = re.compile(rb"[0-9]+(?:\.[0-9]+)?")
 _TRAINER_SAVE = re.compile(rb"checkpoint-[0-9]+")
 
 
-class CheckpointEntry(Struct, frozen=True, array_like=True):
+class CheckpointEntry(Struct, frozen=True, array_like=True, gc=False):
     path: bytes
     kind: Literal["file", "directory", "link"]
     size: int = 0
@@ -35,9 +36,16 @@ class CheckpointEntry(Struct, frozen=True, array_like=True):
         return self.path.partition(b"/")[0]
 
     @property
+    def restored_mode(self) -> int:
+        """The permissions of a file's copy, which its owner can always read."""
+        return self.mode & 0o777 | 0o400
+
+    @property
     def is_saved_state(self) -> bool:
         """Whether it is a file other than a log, which stays open and is of use at any length."""
-        return self.kind == "file" and not _LOG.fullmatch(self.path)
+        if self.kind != "file" or self.path.endswith(_LOG_SUFFIXES):
+            return False
+        return not self.path.rpartition(b"/")[2].startswith(_TENSORBOARD)
 
 
 def quiet_seconds(interval: float, waited: float) -> float:
@@ -72,9 +80,11 @@ def for_rank(
 
 def written(entries: Sequence[CheckpointEntry], received: Collection[CheckpointEntry]) -> list[CheckpointEntry]:
     """Return the entries that a rank wrote itself, as opposed to those that it has `received` from rank 0."""
+    if not received:
+        return list(entries)
     files = {each.path for each in entries if each.kind != "directory" and each not in received}
     parents = {path[: found.start()] for path in files for found in re.finditer(b"/", path)}
-    return [each for each in entries if each.path in files or each.path in parents] if received else list(entries)
+    return [each for each in entries if each.path in files or each.path in parents]
 
 
 def is_valid(entries: Sequence[CheckpointEntry], *, is_directory: bool = False) -> bool:

@@ -142,7 +142,7 @@ def settle(
                 (left_out if verdict == "leave_out" else doubtful).append(newest.path)
 
     gone = set(left_out)
-    kept = tuple(each for each in entries if gone.isdisjoint(_with_ancestors(each.path)))
+    kept = tuple(each for each in entries if not gone or gone.isdisjoint(_with_ancestors(each.path)))
     return Settled(kept, tuple(sorted(left_out)), tuple(sorted(unreplaced)), tuple(sorted(doubtful)))
 
 

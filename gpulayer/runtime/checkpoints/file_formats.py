@@ -7,9 +7,13 @@ import os
 import re
 import struct
 import zipfile
+from collections.abc import Sequence
+from heapq import nlargest
 from typing import Literal
 
 import msgspec
+
+from gpulayer.core.replica.checkpoint_files import CheckpointEntry
 
 # The end record of a ZIP archive has 22 bytes, and a comment of up to 64 KiB. A locator of 20 may precede it.
 _ZIP_TAIL_BYTES = 20 + 22 + 2**16
@@ -18,6 +22,9 @@ _ZIP_END = b"PK\x05\x06"
 _ZIP64_LOCATOR = b"PK\x06\x07"
 JSON_BYTES_MAX = 64 * 2**20
 _USUALLY_ZIP = (b".pt", b".pth", b".ckpt", b".npz")
+_KNOWN_SUFFIXES = (*_USUALLY_ZIP, b".bin", b".safetensors", b".pkl", b".pickle", b".json", b".zip", b".tar", b".keras")
+_NEWEST_EXAMINED = 2000
+_LARGE_BYTES = 2**20
 _FRAMED_PICKLES = (b"\x80\x04\x95", b"\x80\x05\x95")
 # That format appends its tensors to its pickles.
 _LEGACY_TORCH = (0x1950A86A20F9469CFC6C).to_bytes(10, "little")
@@ -30,6 +37,13 @@ _TENSOR = re.compile(rb"(?s)X.\0\0\0([0-9]{1,9})%b%b(?:K.|M..|J....)t%bQ" % (_ME
 
 class _Tensor(msgspec.Struct):
     data_offsets: tuple[int, int]
+
+
+def worth_examining(files: Sequence[CheckpointEntry]) -> set[bytes]:
+    """Return the files to open. Of the many chunks of a format such as Zarr, only the newest can have been cut off."""
+    newest = nlargest(_NEWEST_EXAMINED, files, key=lambda each: each.mtime_ns)
+    recognized = (each for each in files if each.size >= _LARGE_BYTES or each.path.endswith(_KNOWN_SUFFIXES))
+    return {each.path for each in (*newest, *recognized)}
 
 
 def completeness(fd: int, path: bytes, size: int) -> Literal["whole", "cut"] | None:

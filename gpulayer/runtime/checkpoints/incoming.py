@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import stat
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
@@ -36,6 +37,8 @@ class Incoming:
             found = self._others.pop(self._labels[each.path], None)
             if found is not None and (found.st_size, found.st_mtime_ns) == (each.size, each.mtime_ns):
                 self.whole.add(each.path)
+                if stat.S_IMODE(found.st_mode) != each.restored_mode:
+                    os.chmod(self._path(each), each.restored_mode)
             elif is_from_copy:
                 self._labels[each.path] += _UNVERIFIED
                 found = self._others.pop(self._labels[each.path], None)
@@ -68,6 +71,20 @@ class Incoming:
         if hasher is not None:
             self._digests[entry.path] = hasher.digest()
 
+    def add(self, entry: CheckpointEntry, pieces: Iterable[bytes | memoryview]) -> None:
+        """Like `append` and `accept`, for a new file that needs no checksum. Most files take this short way."""
+        content = Appender(self._held.open_at(self._labels[entry.path], 0))
+        try:
+            for piece in pieces:
+                content.write(piece)
+                self._meter.add(len(piece))
+            os.fchmod(content.fd, entry.restored_mode)
+            os.utime(content.fd, ns=(entry.mtime_ns, entry.mtime_ns))
+        finally:
+            os.close(content.fd)
+            self.starts[entry.path] = content.at
+        self.whole.add(entry.path)
+
     def copy(self, entry: CheckpointEntry, pieces: Iterable[bytes]) -> None:
         """Add a whole file whose reader verifies it at its end. No transfer may continue an unverified part."""
         content = Appender(self._held.open_at(_UNVERIFIED, 0))
@@ -88,7 +105,9 @@ class Incoming:
         return self._digests[entry.path]
 
     def accept(self, entry: CheckpointEntry) -> None:
-        os.utime(self._path(entry), ns=(entry.mtime_ns, entry.mtime_ns))
+        path = self._path(entry)
+        os.chmod(path, entry.restored_mode)
+        os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns))
         if (label := self._labels[entry.path]).endswith(_UNVERIFIED):
             self._labels[entry.path] = label.removesuffix(_UNVERIFIED)
             os.replace(self._held.path(label), self._path(entry))

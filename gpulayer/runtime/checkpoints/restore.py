@@ -126,7 +126,7 @@ class Restorer:
                 if own.first_rank is not None:
                     added = await choice.add_first_rank(order, tree, entries)
             await trio.to_thread.run_sync(self.store.install, own.id, path, owner, tree)
-            await trio.to_thread.run_sync(self.store.mark_restored, own.id, path, {each.path for each in added})
+            await trio.to_thread.run_sync(self.store.mark_restored, own.id, path, {each.path for each in added}, tree)
         except Unusable as error:
             return Reason(code=UNAVAILABLE, text=f"cannot get the checkpoint of rank 0: {error}")
         except (OSError, Changed) as error:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import threading
 import time
 from collections.abc import Iterable
 from contextlib import closing, suppress
@@ -33,6 +34,7 @@ from gpulayer.files.atomic import atomic_write
 from gpulayer.files.tree_reader import open_below
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.replica import Saved
+from gpulayer.runtime.checkpoints.file_formats import worth_examining
 from gpulayer.runtime.checkpoints.tree import Changed, Damaged, NewTree, Tree
 from gpulayer.runtime.checkpoints.work_path import TEMPORARY, moved_work
 from gpulayer.runtime.process.adoption import exit_of, is_setup
@@ -103,6 +105,7 @@ class CheckpointStore:
         self._fetched_at: dict[AttemptId, float] = {}
         """When this node last fetched each attempt's checkpoint, by the monotonic clock."""
         self._last_offered: tuple[Name, _End, list[CheckpointEntry], Settled] | None = None
+        self._settling = [threading.Lock() for _ in range(16)]
         self._passed_on: dict[Name, frozenset[CheckpointEntry]] = {}
 
     def note_passed_on(self, name: Name, entries: Iterable[CheckpointEntry]) -> None:
@@ -243,6 +246,7 @@ class CheckpointStore:
         tree = Tree(self._work(name.attempt), record.path, aliases)
         tree.until_closed.enter_context(self.transfers.holding([str(name.attempt)]))
         tree.entries = written(tree.entries, set(record.received))
+        tree.is_at_rest = self._end_of(name.attempt).how != "running"
         return tree
 
     def open_directory(self, attempt: AttemptId) -> Tree:
@@ -252,6 +256,7 @@ class CheckpointStore:
         work = self._sandboxes.work(attempt)
         tree = Tree(work.resolve(), aliases=(work,), is_directory=True)
         tree.until_closed.enter_context(self.transfers.holding([str(attempt)]))
+        tree.is_at_rest = True
         return tree
 
     def _open_copy(self, name: Name) -> Tree:
@@ -287,8 +292,10 @@ class CheckpointStore:
         # A host goes down at an unknown time, so its last write counts as the end.
         end_ns = max((each.mtime_ns for each in files), default=0) if end.how == "host_down" else end.at_utc * 1e9
         recent_ns = end_ns - SETTLE_SECONDS * 1e9
+        examined = worth_examining(files)
         for each in files:
-            state = tree.completeness(each)
+            state = tree.completeness(each) if each.path in examined else None
+            state = state or ("whole" if each.path in tree.renamed else None)
             is_recent = end.how in ("killed", "host_down") and each.mtime_ns >= recent_ns
             if state == "cut":
                 states[each.path] = "cut"
@@ -303,7 +310,11 @@ class CheckpointStore:
         return settled
 
     def settle_to_offer(self, name: Name, tree: Tree) -> Settled:
-        """Also check that nothing is being written. A restore after a fetch need not open every file again for that."""
+        """Also check that nothing is being written. After a drain, a fetch, a restore and a copy all ask for this."""
+        with self._settling[hash(name) % len(self._settling)]:
+            return self._settle_once(name, tree)
+
+    def _settle_once(self, name: Name, tree: Tree) -> Settled:
         listed = tree.entries
         end = None if name.serial else self._end_of(name.attempt)
         if (last := self._last_offered) is not None and last[:3] == (name, end, listed):
@@ -374,10 +385,17 @@ class CheckpointStore:
         finally:
             os.close(fd)
 
-    def mark_restored(self, attempt: AttemptId, path: str, from_first_rank: set[bytes]) -> None:
-        with closing(Tree(self._work(attempt), path)) as tree:
-            received = tuple(each for each in tree.entries if each.path in from_first_rank)
-            inherited = tuple(each for each in tree.entries if each.is_saved_state and each.path not in from_first_rank)
+    def mark_restored(
+        self, attempt: AttemptId, path: str, from_first_rank: set[bytes], restored: NewTree | None = None
+    ) -> None:
+        """Without a `restored` tree, the attempt starts with whatever its bundle has at `path`."""
+        if restored is not None:
+            entries = restored.entries_as_written()
+        else:
+            with closing(Tree(self._work(attempt), path)) as tree:
+                entries = tree.entries
+        received = tuple(each for each in entries if each.path in from_first_rank)
+        inherited = tuple(each for each in entries if each.is_saved_state and each.path not in from_first_rank)
         self.root.mkdir(mode=0o700, exist_ok=True)
         atomic_write(self.root / str(Name(attempt)), msgspec.msgpack.encode(_Restored(path, received, inherited)))
 

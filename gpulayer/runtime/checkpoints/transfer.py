@@ -177,6 +177,9 @@ def receive_files(link: BlobLink, offer: CheckpointOffer, incoming: Incoming, *,
     continued = []
     for each in files:
         is_new = each.path not in incoming.whole
+        if is_new and not hashes and each.path not in starts:
+            incoming.add(each, link.pieces(each.size))
+            continue
         if is_new:
             incoming.append(each, link.pieces(each.size - starts.get(each.path, 0)), hashes=hashes)
         digest = b"".join(link.pieces(DIGEST_BYTES)) if with_digests else UNKNOWN_DIGEST

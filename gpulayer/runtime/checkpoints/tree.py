@@ -18,6 +18,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
+from msgspec.structs import replace
+
 from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, DIRECTORY_ENTRIES_MAX, ENTRIES_MAX, CheckpointEntry
 from gpulayer.files.environments import is_environment
 from gpulayer.files.held_files import STAGING_PREFIX
@@ -60,6 +62,10 @@ class Tree:
         self.entries: list[CheckpointEntry] = []
         self.skipped: list[bytes] = []
         """Links that lead outside, sockets and pipes."""
+        self.is_at_rest = False
+        """The caller sets this if no process of the job is left, which saves system calls for each file."""
+        self.renamed: set[bytes] = set()
+        """The files that have got their name after their last write, as those of an atomic save do."""
         self.digests: dict[bytes, bytes] = {}
         """The SHA-256 of each file that has been hashed. `read` verifies those that are known beforehand."""
         self._prefixes = [os.fsencode(os.path.normpath(each / path)) + b"/" for each in (root, *aliases)]
@@ -81,18 +87,21 @@ class Tree:
             raise
 
     def _list(self, reader: TreeReader, directory: str, depth: int) -> None:
-        for name in reader.names_in(directory):
+        for name, status in sorted(reader.statuses_in(directory), key=lambda each: os.fsencode(each[0])):
             if name.startswith(STAGING_PREFIX):
                 continue
             if len(self.entries) >= self._entries_max or depth >= DEPTH_MAX:
                 raise OSError(errno.EFBIG, f"it has more than {self._entries_max} entries or {DEPTH_MAX} levels")
             path = f"{directory}/{name}" if directory else name
-            kind, status, written_target = reader.entry(path)
             stored_path = os.fsencode(path)
+            if stat.S_ISREG(status.st_mode):
+                self._add_file(stored_path, status)
+                continue
+            kind, status, written_target = reader.entry(path)
             mode = status.st_mode & 0o777
             if kind == "file":
-                self.entries.append(CheckpointEntry(stored_path, "file", status.st_size, status.st_mtime_ns, mode))
-            elif kind == "directory" and self._is_directory and is_environment(reader.whole_path(path)):
+                raise FileNotFoundError(path)  # it has just been replaced
+            if kind == "directory" and self._is_directory and is_environment(reader.whole_path(path)):
                 self.skipped.append(stored_path)
             elif kind == "directory":
                 self.entries.append(CheckpointEntry(stored_path, "directory", 0, status.st_mtime_ns, mode))
@@ -102,6 +111,11 @@ class Tree:
             else:
                 self.skipped.append(stored_path)
 
+    def _add_file(self, path: bytes, status: os.stat_result) -> None:
+        self.entries.append(CheckpointEntry(path, "file", status.st_size, status.st_mtime_ns, status.st_mode & 0o777))
+        if status.st_ctime_ns > status.st_mtime_ns:
+            self.renamed.add(path)
+
     def _target(self, path: bytes, target: bytes) -> bytes:
         for prefix in self._prefixes:
             if target.startswith(prefix):
@@ -110,7 +124,8 @@ class Tree:
 
     def hold(self) -> None:
         """Open the largest files. Raises Changed if any file other than a log is open for writing."""
-        for place, entry in enumerate(sorted(self.entries, key=lambda each: -each.size)):
+        largest_first = sorted(self.entries, key=lambda each: -each.size)
+        for place, entry in enumerate(largest_first[:HELD_MAX] if self.is_at_rest else largest_first):
             if entry.is_saved_state:
                 fd = self._held[entry.path] = self._open(entry)
                 if _is_open_for_writing(fd):
@@ -121,7 +136,7 @@ class Tree:
     def _open(self, entry: CheckpointEntry) -> int:
         assert self._reader is not None
         try:
-            fd = self._reader.open_file(os.fsdecode(entry.path))
+            fd = self._reader.open_file(os.fsdecode(entry.path), is_at_rest=self.is_at_rest)
         except FileNotFoundError:
             raise Changed from None
         if not _is_unchanged(fd, entry):
@@ -133,8 +148,7 @@ class Tree:
         """Return what a file itself shows about its writer's progress, if anything. Raises Changed."""
         fd = self._open(entry)
         try:
-            was_renamed = os.fstat(fd).st_ctime_ns > entry.mtime_ns
-            return completeness(fd, entry.path, entry.size) or ("whole" if was_renamed else None)
+            return completeness(fd, entry.path, entry.size)
         finally:
             os.close(fd)
 
@@ -155,10 +169,13 @@ class Tree:
     @contextmanager
     def opened(self, entry: CheckpointEntry) -> Iterator[int]:
         """Raises Changed, also at the end of the block."""
-        fd = self._held.pop(entry.path) if entry.path in self._held else self._open(entry)
+        was_held = entry.path in self._held
+        fd = self._held.pop(entry.path) if was_held else self._open(entry)
         try:
             yield fd
-            if not _is_unchanged(fd, entry):
+            # A small file is read in one call, just after the first check.
+            is_checked = self.is_at_rest and entry.size <= PIECE_BYTES and not was_held
+            if not is_checked and not _is_unchanged(fd, entry):
                 raise Changed
         finally:
             os.close(fd)
@@ -260,23 +277,27 @@ class NewTree:
                 with source.opened(entry) as fd:
                     content.copy(fd, entry.size, on_bytes)
             os.utime(content.fd, ns=(entry.mtime_ns, entry.mtime_ns))
+            os.fchmod(content.fd, entry.restored_mode)
         finally:
             os.close(content.fd)
-        self._finish(entry)
+        self._give(entry.path)
 
     def take(self, entry: CheckpointEntry, source: str) -> None:
-        """Move in a file that has its time."""
+        """Move in a file that has its time and its mode."""
         try:
             self._writer.move_file(os.fsdecode(entry.path), source)
         except OSError as error:
             if error.errno != errno.EXDEV:
                 raise
             shutil.move(source, self.path / os.fsdecode(entry.path))
-        self._finish(entry)
-
-    def _finish(self, entry: CheckpointEntry) -> None:
-        os.chmod(entry.path, entry.mode & 0o777 | 0o400, dir_fd=self._fd)
         self._give(entry.path)
+
+    def entries_as_written(self) -> list[CheckpointEntry]:
+        """Return the entries as a listing would show its files and links."""
+        return [
+            replace(each, mode=each.restored_mode) if each.kind == "file" and not each.mode & 0o400 else each
+            for each in self._entries
+        ]
 
     def _give(self, path: bytes) -> None:
         if self._owner is not None:
