@@ -14,12 +14,15 @@ ENTRIES_MAX = 100_000
 DEPTH_MAX = 32
 # A service's whole directory may have a data set. Its list must still fit into one message.
 DIRECTORY_ENTRIES_MAX = 500_000
+# A larger file is a save itself, and does not only name one (save_pointers.py).
+POINTER_BYTES_MAX = 1024
 # The quiet time that a copy asks for at first, and the least that it accepts when the job saves very often.
 QUIET_SECONDS_MAX, QUIET_SECONDS_MIN = 5.0, 0.05
 
 _LOG_SUFFIXES = (b".log", b".txt", b".csv", b".jsonl", b".out", b".err", b".wandb", b".lock")
 _TENSORBOARD = b"events.out.tfevents"
 _NUMBER = re.compile(rb"[0-9]+(?:\.[0-9]+)?")
+_MEANS_NEWEST = re.compile(rb"(?i)latest|last|newest|current|resume")
 _TRAINER_SAVE = re.compile(rb"checkpoint-[0-9]+")
 
 
@@ -39,6 +42,11 @@ class CheckpointEntry(Struct, frozen=True, array_like=True, gc=False):
     def restored_mode(self) -> int:
         """The permissions of a file's copy, which its owner can always read."""
         return self.mode & 0o777 | 0o400
+
+    @property
+    def means_newest(self) -> bool:
+        """Whether it has a name such as `latest` or `last_checkpoint`."""
+        return _MEANS_NEWEST.search(self.path.rpartition(b"/")[2]) is not None
 
     @property
     def is_saved_state(self) -> bool:
@@ -61,13 +69,15 @@ def for_rank(
 
     A numbered directory that rank 0 lacks is a save that rank 0 has deleted or lost, if both ranks write that series.
     They do if they have a member in common. Rank 0 of Hugging Face's Trainer always writes `checkpoint-N`, unless N is
-    the rank.
+    the rank. A rank that loses such a save also loses its pointers to it, and gets those of rank 0.
     """
     theirs = {each.path: each for each in first}
     common = {series_of(e.top) for e in own if e.kind == "directory" and e.path == e.top and e.path in theirs}
     if b"checkpoint-0" not in theirs:
         common |= {series_of(e.path) for e in own if e.kind == "directory" and _TRAINER_SAVE.fullmatch(e.path)}
     kept = [each for each in own if each.top in theirs or series_of(each.top) not in common]
+    if lost := {each.top for each in own} - {each.top for each in kept}:
+        kept = [each for each in kept if not _may_point_to(lost, each, theirs.get(each.path))]
     taken = {each.path: each.kind for each in kept}
     added: list[CheckpointEntry] = []
     for each in first:
@@ -76,6 +86,15 @@ def for_rank(
             taken[each.path] = each.kind
             added.append(each)
     return kept, added
+
+
+def _may_point_to(lost: Collection[bytes], own: CheckpointEntry, of_first_rank: CheckpointEntry | None) -> bool:
+    """Only the entries are known here, and not what a file contains."""
+    if own.path != own.top:
+        return False
+    if own.kind == "link":
+        return own.target.removeprefix(b"./").partition(b"/")[0] in lost
+    return own.kind == "file" and own.means_newest and own.size <= POINTER_BYTES_MAX and of_first_rank is not None
 
 
 def written(entries: Sequence[CheckpointEntry], received: Collection[CheckpointEntry]) -> list[CheckpointEntry]:

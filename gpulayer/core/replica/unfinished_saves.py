@@ -8,6 +8,9 @@ whose names differ only in their numbers are a *series*.
                 there. Otherwise it stays, and is reported.
     settled     Every other save, including all that the attempt has not changed.
 
+A pointer such as `latest` (save_pointers.py) that was written after its save shows that the writer had finished. If
+that save is left out nevertheless, the pointer names the previous save instead, or is left out too.
+
 What is left out stays in its sandbox. The caller provides the state of each file that the attempt has written.
 """
 
@@ -22,6 +25,7 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from gpulayer.core.replica.checkpoint_files import CheckpointEntry, series_of
+from gpulayer.core.replica.save_pointers import Pointer, named_saves, redirected
 from gpulayer.model.jobs.replica import Exit
 
 FileState: TypeAlias = Literal["whole", "cut", "quiet", "recent"]
@@ -29,6 +33,8 @@ FileState: TypeAlias = Literal["whole", "cut", "quiet", "recent"]
 
 # A file that changed this shortly before the end of a run is `recent`.
 SETTLE_SECONDS = 2.0
+# A power failure loses whole pages of a file.
+_PAGE_BYTES = 4096
 # ABRT, BUS, KILL and SEGV, as Linux numbers them.
 _FATAL_SIGNALS = (6, 7, 9, 11)
 
@@ -51,6 +57,10 @@ class Settled(Struct, frozen=True):
     unreplaced: tuple[bytes, ...] = ()
     """Those of `left_out` that have no earlier save to take their place."""
     doubtful: tuple[bytes, ...] = ()
+    redirected: tuple[bytes, ...] = ()
+    """The pointers that named a save of `left_out`. Their entries name the previous save."""
+    texts: dict[bytes, bytes] = {}
+    """The new content of those that are files."""
 
     @property
     def is_wanting(self) -> bool:
@@ -70,6 +80,8 @@ class _Save:
     files: dict[bytes, CheckpointEntry] = field(default_factory=dict)
     """By their path within the save. A save that is one file has it under the empty path."""
     mtime_ns: int = 0
+    is_announced: bool = False
+    """A pointer has named it since its last write."""
 
     @property
     def parent(self) -> bytes:
@@ -104,6 +116,7 @@ def settle(
     is_clean: bool = False,
     has_failed: bool = False,
     recent_ns: float = 0,
+    pointers: Sequence[Pointer] = (),
 ) -> Settled:
     """Return the entries without the unfinished saves.
 
@@ -115,7 +128,9 @@ def settle(
     left_out = list[bytes]()
     unreplaced = list[bytes]()
     doubtful = list[bytes]()
-    for save in _saves(entries):
+    saves = {save.path: save for save in _saves(entries)}
+    named = _take_pointers(pointers, saves)
+    for save in saves.values():
         if not _TEMPORARY.fullmatch(save.name):
             last_writes[save.parent] = max(last_writes[save.parent], save.mtime_ns)
             all_series[_series(save.path)].append(save)
@@ -127,7 +142,7 @@ def settle(
         series.sort(key=lambda save: (save.mtime_ns, len(save.name), save.name))
         newest = series[-1]
         is_trainers = any(_TRAINER_ARGUMENTS in save.files for save in series)
-        if len(series) == 1 and not is_clean and newest.mtime_ns >= recent_ns:
+        if len(series) == 1 and not is_clean and newest.mtime_ns >= recent_ns and not newest.is_announced:
             is_trainers |= _begins_like_trainers(newest)
         intact = [save for save in series if not _is_broken(save, states, is_trainers=is_trainers)]
         left_out += {save.path for save in series} - {save.path for save in intact}
@@ -141,9 +156,53 @@ def settle(
             if verdict != "keep":
                 (left_out if verdict == "leave_out" else doubtful).append(newest.path)
 
+    new_pointers = list[Pointer]()
+    for pointer, paths in named.items():
+        if lost := paths.intersection(left_out):
+            if new := _to_previous_saves(pointer, lost, all_series, left_out):
+                new_pointers.append(new)
+            else:
+                left_out.append(pointer.path)
+
     gone = set(left_out)
-    kept = tuple(each for each in entries if not gone or gone.isdisjoint(_with_ancestors(each.path)))
-    return Settled(kept, tuple(sorted(left_out)), tuple(sorted(unreplaced)), tuple(sorted(doubtful)))
+    kept = [each for each in entries if not gone or gone.isdisjoint(_with_ancestors(each.path))]
+    new_entries = {each.path: each.entry for each in new_pointers}
+    return Settled(
+        entries=tuple(new_entries.get(each.path, each) for each in kept),
+        left_out=tuple(sorted(left_out)),
+        unreplaced=tuple(sorted(unreplaced)),
+        doubtful=tuple(sorted(doubtful)),
+        redirected=tuple(sorted(new_entries)),
+        texts={each.path: each.text for each in new_pointers if each.entry.kind == "file"},
+    )
+
+
+def _take_pointers(pointers: Sequence[Pointer], saves: dict[bytes, _Save]) -> dict[Pointer, set[bytes]]:
+    """Return the saves that each pointer names, and mark them. A file that is a pointer no longer counts as a save."""
+    directories = {path for path, save in saves.items() if save.is_directory}
+    # A link within a save is one of its files. Redirecting it would mix two saves.
+    outside = [each for each in pointers if directories.isdisjoint(_with_ancestors(each.path))]
+    named = {each: paths for each in outside if (paths := named_saves(each, saves) - {each.path})}
+    for pointer, paths in named.items():
+        for path in paths:
+            saves[path].is_announced |= pointer.mtime_ns >= saves[path].mtime_ns
+    for pointer in named:
+        saves.pop(pointer.path, None)
+    return named
+
+
+def _to_previous_saves(
+    pointer: Pointer, lost: set[bytes], all_series: Mapping[bytes, Sequence[_Save]], left_out: Sequence[bytes]
+) -> Pointer | None:
+    """Return the pointer with the newest remaining save in place of each lost one, or None if it cannot have that."""
+    if not pointer.may_name_another:
+        return None
+    for path in sorted(lost):
+        remaining = [save for save in all_series.get(_series(path), ()) if save.path not in left_out]
+        if not remaining:
+            return None
+        pointer = redirected(pointer, path, remaining[-1].path, remaining[-1].mtime_ns)
+    return pointer
 
 
 def _judge(
@@ -220,10 +279,15 @@ def _is_much_shorter(save: _Save, previous: _Save | None, states: Mapping[bytes,
 
 def _may_be_cut(save: _Save, previous: _Save | None, states: Mapping[bytes, FileState]) -> bool:
     for name, file in save.files.items():
-        # A writer may stall or fail long before it is killed.
+        state = states.get(file.path)
         before = previous.files[name].size if previous is not None and name in previous.files else 0
-        has_shrunk = states.get(file.path) == "quiet" and file.size < 0.9 * before
-        if has_shrunk or states.get(file.path) == "recent":
+        if save.is_announced:
+            # The writer has finished, so only the loss of its last pages can have cut the file.
+            is_suspect = state in ("quiet", "recent") and file.size < before and file.size % _PAGE_BYTES == 0
+        else:
+            # A writer may stall or fail long before it is killed.
+            is_suspect = state == "recent" or (state == "quiet" and file.size < 0.9 * before)
+        if is_suspect:
             return True
     return False
 

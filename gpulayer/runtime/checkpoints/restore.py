@@ -232,6 +232,7 @@ class _Choice:
         without_first = {each.top for each in settled.entries} - {each.top for each in entries}
         for names, text in (
             (settled.left_out, "left out {}, which is incomplete or was cut off by a kill"),
+            (settled.redirected, "{} now names the previous save"),
             (sorted(without_first), "left out {}, which rank 0 does not have"),
             (settled.unreplaced, "warning: there is no earlier save of {}, and no copy"),
             (settled.doubtful, "warning: {} may be half-written, and there is no earlier save or copy"),

@@ -304,9 +304,15 @@ class CheckpointStore:
             else:
                 states[each.path] = state or ("recent" if is_recent else "quiet")
         settled = settle(
-            tree.entries, states, is_clean=end.how == "clean", has_failed=end.has_failed, recent_ns=recent_ns
+            tree.entries,
+            states,
+            is_clean=end.how == "clean",
+            has_failed=end.has_failed,
+            recent_ns=recent_ns,
+            pointers=tree.pointers(),
         )
         tree.entries = list(settled.entries)
+        tree.texts = settled.texts
         return settled
 
     def settle_to_offer(self, name: Name, tree: Tree) -> Settled:
@@ -319,6 +325,7 @@ class CheckpointStore:
         end = None if name.serial else self._end_of(name.attempt)
         if (last := self._last_offered) is not None and last[:3] == (name, end, listed):
             tree.entries = list(last[3].entries)
+            tree.texts = last[3].texts
             return last[3]
         settled = self.settle(name, tree)
         tree.hold()

@@ -70,10 +70,11 @@ class CheckpointOffer(Struct, frozen=True):
     resumes: bool = False
     """The sender follows `Wanted.starts`, which releases before 0.6.0 do not."""
     is_directory: bool = False
+    redirected: tuple[bytes, ...] = ()
 
     def settled(self) -> Settled:
         if not self.torn:
-            return Settled(self.entries, self.left_out, self.unreplaced, self.doubtful)
+            return Settled(self.entries, self.left_out, self.unreplaced, self.doubtful, self.redirected)
         torn = set(self.torn)
         states: dict[bytes, FileState] = {each.path: "recent" for each in self.entries if each.top in torn}
         return settle(self.entries, states)
@@ -114,6 +115,7 @@ def _offer(tree: Tree, settled: Settled) -> CheckpointOffer:
         left_out=settled.left_out[:NAMES_MAX],
         unreplaced=settled.unreplaced[:NAMES_MAX],
         doubtful=settled.doubtful[:NAMES_MAX],
+        redirected=settled.redirected[:NAMES_MAX],
         has_digests=True,
         resumes=True,
     )
@@ -261,7 +263,8 @@ def _store(
             tree.digests |= {each.path: incoming.digest(each) for each in incoming.files}
             incoming.move_into(tree)
             arrival.remove()
-            store.commit_copy(tree, name, Settled(offer.entries, offer.left_out, offer.unreplaced, offer.doubtful))
+            settled = Settled(offer.entries, offer.left_out, offer.unreplaced, offer.doubtful, offer.redirected)
+            store.commit_copy(tree, name, settled)
     finally:
         if previous is not None:
             previous.close()

@@ -13,7 +13,7 @@ import os
 import shutil
 import signal
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Literal
@@ -21,6 +21,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from gpulayer.core.replica.checkpoint_files import DEPTH_MAX, DIRECTORY_ENTRIES_MAX, ENTRIES_MAX, CheckpointEntry
+from gpulayer.core.replica.save_pointers import Pointer, candidates
 from gpulayer.files.environments import is_environment
 from gpulayer.files.held_files import STAGING_PREFIX
 from gpulayer.files.large_files import Appender
@@ -30,6 +31,7 @@ from gpulayer.model.trees.tree_rules import stays_inside
 from gpulayer.runtime.checkpoints.file_formats import completeness
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.runtime.weights.pack_files import sync_file_system
+from gpulayer.shim import linux
 
 PIECE_BYTES = 256 * 1024
 # With more entries, one sync of the file system is faster than one of each.
@@ -68,6 +70,8 @@ class Tree:
         """The files that have got their name after their last write, as those of an atomic save do."""
         self.digests: dict[bytes, bytes] = {}
         """The SHA-256 of each file that has been hashed. `read` verifies those that are known beforehand."""
+        self.texts: Mapping[bytes, bytes] = {}
+        """Files that are read with this content instead of their own, which stays as it is."""
         self._prefixes = [os.fsencode(os.path.normpath(each / path)) + b"/" for each in (root, *aliases)]
         self.until_closed = ExitStack()
         self._held: dict[bytes, int] = {}
@@ -126,7 +130,7 @@ class Tree:
         """Open the largest files. Raises Changed if any file other than a log is open for writing."""
         largest_first = sorted(self.entries, key=lambda each: -each.size)
         for place, entry in enumerate(largest_first[:HELD_MAX] if self.is_at_rest else largest_first):
-            if entry.is_saved_state:
+            if entry.is_saved_state and entry.path not in self.texts:
                 fd = self._held[entry.path] = self._open(entry)
                 if _is_open_for_writing(fd):
                     raise Changed
@@ -135,6 +139,8 @@ class Tree:
 
     def _open(self, entry: CheckpointEntry) -> int:
         assert self._reader is not None
+        if entry.path in self.texts:
+            return _in_memory(self.texts[entry.path], entry)
         try:
             fd = self._reader.open_file(os.fsdecode(entry.path), is_at_rest=self.is_at_rest)
         except FileNotFoundError:
@@ -151,6 +157,19 @@ class Tree:
             return completeness(fd, entry.path, entry.size)
         finally:
             os.close(fd)
+
+    def pointers(self) -> list[Pointer]:
+        """Read the links and the small files that may name a save. Raises Changed."""
+        return [self._pointer(each) for each in candidates(self.entries)]
+
+    def _pointer(self, entry: CheckpointEntry) -> Pointer:
+        assert self._reader is not None
+        if entry.kind == "file":
+            return Pointer(entry, entry.mtime_ns, b"".join(self.read(entry)))
+        try:
+            return Pointer(entry, self._reader.entry(os.fsdecode(entry.path)).status.st_mtime_ns)
+        except FileNotFoundError:
+            raise Changed from None
 
     def read(self, entry: CheckpointEntry, start: int = 0, *, hashes: bool = False) -> Iterator[bytes]:
         """Yield the bytes from `start` to `entry.size`, or raise Changed. Raises Damaged after the last of them."""
@@ -182,6 +201,8 @@ class Tree:
 
     def link(self, entry: CheckpointEntry, writer: TreeWriter) -> bool:
         """Give a file a second name, at the same path in another tree. Return False if that is not possible."""
+        if entry.path in self.texts:
+            return False
         with suppress(OSError, Changed):
             fd = self._open(entry)
             try:
@@ -199,6 +220,15 @@ class Tree:
         self._held = {}
         self._reader = None
         self.until_closed.close()
+
+
+def _in_memory(content: bytes, entry: CheckpointEntry) -> int:
+    """Return the descriptor of a file without a name, which matches `entry`."""
+    with open(linux.memfd_create(b"pointer"), "wb") as file:
+        file.write(content)
+        file.flush()
+        os.utime(file.fileno(), ns=(entry.mtime_ns, entry.mtime_ns))
+        return os.dup(file.fileno())
 
 
 def _is_unchanged(fd: int, entry: CheckpointEntry) -> bool:

@@ -52,6 +52,17 @@ def test_a_save_of_trainer_that_rank_0_has_lost_is_left_out_although_the_ranks_h
     assert rules.for_rank(tree("checkpoint-10/rng_state_1.pth"), tree(*first)) == ([], tree(*first))
 
 
+@pytest.mark.parametrize("loses_a_save", [True, False])
+def test_a_rank_that_loses_a_save_gets_the_pointers_of_rank_0(loses_a_save):
+    own = [*tree("step-1/rng1", "step-2/rng1", "latest", "state"), link(b"newest", b"step-2")]
+    first = [
+        *tree("latest", "state", "step-1/model", *["step-2/model"] * (not loses_a_save)),
+        link(b"newest", b"step-1"),
+    ]
+    added = {each.path for each in rules.for_rank(own, first)[1]}
+    assert added & {b"latest", b"newest", b"state"} == ({b"latest", b"newest"} if loses_a_save else set())
+
+
 def test_files_of_rank_0_are_never_added_below_a_link():
     own = [link(b"saves", b"elsewhere")]
     assert rules.for_rank(own, tree("saves/model")) == (own, [])
