@@ -91,9 +91,12 @@ def _print_work_done(found: JobStatusJson) -> None:
             print_line(line)
     if use := found.get("use"):  # absent before 0.5.0
         print_line(f"used: {', '.join(_use_texts(use))}")
+    listed = {(each["replica"], each["attempt"]) for each in found.get("left_files", ())}  # absent before 0.7.0
     for each in found.get("interruptions", ()):  # absent before 0.5.0
         print_line(f"interrupted {ago(each['at_utc'])} ago: {each['text']}")
-        print_line(f"  its files: gpulayer job cp {found['id']}.{each['replica']}:. DIR --attempt {each['attempt']}")
+        if (each["replica"], each["attempt"]) not in listed:
+            command = f"gpulayer job cp {found['id']}.{each['replica']}:. DIR --attempt {each['attempt']}"
+            print_line(f"  its files: {command}")
     for line in (*left_files_lines(found), *overlap_lines(found), *set_aside_lines(found)):
         print_line(line)
 

@@ -167,6 +167,7 @@ class Daemon:
             free_min_bytes=config.disk_free_min_mib * 2**20,
             on_report=host.own_record.set_disks,
         )
+        host.supervisor.sandboxes.is_needed = self._disk.is_needed_in_thread
         self._peers = MeshPeers(config.name, context, host.own_record)
         self._cluster = RaftCluster(config, context, host.own_record, self._peers, changes)
         self._closed_nodes = ClosedNodes(self._node, context, table=self._peers.table)

@@ -13,6 +13,7 @@ from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import httpx
 import trio
@@ -117,7 +118,7 @@ class Node:
             weights=None,
             weight_imports=None,
             weight_uploads=None,
-            disk=SimpleNamespace(reports=()),
+            disk=SimpleNamespace(reports=(), needed_sandboxes=AsyncMock(return_value=[])),
             events=None,
             usage=None,
             catalog=Watch(Catalog()),

@@ -10,6 +10,7 @@ from playwright.sync_api import expect
 
 from gpulayer.api.sessions.listing import ENTRIES_MAX
 from tests.integration.conftest import cluster as cluster
+from tests.integration.daemon import wait_for
 from tests.integration.programs import sh
 from tests.ui.browser import PHONE, address_of, relay, sign_in
 from tests.ui.steps import region
@@ -127,3 +128,14 @@ def test_a_job_from_run_shows_its_directory_and_is_rerun_from_a_shell(page, make
     expect(page.get_by_role("button", name="Rerun")).to_have_count(0)
     expect(region(page, "End of the output")).to_contain_text("trained")
     assert download(page, "model") == b"trained\n"
+
+
+@pytest.mark.full
+def test_a_service_shows_where_its_earlier_files_are(page, make_daemon):
+    daemon = make_daemon().start()
+    job = daemon.submit(sh("echo 1 > notes; echo saved; sleep 600"), name="notebook", port=False)
+    wait_for(lambda: daemon.output(job))
+    assert daemon.cli("job", "update", "notebook", "--env", "N=1", "--min-healthy", "0s").returncode == 0
+    sign_in(page, daemon, "admin", f"/jobs/{job}")
+    expect(page.locator("main")).to_contain_text("Put them back: gpulayer job files notebook.0 --restore 1")
+    expect(page.locator("main")).to_contain_text(f"Copy them: gpulayer job cp --attempt 1 {job}.0:.")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 
 import trio
 
@@ -12,7 +13,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.views.directories import directories_of
 from gpulayer.core.views.needed_files import needed_on
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.api.directories import JobDirectoryJson, StayingFilesJson, directory_to_json
 
@@ -49,13 +50,14 @@ def files_on_absent_node(state: ClusterState, node: NodeId) -> list[StayingFiles
 
 async def files_here(node: NodeFacade) -> list[StayingFilesJson]:
     """Return this node's needed files. It knows every task of an array that has run here, unlike the state."""
-    groups = defaultdict[tuple[JobId, str, str], list[str]](list)
+    groups = defaultdict[tuple[JobId, str, str], list[Path]](list)
     with trio.move_on_after(SURVEY_SECONDS_MAX), suppress(GpulayerError, OSError):
         for sandbox, need in await node.disk.needed_sandboxes():
-            groups[sandbox.job, sandbox.job_name, need.reason].append(sandbox.name)
-    root = node.replicas.supervisor.sandboxes.root
+            attempt = AttemptId(ReplicaId(sandbox.job, sandbox.replica), sandbox.attempt)
+            path = node.replicas.supervisor.sandbox_path(attempt)
+            groups[sandbox.job, sandbox.job_name, need.reason].append(path)
     found: list[StayingFilesJson] = []
     for (id, name, reason), sandboxes in sorted(groups.items()):
-        for each in sorted(sandboxes) if len(sandboxes) <= SANDBOXES_NAMED_MAX else [f"{id}.*"]:
-            found.append({"job": id, "name": name, "reason": reason, "path": f"{root}/{each}/work"})
+        for each in sorted(sandboxes) if len(sandboxes) <= SANDBOXES_NAMED_MAX else [sandboxes[0].with_name(f"{id}.*")]:
+            found.append({"job": id, "name": name, "reason": reason, "path": f"{each}/work"})
     return found[:LISTED_MAX]

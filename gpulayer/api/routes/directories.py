@@ -10,7 +10,7 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import node_of
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.retention import remind_of_left_files
 from gpulayer.core.cluster.commands import ReleaseLeftFiles
 from gpulayer.core.views.directories import DirectoryView, directories_of
@@ -43,7 +43,10 @@ async def directories(request: Request) -> DirectoriesJson:
     """List the current and the earlier working directories of a service's replicas."""
     state = node_of(request).cluster.state
     job = _service(state, request.path_params["job"])
-    return {"directories": [directory_to_json(each) for each in _directories(state, job)]}
+    found = [directory_to_json(each) for each in _directories(state, job)]
+    if not caller_of_request(request).may_enter(job):
+        found = [{**each, "workdir": None} for each in found]
+    return {"directories": found}
 
 
 @operation("POST", "/v1/jobs/{job}/directories/discard", role="submit", users="own", errors=(404, 409, 507))

@@ -351,11 +351,8 @@ async def _locate(
         index = _default_replica(job, source)
     hint = f"see gpulayer job status {job.name}"
     # A replica that was scaled away, or that waits for a node, still has its earlier directories.
-    has_other_attempt = wanted is not None and (index in job.replicas or (index, wanted) in job.left)
-    if wanted is not None and has_other_attempt:
-        current_attempt, current_node = job.replicas.get(index, (0, None))
-        if wanted != current_attempt or current_node is None:
-            return await _other_attempt(current, job, AttemptId(ReplicaId(job.id, index), wanted))
+    if wanted is not None and (index, wanted) in job.left:
+        return await _other_attempt(current, job, AttemptId(ReplicaId(job.id, index), wanted))
     if index not in job.replicas:
         raise NotFound(f"job {job.name} has no replica {index}", hint=hint)
     replica = ReplicaId(job.id, index)
@@ -371,6 +368,8 @@ async def _locate(
             node = kept[chosen]
     if node is None or not attempt:
         raise Refused(f"{job.name}.{index} is not on any node of the cluster", hint=hint)
+    if wanted is not None and wanted != attempt:
+        return await _other_attempt(current, job, AttemptId(replica, wanted))
     return _Place(attempt=AttemptId(replica, attempt), name=f"{job.name}.{index}", node=node, workdir=job.workdir)
 
 

@@ -47,6 +47,13 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     """Why its files on the asking node must stay."""
     service_files: ServiceFiles | None = None
 
+    def need_of(self, replica: int, attempt: int) -> Need | None:
+        if self.kept_at_utc is not None:
+            return Need("kept")
+        if self.is_awaited and not self.needs:  # the leader runs release 0.6.0
+            return Need("input")
+        return next((each for each in self.needs if each.covers(replica, attempt)), None)
+
 
 class Standings(Struct, frozen=True):
     jobs: Mapping[JobId, Standing] = {}
@@ -80,13 +87,8 @@ class EndedSandbox(Struct, frozen=True, kw_only=True, gc=False):
 def need_of(sandbox: EndedSandbox, standing: Standing | None) -> Need | None:
     """Return why one sandbox must stay: the answer of `needed_files`, and what only the node knows."""
     if standing is not None:
-        if standing.kept_at_utc is not None:
-            return Need("kept")
-        if standing.is_awaited and not standing.needs:  # the leader runs release 0.6.0
-            return Need("input")
-        for need in standing.needs:
-            if need.covers(sandbox.replica, sandbox.attempt):
-                return need
+        if (need := standing.need_of(sandbox.replica, sandbox.attempt)) is not None:
+            return need
         if _is_unreported(sandbox, standing):
             return Need("unreported")
     return Need("transfer") if sandbox.is_being_read else None

@@ -57,6 +57,8 @@ AHEAD_BYTES = 4 * 2**30
 RELEASE_SECONDS_MAX = 5.0
 # `job keep` waits this long for exact sizes. The walk goes on, so a repeated request gets them.
 KEEP_SECONDS_MAX = 2.0
+# During a rolling upgrade, a node with files to report asks this often whether the cluster can record them.
+UPGRADE_POLL_SECONDS = 15.0
 # While needed files hold up other work, the admins are reminded this often.
 REMINDER_SECONDS = 6 * 3600.0
 
@@ -155,7 +157,9 @@ class DiskKeeper:
         attempts = node.replicas.supervisor.attempts_changed, frozenset(node.replicas.orders())
         # Otherwise every node would open a link to a new leader at once, and the load could cause the next election.
         leader = node.cluster.leader if self._lacks_answer else None
-        return attempts, len(self._stores.weights.sets), frozenset(node.prefetching.orders), leader
+        # A node without the Raft log does not learn when the feature level rises.
+        retry = now() // UPGRADE_POLL_SECONDS if self._left_files.awaits_upgrade else None
+        return attempts, len(self._stores.weights.sets), frozenset(node.prefetching.orders), leader, retry
 
     async def _read_spaces(self) -> dict[str, Space]:
         # Another disk may be on a network, and hang. For the data directory alone, a thread would cost more than this.
@@ -273,6 +277,12 @@ class DiskKeeper:
             return trio.from_thread.run(self.make_room, demand, trio_token=self._token)
         except (trio.Cancelled, trio.RunFinishedError):
             return False  # the daemon is stopping
+
+    def is_needed_in_thread(self, attempt: AttemptId) -> bool:
+        try:
+            return trio.from_thread.run(records.is_needed, self._node(), attempt, trio_token=self._token)
+        except (trio.Cancelled, trio.RunFinishedError):
+            return True  # the daemon is stopping
 
     async def obstacle_to_keep(self, job: JobId, standing: Standing) -> str:
         """Return by how much a job's results here would exceed their owner's limit. Raises GpulayerError."""

@@ -22,7 +22,7 @@ from gpulayer.core.disk.budget import Victim
 from gpulayer.core.disk.results import EndedSandbox, need_of
 from gpulayer.core.weights.eviction import Needed
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.ids import JobId
+from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.trees.weights import key_of, parse_reference
 from gpulayer.node.disk.stores import Needs
@@ -79,6 +79,16 @@ async def may_still_go(node: NodeFacade, victims: Collection[Victim], sandboxes:
         if need_of(sandbox, standing) is not None or (sandbox.name in environments and keeps_environment):
             return False
     return True
+
+
+async def is_needed(node: NodeFacade, attempt: AttemptId) -> bool:
+    """Return whether the cluster needs the files of an ended attempt. Without a leader's answer, it may."""
+    replica = attempt.replica
+    standings = await _unless_leaderless(lambda: standings_of(node, [replica.job]))
+    if standings is None:
+        return True
+    standing = standings.jobs.get(replica.job)
+    return standing is not None and standing.need_of(replica.index, attempt.attempt) is not None
 
 
 def grouped(

@@ -50,12 +50,18 @@ class ReusedDirectories:
         """The most recently used keys, sorted, each with its number of directories. Reading this does not block."""
 
     def attach(
-        self, sandbox: Path, key: str, stopped_at: Callable[[Path], float | None], bytes_max: int = 0
+        self,
+        sandbox: Path,
+        key: str,
+        stopped_at: Callable[[Path], float | None],
+        is_needed: Callable[[Path], bool],
+        bytes_max: int = 0,
     ) -> SandboxState:
         """Give the sandbox the directory of the key's most recently stopped sandbox, or else a new one. Idempotent.
 
         `stopped_at` returns when a sandbox stopped, or None if its directory must not be taken. A directory
         above `bytes_max` is not taken either, because its new attempt would be killed at once. 0 is no limit.
+        `is_needed` asks the leader, so it is called only for a directory that would otherwise be taken.
         """
         with self._lock:
             if not os.path.lexists(sandbox / "work"):
@@ -64,7 +70,7 @@ class ReusedDirectories:
                 fitting = (
                     link for _, link in stopped if not bytes_max or usage_below([link.directory])[0] <= bytes_max
                 )
-                if not any(self._take(link, sandbox) for link in fitting):
+                if not any(self._take(link, sandbox) for link in fitting if not is_needed(link.sandbox)):
                     os.symlink(f"../reused/{key}/{sandbox.name}/work", sandbox / "work")
             if self._owners is not None:
                 self._owners.add(sandbox)

@@ -66,6 +66,8 @@ class Sandboxes:
         self.reused = ReusedDirectories(self.root, self.transfers)
         self.setups = SetupCache(self.root)
         self.caches = JobCaches(self.root)
+        self.is_needed: Callable[[AttemptId], bool] = lambda attempt: False
+        """Returns whether an ended sandbox must keep its files. The daemon sets it; it blocks."""
         self.states: dict[AttemptId, SandboxState] = {}
         """Whether each attempt with --reuse got a stopped sandbox's directory. Reading this does not block."""
 
@@ -116,12 +118,18 @@ class Sandboxes:
             (path / "work").mkdir(mode=0o700, exist_ok=True)
         else:
             stopped_at = partial(self._stopped_at_utc, live, account)
-            self.states[attempt] = self.reused.attach(path, reuse, stopped_at, bytes_max)
+            is_needed = partial(self._is_needed_by_others, attempt)
+            self.states[attempt] = self.reused.attach(path, reuse, stopped_at, is_needed, bytes_max)
             content = {**content, "sandbox_state": self.states[attempt]}
         if account is not None:
             hand_over(path, account)
         atomic_write(path / "attempt.json", json.dumps({"format": FORMAT, **content}).encode() + b"\n")
         return path
+
+    def _is_needed_by_others(self, taker: AttemptId, sandbox: Path) -> bool:
+        """A job's own attempts and tasks pass their directories on in any case, as it has asked for."""
+        owner = attempt_id(sandbox.name)
+        return owner is not None and owner.replica.job != taker.replica.job and self.is_needed(owner)
 
     def _stopped_at_utc(self, live: Container[AttemptId], account: Account | None, sandbox: Path) -> float | None:
         """Return when a sandbox stopped; None if it is live, has an heir, or ran under another account."""

@@ -74,6 +74,8 @@ EXPECTED = {
     "spec": Row(OWNERS),
     "history": Row(OWNERS),
     "new_files": Row(OWNERS),
+    "directories": Row((*OWNERS, "read")),
+    "discard_directory": Row(OWNERS, 404, {"replica": 0, "attempt": 1}),
     "cancel": change(OWNERS, 202),
     "cancel_jobs": Row(SUBMITTERS, 202, {"owner": "without-jobs"}),
     "scale": change(OWNERS, 202, {"replicas": 3}),

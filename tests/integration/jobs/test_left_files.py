@@ -32,8 +32,8 @@ def notes_of(node, job):
 
 
 def fetched(node, text, directory):
-    """Run the first command in `text` that copies files, and return the notes that it brings."""
-    command = text[text.index("gpulayer job cp") :].splitlines()[0]
+    """Run the first command that `text` offers for copying files, and return the notes that it brings."""
+    command = text[text.index("gpulayer job cp", text.index("copy them")) :].splitlines()[0]
     words = [str(directory) if each.startswith("notebook-") else each for each in shlex.split(command)]
     done = node.cli(*words[1:])
     assert done.returncode == 0, done.stderr
@@ -71,6 +71,7 @@ def test_the_files_that_a_drain_leaves_behind_outlast_a_full_disk_until_they_are
     assert (notes_of(node, job).exists(), left(job)) == (False, {})
 
 
+@pytest.mark.full
 def test_an_update_says_where_the_files_stay_and_the_status_prints_a_command_that_fetches_them(daemon, tmp_path):
     job = notebook(daemon)
     assert "stay behind on n1" in update(daemon, 1).stderr
@@ -163,3 +164,39 @@ def test_a_node_that_was_down_deletes_a_discarded_directory_when_it_returns(clus
     assert (left(job), notes_of(node, job).exists()) == ({}, True)
     node.start()
     wait_for(lambda: not notes_of(node, job).exists())
+
+
+@pytest.mark.full
+@pytest.mark.production_timing
+def test_the_status_names_a_lost_host_and_its_files_are_reported_when_it_returns(cluster, tmp_path):
+    leader, node, _ = cluster(3).all
+    client = leader.client()
+    for name in ("n1", "n3"):
+        client.cordon(name)
+    job = notebook(leader, lost_after_seconds=2)
+    client.uncordon("n1")
+    node.kill9()
+    wait_for(lambda: left(job) == {(0, 1): "lost"}, what=lambda: left(job))
+    assert (
+        "attempt 1: on n2 (if it has written any; the node is lost)" in leader.cli("job", "status", "notebook").stdout
+    )
+    with pytest.raises(gl.Refused, match="may still be running"):
+        job.discard_directory(1)
+    wait_for((leader.data_dir / "sandboxes" / f"{job.id}.0.2" / "work" / "notes").exists)
+
+    node.start()
+    ((_, attempt),) = wait_for(lambda: [key for key, state in left(job).items() if state == "kept"])
+    assert fetched(leader, leader.cli("job", "status", "notebook").stdout, tmp_path / "a") == f"attempt {attempt}\n"
+    assert f"--restore {attempt}" in events(leader, "job.files_left")[-1]["text"]
+
+
+@pytest.mark.full
+def test_every_directory_of_a_stateful_service_counts_even_with_only_a_log_file(daemon):
+    request = gl.service(["sh", "-c", "echo 1 > app.log; echo saved; sleep 600"], name="notebook", port=False)
+    job = daemon.client().submit(request)
+    wait_for(lambda: daemon.output(job.id))
+    update(daemon, 1)
+    wait_for(lambda: [each["state"] for each in job.directories()] == ["current"])
+    assert daemon.cli("job", "update", "notebook", "--stateful").returncode == 0
+    job.keep()  # the node then surveys its disk
+    wait_for(lambda: left(job) == {(0, 1): "kept"}, what=lambda: left(job))

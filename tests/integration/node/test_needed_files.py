@@ -73,3 +73,15 @@ def test_a_prune_by_name_leaves_the_input_of_a_queued_job_and_says_so(daemon):
     assert "prepare stays listed, because report needs its files" in done.stderr
     daemon.client().uncordon("n1")
     assert daemon.wait_ended(report)["state"] == "succeeded"
+
+
+@pytest.mark.full
+def test_reuse_does_not_take_the_directory_that_a_live_job_reads(daemon):
+    client = daemon.client()
+    result(client, "prepare", 0, reuse="env")
+    read = ["sh", "-c", "ls $GPULAYER_INPUTS/prepare/model"]
+    report = daemon.batch(read, after=["prepare:model"], reuse="env")
+    assert daemon.wait_ended(report)["state"] == "succeeded"
+    # Once nothing needs them, both directories are passed on again.
+    both = client.submit(gl.batch(["true"], reuse="env", replicas=2, spread="any")).wait()
+    assert [each["sandbox_state"] for each in both["replicas"]] == ["reused", "reused"]
