@@ -1,4 +1,4 @@
-"""Everything that differs between a daemon here and one on a host: its clocks, its cables and its service manager.
+"""Everything that differs between a daemon here and one on a host: its clocks, cables, free space and service manager.
 
 `install` changes modules for the whole process, so only `python -m tests.virtual` calls it. Sockets, disks, shims and
 jobs are real. Time passes as usual while anything works, and jumps to the next timer while nothing does.
@@ -8,6 +8,7 @@ import contextvars
 import os
 import threading
 import time
+from contextlib import suppress
 from types import SimpleNamespace
 
 import trio
@@ -22,6 +23,7 @@ CLOCK = trio.testing.MockClock(rate=1)
 STEP_SECONDS = 0.25
 # Real time, for the short timers of a shim that has just had something to do.
 SETTLE_SECONDS = 0.03
+DISK_BYTES = 512 * 2**20
 
 _busy = SimpleNamespace(threads=0, conditions={}, processes_until=0.0)
 _rewired = trio.lowlevel.ParkingLot()
@@ -31,6 +33,7 @@ def install():
     _install_clocks()  # first, because modules keep references to time.time
     _watch_work()
     _install_cables()
+    _install_disks()
     _install_service_manager()
 
 
@@ -162,6 +165,31 @@ def _install_cables():
         await trio.lowlevel.wait_readable(self._descriptor())
         await _until_reached(self.peer_address)
         await fill(self)
+
+
+# --- disks ---
+
+
+def used_bytes(directory):
+    used = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(FileNotFoundError):
+                used += os.lstat(f"{parent}/{name}").st_blocks * 512
+    return used
+
+
+def _install_disks():
+    """A disk that is nearly full has less free space for each byte in the data directory. No write fails."""
+
+    @wrap(os, "statvfs")
+    def _(statvfs, path):
+        real = statvfs(path)
+        host = next((each for each in HOSTS.values() if f"{path}/".startswith(f"{each.data_dir}/")), None)
+        if host is None or (left := host.disk_bytes_left) is None:
+            return real
+        free = max(0, left - used_bytes(host.data_dir))
+        return os.statvfs_result((1, 1, DISK_BYTES, free, free, *real[5:]))
 
 
 # --- the service manager ---

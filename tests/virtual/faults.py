@@ -75,14 +75,15 @@ class Fault(NamedTuple):
     keeps_leader: bool = False
     """Also in a cluster of two."""
     hits_all: bool = False
+    host_answers: bool = False
 
 
 FAULTS = {
     "reboot": Fault(reboot, (30, 90, 90, 540, 660), 600, ends_processes=True, keeps_leader=True),
     "lab-reboot": Fault(lab_reboot, (30, 90), 600, ends_processes=True, hits_all=True),
     "power-cut": Fault(power_cut, (30, 30, 330), 0, ends_processes=True),
-    "cut": Fault(cut, (1, 45, 270, 330, 330), 2),
+    "cut": Fault(cut, (1, 30, 45, 270, 330, 330), 2),
     "boot-alone": Fault(boot_alone, (30, 90, 90), 0, ends_processes=True),
-    "daemon-restart": Fault(daemon_restart, (1, 40, 90), 60),
+    "daemon-restart": Fault(daemon_restart, (1, 40, 90, 360, 360), 60, host_answers=True),
     "wrong-clock": Fault(wrong_clock, (10, 45, 45, 660), float("inf"), keeps_leader=True),
 }

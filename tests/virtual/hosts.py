@@ -1,4 +1,4 @@
-"""A host with one GPU, whose daemon has default options and is a task of this process."""
+"""A host with one GPU, whose daemon is a task of this process. Its options are the defaults, but for a small disk."""
 
 import os
 from contextlib import ExitStack
@@ -22,6 +22,7 @@ bind = "{address}"
 api_port = 0
 peer_port = 0
 join = {seeds}
+storage.free_min = "8MiB"
 containers.engine = "off"
 supervision.cgroups = "off"
 env.HOST_ADDRESS = "{address}"
@@ -53,6 +54,8 @@ class Host:
         self.data_dir = root / self.name
         self.client = aio.connect(f"unix://{self.data_dir}/gpulayer.sock")
         self.clock_error = 0
+        self.disk_bytes_left = None
+        """What other programs leave of the disk for the data directory. None: the real disk's figures apply."""
         self.has_power = True
         self.has_cable = True
         self.is_shutting_down = False
@@ -111,6 +114,21 @@ class Host:
         self.has_power = True
         edges.rewire()
         await self.start_daemon()
+
+    async def leave(self):
+        """Return all that the daemon has reported."""
+        reports = [each async for each in self.client.leave()]
+        self.has_daemon = False
+        await self._exited.wait()
+        return reports
+
+    def files_on_disk(self):
+        """Return the names in all working directories, wherever the daemon keeps them."""
+        return {path.name for path in self.data_dir.rglob("work/*")}
+
+    def fill_disk(self, *, free_mib):
+        """Let another program take all but this much, or with None give everything back."""
+        self.disk_bytes_left = None if free_mib is None else edges.used_bytes(self.data_dir) + free_mib * 2**20
 
     def set_cable(self, *, is_plugged):
         self.has_cable = is_plugged

@@ -1,97 +1,99 @@
-"""A full cluster, and what its user knows: the notes that a notebook has accepted, and what each training has done."""
+"""A full cluster with a notebook, a stateful notebook and a model, as its user and its admin see it."""
 
 import itertools
-import os
-import signal
 import socket
-import sys
 from contextlib import suppress
-from pathlib import Path
-from typing import NamedTuple
 
 import trio
 
 import gpulayer
 from gpulayer.model.errors import GpulayerError
-from gpulayer.shim import tree
 from tests.virtual import edges
 from tests.virtual.hosts import Host, eventually
-
-PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))
-
-
-class Run(NamedTuple):
-    pid: int
-    host: Host
-    state: str
-
-
-class Training:
-    def __init__(self, name, journal, options):
-        self.name = name
-        self.journal = journal
-        self.options = options
-        journal.touch()
-
-    @property
-    def runs(self):
-        """Oldest first."""
-        runs = {}
-        for pid, address, state in map(str.split, self.journal.read_text().splitlines()):
-            process = tree.process_stat(int(pid))
-            has_vanished = state == "running" and (process is None or process.is_zombie)
-            runs[pid] = Run(int(pid), edges.HOSTS[address], "killed" if has_vanished else state)
-        return list(runs.values())
-
-    def finish(self):
-        for run in self.runs:
-            if run.state == "running":
-                os.kill(run.pid, signal.SIGUSR1)
-                edges.expect_processes()
+from tests.virtual.jobs import PROGRAM, Notebook, Training
 
 
 class Lab:
-    def __init__(self, size, root, nursery):
+    def __init__(self, size, root, nursery, *, has_stateful):
         self.hosts = [Host(number + 1, root, nursery) for number in range(size)]
         self.root = root
-        self.notes = []
+        self.notebook = Notebook("notebook", root, is_stateful=False)
+        self.stateful = Notebook("stateful", root, is_stateful=True) if has_stateful else None
+        self.notebooks = [each for each in (self.notebook, self.stateful) if each]
         self.trainings = []
         self._numbers = itertools.count(1)
 
     @property
+    def desk(self):
+        """A host which the user can reach, if there is one."""
+        return max(self.hosts, key=lambda host: host.has_daemon and host.is_connected)
+
+    @property
     def client(self):
-        """That of a host which the user can reach, if there is one."""
-        return max(self.hosts, key=lambda host: host.has_daemon and host.is_connected).client
+        return self.desk.client
 
     def host(self, name):
         return next(each for each in self.hosts if each.name == name)
+
+    def new_name(self, kind):
+        return f"{kind}-{next(self._numbers)}"
 
     async def form(self):
         first, *others = self.hosts
         await first.start_daemon()
         for host in others:
-            await host.start_daemon(await first.client.create_join_token(advertise=first.address))
+            await self.join(host)
         await trio.sleep(15)  # for the choice of voters
-        await self.client.submit(gpulayer.service((*PROGRAM, "serve"), name="notebook"))
-        await self.client.submit(gpulayer.service((*PROGRAM, "serve"), name="model", model="tiny"))
+        for each in self.notebooks:
+            options = {"stateful": True} if each.is_stateful else {}
+            argv = (*PROGRAM, "serve", str(each.journal))
+            await self.client.submit(gpulayer.service(argv, name=each.name, **options))
+        argv = (*PROGRAM, "serve", str(self.root / "model.journal"))
+        await self.client.submit(gpulayer.service(argv, name="model", model="tiny"))
+
+    async def join(self, host):
+        await host.start_daemon(await self.client.create_join_token(advertise=self.desk.address))
 
     async def leader(self):
         return self.host((await self.client.cluster())["leader"])
 
+    async def host_of(self, role):
+        """Return the host of the `notebook`, of the `stateful` one, of the `leader` or of a `follower`."""
+        if role == "stateful" and self.stateful:
+            return self.stateful.runs[-1].host
+        if role in ("notebook", "stateful"):
+            address, _ = await eventually(lambda: self.endpoint("notebook"))
+            return edges.HOSTS[address]
+        leader = await eventually(self.leader)
+        return leader if role == "leader" else max(self.hosts, key=lambda host: host is not leader)
+
+    async def train(self, *, shares="", **options):
+        """Submit a training. `shares` is how its attempts get one directory: through `run` or through `workdir`."""
+        training = Training(self.new_name("train"), self.root)
+        if shares:
+            training.workdir = self.root / training.name
+            training.workdir.mkdir()
+            options["workdir"] = str(training.workdir)
+        request = gpulayer.batch((*PROGRAM, "train", str(training.journal)), name=training.name, **options)
+        await (self.client.run(request) if shares == "run" else self.client.submit(request))
+        return training
+
     async def fill(self, options):
         """Start a training on every GPU."""
-        self.trainings = []
-        for each in options:
-            name = f"train-{next(self._numbers)}"
-            training = Training(name, self.root / name, each)
-            argv = (*PROGRAM, "train", str(training.journal))
-            await self.client.submit(gpulayer.batch(argv, name=name, gpus=1, **each))
-            self.trainings.append(training)
+        self.trainings = [await self.train(gpus=1, **options) for _ in self.hosts]
 
         async def all_run():
             return all(each.runs for each in self.trainings)
 
         assert await eventually(all_run), [(each["name"], each["reason"]) for each in await self.client.jobs()]
+
+    async def finish_trainings(self):
+        async def have_ended():
+            for training in self.trainings:
+                training.finish()
+            return all(each["kind"] == "service" for each in await self.client.jobs())
+
+        assert await eventually(have_ended), "the trainings do not end"
 
     async def status(self, name):
         return await (await self.client.job(name)).status()
@@ -105,22 +107,27 @@ class Lab:
                     return address, int(port)
         return None
 
-    async def ask_notebook(self, line=""):
-        """Return its notes, or None if it does not answer."""
-        if endpoint := await self.endpoint("notebook"):
+    async def ask(self, notebook, line=""):
+        """Return the notes in its directory, or None if it does not answer."""
+        if endpoint := await self.endpoint(notebook.name):
             with suppress(ConnectionError), socket.create_connection(endpoint, timeout=30) as connection:
                 connection.sendall(f"{line}\n".encode())
                 with connection.makefile() as answer:
-                    return answer.read().split()
+                    return set(answer.read().split())
         return None
 
-    async def write_note(self):
-        note = f"note-{next(self._numbers)}"
-        if answer := await self.ask_notebook(note):
-            self.notes.append(note)
-        return answer
+    async def write_note(self, notebook):
+        """Return the notes in its directory, or None if it has not saved the new one."""
+        note = self.new_name("note")
+        endpoint = await self.endpoint(notebook.name)
+        found = await self.ask(notebook, note) if endpoint else None
+        if not found or note not in found:
+            return None
+        notebook.notes[note] = edges.HOSTS[endpoint[0]]
+        return found
 
     async def is_whole(self):
         nodes = await self.client.nodes()
-        are_nodes_back = all(each["state"] == "alive" and not each["marks"] for each in nodes)
-        return are_nodes_back and await self.endpoint("notebook") and await self.endpoint("model")
+        are_nodes_back = all(each["state"] in ("alive", "left") and not each["marks"] for each in nodes)
+        services = ("model", *(each.name for each in self.notebooks))
+        return are_nodes_back and all([await self.endpoint(name) for name in services])

@@ -34,7 +34,7 @@ def test_the_last_host_of_a_lab_is_awaited_although_no_leader_saw_its_shutdown(t
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_few_random_faults(tmp_path, seed):
-    run(tmp_path, f"--seed={seed}", "--hosts=3", "--faults=2")
+    run(tmp_path, f"--seed={seed}", "--hosts=3", "--events=2")
 
 
 @pytest.mark.full
