@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 _RANGES_SHOWN_MAX = 40
 _TASKS_SHOWN_MAX = 8
+_ATTEMPTS_SHOWN_MAX = 3
 _TASK_STATES: Final = ("succeeded", "failed", "cancelled", "running", "waiting")
 _LIMITS = {
     "max_replicas": "the service is at --max-replicas",
@@ -98,7 +99,30 @@ def _print_work_done(found: JobStatusJson) -> None:
             command = f"gpulayer job cp {found['id']}.{each['replica']}:. DIR --attempt {each['attempt']}"
             print_line(f"  its files: {command}")
     for line in (*left_files_lines(found), *overlap_lines(found), *set_aside_lines(found)):
+        print_line(f"  its files: gpulayer job cp {found['id']}.{each['replica']}:. DIR --attempt {each['attempt']}")
+    for line in (*_other_attempts_lines(found), *left_files_lines(found)):
         print_line(line)
+    for line in (*overlap_lines(found), *set_aside_lines(found)):
+        print_line(line)
+
+
+def _other_attempts_lines(found: JobStatusJson) -> Iterable[str]:
+    """Say how to fetch what a batch job's other attempts have written, such as one that failed and was retried."""
+    if found["kind"] != "batch" or found.get("workdir"):
+        return
+    named = {(each["replica"], each["attempt"]) for each in found.get("interruptions", ())}
+    others = [
+        (replica["index"], attempt)
+        for replica in found["replicas"]
+        if replica["node"] or replica["state"] == "waiting"  # an array forgets the attempts of its older tasks
+        for attempt in range(replica.get("attempts", 0), 0, -1)  # absent before 0.7.0
+        if attempt != replica["attempt"] and (replica["index"], attempt) not in named
+    ]
+    for index, attempt in others[:_ATTEMPTS_SHOWN_MAX]:
+        command = f"gpulayer job cp {found['id']}.{index}:. DIR --attempt {attempt}"
+        yield f"files of {found['name']}.{index}, attempt {attempt}: {command}"
+    if len(others) > _ATTEMPTS_SHOWN_MAX:
+        yield f"  the same command fetches those of {counted(len(others) - _ATTEMPTS_SHOWN_MAX, 'more attempt')}"
 
 
 def _print_serving(found: JobStatusJson, addresses: Sequence[str]) -> None:

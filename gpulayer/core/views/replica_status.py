@@ -154,6 +154,7 @@ def _recorded(
         node=node_names.get(node_id, node_id) if node_id is not None else "",
         node_id=node_id,
         attempt=replica.shown_attempt,
+        attempts=replica.attempts,
         devices=assignment.devices if assignment is not None else (),
         revision=assignment.revision if assignment is not None else 0,
         is_surplus=replica.retired,

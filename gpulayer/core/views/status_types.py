@@ -89,6 +89,8 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     """For a waiting replica, its last node, which has its logs."""
     endpoint: Endpoint | None = None
     attempt: int = 0
+    attempts: int = 0
+    """How many it has had. `attempt` is not the last one if an older run has outlasted its retry."""
     run: int = 0
     pid: int | None = None
     restarts: int = 0

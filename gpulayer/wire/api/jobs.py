@@ -113,6 +113,7 @@ class ReplicaJson(TypedDict):
     endpoint: Annotated[str | None, doc("address:port, while the replica is ready.")]
     endpoint_verified: Annotated[bool | None, doc("Whether its node is up and confirms the endpoint.")]
     attempt: Count
+    attempts: Annotated[Count, doc("How many it has had so far. Each has a sandbox of its own.")]
     run: Count
     pid: Count | None
     restarts: Count
@@ -664,6 +665,7 @@ def replica_status(
         "endpoint": str(view.endpoint) if view.endpoint is not None else None,
         "endpoint_verified": view.is_verified if view.endpoint is not None else None,
         "attempt": view.attempt,
+        "attempts": view.attempts,
         "run": view.run,
         "pid": view.pid,
         "restarts": view.restarts,

@@ -118,6 +118,7 @@ def test_an_attached_batch_shows_each_attempt(daemon):
     assert "try 1\ntry 2\n" in said
     assert "retry 1 of 2 after: exit code 1" in said
     assert "--- attempt 2:" in run(daemon, "job logs flaky")
+    assert "DIR --attempt 1\n" in run(daemon, "job status flaky")
 
 
 @full
