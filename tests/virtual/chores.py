@@ -1,7 +1,5 @@
 """The ordinary work of admins and users, as the manual describes it. None of it may cost a file (P17)."""
 
-import json
-
 import trio
 
 import gpulayer
@@ -157,14 +155,14 @@ class Leave(Chore):
             await self._expect_refusal()
             await self.move_stateful(self.other_host())
 
-        said = json.dumps(await self.victim.leave())
+        reports = await self.victim.leave()
 
-        # Files may stay behind only if the command has said so, and they are still on that disk.
-        on_its_disk = self.victim.files_on_disk()
-        if "notebook" in said:
-            for note in on_its_disk & lab.notebook.notes.keys():
-                del lab.notebook.notes[note]
-        if source in said and "result" in on_its_disk:
+        # Files may stay behind only where the command says that they are.
+        places = [each["path"] for report in reports for each in report.get("files", ())]
+        staying = self.victim.files_in(places)
+        for note in staying & lab.notebook.notes.keys():
+            del lab.notebook.notes[note]
+        if "result" in staying:
             await (await lab.client.job(reader)).cancel()
         else:
             await self.expect_success(reader)

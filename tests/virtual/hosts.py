@@ -126,6 +126,11 @@ class Host:
         """Return the names in all working directories, wherever the daemon keeps them."""
         return {path.name for path in self.data_dir.rglob("work/*")}
 
+    def files_in(self, places):
+        """Return the names below these paths, which may have a `*`."""
+        patterns = [(self.data_dir / each).relative_to(self.data_dir) / "**/*" for each in places]
+        return {path.name for pattern in patterns for path in self.data_dir.glob(str(pattern))}
+
     def fill_disk(self, *, free_mib):
         """Let another program take all but this much, or with None give everything back."""
         self.disk_bytes_left = None if free_mib is None else edges.used_bytes(self.data_dir) + free_mib * 2**20

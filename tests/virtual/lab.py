@@ -52,7 +52,8 @@ class Lab:
         await self.client.submit(gpulayer.service(argv, name="model", model="tiny"))
 
     async def join(self, host):
-        await host.start_daemon(await self.client.create_join_token(advertise=self.desk.address))
+        leader = await eventually(self.leader)
+        await host.start_daemon(await leader.client.create_join_token(advertise=leader.address))
 
     async def leader(self):
         return self.host((await self.client.cluster())["leader"])

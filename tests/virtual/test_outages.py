@@ -1,4 +1,4 @@
-"""P13 to P16 on whole daemons. A failure prints the arguments of `python -m tests.virtual` that repeat its fault."""
+"""P13 to P17 on whole daemons. A failure prints the arguments of `python -m tests.virtual` that repeat its event."""
 
 import json
 import subprocess
@@ -32,12 +32,27 @@ def test_the_last_host_of_a_lab_is_awaited_although_no_leader_saw_its_shutdown(t
     run(tmp_path, "--hosts=3", '--plan={"fault": "lab-reboot", "seconds": 30}')
 
 
-@pytest.mark.parametrize("seed", [1, 2])
-def test_a_few_random_faults(tmp_path, seed):
-    run(tmp_path, f"--seed={seed}", "--hosts=3", "--events=2")
+def test_no_retry_starts_in_the_directory_of_a_run_whose_daemon_is_down(tmp_path):
+    plan = {"fault": "daemon-restart", "seconds": 330, "victim": "follower", "trainings": "run", "finishing": "all"}
+    run(tmp_path, "--hosts=2", f"--plan={json.dumps(plan)}")
+
+
+def test_the_chores_of_a_lab_cost_no_file(tmp_path):
+    chores = ("window", "drain", "full-disk", "large-input")
+    run(tmp_path, "--hosts=2", *(f"--plan={json.dumps({'fault': each})}" for each in chores))
+
+
+def test_a_few_random_events(tmp_path):
+    run(tmp_path, "--seed=5", "--hosts=3", "--events=2")
+
+
+@pytest.mark.full
+def test_a_retry_behind_a_partition_finishes_the_shared_directory(tmp_path):
+    plan = {"fault": "cut", "seconds": 330, "trainings": "workdir", "finishing": "all"}
+    run(tmp_path, "--hosts=3", f"--plan={json.dumps(plan)}")
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(3, 13))
-def test_random_faults_cost_no_work(tmp_path, seed):
+def test_random_events_cost_no_work(tmp_path, seed):
     run(tmp_path, f"--seed={seed}")
