@@ -4,7 +4,9 @@ import trio
 
 import gpulayer
 from gpulayer.model.errors import Refused
+from tests.virtual.faults import power_cut
 from tests.virtual.files import gpulayer as command
+from tests.virtual.files import restore_commands
 from tests.virtual.hosts import eventually
 from tests.virtual.jobs import PROGRAM
 from tests.virtual.judge import Episode
@@ -68,14 +70,19 @@ class Chore(Episode):
     def other_host(self):
         return max(self.lab.hosts, key=lambda host: host is not self.victim)
 
-    async def move_stateful(self, target):
+    async def move_stateful(self, target, *, failing=None):
+        """The host `failing` loses power just after the move has begun."""
         answer = await command(self.lab.desk, "job", "move", "stateful.0", target.name, "--detach")
+        if failing is not None:
+            async with power_cut(failing):
+                await trio.sleep(30)
 
         async def has_arrived():
             endpoint = await self.lab.endpoint("stateful")
             return endpoint and endpoint[0] == target.address
 
-        assert await eventually(has_arrived), f"the stateful notebook does not move: {answer}"
+        has_moved = await eventually(has_arrived, 180)
+        assert has_moved, f"the stateful notebook does not move: {answer}\n{await self.lab.status('stateful')}"
 
 
 class Drain(Chore):
@@ -85,7 +92,7 @@ class Drain(Chore):
 
 
 class KernelUpdates(Chore):
-    """Drain, reboot and uncordon each host in turn. The user goes on working."""
+    """Drain, reboot and uncordon each host in turn. The user goes on working, and then puts earlier files back."""
 
     async def happen(self):
         lab = self.lab
@@ -97,6 +104,19 @@ class KernelUpdates(Chore):
             await self.uncordon(host)
             assert await eventually(lab.is_whole), f"the cluster does not recover: {await lab.client.status()}"
             await lab.write_note(lab.notebook)
+        for arguments in (await restore_commands(lab.desk, "notebook"))[:1]:
+            await self._restore(arguments)
+
+    async def _restore(self, arguments):
+        lab = self.lab
+        self.may_change_directory = True
+        before = await lab.ask(lab.notebook)
+        answer = await command(lab.desk, *arguments, "--detach")
+
+        async def has_other_notes():
+            return await lab.ask(lab.notebook) not in (None, set(), before)
+
+        self.expect(await eventually(has_other_notes), f"P17: {arguments} puts nothing back: {answer}")
 
 
 class Window(Chore):
@@ -123,7 +143,7 @@ class Window(Chore):
 
 class Update(Chore):
     async def happen(self):
-        self.is_new_revision = True
+        self.may_change_directory = True
         for notebook in self.lab.notebooks:
             job = await self.lab.client.job(notebook.name)
             await job.update(env={"ROUND": self.lab.new_name("round")})
@@ -135,10 +155,15 @@ class Update(Chore):
 
 
 class Move(Chore):
+    """Unless the victim is `notebook`, it is the source or the target of the move, and loses power."""
+
     async def happen(self):
-        if self.lab.stateful and len(self.lab.hosts) > 1:
-            self.victim = await self.lab.host_of("stateful")
-            await self.move_stateful(self.other_host())
+        lab = self.lab
+        if not lab.stateful or len(lab.hosts) == 1:
+            return
+        source = await lab.host_of("stateful")
+        target = max(lab.hosts, key=lambda host: (host is not source, host is self.victim))
+        await self.move_stateful(target, failing=None if self.plan.victim == "notebook" else self.victim)
 
 
 class Leave(Chore):

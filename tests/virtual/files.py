@@ -15,6 +15,7 @@ import trio
 from tests.virtual.program import is_whole
 
 COPY_COMMAND = re.compile(r"gpulayer (job cp [^`;\n]+)")
+RESTORE_COMMAND = re.compile(r"gpulayer (job files \S+ --restore \d+)")
 
 
 async def gpulayer(host, *arguments, directory=None):
@@ -26,6 +27,10 @@ async def gpulayer(host, *arguments, directory=None):
 
     done = await trio.to_thread.run_sync(run)
     return done.stdout + done.stderr
+
+
+async def restore_commands(host, job):
+    return [shlex.split(each) for each in RESTORE_COMMAND.findall(await gpulayer(host, "job", "status", job))]
 
 
 async def out_of_reach(host, job, names, *, mib=1):

@@ -14,7 +14,7 @@ class Episode:
         self.lab = lab
         self.plan = plan
         self.breaches = []
-        self.is_new_revision = False
+        self.may_change_directory = False
 
     def expect(self, holds, breach):
         if not holds:
@@ -74,9 +74,10 @@ class Episode:
             assert await eventually(lambda name=notebook.name: lab.endpoint(name)), f"{notebook.name} is down"
             found = await lab.ask(notebook)
             elsewhere = notebook.notes.keys() - found - notebook.reported
+            has_stayed = all(run.host is self.home for run in notebook.runs[self._earlier_runs :])
             if notebook.is_stateful:
                 self.expect(not elsewhere, f"P13: the stateful notebook lacks {sorted(elsewhere)}")
-            elif not self.is_new_revision and all(run.host is self.home for run in notebook.runs[self._earlier_runs :]):
+            elif has_stayed and not self.may_change_directory:
                 lacking = sorted(self.notes_at_home - found)
                 self.expect(not lacking, f"P13: the notebook has started again on its host without {lacking}")
             lost = await self.expect_within_reach(notebook.name, elsewhere)

@@ -43,7 +43,7 @@ def test_the_chores_of_a_lab_cost_no_file(tmp_path):
 
 
 def test_a_few_random_events(tmp_path):
-    run(tmp_path, "--seed=5", "--hosts=3", "--events=2")
+    run(tmp_path, "--seed=2", "--hosts=3", "--events=2")
 
 
 @pytest.mark.full
