@@ -12,7 +12,7 @@ an earlier release omits the keys that were added since. This module loads much 
 
 from gpulayer.model.jobs.session import Collected, Copied, CopyProgress, MissingTasks
 from gpulayer.wire.api.current_problems import CurrentProblemJson
-from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, JobDirectoryJson, StayingFilesJson
+from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, JobDirectoryJson, RestoredJson, StayingFilesJson
 from gpulayer.wire.api.jobs import (
     AutoscalingJson,
     CheckpointJson,
@@ -309,6 +309,7 @@ __all__ = [
     "ReservedShare",
     "ResourcesJson",
     "RestartedJson",
+    "RestoredJson",
     "ResultsJson",
     "RolledBack",
     "RolloutSettings",

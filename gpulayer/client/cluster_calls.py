@@ -288,21 +288,26 @@ def drained(self: object, name: str) -> Call[NodeCareJson]:
     return get(f"{_node_path(name)}/drain")
 
 
-def remove_node(self: object, name: str, *, abandon_replicas: bool = False) -> Call[RemovedJson]:
+def remove_node(
+    self: object, name: str, *, abandon_replicas: bool = False, abandon_files: bool = False
+) -> Call[RemovedJson]:
     """Remove a node that is permanently gone.
 
     Raises Refused while the node is alive, its host is up and may run replicas, or its work has not moved yet.
     `abandon_replicas` counts its replicas as lost. Any that still run are never stopped, and may run twice.
+    `abandon_files` gives up the files of its stateful replicas, which then start elsewhere in empty directories.
     """
-    return post(f"{_node_path(name)}/remove", {"abandon_replicas": True} if abandon_replicas else {})
+    given = {"abandon_replicas": abandon_replicas, "abandon_files": abandon_files}
+    return post(f"{_node_path(name)}/remove", {key: True for key, is_set in given.items() if is_set})
 
 
-def leave(self: object, stop_all: bool = False) -> Feed[LeaveProgress]:
+def leave(self: object, stop_all: bool = False, *, abandon_files: bool = False) -> Feed[LeaveProgress]:
     """Make the daemon leave the cluster and exit. Yields `{"state": "stopping", "left": N}`, then `{"state": "left"}`.
 
-    Raises Refused while replicas run, unless `stop_all` stops them first.
+    Raises Refused while replicas run, unless `stop_all` stops them first. It also does while stateful replicas have
+    their files on the node, unless `abandon_files` gives those up.
     """
-    body = {"stop_all": stop_all}
+    body = {"stop_all": stop_all, **({"abandon_files": True} if abandon_files else {})}
     return Feed(method="POST", path_after=lambda last: "/v1/leave", body=body, read=document, is_resumed=False)
 
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
     from gpulayer.client.logs import LogLine
     from gpulayer.client.requests import JobRequest
-    from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson
+    from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, RestoredJson
     from gpulayer.wire.api.jobs import JobStatusJson
     from gpulayer.wire.api.responses.cluster import EventJson
     from gpulayer.wire.api.responses.endpoints import ReadyEndpoint, UrlJson
@@ -260,6 +260,14 @@ def discard_directory(self: Handle, attempt: int, replica: int | None = None) ->
     `replica` may be omitted if the service has only one.
     """
     return post(f"{job_path(self.id)}/directories/discard", {"attempt": attempt, "replica": replica})
+
+
+def restore_directory(self: Handle, attempt: int, replica: int | None = None) -> Call[RestoredJson]:
+    """Request that a replica restarts with the files of an earlier directory. Its present one is left behind in turn.
+
+    `replica` may be omitted if the service has only one.
+    """
+    return post(f"{job_path(self.id)}/directories/restore", {"attempt": attempt, "replica": replica})
 
 
 def scale(self: Handle, replicas: int) -> Call[ScaledJson]:

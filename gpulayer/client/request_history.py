@@ -231,7 +231,10 @@ HISTORY = """
 0.7.0 GET /v1/jobs/*/new-files ?replica
 0.7.0 JOB * stateful
 0.7.0 POST /v1/jobs/*/directories/discard attempt replica
+0.7.0 POST /v1/jobs/*/directories/restore attempt replica
 0.7.0 POST /v1/jobs/*/move empty node replica
+0.7.0 POST /v1/leave abandon_files
+0.7.0 POST /v1/nodes/*/remove abandon_files
 0.7.0 POST /v1/notifications/* events=node.cannot_free_space events=node.disk_low
 0.7.0 POST /v1/resources/fits stateful
 """

@@ -364,6 +364,7 @@ class Job:
     keep = _method(job_calls.keep)
     directories = _method(job_calls.directories)
     discard_directory = _method(job_calls.discard_directory)
+    restore_directory = _method(job_calls.restore_directory)
     scale = _method(job_calls.scale)
     stop = _method(job_calls.stop)
     update = _method(job_calls.update)

@@ -401,7 +401,9 @@ class Daemon:
         disordered = ""
         if self.is_running:
             try:
-                self.request("POST", "/v1/leave", {"stop_all": True}, timeout=60)
+                status, *_ = self.request("POST", "/v1/leave", {"stop_all": True}, timeout=60)
+                if status == 409:  # earlier releases do not know the other key
+                    self.request("POST", "/v1/leave", {"stop_all": True, "abandon_files": True}, timeout=60)
                 assert self.process is not None
                 self.process.wait(60)
             except (OSError, http.client.HTTPException, subprocess.TimeoutExpired) as error:

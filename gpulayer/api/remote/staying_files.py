@@ -12,16 +12,34 @@ import trio
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.views.directories import directories_of
 from gpulayer.core.views.needed_files import needed_on
-from gpulayer.model.errors import GpulayerError
+from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.hosts import stateful_replicas_on
 from gpulayer.wire.api.directories import JobDirectoryJson, StayingFilesJson, directory_to_json
 
 LISTED_MAX = 100
+REPLICAS_NAMED_MAX = 5
 # The sandboxes of a job are named one by one up to this number, and otherwise with a `*`.
 SANDBOXES_NAMED_MAX = 5
 # Without a leader, `leave` itself fails with the better message.
 SURVEY_SECONDS_MAX = 10.0
+
+
+def require_no_stateful_files(state: ClusterState, node: NodeId, command: str) -> None:
+    """Refuse to take a node out of the cluster while a stateful replica depends on it. `command` is what was asked."""
+    names = [f"{job.name}.{replica.index}" for job, replica in stateful_replicas_on(state, node)]
+    if not names:
+        return
+    listed = ", ".join(names[:REPLICAS_NAMED_MAX]) + (" and more" if names[REPLICAS_NAMED_MAX:] else "")
+    if len(state.nodes) > 1:
+        rescue = f"while the node is up, move them with gpulayer job move {names[0]} NODE"
+    else:
+        rescue = f"copy them with gpulayer job cp {names[0]}:. DIR"
+    raise Refused(
+        f"{state.nodes[node].name} has the only copy of the files of the stateful {listed}",
+        hint=f"{rescue}; to give them up, run gpulayer {command} --abandon-files",
+    )
 
 
 def directories_on(state: ClusterState, node: NodeId) -> list[JobDirectoryJson]:

@@ -1,4 +1,4 @@
-"""List the working directories of a service, and discard an earlier one."""
+"""List the working directories of a service, and restore or discard an earlier one."""
 
 from contextlib import suppress
 from typing import Annotated, TypedDict
@@ -12,14 +12,17 @@ from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.retention import remind_of_left_files
-from gpulayer.core.cluster.commands import ReleaseLeftFiles
+from gpulayer.api.routes.moves import chosen_replica, require_reachable
+from gpulayer.core.cluster.commands import ReleaseLeftFiles, RestartWithFiles
+from gpulayer.core.cluster.left_files import copy_command, lost_directories
 from gpulayer.core.views.directories import DirectoryView, directories_of
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.resolve import resolve_job
-from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused
+from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.ids import JobId
-from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, directory_to_json
+from gpulayer.model.jobs.directories import Directory
+from gpulayer.model.state.cluster import ClusterState, Job, Replica
+from gpulayer.wire.api.directories import DirectoryJson, DiscardedJson, RestoredJson, directory_to_json
 from gpulayer.wire.api.schema import doc
 
 # A large directory takes longer. Its deletion then goes on after the response.
@@ -31,7 +34,7 @@ class DirectoriesJson(TypedDict):
     directories: list[DirectoryJson]
 
 
-class DiscardBody(Struct, frozen=True, kw_only=True):
+class EarlierDirectoryBody(Struct, frozen=True, kw_only=True):
     attempt: Annotated[int, Meta(ge=1, le=_NUMBER_MAX), doc("The attempt that created the directory.")]
     replica: Annotated[
         Annotated[int, Meta(ge=0, le=_NUMBER_MAX)] | None, doc("May be omitted if the service has only one.")
@@ -50,15 +53,12 @@ async def directories(request: Request) -> DirectoriesJson:
 
 
 @operation("POST", "/v1/jobs/{job}/directories/discard", role="submit", users="own", errors=(404, 409, 507))
-async def discard_directory(request: Request, body: DiscardBody) -> DiscardedJson:
+async def discard_directory(request: Request, body: EarlierDirectoryBody) -> DiscardedJson:
     """Delete the files that a replica has left in an earlier directory. The attempt's log stays."""
     node = node_of(request)
     state = node.cluster.state
     job = _service(state, request.path_params["job"])
-    if body.replica is None and len(job.replicas) > 1:
-        hint = f"name the replica, as in {job.name}.0; see gpulayer job files {job.name}"
-        raise InvalidRequest(f"{job.name} has had {len(job.replicas)} replicas", hint=hint)
-    index = body.replica or 0
+    index = chosen_replica(job, body.replica).index
     command = ReleaseLeftFiles(job=job.id, replica=index, attempt=body.attempt, cause="discarded")
     require_level(node, command, state.feature_level)
     directory = _to_discard(state, job, index, body.attempt)
@@ -69,6 +69,42 @@ async def discard_directory(request: Request, body: DiscardBody) -> DiscardedJso
         while _is_recorded(node, job.id, directory):
             await node.changes.wait(node.changes.version)
     return {"directory": directory_to_json(directory), "is_deleted": not _is_recorded(node, job.id, directory)}
+
+
+@operation("POST", "/v1/jobs/{job}/directories/restore", role="submit", users="own", status=202, errors=(404, 409, 507))
+async def restore_directory(request: Request, body: EarlierDirectoryBody) -> RestoredJson:
+    """Restart a replica with the files of an earlier directory. Its present directory is left behind in turn."""
+    node = node_of(request)
+    job = _service(node.cluster.state, request.path_params["job"])
+    replica = chosen_replica(job, body.replica)
+    source = _to_restore(job, replica, body.attempt)
+    require_reachable(node, job, replica, source)
+    current = replica.directory
+    await node.cluster.propose(RestartWithFiles(job=job.id, replica=replica.index, current=current, source=source))
+    is_exchanged = current is not None and current != source
+    return {
+        "id": job.id,
+        "name": job.name,
+        "replica": replica.index,
+        "previous_attempt": current.attempt if current is not None and is_exchanged else None,
+    }
+
+
+def _to_restore(job: Job, replica: Replica, attempt: int) -> Directory:
+    name = f"{job.name}.{replica.index}"
+    if replica.directory is not None and replica.directory.attempt == attempt:
+        if replica.next_start is None:
+            raise Refused(f"{name} already has the directory of attempt {attempt}")
+        return replica.directory  # this calls off a restore whose files cannot be fetched
+    if attempt in lost_directories(job, replica):
+        raise Refused(f"the files of attempt {attempt} of {name} are on a lost node", hint="bring that node back")
+    files = replica.left_files(attempt)
+    if files is None or files.state == "discarded":
+        raise NotFound(f"{name} has no directory of attempt {attempt}", hint=f"see gpulayer job files {job.name}")
+    if files.workdir is not None or (job.spec.workdir is not None and job.spec.image is None):
+        hint = f"copy the files instead: {copy_command(job, replica.index, attempt)}"
+        raise Refused(f"a --workdir of {name} cannot be exchanged", hint=hint)
+    return files.directory
 
 
 def _service(state: ClusterState, text: str) -> Job:

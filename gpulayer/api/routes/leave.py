@@ -20,7 +20,7 @@ from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.bundle_copies import is_handed_over
-from gpulayer.api.remote.staying_files import files_here
+from gpulayer.api.remote.staying_files import files_here, require_no_stateful_files
 from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.core.cluster import checkpoints
 from gpulayer.core.cluster.commands import DrainNode, RemoveNode, StopJob
@@ -48,6 +48,7 @@ _LEAVING = Reason(code="cancelled", text="its node is leaving the cluster")
 
 class LeaveBody(Struct, frozen=True):
     stop_all: Annotated[bool, doc("Stop the jobs that have replicas on this node, instead of refusing.")] = False
+    abandon_files: Annotated[bool, doc("Leave although stateful replicas have their files on this node.")] = False
 
 
 class _StepBody(LeaveBody, frozen=True):
@@ -95,7 +96,7 @@ async def leave(request: Request, body: LeaveBody) -> Response:
     while _has_others(node):
         try:
             # The first step runs before the stream starts, so that a refusal gets its own status code.
-            first = await _step(node, stop_all)
+            first = await _step(node, body)
         except Unreachable as error:
             # The leader may have died, left as the last other node, or transferred leadership to this node.
             is_leaderless = error.code == "no_leader" and not node.cluster.leads  # even after waiting for an election
@@ -103,7 +104,9 @@ async def leave(request: Request, body: LeaveBody) -> Response:
                 raise
             await trio.sleep(WAIT_SECONDS)
         else:
-            return _then_left(request, _leave_others(node, stop_all, first), files)
+            return _then_left(request, _leave_others(node, body, first), files)
+    if not body.abandon_files:
+        require_no_stateful_files(node.cluster.state, node.node_id, "leave")
     live = _live(node.cluster.state)
     _check_may_stop(live, stop_all)
     await _stop(node, live)
@@ -157,19 +160,19 @@ async def _leave_as_removed(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
             await node.changes.wait(seen)
 
 
-async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncGenerator[Sequence[Item]]:
+async def _leave_others(node: NodeFacade, body: LeaveBody, first: Json) -> AsyncGenerator[Sequence[Item]]:
     progress = _Progress()
     step = first
     last_seen_at = trio.current_time()
     while step["state"] != "left":
         yield progress.items(step["left"], step.get("copying", ""))
         if not _has_others(node):
-            _check_may_stop(_live(node.cluster.state), stop_all)
+            _check_may_stop(_live(node.cluster.state), body.stop_all)
             async for items in _leave_alone(node):
                 yield items
             return
         try:
-            step, last_seen_at = await _step(node, stop_all), trio.current_time()
+            step, last_seen_at = await _step(node, body), trio.current_time()
         except (Refused, Unreachable):  # there is no successor or no leader at the moment
             if trio.current_time() - last_seen_at > WITHOUT_LEADER_SECONDS_MAX:
                 raise
@@ -183,12 +186,15 @@ def _has_others(node: NodeFacade) -> bool:
     return any(not each.is_self and each.state != "left" for each in node.peers.table().nodes.values())
 
 
-async def _step(node: NodeFacade, stop_all: bool) -> Json:
+async def _step(node: NodeFacade, body: LeaveBody) -> Json:
     """Perform one step. A leader transfers its leadership first.
 
     If all nodes leave at once, the last leader has no successor and waits until the others have gone.
     """
+    stop_all = body.stop_all
     if node.cluster.leads:
+        if not body.abandon_files:
+            require_no_stateful_files(node.cluster.state, node.node_id, "leave")
         live = _live_on(node.cluster.state, node.node_id, stop_all)
         _check_may_stop(live, stop_all, node.cluster.state.nodes[node.node_id])
         if not await _transfer_leadership(node):
@@ -197,7 +203,7 @@ async def _step(node: NodeFacade, stop_all: bool) -> Json:
             return {"state": "stopping", "left": len(live)}
     if stop_all or not node.replicas.running:  # otherwise the leader refuses
         await node.lifecycle.close_gateway()
-    return await _ask(node, stop_all)
+    return await _ask(node, body)
 
 
 async def _transfer_leadership(node: NodeFacade) -> bool:
@@ -218,8 +224,9 @@ def _others_stay(node: NodeFacade) -> bool:
     return bool(node.cluster.state.nodes.keys() - {node.node_id, *node.closed_nodes.leaving()})
 
 
-async def _ask(node: NodeFacade, stop_all: bool) -> Json:
-    body = dump({"node": node.node_id, "stop_all": stop_all})
+async def _ask(node: NodeFacade, asked: LeaveBody) -> Json:
+    abandons = {"abandon_files": True} if asked.abandon_files else {}  # a leader before 0.7.0 does not know the key
+    body = dump({"node": node.node_id, "stop_all": asked.stop_all, **abandons})
     headers = (("content-type", "application/json"),)
     head = RequestHead(method="POST", path=PATH, query="", headers=headers, role="node", body=body, user=ACTOR.get())
     step: Json = json.loads(await ask_leader(node, head))
@@ -235,6 +242,8 @@ async def peer_leave(request: Request, body: _StepBody) -> Json:
     if leaving not in node.cluster.state.nodes:
         return {"state": "left", "left": 0}
     known = node.cluster.state.nodes[leaving]
+    if not body.abandon_files:
+        require_no_stateful_files(node.cluster.state, leaving, "leave")
     _check_may_stop(_live_on(node.cluster.state, leaving, stop_all), stop_all, known)
     node.closed_nodes.keep_empty(leaving, KEPT_EMPTY_SECONDS)
     await _stop(node, _live_on(node.cluster.state, leaving, stop_all))

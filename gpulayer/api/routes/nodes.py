@@ -10,7 +10,7 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, caller_of_request, node_of, view_of
-from gpulayer.api.remote.staying_files import directories_on, files_on_absent_node
+from gpulayer.api.remote.staying_files import directories_on, files_on_absent_node, require_no_stateful_files
 from gpulayer.core.cluster import checkpoints
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
 from gpulayer.core.cluster.outages import has_default_times
@@ -57,6 +57,9 @@ class DrainBody(Struct, frozen=True):
 
 
 class RemovalBody(Struct, frozen=True):
+    abandon_files: Annotated[
+        bool, doc("Remove it although stateful replicas have their files there. They start elsewhere without them.")
+    ] = False
     abandon_replicas: Annotated[
         bool, doc("Treat its replicas as lost even if the host is up. Any that still run there may then run twice.")
     ] = False
@@ -153,6 +156,8 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
     is_abandoned = body.abandon_replicas
     name = node.cluster.state.nodes[named].name
     seen = _away(node, named, name)
+    if not body.abandon_files:
+        require_no_stateful_files(node.cluster.state, named, f"node remove {name}")
     what = _may_run_on(node.cluster.state, node.peers.table(), seen) if seen is not None else ""
     if what and not is_abandoned and await node.peers.host_answers(named):
         raise Refused(
@@ -176,7 +181,8 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
     held = state.assignments(named)
     # These would only wait for the node to return.
     is_lost = named in state.nodes and state.nodes[named].lost_at_utc is not None
-    are_waiting = is_lost and all(has_default_times(state.jobs[each.replica.job]) for each in held)
+    jobs = (state.jobs[each.replica.job] for each in held)
+    are_waiting = is_lost and all(has_default_times(job) or job.spec.stateful for job in jobs)
     if held and (is_abandoned or are_waiting):
         outcomes = recorded_outcomes(seen.replicas) if seen is not None else {}
         why = Reason(code="node_lost", text=f"{name} was removed, and its replicas were abandoned")

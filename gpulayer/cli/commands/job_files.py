@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
+from gpulayer.cli.commands.job_control import follow_change, wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.left_files import command_lines
-from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
+from gpulayer.cli.options import Detach, JobOrReplica, Json, Wait, job_and_replica
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.render import Row, ago, note, print_json, print_table
 from gpulayer.client.sync import Job
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import format_bytes
 
 if TYPE_CHECKING:
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
 @Help(
     examples={
         "List the directories.": "gpulayer job files notebook",
+        "Put back the files of attempt 1.": "gpulayer job files notebook.0 --restore 1",
         "Delete the files that attempt 1 has left.": "gpulayer job files notebook.0 --discard 1",
     }
 )
@@ -27,7 +30,10 @@ def job_files(
     job: JobOrReplica,
     /,
     *,
+    restore: Annotated[int | None, Parameter(metavar="ATTEMPT")] = None,
     discard: Annotated[int | None, Parameter(metavar="ATTEMPT")] = None,
+    wait: Wait = None,
+    detach: Detach = False,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
@@ -38,11 +44,19 @@ def job_files(
 
     Parameters
     ----------
+    restore
+        Restart the replica with this earlier directory. Nothing is merged: its present directory is left behind.
     discard
         Delete the files of this earlier directory. Its log stays, and so do files in a --workdir.
     """
+    if restore is not None and discard is not None:
+        raise InvalidRequest("--restore and --discard cannot be combined", hint="remove one of them")
     name, index = job_and_replica(job, connection)
+    wait_seconds = wait_limit(wait, detach)
     handle = connection.client().job(name)
+    if restore is not None:
+        _restore(handle, index, restore, wait_seconds, detach=detach, json=json)
+        return
     if discard is not None:
         _discard(handle, index, discard, json=json)
         return
@@ -53,6 +67,17 @@ def job_files(
         note(f"{job} has no directory on any node")
     else:
         _print_directories(handle.name, directories)
+
+
+def _restore(job: Job, index: int | None, attempt: int, wait: float | None, *, detach: bool, json: bool) -> None:
+    before = job.status()
+    response = job.restore_directory(attempt, index)
+    replica = f"{job.name}.{response['replica']}"
+    if (previous := response["previous_attempt"]) is not None:
+        command = f"gpulayer job cp --attempt {previous} {replica}:. DIR"
+        note(f"note: the files that {replica} has now stay behind; copy them with: {command}")
+    summary = f"restarting {replica} with the files of attempt {attempt}"
+    follow_change(job, before, response, summary, wait, detach=detach, json=json)
 
 
 def _discard(job: Job, index: int | None, attempt: int, *, json: bool) -> None:

@@ -33,7 +33,7 @@ JOBS_NAMED_MAX = 50
         "Cancel its jobs first.": "gpulayer leave --stop-all",
     }
 )
-def leave(*, stop_all: bool = False, connection: Connection = LOCAL) -> None:
+def leave(*, stop_all: bool = False, abandon_files: bool = False, connection: Connection = LOCAL) -> None:
     """Take this node out of the cluster, and wait for its daemon to exit.
 
     This is refused while replicas run here. To rejoin, the host needs a new join token; without --join it starts a new
@@ -43,12 +43,15 @@ def leave(*, stop_all: bool = False, connection: Connection = LOCAL) -> None:
     ----------
     stop_all
         First cancel every job that has a replica here, including its replicas on other nodes.
+    abandon_files
+        Leave although stateful replicas have their files here. The files stay in the data directory, and those
+        replicas start on other nodes without them. To keep the files, first use gpulayer job move.
     """
     client = connection.client()
     address = find_address(connection.url, connection.data_dir, os.environ)
     if stop_all:
         _print_what_ends(client)
-    leave_and_wait(client, stop_all=stop_all)
+    leave_and_wait(client, stop_all=stop_all, abandon_files=abandon_files)
     _check_nothing_is_kept(address)
     _make_data_removable(address)
     note("left the cluster; the daemon has exited")
@@ -94,7 +97,7 @@ def _print_what_ends(client: Client) -> None:
         note(f"cancelling {counted(len(ending) - JOBS_NAMED_MAX, 'more job')}")
 
 
-def leave_and_wait(client: Client, *, stop_all: bool) -> None:
+def leave_and_wait(client: Client, *, stop_all: bool, abandon_files: bool = False) -> None:
     """Ask the daemon to leave, report its progress, and return once it has exited."""
     reported: int | None = None
     has_left = False
@@ -103,7 +106,7 @@ def leave_and_wait(client: Client, *, stop_all: bool) -> None:
     daemon = _daemon_process(pid)
     unit_scope = None if pid is None else scope_of_daemon(pid)
     try:
-        for progress in client.leave(stop_all=stop_all):
+        for progress in client.leave(stop_all=stop_all, abandon_files=abandon_files):
             has_left, warning = progress["state"] == "left", progress.get("warning", "")
             left = progress.get("left")
             if left and left != reported:

@@ -151,7 +151,8 @@ def node_drain(
     """Move all replicas off a node, and keep it empty until gpulayer node uncordon.
 
     Each service replica is ready elsewhere before it is stopped here. A batch job with a checkpoint moves, and any
-    other runs to its end. A replica that fits nowhere else stays, and the output shows what it waits for.
+    other runs to its end. A replica that fits nowhere else stays, and the output shows what it waits for. A stateful
+    replica stops, and starts here again after the uncordon.
 
     Parameters
     ----------
@@ -190,6 +191,7 @@ def node_remove(
     /,
     *,
     abandon_replicas: bool = False,
+    abandon_files: bool = False,
     yes: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
@@ -201,6 +203,8 @@ def node_remove(
     abandon_replicas
         Treat its replicas as lost even though its host is up, for example after a reinstall. Any that still run there
         are never stopped, and may run twice.
+    abandon_files
+        Give up the files that stateful replicas have there. Those replicas start elsewhere, in empty directories.
     yes
         Do not ask for confirmation.
     """
@@ -214,7 +218,7 @@ def node_remove(
         confirm(
             f"the replicas of {node} will count as lost; any that still run there are never stopped, and may run twice"
         )
-    done = client.remove_node(node, abandon_replicas=abandon_replicas)
+    done = client.remove_node(node, abandon_replicas=abandon_replicas, abandon_files=abandon_files)
     print_json(done) if json else print_line(f"{done['name']}: removed from the cluster")
     note_staying_files(done.get("files", []), f"the host of {done['name']}, in its data directory")
 

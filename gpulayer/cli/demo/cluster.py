@@ -131,7 +131,7 @@ class Node:
             time.sleep(0.02)
 
     def leave(self) -> None:
-        for _ in self.client.leave(stop_all=True):
+        for _ in self.client.leave(stop_all=True, abandon_files=True):
             pass
         try:
             code = self.process.wait(LEAVE_SECONDS_MAX)
@@ -156,7 +156,7 @@ class Node:
 
     def _leave_quietly(self) -> None:
         try:
-            for _ in self.client.leave(stop_all=True):
+            for _ in self.client.leave(stop_all=True, abandon_files=True):
                 pass
         except GpulayerError:
             pass

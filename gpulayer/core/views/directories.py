@@ -70,14 +70,10 @@ def _of_replica(job: Job, replica: Replica, node_names: Mapping[NodeId, str]) ->
 
     held = held_directories(job, replica)
     in_use = {instance.directory_attempt for instance in replica.instances}
-    # The source of a move has no files of its own once its copy is the replica's directory.
-    own = replica.assignment
-    has_arrived = own is not None and replica.directory is not None and replica.directory.attempt == own.attempt
-    copied = own.inherits if own is not None and has_arrived else None
     for attempt, directory in sorted(held.items(), reverse=True):
         if attempt in in_use or not (job.is_live or replica.retired):
             yield view(directory, "current")
-        elif directory != copied:
+        else:
             yield view(directory, "waiting" if job.is_live else "released")
     for attempt, directory in sorted(lost_directories(job, replica).items(), reverse=True):
         if attempt not in held:

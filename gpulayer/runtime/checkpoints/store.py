@@ -39,6 +39,7 @@ from gpulayer.runtime.checkpoints.tree import Changed, Damaged, NewTree, Tree
 from gpulayer.runtime.checkpoints.work_path import TEMPORARY, moved_work
 from gpulayer.runtime.process.adoption import exit_of, is_setup
 from gpulayer.runtime.process.sandboxes import Sandboxes, attempt_id
+from gpulayer.runtime.process.shim_link import living_shim
 from gpulayer.runtime.storage.arrivals import Arrivals
 from gpulayer.runtime.storage.removal import make_writable, remove_tree
 from gpulayer.runtime.storage.room import Demand, MakeRoomInThread, fits, space_of
@@ -344,7 +345,8 @@ class CheckpointStore:
             if was_killed(exit, marker.get("writer_killed")):
                 return _End("killed", exit.ended_at_utc)
             return _End("clean", exit.ended_at_utc, has_failed=exit.ended_by == "itself" and not exit.succeeded)
-        is_running = marker.get("boot_id") == linux.boot_id() and self._sandboxes.read_shim(attempt) is not None
+        # A shim that was killed while no daemon ran has left its shim.json.
+        is_running = living_shim(self._sandboxes.read_shim(attempt), linux.boot_id()) is not None
         return _End("running", time.time()) if is_running else _End("host_down")
 
     def _record(self, attempt: AttemptId) -> _Restored:

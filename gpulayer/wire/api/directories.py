@@ -33,6 +33,13 @@ class JobDirectoryJson(DirectoryJson):
     name: str
 
 
+class RestoredJson(TypedDict):
+    id: str
+    name: str
+    replica: int
+    previous_attempt: Annotated[int | None, doc("The attempt whose directory the replica leaves for this one.")]
+
+
 class DiscardedJson(TypedDict):
     directory: DirectoryJson
     is_deleted: Annotated[bool, doc("False if its node deletes it later, because it is down or the files are read.")]

@@ -274,12 +274,12 @@ def test_becoming_stateful_restarts_nothing_and_only_a_rollback_of_just_that_tak
 def test_an_update_that_names_another_node_takes_the_directory_along():
     cluster = started(stateful=True)
     update(cluster, node="b")
+    cluster.do(ended(STOPPED))
+    cluster.plan()
+    assert own(cluster).inherits.node == "n-a"
     settle(cluster)
-    assert (own(cluster).node, own(cluster).inherits.node, cluster.job().replica(0).directory.node) == (
-        "n-b",
-        "n-a",
-        "n-b",
-    )
+    replica = cluster.job().replica(0)
+    assert (own(cluster).node, replica.directory.node, [each.node for each in replica.left]) == ("n-b", "n-b", ["n-a"])
 
 
 def test_a_move_waits_for_room_and_the_directory_moves_only_when_it_has_arrived():

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from tests.integration.daemon import wait_for
+from tests.integration.daemon import end_process, wait_for
 
 # The setup fails if it runs twice in one directory, unless the directory has come without its environment.
 SETUP = "mkdir env && touch env/pyvenv.cfg && echo $PWD > env/path"
@@ -50,7 +50,7 @@ def test_a_plain_service_has_its_files_after_the_maintenance_of_its_only_host(da
 
 
 def test_a_stateful_service_keeps_its_files_through_a_drain_an_update_and_a_move(cluster):
-    n1 = cluster(2)[1]
+    n1, n2 = cluster(2).all
     ok(n1, "node", "cordon", "n1")
     submit(n1, *bundle(n1, app="1", config="1", old="1"))
     ok(n1, "node", "uncordon", "n1")
@@ -58,7 +58,9 @@ def test_a_stateful_service_keeps_its_files_through_a_drain_an_update_and_a_move
     ok(n1, "job", "update", "nb", "--stateful")
     assert n1.replica("nb")["attempt"] == 1
 
-    ok(n1, "node", "drain", "n2", "--wait")
+    assert "stay on n2" in ok(n1, "node", "drain", "n2", "--wait").stderr
+    refused = n2.cli("leave", "--stop-all")
+    assert (refused.returncode, "gpulayer job move nb.0 NODE" in refused.stderr) == (5, True)
     waiting = n1.replica("nb")
     assert (waiting["state"], "node uncordon n2" in waiting["reason"]["hint"]) == ("waiting", True)
     ok(n1, "node", "uncordon", "n2")
@@ -78,6 +80,95 @@ def test_a_stateful_service_keeps_its_files_through_a_drain_an_update_and_a_move
         "4",
     ]
     assert "'env' stayed on n2" in ok(n1, "job", "logs", "nb").stdout + ok(n1, "job", "logs", "nb").stderr
+
+
+def test_the_command_in_the_status_puts_back_the_files_that_an_update_has_left(daemon):
+    submit(daemon, *bundle(daemon, app="1"))
+    run(daemon, "echo mine > notebook")
+    ok(daemon, "job", "update", "nb", *bundle(daemon, app="2"), "--min-healthy", "0s")
+    run(daemon, "echo later > other")
+    command = wait_for(lambda: [each["restore_command"] for each in daemon.job("nb")["left_files"] if each["bytes"]])[0]
+    assert "--attempt 2" in ok(daemon, *command.split()[1:]).stderr
+    assert run(daemon, "cat app notebook; ls other || echo absent").split() == ["2", "mine", "absent"]
+    wait_for(lambda: [(each["attempt"], each["state"]) for each in daemon.job("nb")["left_files"]] == [(2, "kept")])
+    refusals = [daemon.cli("job", "files", "nb", "--restore", attempt).returncode for attempt in ("1", "9")]
+    assert refusals == [5, 4]
+
+
+@pytest.mark.full
+def test_files_that_a_drain_has_left_on_another_node_are_put_back(cluster):
+    n1 = cluster(2)[1]
+    submit(n1)
+    run(n1, "echo mine > notebook")
+    ok(n1, "node", "drain", n1.replica("nb")["node"], "--wait")
+    ok(n1, "job", "files", "nb", "--restore", "1")
+    assert run(n1, "cat notebook") == "mine\n"
+
+
+@pytest.mark.full
+@pytest.mark.production_timing
+@pytest.mark.parametrize("way", ["returns", "starts empty", "is removed"])
+def test_a_stateful_replica_waits_for_a_host_that_is_down(cluster, way):
+    n1, n2 = cluster(2).all
+    ok(n1, "node", "cordon", "n1")
+    submit(n1, "--stateful")
+    ok(n1, "node", "uncordon", "n1")
+    run(n1, "echo mine > notebook")
+    n1.wait_ready(other := n1.submit(["sleep", "300"], name="other", port=False, node="n2", lost_after_seconds=1))
+    processes = n2.all_on_host()
+    n2.kill9()
+    for pid in processes:
+        end_process(pid)
+    n1.wait_replica(other, lambda each: each["state"] == "waiting")
+    assert (n1.replica("nb")["attempt"], n1.replica("nb")["node"]) == (1, "n2")
+    assert "is down" in n1.cli("job", "move", "nb", "n1").stderr
+
+    if way == "returns":
+        n2.start()
+        wait_for(lambda: n1.cli("job", "exec", "nb", "--", "cat", "notebook").stdout == "mine\n")
+        return
+    if way == "starts empty":
+        assert "--restore 1" in ok(n1, "job", "move", "nb", "--empty").stderr
+    else:
+        refused = n1.cli("node", "remove", "n2", "--abandon-replicas", "--yes")
+        assert (refused.returncode, "--abandon-files" in refused.stderr) == (5, True)
+        removed = ok(n1, "node", "remove", "n2", "--abandon-replicas", "--abandon-files", "--yes")
+        assert ".0.1/work" in removed.stderr
+    assert ready_in(n1, 2)["node"] == "n1"
+    assert run(n1, "ls") == "starts\n"
+    if way == "starts empty":
+        n2.start()
+        wait_for(lambda: n1.cli("job", "files", "nb", "--restore", "1").returncode == 0)
+        assert (n1.replica("nb")["node"], run(n1, "cat notebook")) == ("n1", "mine\n")
+
+
+@pytest.mark.full
+def test_a_host_leaves_once_the_files_on_it_are_abandoned(cluster):
+    n1, n2 = cluster(2).all
+    ok(n1, "node", "cordon", "n1")
+    submit(n1, "--stateful")
+    ok(n1, "node", "uncordon", "n1")
+    ok(n1, "node", "drain", "n2", "--wait")
+    assert ".0.1/work" in ok(n2, "leave", "--abandon-files").stderr
+    assert ready_in(n1, 2)["node"] == "n1"
+
+
+@pytest.mark.shared_daemon
+@pytest.mark.parametrize("is_update", [False, True])
+def test_a_limit_that_equals_the_default_of_other_services_still_limits_the_wait(daemon, is_update):
+    submit(daemon, "--stateful", "--detach", *([] if is_update else ["--lost-after", "1m"]))
+    if is_update:
+        ok(daemon, "job", "update", "nb", "--lost-after", "1m", "--detach")
+    assert daemon.client().job("nb").spec()["lost_after_seconds"] == 61
+
+
+@pytest.mark.shared_daemon
+def test_submit_recommends_stateful_for_a_notebook(daemon):
+    notes = [
+        daemon.cli("submit", "--service", "--dry-run", *more, "--", "jupyter", "lab").stderr
+        for more in ([], ["--stateful"])
+    ]
+    assert ["add --stateful" in each for each in notes] == [True, False]
 
 
 @pytest.mark.full
