@@ -106,8 +106,10 @@ def with_the_work(instances: Sequence[Assignment]) -> Sequence[Assignment]:
 
 
 def events_of_files_left(state: ClusterState, job: Job, replica: Replica, kept: Assignment) -> tuple[Event, ...]:
-    """Name the files of the instances that are stopped for `kept`."""
+    """Name the files of the instances that are stopped for `kept`. From level 6 on, left_files.py does that."""
     events: tuple[Event, ...] = ()
+    if state.feature_level >= level_of("Replica.left"):
+        return events
     for instance in replica.instances:
         may_have_older_files = instance.own_files in ("asked", "from_start") and instance.attempt < kept.attempt
         has_work = instance.own_files == "from_use" or may_have_older_files
