@@ -98,8 +98,6 @@ def _print_work_done(found: JobStatusJson) -> None:
         if (each["replica"], each["attempt"]) not in listed:
             command = f"gpulayer job cp {found['id']}.{each['replica']}:. DIR --attempt {each['attempt']}"
             print_line(f"  its files: {command}")
-    for line in (*left_files_lines(found), *overlap_lines(found), *set_aside_lines(found)):
-        print_line(f"  its files: gpulayer job cp {found['id']}.{each['replica']}:. DIR --attempt {each['attempt']}")
     for line in (*_other_attempts_lines(found), *left_files_lines(found)):
         print_line(line)
     for line in (*overlap_lines(found), *set_aside_lines(found)):
