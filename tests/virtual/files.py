@@ -26,6 +26,7 @@ async def gpulayer(host, *arguments, directory=None):
         return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=120)
 
     done = await trio.to_thread.run_sync(run)
+    assert "Traceback" not in done.stderr, done.stderr
     return done.stdout + done.stderr
 
 

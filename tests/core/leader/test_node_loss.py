@@ -557,3 +557,18 @@ def test_an_attempt_in_a_shared_directory_is_not_awaited_if(how):
     world.see("n2", "dead", answers=True)
     world.go(301)
     assert not world.cluster.state.assignments(id_of("n2"))
+
+
+@pytest.mark.parametrize("answers", [False, True])
+def test_a_stateful_replica_waits_without_a_limit_and_delays_no_other(answers):
+    world = World(3)
+    world.cluster.state = replace(world.cluster.state, feature_level=6)
+    world.cluster.do(submit(service("notebook", node="n2", stateful=True)), submit(service("web", node="n2")))
+    world.cluster.plan()
+    world.cluster.do(ReplicaPrepared(job="j-notebook", replica=0, attempt=1))
+    world.step(StateAdvanced(state=world.cluster.state))
+    world.see("n2", "dead", answers=answers)
+
+    world.go(1000)
+    assert [attempts(command) for _, command in world.loss_commands] == [{"j-web"}]
+    assert world.losses.deadline > world.now
