@@ -933,6 +933,22 @@ DATA = (
         fails_at="pytest.raises(gl.Refused",
     ),
     Mutant(
+        name="an-input-of-a-live-job-is-not-needed",
+        file="core/views/needed_files.py",
+        old="for each in job.spec.inputs:",
+        new="for each in ():",
+        test="integration/node/test_needed_files.py::test_a_prune_by_name_leaves_the_input_of_a_queued_job_and_says_so",
+        fails_at="done.returncode, done.stdout",
+    ),
+    Mutant(
+        name="a-full-disk-takes-the-files-that-a-service-has-left",
+        file="core/views/needed_files.py",
+        old="if files.is_needed:",
+        new="if False:",
+        test="core/cluster/test_left_files.py::test_an_earlier_directory_is_needed_until_it_is_known_not_to_be",
+        fails_at=".cost is cost",
+    ),
+    Mutant(
         name="a-removal-overtakes-a-keep",
         file="core/cluster/retention.py",
         old="if job is not None and job.is_kept:",

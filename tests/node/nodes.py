@@ -13,7 +13,6 @@ from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
 
 import httpx
 import trio
@@ -55,6 +54,10 @@ from tests.node.voters import sole_voter
 from tests.runtime.net.link_ends import AUTHORITY, CLUSTER, End, contexts_of, end
 
 ANSWER_SECONDS_MAX = 40.0
+
+
+async def _no_sandboxes() -> list[object]:
+    return []
 
 
 @dataclass
@@ -118,7 +121,7 @@ class Node:
             weights=None,
             weight_imports=None,
             weight_uploads=None,
-            disk=SimpleNamespace(reports=(), needed_sandboxes=AsyncMock(return_value=[])),
+            disk=SimpleNamespace(reports=(), needed_sandboxes=_no_sandboxes),
             events=None,
             usage=None,
             catalog=Watch(Catalog()),
