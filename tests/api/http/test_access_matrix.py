@@ -76,6 +76,8 @@ EXPECTED = {
     "new_files": Row(OWNERS),
     "directories": Row((*OWNERS, "read")),
     "discard_directory": Row(OWNERS, 404, {"replica": 0, "attempt": 1}),
+    "restore_directory": Row(OWNERS, 404, {"replica": 0, "attempt": 1}),
+    "move": Row(OWNERS, 409, {"node": "n1"}),
     "cancel": change(OWNERS, 202),
     "cancel_jobs": Row(SUBMITTERS, 202, {"owner": "without-jobs"}),
     "scale": change(OWNERS, 202, {"replicas": 3}),
