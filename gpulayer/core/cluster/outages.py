@@ -59,7 +59,9 @@ def patience_seconds(job: Job, replica: Replica, instance: Assignment) -> float:
 def shared_directory_seconds(job: Job) -> float:
     """Return for how long no retry starts in the directory of an attempt whose host is up without its daemon."""
     spec = job.spec
-    if spec.lost_after_seconds != LOST_AFTER_SECONDS:
+    # Every job has one minute by default. For a user who asks for that minute, the client sets both times to it.
+    is_chosen = spec.lost_after_seconds != LOST_AFTER_SECONDS or spec.lost_after_silent_seconds == LOST_AFTER_SECONDS
+    if is_chosen:
         return spec.lost_after_seconds
     if spec.timeout_seconds is None:
         return WAIT_SECONDS

@@ -208,7 +208,10 @@ class JobFields(Struct, frozen=True, kw_only=True):
             "How long a daemon may be down, while its host is up, before its replicas are placed again.",
             group="failures",
             in_place=True,
-            default_text="1m for a service, no limit with --stateful; for a batch, 5m if it can start again, else 1d",
+            default_text=(
+                "1m for a service, no limit with --stateful; for a batch, 5m if it can start again in a new "
+                "directory, else 1d"
+            ),
         ),
     ] = LOST_AFTER_SECONDS
     lost_after_silent_seconds: Annotated[

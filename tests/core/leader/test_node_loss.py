@@ -494,6 +494,7 @@ def assert_given_up_after(world, seconds):
         ({"lost_after_silent_seconds": 20}, True, 900),
         ({"lost_after_silent_seconds": 20}, False, 20),
         ({"lost_after_seconds": 120}, True, 120),
+        ({"lost_after_seconds": 60, "lost_after_silent_seconds": 60}, True, 60),  # as `--lost-after 1m` is stored
         ({"timeout_seconds": 400, "stop_grace_seconds": 10}, True, 410),
         ({"stop_after_seconds": 5}, True, 60),
         ({"workdir": None}, True, 300),
