@@ -67,6 +67,13 @@ class WrittenFiles:
         if len(self._replicas) > SEARCHED_MAX:
             note_hint(f"other replicas may leave files too; gpulayer job files {job.name} lists all directories")
 
+    def note_left_if_moved(self, index: int) -> None:
+        """A replica that is replaced on the same node gets its directory back."""
+        if index in self._names:
+            node = self._replicas[index]["node"]
+            name = f"{self._job.name}.{index}"
+            note(f"note: if {name} starts on another node, its files stay on {node}; see: gpulayer job files {name}")
+
     def note_left_by_update(self) -> None:
         if not self._names:
             return

@@ -35,6 +35,7 @@ _SCRIPT_HEAD_BYTES = 4096
 _SCRIPT_BYTES_MAX = 256 * 1024
 # $NAME and ${NAME} of a shell, and os.environ["NAME"], os.environ.get("NAME") and os.getenv("NAME") of Python.
 _VARIABLE_READ = r"""(?:\$\{?|(?:environ\[|environ\.get\(|getenv\()\s*["'])(\w+)"""
+STATEFUL_CONTAINER = "--stateful keeps the sandbox and the volumes; all else that the container writes goes at its stop"
 _NOTEBOOK = re.compile(r"\bjupyter[ -](lab|notebook|server)\b|jupyter/.*notebook|\bmarimo edit\b|\bcode-server\b")
 _SET_BY_NODES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PWD", "TERM")
 
@@ -76,7 +77,7 @@ def _notes_on_state(spec: JobSpec) -> Iterator[str]:
     if is_notebook and spec.may_own_files and not spec.stateful:
         yield "add --stateful to a notebook; otherwise a drain, an outage or an update leaves its files behind"
     if spec.stateful and spec.image is not None:
-        yield "--stateful keeps the sandbox and the volumes; whatever else the container writes is lost when it stops"
+        yield STATEFUL_CONTAINER
 
 
 def option_notes(spec: JobSpec) -> Iterator[str]:

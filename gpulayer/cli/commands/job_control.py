@@ -249,7 +249,10 @@ def job_stop(
     if before.get("tasks"):
         print_json(response) if json else note(f"cancelling task {index} of {response['name']}; the other tasks go on")
         return
-    written.note_left([index])
+    if shrink:
+        written.note_left([index])
+    else:
+        written.note_left_if_moved(index)
     then = f"the service shrinks to {counted(response['replicas'], 'replica')}" if shrink else "it will be replaced"
     what = _group_of(before, index) or f"{response['name']}.{index}"
     summary = f"stopping {what}; {then}"

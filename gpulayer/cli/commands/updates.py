@@ -22,7 +22,7 @@ from gpulayer.cli.left_files import WrittenFiles
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.parameter import Parameter
 from gpulayer.cli.pending_weights import wait_for_weights
-from gpulayer.cli.preflight import comma_notes, secret_notes
+from gpulayer.cli.preflight import STATEFUL_CONTAINER, comma_notes, secret_notes
 from gpulayer.cli.render import Row, ago, note, note_hint, print_json, print_table, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
@@ -128,6 +128,8 @@ def job_update(
         changes["secrets"] = _secrets_after(spec, dropped_secrets, changes.get("secrets", []))
     if changes.get("stateful", spec.get("stateful")) and changes.get("lost_after_seconds") is not None:
         changes["lost_after_seconds"] = as_limit_of_stateful(changes["lost_after_seconds"])
+    if changes.get("stateful") and spec.get("image"):
+        note(f"note: {STATEFUL_CONTAINER}")
     _note_likely_mistakes(replacement, changes)
     written = WrittenFiles(handle, before, [each["index"] for each in before["replicas"]])
 

@@ -82,9 +82,18 @@ def _with_directories(job: Job) -> Job:
         if not may_own_files:
             if replica.directory is not None or replica.next_start is not None:
                 job = with_replica(job, replace(replica, directory=None, next_start=None))
+        elif not job.spec.stateful and _gives_up_directory(replica):
+            if replica.directory is not None:
+                job = with_replica(job, replace(replica, directory=None))
         elif own is not None and own.gate == "open" and replica.directory != (current := directory_of(job, own)):
             job = with_replica(job, replace(replica, directory=current))
     return job
+
+
+def _gives_up_directory(replica: Replica) -> bool:
+    """Return whether the replica's directory is left behind, although no other has taken its place."""
+    is_too_large = replica.outcome is not None and replica.outcome.reason.code in ("sandbox_full", "filling_disk")
+    return replica.retired or is_too_large
 
 
 def _with_room_kept(state: ClusterState, old: Job, job: Job) -> Job:

@@ -210,7 +210,7 @@ def _with_more(state: ClusterState, job: Job, number: int) -> Applied:
     indexes = [*free, *range(len(replicas), len(replicas) + number * ranks)][: number * ranks]
     for index in indexes:
         if index < len(replicas):
-            replicas[index] = replace(replicas[index], retired=False, outcome=None)
+            replicas[index] = _with_last_directory(replace(replicas[index], retired=False, outcome=None))
         else:
             replicas.append(Replica(index=index))
     spec = replace(job.spec, replicas=job.size + number)
@@ -218,6 +218,14 @@ def _with_more(state: ClusterState, job: Job, number: int) -> Applied:
     if job.paused_rollout is not None:
         scaled = replace(scaled, rollout=replace(job.paused_rollout, since_utc=state.time_utc), paused_rollout=None)
     return _scaled(state, job, scaled, indexes[::ranks])
+
+
+def _with_last_directory(replica: Replica) -> Replica:
+    """Give a replica that was scaled away the directory that it left then, if that is still kept."""
+    last = max(replica.left, key=lambda each: each.at_utc, default=None)
+    if replica.directory is not None or last is None or not last.is_needed or last.node != replica.last_node:
+        return replica
+    return replace(replica, directory=last.directory, left=tuple(each for each in replica.left if each is not last))
 
 
 def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]) -> Applied:

@@ -82,6 +82,10 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
         )
     if (refusal := _refuse_fixed_fields(state, job, spec)) is not None:
         return refusal
+    if job.spec.stateful and not spec.stateful and not (command.is_patch or command.back_to):
+        message = f"{job.name} is stateful, and the new specification would leave its files behind"
+        hint = f"add stateful = true to it, or first run gpulayer job update {job.name} --unset stateful"
+        return rejected(state, "refused", message, hint)
     if (conflict := exposure_conflict(state, job.id, spec)) is not None:
         return Applied(state=state, result=conflict)
     if isinstance(allowed := admitted(state, job.owner, spec, job.spec), Rejected):

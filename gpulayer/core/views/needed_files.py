@@ -50,7 +50,7 @@ def needed_files(state: ClusterState) -> Needs:
     # A thousand jobs may have one input. The first of them stands for all.
     sources: dict[tuple[JobId, str], Need] = {}
     for job in state.live_jobs():
-        for id, cause in _sources_of(job):
+        for id, cause in _sources_of(state, job):
             sources.setdefault((id, cause), Need(cause, job.name))
         for id, need in _sandboxes_needed_by(state, job):
             found[id].append(need)
@@ -100,14 +100,17 @@ def paths_of(job: Job) -> str:
     return "\n".join(texts)
 
 
-def _sources_of(job: Job) -> Iterator[tuple[JobId, str]]:
+def _sources_of(state: ClusterState, job: Job) -> Iterator[tuple[JobId, str]]:
     """Yield the jobs of which a live job may read any sandbox, each with the cause."""
     for id in job.pending.sources if job.pending else ():
         yield id, "weights"
     for each in job.spec.inputs:
         yield JobId(each.job), "input"
-    for id in SANDBOX_PATH.findall(paths_of(job)):
-        yield JobId(id), "input"
+    for id in map(JobId, SANDBOX_PATH.findall(paths_of(job))):
+        # A job of the role user cannot read another owner's sandbox, and must not keep it on the disk by naming it.
+        is_own = id in state.jobs and state.jobs[id].owner == job.owner
+        if is_own or job.spec.requirements.user is None:
+            yield id, "input"
 
 
 def _sandboxes_needed_by(state: ClusterState, job: Job) -> Iterator[tuple[JobId, Need]]:

@@ -122,6 +122,8 @@ def replica_view(
     # 4. What happens next.
     view = replace(view, next=next_step(job, replica, view, statuses, now_utc))
     successor = _successor(job, replica, statuses, waiting_reasons, node_names)
+    if successor is None and (blocked := stateful.reason_to_delay_update(job, replica, nodes)) is not None:
+        successor = Successor(revision=job.revision, state="waiting", reason=blocked)
     if successor is not None:
         view = _with_successor(view, successor)
 

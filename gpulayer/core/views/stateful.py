@@ -48,6 +48,23 @@ def hint_for_absent_host(replica: str, host: str) -> str:
     return f"bring {host} back; to start elsewhere without the files, run `gpulayer job move {replica} --empty`"
 
 
+def reason_to_delay_update(job: Job, replica: Replica, nodes: Mapping[NodeId, Node]) -> Reason | None:
+    """Return why a stateful replica may not get its turn in an update. It stops only if it could start again."""
+    own = replica.assignment
+    if not job.spec.stateful or job.rollout is None or own is None or own.revision == job.revision:
+        return None
+    host = nodes.get(own.node)
+    is_staying = host is not None and job.spec.may_run_on(host.name)
+    if host is not None and is_staying and host.marks:
+        text = f"waits for the end of the maintenance of {host.name}, which has its files"
+        return Reason(code="node_drained", text=text, hint=f"run `gpulayer node uncordon {host.name}`")
+    if is_staying and job.spec.requirements == job.spec_of(own.revision).requirements:
+        return None
+    where = f"on {host.name}, which has its files" if host is not None and is_staying else "on a node that it may use"
+    hint = f"`gpulayer job rollback {job.name}` calls the update off"
+    return Reason(code="no_capacity", text=f"waits until the new revision fits {where}", hint=hint)
+
+
 def warning_of_move(job: Job, replica: Replica, nodes: Mapping[NodeId, Node], lack: Reason | None) -> Reason | None:
     """Return what the move of a running replica waits for. `lack` is the planner's reason."""
     target = None if replica.next_start is None else replica.next_start.node

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
 import trio
 
+from gpulayer.files.tree_reader import DIRECTORY_FLAGS, open_below
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.replica import Saved
@@ -23,7 +24,7 @@ from gpulayer.runtime.storage.removal import remove_tree
 async def copy_directory(
     sources: Sources, replica: ReplicaId, source: Directory, work: Path, owner: tuple[int, int] | None, meter: Meter
 ) -> Sequence[bytes]:
-    """Replace `work`, in which nothing has run, by a durable copy. Return the names of what was left out.
+    """Replace `work`, in which at most a setup has run, by a durable copy. Return what the new `work` lacks.
 
     Raises Unusable and OSError. A later call continues with the files that have arrived.
     """
@@ -41,20 +42,42 @@ async def copy_directory(
 
         try:
             offer = await sources.despite_interruptions(fill)
-            await trio.to_thread.run_sync(_install, tree, work)
+            lacking = await trio.to_thread.run_sync(_install, tree, work, offer.skipped)
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(tree.close)
         with suppress(OSError):  # the sweep tries again
             await trio.to_thread.run_sync(arrival.remove)
-    return offer.skipped
+    return lacking
 
 
-def _install(tree: NewTree, work: Path) -> None:
-    remove_tree(work)
-    sandbox = os.open(work.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+def _install(tree: NewTree, work: Path, skipped: Sequence[bytes]) -> list[bytes]:
+    """Put the tree in place, with the environments that the setup has built instead of the skipped ones."""
+    fresh = work.with_name("checkpoint.old")
+    remove_tree(fresh)
+    with ExitStack() as stack:
+        sandbox = _opened(stack, os.open(work.parent, DIRECTORY_FLAGS))
         tree.path.chmod(0o700)
+        work.rename(fresh)
         tree.move_to(sandbox, work.name)
-    finally:
-        os.close(sandbox)
+        tops = [_opened(stack, os.open(each, DIRECTORY_FLAGS)) for each in (fresh, work)]
+        lacking = [path for path in skipped if not _carry_over(os.fsdecode(path), *tops)]
+    remove_tree(fresh)
+    return lacking
+
+
+def _carry_over(path: str, fresh: int, work: int) -> bool:
+    """Move an entry to the same path in the other tree, without following a link that the setup may have made."""
+    parent, _, name = path.rpartition("/")
+    if {"", ".", ".."} & set(path.split("/")):
+        return False
+    with suppress(OSError, ValueError), ExitStack() as stack:
+        source, target = (_opened(stack, open_below(top, parent)) for top in (fresh, work))
+        os.rename(name, name, src_dir_fd=source, dst_dir_fd=target)
+        return True
+    return False
+
+
+def _opened(stack: ExitStack, fd: int) -> int:
+    stack.callback(os.close, fd)
+    return fd

@@ -252,7 +252,9 @@ class CheckpointStore:
 
     def open_directory(self, attempt: AttemptId) -> Tree:
         """Return a service's whole working directory. Raises FileNotFoundError, and Changed while it is in use."""
-        if any(self._end_of(each).how == "running" for each in self._sandboxes.users_of(attempt)):
+        # The shim outlasts the service's last process, which may still be saving after the command has exited.
+        shims = (self._sandboxes.read_shim(each) for each in self._sandboxes.users_of(attempt))
+        if any(living_shim(each, linux.boot_id()) for each in shims):
             raise Changed
         work = self._sandboxes.work(attempt)
         tree = Tree(work.resolve(), aliases=(work,), is_directory=True)

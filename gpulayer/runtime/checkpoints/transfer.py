@@ -44,6 +44,8 @@ ARRIVING = "it is already on its way there"
 PERMANENT = (MISSING, MALFORMED, DAMAGED)
 # An offer names this many of the saves that it has left out.
 NAMES_MAX = 10
+# That of a whole directory names each environment, because the receiver keeps its own in that place.
+SKIPPED_MAX = 1000
 
 
 class Request(Struct, frozen=True):
@@ -131,7 +133,8 @@ def offer_of(
     try:
         if is_directory:
             tree = store.open_directory(name.attempt)
-            return replace(_offer(tree, Settled(tuple(tree.entries))), is_directory=True), tree
+            offer = _offer(tree, Settled(tuple(tree.entries)))
+            return replace(offer, skipped=tuple(tree.skipped[:SKIPPED_MAX]), is_directory=True), tree
         tree = store.open(name)
         return _offer(tree, store.settle_to_offer(name, tree)), tree
     except (OSError, Changed) as error:

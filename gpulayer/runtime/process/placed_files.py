@@ -9,11 +9,16 @@ The markers describe the working directory, so they are in the sandbox that hold
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
 
 from gpulayer.files.atomic import atomic_write
+from gpulayer.runtime.process.adoption import is_setup
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.inherited_directories import holder_of
+from gpulayer.shim import notes
 from gpulayer.shim.results import sync_tree
+
+_USED = "used"
 
 
 def is_placed(context: AttemptContext, marker: str, version: str = "") -> bool:
@@ -37,6 +42,16 @@ def mark_placed(context: AttemptContext, marker: str, version: str = "") -> None
         atomic_write(holder_of(context.directory) / marker, content)
     else:
         (context.directory / marker).write_bytes(content)
+
+
+def note_used(sandbox: Path) -> None:
+    """Record that a command or a person is about to work in the sandbox's directory. Raises OSError."""
+    (holder_of(sandbox) / _USED).touch()
+
+
+def has_been_used(holder: Path) -> bool:
+    """Return whether anything but a bundle and a setup may have written to the directory."""
+    return (holder / _USED).exists() or any(not is_setup(run.marker) for run in notes.read_all(f"{holder}/runs"))
 
 
 def _is_service(context: AttemptContext) -> bool:

@@ -16,6 +16,7 @@ from gpulayer.model.errors import GpulayerError, StorageFailed, Unreachable
 from gpulayer.model.jobs.directories import KEPT_FILES_MAX
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.inherited_directories import holder_of
 from gpulayer.runtime.process.placed_files import is_placed, mark_placed, placed_version
 from gpulayer.runtime.process.sandbox_account import give_tree
 from gpulayer.runtime.storage.bundle_merge import merge
@@ -84,16 +85,16 @@ class RunBundle:
             await trio.to_thread.run_sync(_make_empty, old, new)
             if failure := await self._until_stopped(run, provide_both):
                 return failure
-            await trio.to_thread.run_sync(self._apply, old, new)
+            await trio.to_thread.run_sync(self._apply, old, new, digest)
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(remove_tree, old)
                 await trio.to_thread.run_sync(remove_tree, new)
         return None
 
-    def _apply(self, old: Path, new: Path) -> None:
+    def _apply(self, old: Path, new: Path, digest: str) -> None:
         give_tree(new, self._context.runs_as.account)
-        kept = merge(old, new, self._work.resolve())
+        kept = merge(old, new, self._work.resolve(), holder_of(self._context.directory) / "bundle.own", digest)
         atomic_write(self._context.directory / _KEPT, json.dumps(kept[:KEPT_FILES_MAX]).encode())
 
     def _is_unpacked(self, digest: str) -> bool:

@@ -1,12 +1,14 @@
 """Give a service's instance the directory that its assignment names (core/cluster/directories.py).
 
 One on this node is taken over as it is (inherited_directories.py). One on another node is copied, and stays there too.
+The copy follows the setup, which thus runs in a new directory as usual. Only its environments are kept.
 An instance that depends on those files never starts without them: it waits for their node, or fails.
 """
 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -15,13 +17,15 @@ from gpulayer.core.replica.messages import Order, StartDelayed
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.directories import Directory
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.jobs.setup_cache import is_cached
 from gpulayer.runtime.checkpoints.directories import copy_directory
 from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.checkpoints.sources import Unusable
 from gpulayer.runtime.process.attempt_context import AttemptContext
-from gpulayer.runtime.process.placed_files import is_placed, mark_placed
+from gpulayer.runtime.process.placed_files import has_been_used, is_placed, mark_placed
 from gpulayer.runtime.process.run_bundle import RETRY_SECONDS
 from gpulayer.runtime.storage.own_files import note_first_ready
+from gpulayer.runtime.storage.removal import remove_tree
 
 POLL_SECONDS = 0.2
 _COPIED = "copied.done"
@@ -41,8 +45,6 @@ async def await_directory(context: AttemptContext, order: Order, run: int) -> Re
     is_required = order.spec.stateful or order.assignment.gate != "open"
     if is_required and not await trio.to_thread.run_sync(os.path.isdir, context.services.sandboxes.work(holder)):
         return _unavailable(order, f"the directory of attempt {holder.attempt} is no longer on its node")
-    if not await _is_in_use(context, holder):
-        return None
 
     async def wait() -> None:
         why = Reason(code="starting", text="waiting until the earlier attempt in its directory has stopped")
@@ -51,7 +53,27 @@ async def await_directory(context: AttemptContext, order: Order, run: int) -> Re
             await trio.sleep(POLL_SECONDS)
         context.emit(StartDelayed(run=run, reason=None))
 
-    return await context.until_stopped(run, wait, "an earlier attempt was using its directory")
+    if await _is_in_use(context, holder) and (
+        failure := await context.until_stopped(run, wait, "an earlier attempt was using its directory")
+    ):
+        return failure
+    has_plain_setup = order.spec.setup is not None and not is_cached(order.spec.setup)
+    if has_plain_setup and not is_required:
+        await trio.to_thread.run_sync(_drop_unfinished_setup, context, holder)
+    return None
+
+
+def _drop_unfinished_setup(context: AttemptContext, holder: AttemptId) -> None:
+    """Empty a directory that has only what an interrupted setup has left, on which the next setup would fail."""
+    sandboxes = context.services.sandboxes
+    path = sandboxes.path(holder)
+    if context.id in sandboxes.users_of(holder) or has_been_used(path) or not sandboxes.work(holder).is_dir():
+        return
+    with suppress(OSError):  # the setup then reports what is in its way
+        for marker in ("bundle.done", "inputs.done"):
+            (path / marker).unlink(missing_ok=True)
+        remove_tree(sandboxes.work(holder))
+        sandboxes.work(holder).mkdir(mode=0o700)
 
 
 async def _is_in_use(context: AttemptContext, holder: AttemptId) -> bool:
@@ -70,6 +92,8 @@ async def place_copied_directory(context: AttemptContext, order: Order, run: int
         return None
     if order.assignment.gate == "open" or await trio.to_thread.run_sync(is_placed, context, _COPIED):
         return None
+    if await trio.to_thread.run_sync(has_been_used, context.directory):
+        return _unavailable(order, "the copy would replace a directory that is already in use")
     # The files that arrive after this count as the service's work (runtime/storage/own_files.py).
     await trio.to_thread.run_sync(note_first_ready, context.directory)
     copy = partial(_copy, context, order, restorer, source, run, notes)
@@ -115,5 +139,7 @@ def _mark_copied(context: AttemptContext, source: Directory) -> None:
 
 def _unavailable(order: Order, text: str) -> Reason:
     name = f"{order.job_name}.{order.assignment.replica.index}"
-    hint = f"see `gpulayer job files {name}`; to start without these files, run `gpulayer job move {name} --empty`"
+    hint = f"see `gpulayer job files {name}`, whose --restore chooses another directory"
+    if order.spec.stateful:
+        hint += f"; to start without any files, run `gpulayer job move {name} --empty`"
     return Reason(code="files_unavailable", text=text, hint=hint)

@@ -14,18 +14,16 @@ import trio
 from gpulayer.core.replica.messages import Order, StartRun
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.setup_cache import CACHE_VARIABLE, is_cached
-from gpulayer.runtime.process.adoption import is_setup
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.inherited_directories import holder_of
 from gpulayer.runtime.process.kept_access import directory_key, give_to_job, owner_of
+from gpulayer.runtime.process.placed_files import has_been_used, note_used
 from gpulayer.runtime.process.sandboxes import attempt_id, has_exited_well
 from gpulayer.runtime.storage.setup_cache import is_done, lock_files
-from gpulayer.shim import notes
 
 POLL_SECONDS = 0.2
 # After this long, an attempt stops waiting for another one's setup, and runs its own.
 WAIT_SECONDS_MAX = 1800.0
-_SET_UP = "setup.done"
 _OF_THE_TASK = "GPULAYER_INDEX GPULAYER_REPLICA GPULAYER_INPUTS GPULAYER_GIT_COMMIT GPULAYER_GIT_DIRTY NODE_RANK"
 
 
@@ -34,7 +32,7 @@ async def prepare_setup(context: AttemptContext, effect: StartRun, order: Order,
     cache = context.services.sandboxes.setups
     if not is_cached(order.spec.setup):
         if order.spec.setup is not None and order.assignment.inherits is not None and not effect.is_setup:
-            await trio.to_thread.run_sync((holder_of(context.directory) / _SET_UP).touch)
+            await trio.to_thread.run_sync(note_used, context.directory)
         return None
     if not effect.is_setup:
         await trio.to_thread.run_sync(cache.finish, context.directory)
@@ -108,16 +106,17 @@ def setup_line(context: AttemptContext, order: Order) -> str:
         if is_done(Path(directory).parent):
             return "echo 'gpulayer: the setup is cached on this node' >&2"
         return f'cd "${{{CACHE_VARIABLE}%/env}}/source" || exit; unset {_OF_THE_TASK}; {order.spec.setup}'
-    if _is_set_up(context, order):
-        return "echo 'gpulayer: the setup has already run in this directory' >&2"
-    return order.spec.setup or ""
+    return _in_inherited_directory(context, order, order.spec.setup or "")
 
 
-def _is_set_up(context: AttemptContext, order: Order) -> bool:
+def _in_inherited_directory(context: AttemptContext, order: Order, line: str) -> str:
     """A setup such as `git clone` would fail in the directory that it has filled, or overwrite the service's work."""
     own = order.assignment
-    if own.inherits is None or (own.inherits.node, own.inherits.revision) != (own.node, own.revision):
-        return False
-    holder = holder_of(context.directory)
-    has_run_command = any(not is_setup(run.marker) for run in notes.read_all(f"{holder}/runs"))
-    return has_run_command or (holder / _SET_UP).exists()
+    if own.inherits is None or own.inherits.node != own.node or not has_been_used(holder_of(context.directory)):
+        return line
+    if own.inherits.revision == own.revision:
+        return "echo 'gpulayer: the setup has already run in this directory' >&2"
+    if order.spec.stateful:
+        return line  # an update, which is rolled back if its setup fails
+    # The owner has put back the directory of an earlier revision, and wants its files above all.
+    return f"({line}\n) || echo 'gpulayer: the setup has failed in the restored directory; starting anyway' >&2"

@@ -32,6 +32,7 @@ from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.environment import run_environment
 from gpulayer.runtime.process.inherited_directories import is_handed_on
 from gpulayer.runtime.process.job_socket import JobSocket, socket_directories, socket_variables
+from gpulayer.runtime.process.placed_files import note_used
 from gpulayer.runtime.process.ports import NoPort, choose_port
 from gpulayer.runtime.process.reused_directories import link_in
 from gpulayer.runtime.process.run_account import NO_ACCOUNT
@@ -184,7 +185,7 @@ class RunStarter:
         context = self._context
         image = self.image.local
         lines = earlier_files(order) if effect.run == 1 else []
-        if failure := await place_copied_directory(context, order, effect.run, lines):
+        if not effect.is_setup and (failure := await place_copied_directory(context, order, effect.run, lines)):
             return failure
         if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
             return failure
@@ -319,6 +320,7 @@ class RunStarter:
             await self._notes.write(None, f"warning: the hold could not lock its GPUs: {refused.reason.text}")
         try:
             await self._connection.locks.share(await self._ensure_shim(order))
+            await trio.to_thread.run_sync(note_used, context.directory)
             if failure := await self.bundle.unpack(order.spec.bundle, number + 1):
                 await self._notes.write(self._connection.link, f"warning: the hold has no bundle: {failure.text}")
         except (SpawnFailed, ShimGone, ShimSilent, OSError) as error:

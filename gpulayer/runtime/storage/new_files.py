@@ -12,6 +12,7 @@ from gpulayer.files.environments import is_environment
 from gpulayer.files.tree_reader import TreeReader
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.inputs import INPUTS_DIRECTORY
+from gpulayer.runtime.process.inherited_directories import holder_of
 from gpulayer.runtime.storage.chunk_store import ChunksMissing, ChunkStore
 
 NAMES_MAX = 5
@@ -39,7 +40,7 @@ class _Search:
     def __init__(self, sandbox: Path, reader: TreeReader) -> None:
         self._reader = reader
         self._data_dir = sandbox.parent.parent
-        self._marker = sandbox / "bundle.done"
+        self._marker = holder_of(sandbox) / "bundle.done"
         self._unpacked_at_ns = self._marker.stat().st_mtime_ns if self._marker.exists() else 0
         # The thread's own time, so that a busy host gives the same answer.
         self._deadline = time.thread_time() + _SEARCH_SECONDS_MAX

@@ -65,7 +65,7 @@ def maintain(cluster, node="n-a"):
 def update(cluster, *, renews=False, back_to=0, **changes):
     job = cluster.job()
     spec = job.spec_of(back_to) if back_to else replace(job.spec, **changes)
-    cluster.do(cmd.UpdateJob(job=WEB, spec=spec, revision=job.revision, renews=renews, back_to=back_to))
+    cluster.do(cmd.UpdateJob(job=WEB, spec=spec, revision=job.revision, renews=renews, back_to=back_to, is_patch=True))
     if cluster.job().rollout is not None:
         cluster.do(cmd.ReplaceReplicas(job=WEB, revision=job.revision + 1, replicas=(0,), stops_first=True))
 
@@ -164,7 +164,32 @@ def test_an_original_that_returns_soon_with_work_stays_whatever_its_replacement_
     assert [each.attempt for each in with_the_work(cluster.job().replica(0).instances)] == [staying]
 
 
+def test_a_replica_that_has_ended_for_its_size_is_revived_in_a_new_directory():
+    cluster = started(2, replicas=2, on_replica_end="keep")
+    cluster.do(ended(Outcome(result="failed", reason=Reason(code="sandbox_full"))))
+    cluster.do(cmd.RestartReplicas(job=WEB, replicas=(0,)))
+    settle(cluster)
+    assert place_of(cluster) == ("n-a", 2)
+
+
+def test_a_replica_that_is_scaled_away_leaves_its_directory_and_gets_it_back():
+    cluster = started(1)
+    cluster.do(cmd.ParkJob(job=WEB))
+    settle(cluster)
+    replica = cluster.job().replica(0)
+    assert (replica.directory, [each.attempt for each in replica.left]) == (None, [1])
+    cluster.do(cmd.ScaleJob(job=WEB, replicas=1))
+    settle(cluster)
+    assert (place_of(cluster), cluster.job().replica(0).left) == (("n-a", 1), ())
+
+
 # --- stateful services ---
+
+
+def test_a_complete_specification_cannot_drop_the_declaration():
+    cluster = started(stateful=True)
+    refusal = cluster.do(cmd.UpdateJob(job=WEB, spec=service(gpus=1), revision=1)).result
+    assert "--unset stateful" in refusal.hint
 
 
 @pytest.mark.parametrize(

@@ -127,3 +127,11 @@ def test_a_node_is_ruled_out_only_if_every_attempt_is_known(ended, may):
 
 def test_a_node_learns_when_a_pruned_job_ended():
     assert [ended_job(each).ended_at_utc for each in (OLD, replace(OLD, ended_at_utc=None))] == [NOW, 0]
+
+
+@pytest.mark.parametrize(
+    ("owner", "user", "is_needed"), [("ann", "ann", True), ("bob", "bob", False), ("bob", None, True)]
+)
+def test_a_user_cannot_keep_the_files_of_another_owner_by_naming_their_path(owner, user, is_needed):
+    naming = replace(job(batch(env=(("DATA", SANDBOX),), user=user)), owner=owner)
+    assert ("j-old" in causes(replace(OLD, owner="ann"), naming)) == is_needed

@@ -171,6 +171,54 @@ def test_submit_recommends_stateful_for_a_notebook(daemon):
     assert ["add --stateful" in each for each in notes] == [True, False]
 
 
+SAVES_LATE = """
+import signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: (time.sleep(2), open("saved", "w").close(), sys.exit()))
+open("up", "w").close()
+time.sleep(300)
+"""
+
+
+@pytest.mark.full
+def test_a_move_has_the_last_save_of_a_child_process_and_an_environment_for_its_new_path(cluster):
+    n1 = cluster(2)[1]
+    options = "--service", "--no-port", "--stateful", "--name", "nb", "--setup", SETUP, *bundle(n1, db=SAVES_LATE)
+    ok(n1, "submit", *options, "--", "sh", "-c", "python3 db; true")
+    wait_for(lambda: "up" in run(n1, "ls"))
+    ok(n1, "job", "move", "nb", "n1" if n1.replica("nb")["node"] == "n2" else "n2")
+    assert run(n1, 'ls saved; test "$(cat env/path)" = "$PWD" && echo same').split() == ["saved", "same"]
+
+
+@pytest.mark.full
+def test_an_interrupted_setup_leaves_nothing_in_the_way_of_the_next(daemon):
+    again = daemon.home / "again"
+    submit(daemon, "--detach", *bundle(daemon, app="1"), "--setup", f"mkdir repo && (test -e {again} || sleep 300)")
+    wait_for(lambda: list(daemon.data_dir.glob("sandboxes/*/work/repo")))
+    ok(daemon, "node", "drain", "n1", "--deadline", "0s", "--wait")
+    again.touch()
+    ok(daemon, "node", "uncordon", "n1")
+    ready_in(daemon, 2)
+    assert run(daemon, "ls").split() == ["app", "repo", "starts"]
+
+
+@pytest.mark.full
+def test_files_are_put_back_although_the_setup_cannot_run_twice(daemon):
+    submit(daemon, "--setup", SETUP)
+    run(daemon, "echo mine > notebook")
+    ok(daemon, "job", "update", "nb", "--env", "A=1", "--min-healthy", "0s")
+    wait_for(lambda: daemon.cli("job", "files", "nb", "--restore", "1").returncode == 0)
+    assert run(daemon, "cat notebook") == "mine\n"
+
+
+@pytest.mark.full
+def test_an_update_on_a_cordoned_host_says_what_it_waits_for(daemon):
+    submit(daemon, "--stateful")
+    ok(daemon, "node", "cordon", "n1")
+    waited = daemon.cli("job", "update", "nb", "--env", "A=1", "--wait", "1s")
+    assert (waited.returncode, "maintenance of n1" in waited.stderr) == (124, True)
+    assert daemon.replica("nb")["state"] == "ready"
+
+
 @pytest.mark.full
 def test_a_failed_update_returns_to_the_old_code_with_the_same_files(daemon):
     ok(

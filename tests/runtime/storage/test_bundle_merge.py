@@ -4,7 +4,11 @@ import os
 
 import pytest
 
-from gpulayer.runtime.storage.bundle_merge import merge
+from gpulayer.runtime.storage import bundle_merge
+
+
+def merge(old, new, work):
+    return bundle_merge.merge(old, new, work, work.with_name("record"), new.name)
 
 
 def write(root, files):
@@ -66,3 +70,14 @@ def test_a_script_that_has_only_become_executable_is_replaced(tmp_path):
     (trees[1] / "run").chmod(0o755)
     merge(*trees)
     assert os.access(trees[2] / "run", os.X_OK)
+
+
+def test_a_rollback_takes_back_only_what_the_update_has_written(tmp_path):
+    first = {"app": "1", "demo": "1"}
+    second = {"app": "2", "demo": "edited", "notes": "mine", "extra": "2"}
+    work = write(tmp_path / "work", {"app": "1", "demo": "edited", "notes": "mine"})
+    for attempt in ("interrupted", "repeated"):
+        (tmp_path / attempt).mkdir()
+        assert merge(write(tmp_path / attempt / "old", first), write(tmp_path / attempt / "b2", second), work) == []
+    assert merge(write(tmp_path / "old", second), write(tmp_path / "b1", first), work) == ["demo"]
+    assert read(work) == {"app": "1", "demo": "edited", "notes": "mine"}
