@@ -494,7 +494,7 @@ class Job:
         """Copy a file or directory from a replica's working directory, also after the job has ended.
 
         If `destination` is a directory, the copy goes into it. The keyword arguments are the options of `job cp`.
-        Returns the number of `files` and `bytes`, and the `skipped` paths.
+        Returns the number of `files` and `bytes`, and the `skipped` paths. The destination `"-"` is standard output.
 
         An interrupted copy continues, also in a later call. `on_transfer` gets the progress several times a second.
         """

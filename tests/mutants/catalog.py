@@ -569,6 +569,22 @@ STORED = "gateway/test_stored_responses.py::"
 BODIES = "gateway/test_large_bodies.py::"
 SERVICES = (
     Mutant(
+        name="stateful-replica-goes-to-any-node",
+        file="model/state/hosts.py",
+        old="for node in (named, own):",
+        new="for node in (named,):",
+        test="core/cluster/test_directories.py::test_a_drain_stops_it_and_it_gets_its_gpu_back_before_the_queue",
+        fails_at="n-b is free",
+    ),
+    Mutant(
+        name="new-bundle-overwrites-a-changed-file",
+        file="runtime/storage/bundle_merge.py",
+        old="return present == _DIRECTORY or present != before",
+        new="return present == _DIRECTORY",
+        test="runtime/storage/test_bundle_merge.py::test_a_rollback_takes_back_only_what_the_update_has_written",
+        fails_at='== ["demo"]',
+    ),
+    Mutant(
         name="other-revision-keeps-the-weights",
         file="wire/api/model_updates.py",
         old="source_of(name) in record.sources",

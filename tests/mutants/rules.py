@@ -31,6 +31,8 @@ DELETION = (
     Rule("core/cluster/retention.py", "core/cluster/test_retention.py"),
     Rule("core/cluster/set_members.py", "core/cluster/test_set_members.py"),
     Rule("core/disk/budget.py", "core/disk"),
+    Rule("core/cluster/directories.py", "core/cluster/test_directories.py"),
+    Rule("runtime/storage/bundle_merge.py", "runtime/storage/test_bundle_merge.py"),
     Rule("core/cluster/left_files.py", "core/cluster/test_left_files.py"),
     Rule("core/disk/left_sandboxes.py", "core/cluster/test_left_files.py"),
     Rule("core/leader/left_files.py", "core/cluster/test_left_files.py"),

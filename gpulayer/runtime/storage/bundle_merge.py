@@ -7,7 +7,7 @@ Each path is compared in three trees: the old bundle, the new bundle and the dir
     old.py       v1           -            v1          removed
     demo.ipynb   v1           v1           edited      stays
     config.json  v1           v2           edited      stays, and is reported
-    notes.md     -            v1           v1          stays, and remains the service's own
+    notes.txt    -            v1           v1          stays, and remains the service's own
 
 The last row needs a record. Otherwise a rollback would take that file for the bundle's, and remove it.
 
