@@ -88,3 +88,14 @@ def test_an_unfinished_upload_is_no_part_of_a_checkpoint(tmp_path):
     (tmp_path / "model").touch()
     with Staging(str(tmp_path), ["key"]), closing(Tree(tmp_path)) as tree:
         assert [entry.path for entry in tree.entries] == [b"model"]
+
+
+def test_a_whole_directory_is_listed_without_what_its_daemon_cannot_read(tmp_path, monkeypatch):
+    for name, mode in (("open", 0o644), ("closed", 0o000)):
+        (tmp_path / name).touch(mode)
+    (tmp_path / "private").mkdir(0o000)
+    ordinary_user = os.geteuid() or 1
+    monkeypatch.setattr(os, "geteuid", lambda: ordinary_user)
+    with closing(Tree(tmp_path, is_directory=True)) as tree:
+        assert ([each.path for each in tree.entries], tree.skipped) == ([b"open"], [b"closed", b"private"])
+    (tmp_path / "private").rmdir()

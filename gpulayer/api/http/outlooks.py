@@ -9,6 +9,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.placement.explainer import Explainer
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.outlook import without_own
+from gpulayer.core.views.stateful import reason_to_await_host
 from gpulayer.model.ids import JobId
 from gpulayer.model.scheduling.outlook import Outlook
 from gpulayer.model.state.cluster import ClusterState, Job
@@ -32,6 +33,8 @@ class Outlooks:
 
     def of(self, state: ClusterState, job: Job, *, may_lag: bool = False) -> Outlook | None:
         """Return a job's outlook. With `may_lag`, it may miss the changes of other jobs in the last OUTLOOK_SECONDS."""
+        if job.spec.stateful and any(reason_to_await_host(job, each, state.nodes) for each in job.wanted):
+            return None  # it waits for its host, and not in the queue
         now = trio.current_time()
         own_facts = _own_facts(job)
         cached = self._cached.get(job.id)

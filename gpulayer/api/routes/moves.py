@@ -42,6 +42,8 @@ async def move(request: Request, body: MoveBody) -> MovedJson:
     node = node_of(request)
     state = node.cluster.state
     job = resolve_job(state, request.path_params["job"])
+    if job.spec.kind == "batch":
+        raise Refused(f"{job.name} is a batch job, and only a stateful service can be moved")
     if not job.spec.stateful:
         hint = f"if its files matter, first run gpulayer job update {job.name} --stateful"
         raise Refused(f"{job.name} is not stateful, so the cluster chooses its nodes", hint=hint)

@@ -134,6 +134,8 @@ class _FoundJob(Struct, frozen=True, kw_only=True):
     workdir: str | None = None
     left: dict[tuple[int, int], str | None] = {}
     """The --workdir of each earlier directory of a service, by replica and attempt."""
+    waiting: dict[int, tuple[int, str]] = {}
+    """By replica: the attempt and the node's name of its latest directory, if no instance works in it."""
 
 
 _Stream = TypeVar("_Stream")
@@ -350,6 +352,12 @@ async def _locate(
     if index is None:
         index = _default_replica(job, source)
     hint = f"see gpulayer job status {job.name}"
+    if wanted is None and index in job.waiting:
+        # During a move, the new attempt's directory is a placeholder: it lacks the files, and the copy replaces it.
+        wanted, host = job.waiting[index]
+        if source is None:
+            message = f"{job.name}.{index} is not running in its directory on {host} now, so that can only be read"
+            raise Refused(message, hint=f"try again when it is ready; {hint}")
     # A replica that was scaled away, or that waits for a node, still has its earlier directories.
     if wanted is not None and (index, wanted) in job.left:
         return await _other_attempt(current, job, AttemptId(ReplicaId(job.id, index), wanted))
@@ -403,6 +411,11 @@ async def _job_from_leader(
         workdir=workdir,
         # Absent before 0.7.0.
         left={(each["replica"], each["attempt"]): each["workdir"] for each in status.get("left_files", ())},
+        waiting={
+            each["replica"]: (each["attempt"], each["node"])
+            for each in status.get("left_files", ())
+            if each["state"] == "waiting"
+        },
     )
 
 

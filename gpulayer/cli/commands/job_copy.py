@@ -31,7 +31,6 @@ _REMOTE = re.compile(r"([^/:.][^/:]*):(.*)", re.DOTALL)
     examples={
         "Copy a directory from a job.": "gpulayer job cp train:checkpoints .",
         "Collect one file from every task of a sweep.": "gpulayer job cp 'sweep.*:result.json' results",
-        "Print a file of a job.": "gpulayer job cp train:metrics.json -",
         "Copy a file into a replica.": "gpulayer job cp config.toml web.1:config.toml",
     }
 )

@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     examples={
         "Move a notebook with its files.": "gpulayer job move notebook gpu2",
         "Start it elsewhere, because its host is gone.": "gpulayer job move notebook --empty",
-    }
+        "Move one of several replicas, and do not wait.": "gpulayer job move db.1 gpu3 --detach",
+    },
+    arguments="JOB [NODE]",
 )
 def job_move(
     job: JobOrReplica,
@@ -46,7 +48,7 @@ def job_move(
     node
         The node to move to. Naming the present node cancels a move that still waits.
     empty
-        Stop at once, and start in an empty directory. The files stay on their node. Without NODE, any node is used.
+        Start again in an empty directory, and leave the files where they are. Without NODE, any node is used.
     """
     if node is None and not empty:
         raise InvalidRequest("the move names no node", hint=f"use gpulayer job move {job} NODE, or --empty")

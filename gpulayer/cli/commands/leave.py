@@ -31,6 +31,7 @@ JOBS_NAMED_MAX = 50
     examples={
         "Leave, after the node has been drained.": "gpulayer leave",
         "Cancel its jobs first.": "gpulayer leave --stop-all",
+        "Give up the files of its stateful services.": "gpulayer leave --abandon-files",
     }
 )
 def leave(*, stop_all: bool = False, abandon_files: bool = False, connection: Connection = LOCAL) -> None:

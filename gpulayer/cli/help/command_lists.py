@@ -27,7 +27,7 @@ VERB_SECTIONS = {
     "job": {
         "Inspect": ("list", "status", "logs", "explain", "events", "url", "endpoints", "wait"),
         "Change": ("cancel", "update", "scale", "restart", "move", "stop", "rollback", "history"),
-        "Enter a replica": ("exec", "shell", "attach", "cp", "port-forward", "ssh-config", "hold", "release"),
+        "Enter a replica": ("exec", "shell", "attach", "cp", "files", "port-forward", "ssh-config", "hold", "release"),
         "After the end": ("rerun", "keep", "prune"),
     },
     "cluster": {

@@ -552,6 +552,7 @@ class ReplicaPrepared(Struct, frozen=True, kw_only=True):
     attempt: int
     set_aside: SetAside | None = None
     kept_files: tuple[str, ...] = ()
+    uncopied_files: tuple[str, ...] = ()
 
 
 class FilesArrived(Struct, frozen=True, kw_only=True):

@@ -64,8 +64,8 @@ def replica_prepared(state: ClusterState, command: ReplicaPrepared) -> Applied:
     if instance.gate != "closed":
         return finish(state, job, ())
     prepared = replace(instance, gate="prepared", awaits_files=False, kept_files=command.kept_files[:KEPT_FILES_MAX])
-    if instance.directory_attempt == instance.attempt:
-        prepared = replace(prepared, inherits=None)  # it has its copy, and no longer needs the source
+    if instance.awaits_copy:  # it has its copy now, and no longer needs the source
+        prepared = replace(prepared, inherits=None, uncopied_files=command.uncopied_files[:KEPT_FILES_MAX])
     replica = replace(with_instance(replica, prepared), next_start=None)
     if job.spec.checkpoint is not None:
         sandbox = Saved(node=instance.node, attempt=instance.attempt, at_utc=state.time_utc)

@@ -41,13 +41,13 @@ def held_directories(job: Job, replica: Replica) -> dict[int, Directory]:
     """Return the directories that a replica uses, or will start with, by their attempts."""
     found = [replica.directory, None if replica.next_start is None else replica.next_start.source]
     for instance in replica.instances:
-        found += [instance.inherits, directory_of(job, instance)]
+        found += [instance.inherits, None if instance.awaits_copy else directory_of(job, instance)]
     return {each.attempt: each for each in found if each is not None}
 
 
 def lost_directories(job: Job, replica: Replica) -> dict[int, Directory]:
     """Return the directories of the instances on lost nodes. Such an instance may still be running."""
-    return {instance.directory_attempt: directory_of(job, instance) for instance in replica.lost}
+    return {each.directory_attempt: directory_of(job, each) for each in replica.lost if not each.awaits_copy}
 
 
 def copy_command(job: Job, index: int, attempt: int) -> str:

@@ -28,7 +28,8 @@ def refusal_of(state: ClusterState, spec: JobSpec, owner: str, node: Node) -> Re
     if (nodes := _nodes_beside_its_jobs(state, spec, owner)) and node.id not in nodes:
         return NotPlaceable(node=node.name, reason="a job that uses this model needs its room")
     if (hosts := hosts_of_its_files(state, spec, owner)) and node.id not in hosts:
-        return PinnedElsewhere(node=node.name, pinned=" or ".join(sorted(state.nodes[id].name for id in hosts)))
+        names = " or ".join(sorted(state.nodes[id].name for id in hosts))
+        return PinnedElsewhere(node=node.name, pinned=names, has_files=True)
     return None
 
 

@@ -97,6 +97,8 @@ class PinnedElsewhere(Struct, frozen=True, kw_only=True):
 
     node: str
     pinned: str
+    has_files: bool = False
+    """It is stateful, and no option has chosen that node."""
 
 
 class NotChosen(Struct, frozen=True, kw_only=True):
@@ -399,3 +401,7 @@ def over_quota(refusals: Iterable[Refusal]) -> OverQuota | None:
 
 def pinned_node(refusals: Iterable[Refusal]) -> str:
     return next((refusal.pinned for refusal in refusals if isinstance(refusal, PinnedElsewhere)), "")
+
+
+def is_bound_by_files(refusals: Iterable[Refusal]) -> bool:
+    return any(isinstance(refusal, PinnedElsewhere) and refusal.has_files for refusal in refusals)

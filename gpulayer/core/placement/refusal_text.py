@@ -48,6 +48,7 @@ from gpulayer.core.placement.refusal import (
     WrongVendor,
     WrongVersion,
     code_of,
+    is_bound_by_files,
     is_permanent,
     over_quota,
     pinned_node,
@@ -107,6 +108,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             if refusal.charged_models:
                 in_use += f" (including {', '.join(refusal.charged_models)}, kept loaded by --uses)"
             return f"the {what} of {owner} is {shown(quota)}: {in_use}, {reserved}{shown(needed)} more needed"
+        case PinnedElsewhere(pinned=pinned, has_files=True):
+            return f"{where} skipped: the service is stateful, and bound to {pinned}"
         case PinnedElsewhere(pinned=pinned):
             return f"{where} skipped: the job is pinned to {pinned}"
         case NotChosen(lacks_origin=True):
@@ -233,7 +236,8 @@ def summary(refusals: Iterable[Refusal]) -> str:
         there = [refusal for refusal in refusals if not isinstance(refusal, PinnedElsewhere)]
         if not there:
             return f"the job is pinned to {pinned}, which is not in the cluster"
-        return f"the job is pinned to {pinned}: " + "; ".join(map(explain, there))
+        subject = "the stateful service is bound" if is_bound_by_files(refusals) else "the job is pinned"
+        return f"{subject} to {pinned}: " + "; ".join(map(explain, there))
     grouped: dict[object, list[Refusal]] = {}
     for refusal in refusals:
         kind: type = type(refusal)

@@ -33,6 +33,7 @@ from gpulayer.core.placement.refusal import (
     TooManyGpus,
     UnhealthyDevices,
     WrongModel,
+    is_bound_by_files,
     is_permanent,
     over_quota,
     pinned_node,
@@ -162,6 +163,8 @@ def _hint_for_too_few_nodes(refusals: Iterable[Refusal], *, is_pinned: bool) -> 
 
 def _never_fits_hint(refusals: Sequence[Refusal]) -> str:
     """Return a hint that suggests a correction, or a request that some node could satisfy."""
+    if is_bound_by_files(refusals):
+        return "request less, or move it and its files to another node with `gpulayer job move TASK NODE`"
     if pinned := pinned_node(refusals):
         if _all_are(PinnedElsewhere, refusals):
             return f"join a node named {pinned}, or change --node"

@@ -69,12 +69,8 @@ def _of_replica(job: Job, replica: Replica, node_names: Mapping[NodeId, str]) ->
         )
 
     held = held_directories(job, replica)
-    in_use = {instance.directory_attempt for instance in replica.instances}
-    for attempt, directory in sorted(held.items(), reverse=True):
-        if attempt in in_use or not (job.is_live or replica.retired):
-            yield view(directory, "current")
-        else:
-            yield view(directory, "waiting" if job.is_live else "released")
+    for _, directory in sorted(held.items(), reverse=True):
+        yield view(directory, _state_of_held(job, replica, directory))
     for attempt, directory in sorted(lost_directories(job, replica).items(), reverse=True):
         if attempt not in held:
             yield view(directory, "lost")
@@ -82,3 +78,17 @@ def _of_replica(job: Job, replica: Replica, node_names: Mapping[NodeId, str]) ->
         if files.state != "discarded":
             state = files.state if job.is_live else "released"
             yield view(files.directory, state, files)
+
+
+def _state_of_held(job: Job, replica: Replica, directory: Directory) -> DirectoryState:
+    is_latest = replica.directory is not None and replica.directory.attempt == directory.attempt
+    # The replica's newest attempt is then on another node, and lacks these files. That also holds after a cancellation.
+    is_being_replaced = replica.next_start is not None and replica.last_node != directory.node
+    if is_latest and is_being_replaced:
+        return "waiting"
+    is_in_use = any(instance.directory_attempt == directory.attempt for instance in replica.instances)
+    if is_in_use or (is_latest and not job.is_live and not replica.retired):
+        return "current"
+    if not job.is_live:
+        return "released"
+    return "waiting" if is_latest else "kept"

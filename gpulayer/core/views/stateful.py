@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from gpulayer.core.cluster.shutdowns import stateful_wait_seconds
 from gpulayer.model.ids import NodeId
+from gpulayer.model.jobs.directories import missing_files_texts
 from gpulayer.model.jobs.replica import Assignment, Reason
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.state.cluster import Job, Replica
@@ -77,11 +78,12 @@ def warning_of_move(job: Job, replica: Replica, nodes: Mapping[NodeId, Node], la
 
 
 def warning_of_kept_files(job: Job, instance: Assignment) -> Reason | None:
-    if not instance.kept_files:
+    if not (texts := missing_files_texts(instance.kept_files, instance.uncopied_files)):
         return None
-    names = ", ".join(map(repr, instance.kept_files))
-    return Reason(
-        code="files_kept",
-        text=f"its bundle has not replaced {names}, which the service had changed",
-        hint=f"to use the bundle's version, run `gpulayer job cp FILE {job.name}.{instance.replica.index}:FILE`",
-    )
+    name = f"{job.name}.{instance.replica.index}"
+    hint = f"they are in its earlier directory; see `gpulayer job files {name}`"
+    if instance.kept_files:
+        hint = (
+            f"to use the bundle's version, run `gpulayer job cp FILE {name}:FILE`; this warning stays until an update"
+        )
+    return Reason(code="files_kept", text="; ".join(texts), hint=hint)

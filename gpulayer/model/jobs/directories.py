@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec import Struct
 
 from gpulayer.model.ids import NodeId
 
-# How many of the files that an update has not replaced are named to the user.
+# How many of the files that an update has not replaced, or a move has left out, are named to the user.
 KEPT_FILES_MAX = 10
 
 
@@ -29,3 +31,14 @@ class NextStart(Struct, frozen=True, kw_only=True):
     """None for the node that the replica would get anyway."""
     source: Directory | None = None
     """None for an empty directory."""
+
+
+def missing_files_texts(kept: Sequence[str], uncopied: Sequence[str]) -> list[str]:
+    """Describe the files that a bundle has not replaced, and those that a move has left out."""
+    texts = []
+    if kept:
+        texts.append(f"its bundle has not replaced {', '.join(map(repr, kept))}, which the service had changed")
+    if uncopied:
+        kinds = "virtual environments, sockets, pipes and unreadable files"
+        texts.append(f"the move has left out {', '.join(map(repr, uncopied))}; {kinds} are not copied")
+    return texts

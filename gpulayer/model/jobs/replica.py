@@ -335,10 +335,17 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """The directory that it starts with. It works in one on its own node, and copies one from another node."""
     kept_files: tuple[str, ...] = ()
     """Files of its bundle that were not applied to that directory, because the service had changed them."""
+    uncopied_files: tuple[str, ...] = ()
+    """What the copy of that directory from another node has left out."""
     lost_at_utc: float = 0.0
     """For a service's instance in `Replica.lost`: when it was declared lost."""
     has_returned_soon: bool = False
     """It was lost only briefly, so its files count for more than its replacement's (returned_copies.py)."""
+
+    @property
+    def awaits_copy(self) -> bool:
+        """Whether its own directory is only a placeholder, which a copy from another node will replace."""
+        return self.inherits is not None and self.inherits.node != self.node and self.gate != "open"
 
     @property
     def directory_attempt(self) -> int:

@@ -397,7 +397,7 @@ _ROWS: tuple[Feature, ...] = (
         formats=(
             *("Replica.directory", "Replica.next_start", "Assignment.inherits", "RestartWithFiles"),
             *("Assignment.lost_at_utc", "Assignment.has_returned_soon", "Assignment.kept_files"),
-            "ReplicaPrepared.kept_files",
+            *("ReplicaPrepared.kept_files", "ReplicaPrepared.uncopied_files", "Assignment.uncopied_files"),
         ),
     ),
     Feature(level=6, name="attempts that share a directory", formats=("Job.overlaps", "Replica.unstarted_attempts")),

@@ -23,6 +23,7 @@ from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.node.disk import records
 from gpulayer.runtime.process.inherited_directories import is_handed_on
+from gpulayer.runtime.process.placed_files import has_been_used
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.storage.own_files import own_files
 
@@ -150,6 +151,7 @@ def _has_own_files(sandbox: Path, workdir: str | None, is_stateful: bool) -> boo
     if not is_stateful:
         return own_files(sandbox, workdir) != "none"
     try:
-        return workdir is not None or bool(os.listdir(sandbox / "work"))
+        # The target of a move that was called off has at most a bundle and a setup.
+        return has_been_used(sandbox) and (workdir is not None or bool(os.listdir(sandbox / "work")))
     except OSError:
         return True

@@ -36,7 +36,9 @@ async def copy_directory(
         )
 
         async def fill() -> CheckpointOffer:
-            async with sources.opened(replica, Saved(node=source.node, attempt=source.attempt)) as opened:
+            async with sources.opened(
+                replica, Saved(node=source.node, attempt=source.attempt), patience_seconds=0
+            ) as opened:
                 await opened.fill(tree, opened.offer.entries)
                 return opened.offer
 

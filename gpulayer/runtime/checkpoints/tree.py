@@ -98,6 +98,9 @@ class Tree:
                 raise OSError(errno.EFBIG, f"it has more than {self._entries_max} entries or {DEPTH_MAX} levels")
             path = f"{directory}/{name}" if directory else name
             stored_path = os.fsencode(path)
+            if self._is_directory and not _is_readable(status):
+                self.skipped.append(stored_path)
+                continue
             if stat.S_ISREG(status.st_mode):
                 self._add_file(stored_path, status)
                 continue
@@ -231,6 +234,17 @@ def _in_memory(content: bytes, entry: CheckpointEntry) -> int:
         return os.dup(file.fileno())
 
 
+def _is_readable(status: os.stat_result) -> bool:
+    """A daemon that is not root cannot read what a job has closed, or what a container has written as another user."""
+    needed = 0o5 if stat.S_ISDIR(status.st_mode) else 0o4
+    own = os.geteuid()
+    if status.st_uid == own:
+        needed <<= 6
+    elif status.st_gid == os.getegid():
+        needed <<= 3
+    return own == 0 or status.st_mode & needed == needed
+
+
 def _is_unchanged(fd: int, entry: CheckpointEntry) -> bool:
     found = os.fstat(fd)
     is_same = (found.st_size, found.st_mtime_ns) == (entry.size, entry.mtime_ns)
@@ -337,6 +351,8 @@ class NewTree:
         """Make the tree durable under a name that does not exist."""
         for each in self._entries:
             if each.kind == "directory":
+                if self._is_directory:  # the daemon's umask has closed it
+                    os.chmod(each.path, each.mode & 0o777 | 0o700, dir_fd=self._fd)
                 os.utime(each.path, ns=(each.mtime_ns, each.mtime_ns), dir_fd=self._fd)
         self._give(b".")
         self._sync()

@@ -8,10 +8,13 @@ The markers describe the working directory, so they are in the sandbox that hold
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from gpulayer.files.atomic import atomic_write
+from gpulayer.model.jobs.directories import KEPT_FILES_MAX
 from gpulayer.runtime.process.adoption import is_setup
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.inherited_directories import holder_of
@@ -19,6 +22,8 @@ from gpulayer.shim import notes
 from gpulayer.shim.results import sync_tree
 
 _USED = "used"
+# The files that a bundle has not replaced, and those that a copy has left out. A later run reports them at its gate.
+KEPT, UNCOPIED = "bundle.kept", "copied.skipped"
 
 
 def is_placed(context: AttemptContext, marker: str, version: str = "") -> bool:
@@ -52,6 +57,18 @@ def note_used(sandbox: Path) -> None:
 def has_been_used(holder: Path) -> bool:
     """Return whether anything but a bundle and a setup may have written to the directory."""
     return (holder / _USED).exists() or any(not is_setup(run.marker) for run in notes.read_all(f"{holder}/runs"))
+
+
+def save_names(sandbox: Path, kind: str, paths: Sequence[str]) -> None:
+    """Raises OSError."""
+    shown = [path.encode(errors="replace").decode()[-120:] for path in paths[:KEPT_FILES_MAX]]
+    atomic_write(sandbox / kind, json.dumps(shown).encode())
+
+
+def saved_names(sandbox: Path, kind: str) -> tuple[str, ...]:
+    with suppress(OSError, ValueError):
+        return tuple(json.loads((sandbox / kind).read_bytes()))
+    return ()
 
 
 def _is_service(context: AttemptContext) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -11,13 +10,11 @@ from pathlib import Path
 import trio
 
 from gpulayer.core.replica.messages import StartDelayed
-from gpulayer.files.atomic import atomic_write
 from gpulayer.model.errors import GpulayerError, StorageFailed, Unreachable
-from gpulayer.model.jobs.directories import KEPT_FILES_MAX
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.inherited_directories import holder_of
-from gpulayer.runtime.process.placed_files import is_placed, mark_placed, placed_version
+from gpulayer.runtime.process.placed_files import KEPT, is_placed, mark_placed, placed_version, save_names
 from gpulayer.runtime.process.sandbox_account import give_tree
 from gpulayer.runtime.storage.bundle_merge import merge
 from gpulayer.runtime.storage.removal import remove_tree
@@ -26,15 +23,6 @@ from gpulayer.runtime.storage.removal import remove_tree
 UNAVAILABLE_SECONDS_MAX = 60.0
 RETRY_SECONDS = 2.0
 _MARKER = "bundle.done"
-_KEPT = "bundle.kept"
-
-
-def kept_files(sandbox: Path) -> tuple[str, ...]:
-    """Return some of the files that the attempt's bundle has not replaced, because the service had changed them."""
-    with suppress(OSError, ValueError):
-        paths = json.loads((sandbox / _KEPT).read_bytes())
-        return tuple(path.encode(errors="replace").decode()[-120:] for path in paths)
-    return ()
 
 
 def _make_empty(*directories: Path) -> None:
@@ -95,7 +83,7 @@ class RunBundle:
     def _apply(self, old: Path, new: Path, digest: str) -> None:
         give_tree(new, self._context.runs_as.account)
         kept = merge(old, new, self._work.resolve(), holder_of(self._context.directory) / "bundle.own", digest)
-        atomic_write(self._context.directory / _KEPT, json.dumps(kept[:KEPT_FILES_MAX]).encode())
+        save_names(self._context.directory, KEPT, kept)
 
     def _is_unpacked(self, digest: str) -> bool:
         with suppress(OSError):

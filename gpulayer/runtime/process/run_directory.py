@@ -21,15 +21,15 @@ from gpulayer.model.jobs.setup_cache import is_cached
 from gpulayer.runtime.checkpoints.directories import copy_directory
 from gpulayer.runtime.checkpoints.restore import Restorer
 from gpulayer.runtime.checkpoints.sources import Unusable
+from gpulayer.runtime.checkpoints.transfer import BUSY
 from gpulayer.runtime.process.attempt_context import AttemptContext
-from gpulayer.runtime.process.placed_files import has_been_used, is_placed, mark_placed
+from gpulayer.runtime.process.placed_files import UNCOPIED, has_been_used, is_placed, mark_placed, save_names
 from gpulayer.runtime.process.run_bundle import RETRY_SECONDS
 from gpulayer.runtime.storage.own_files import note_first_ready
 from gpulayer.runtime.storage.removal import remove_tree
 
 POLL_SECONDS = 0.2
 _COPIED = "copied.done"
-_SKIPPED_NAMED_MAX = 5
 
 
 def holder_for(order: Order) -> AttemptId | None:
@@ -121,12 +121,12 @@ async def _copy(
             why = _unavailable(order, f"cannot get its files from {node}: {error}")
             if error.is_permanent:
                 return why
+            if str(error) == BUSY:
+                why = Reason(code="fetching", text=f"waiting until its earlier instance on {node} has stopped")
         context.emit(StartDelayed(run=run, reason=why))
-        await trio.sleep(RETRY_SECONDS)
+        await trio.sleep(POLL_SECONDS if why.code == "fetching" else RETRY_SECONDS)
     notes.append(f"starting with the files of attempt {source.attempt}, copied from {node}")
-    if skipped:
-        names = ", ".join(repr(os.fsdecode(each)) for each in skipped[:_SKIPPED_NAMED_MAX])
-        notes.append(f"warning: {names} stayed on {node}; virtual environments, sockets and pipes are not copied")
+    await trio.to_thread.run_sync(save_names, context.directory, UNCOPIED, list(map(os.fsdecode, skipped)))
     return None
 
 

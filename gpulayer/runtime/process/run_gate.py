@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import math
 from functools import partial
+from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaPrepared
 from gpulayer.core.replica.messages import Order, StartDelayed
+from gpulayer.model.jobs.directories import missing_files_texts
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.runtime.checkpoints.restore import Report
 from gpulayer.runtime.process.attempt_context import AttemptContext
-from gpulayer.runtime.process.run_bundle import kept_files
+from gpulayer.runtime.process.placed_files import KEPT, UNCOPIED, saved_names
 
 REPORT_AGAIN_SECONDS = 2.0
 # The pause grows from the time of a commit to that of a slow peer's setup.
@@ -44,14 +47,11 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     if order.assignment.gang is not None:
         waiting = Reason(code="waiting_for_ranks", text="prepared; waiting for the other ranks")
         context.emit(StartDelayed(run=run, reason=waiting))
-    kept = await trio.to_thread.run_sync(kept_files, context.directory) if order.assignment.inherits else ()
-    if kept:
-        notes.append(
-            f"warning: the bundle has not replaced {', '.join(map(repr, kept))}, which the service had changed"
-        )
     prepared = ReplicaPrepared(
-        job=id.replica.job, replica=id.replica.index, attempt=id.attempt, set_aside=restored.set_aside, kept_files=kept
+        job=id.replica.job, replica=id.replica.index, attempt=id.attempt, set_aside=restored.set_aside
     )
+    if order.assignment.inherits is not None:
+        prepared = await trio.to_thread.run_sync(_with_missing_files, context.directory, prepared, notes)
     pause = POLL_SECONDS[0]
     report_at = 0.0
     limit = order.spec.start_timeout_seconds
@@ -67,3 +67,11 @@ async def _pass(context: AttemptContext, order: Order, run: int, notes: list[str
     if services.checkpoints is not None:
         await services.checkpoints.remove_superseded(order)
     return None
+
+
+def _with_missing_files(sandbox: Path, prepared: ReplicaPrepared, notes: list[str]) -> ReplicaPrepared:
+    """Report how an inherited directory differs from what its owner may expect. Blocks."""
+    kept = saved_names(sandbox, KEPT)
+    uncopied = saved_names(sandbox, UNCOPIED)
+    notes += [f"warning: {text}" for text in missing_files_texts(kept, uncopied)]
+    return replace(prepared, kept_files=kept, uncopied_files=uncopied)

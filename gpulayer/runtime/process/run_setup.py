@@ -17,7 +17,7 @@ from gpulayer.model.jobs.setup_cache import CACHE_VARIABLE, is_cached
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.inherited_directories import holder_of
 from gpulayer.runtime.process.kept_access import directory_key, give_to_job, owner_of
-from gpulayer.runtime.process.placed_files import has_been_used, note_used
+from gpulayer.runtime.process.placed_files import has_been_used
 from gpulayer.runtime.process.sandboxes import attempt_id, has_exited_well
 from gpulayer.runtime.storage.setup_cache import is_done, lock_files
 
@@ -31,8 +31,6 @@ async def prepare_setup(context: AttemptContext, effect: StartRun, order: Order,
     """Choose the attempt's build before its setup, and publish it before its command. Raises OSError."""
     cache = context.services.sandboxes.setups
     if not is_cached(order.spec.setup):
-        if order.spec.setup is not None and order.assignment.inherits is not None and not effect.is_setup:
-            await trio.to_thread.run_sync(note_used, context.directory)
         return None
     if not effect.is_setup:
         await trio.to_thread.run_sync(cache.finish, context.directory)

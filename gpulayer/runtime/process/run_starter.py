@@ -203,6 +203,8 @@ class RunStarter:
             return failure
         if not effect.is_setup and (failure := await self._pass_gate(effect.run, order)):
             return StartRefused(run=effect.run, reason=failure) if failure.code in REFUSALS else failure
+        if not effect.is_setup and holder_for(order) is not None:
+            await trio.to_thread.run_sync(note_used, context.directory)
         for text in await claim_cache(context, effect, order, image_id):
             await self._notes.write(link, text)
         has_image_user = image is not None and not image.runs_as_root

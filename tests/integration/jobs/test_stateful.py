@@ -70,7 +70,7 @@ def test_a_stateful_service_keeps_its_files_through_a_drain_an_update_and_a_move
     assert "has not replaced 'config'" in updated.stderr
     assert run(n1, "cat notebook app config; ls old || echo gone").split() == ["mine", "2", "edited", "gone"]
 
-    ok(n1, "job", "move", "nb", "n1")
+    assert "left out 'env'" in ok(n1, "job", "move", "nb", "n1").stderr
     assert n1.replica("nb")["node"] == "n1"
     assert run(n1, "cat notebook app config; readlink data; wc -l < starts").split() == [
         "mine",
@@ -79,7 +79,6 @@ def test_a_stateful_service_keeps_its_files_through_a_drain_an_update_and_a_move
         "/data",
         "4",
     ]
-    assert "'env' stayed on n2" in ok(n1, "job", "logs", "nb").stdout + ok(n1, "job", "logs", "nb").stderr
 
 
 def test_the_command_in_the_status_puts_back_the_files_that_an_update_has_left(daemon):
@@ -187,6 +186,29 @@ def test_a_move_has_the_last_save_of_a_child_process_and_an_environment_for_its_
     wait_for(lambda: "up" in run(n1, "ls"))
     ok(n1, "job", "move", "nb", "n1" if n1.replica("nb")["node"] == "n2" else "n2")
     assert run(n1, 'ls saved; test "$(cat env/path)" = "$PWD" && echo same').split() == ["saved", "same"]
+
+
+@pytest.mark.full
+def test_job_cp_never_uses_the_placeholder_of_a_move(cluster):
+    n1 = cluster(2)[1]
+    ok(n1, "node", "cordon", "n2")
+    submit(n1, "--stateful", "--setup", 'test "$GPULAYER_NODE" = n1 || sleep 300')
+    ok(n1, "node", "uncordon", "n2")
+    run(n1, "echo mine > notebook")
+
+    def fetched():
+        return ok(n1, "job", "cp", "nb:notebook", "-").stdout
+
+    ok(n1, "job", "scale", "nb", "0")
+    wait_for(lambda: n1.job("nb")["left_files"])
+    assert fetched() == "mine\n"
+    ok(n1, "job", "scale", "nb", "1")
+    ok(n1, "job", "move", "nb", "n2", "--detach")
+    n1.wait_replica("nb", lambda each: (each["node"], (each["reason"] or {}).get("code")) == ("n2", "setting_up"))
+    upload = n1.cli("job", "cp", "gpulayer.toml", "nb:new")
+    assert (upload.returncode, "can only be read" in upload.stderr, fetched()) == (5, True, "mine\n")
+    n1.cancel("nb")
+    assert (fetched(), [each["attempt"] for each in n1.job("nb")["left_files"]]) == ("mine\n", [1])
 
 
 @pytest.mark.full
