@@ -8,6 +8,7 @@ from gpulayer.model.errors import Refused
 from gpulayer.runtime.process.reused_directories import ReusedDirectories
 from gpulayer.runtime.storage.bundle_unpack import unpack
 from gpulayer.runtime.storage.chunk_store import ChunkStore
+from gpulayer.runtime.storage.transfers import Transfers
 from tests.files.bundles import pack, stored, tree
 from tests.files.copying import copy
 
@@ -32,7 +33,7 @@ def test_pruning_removes_read_only_directories_and_follows_no_link(tmp_path):
     (work / "cache/link").symlink_to(outside)
     for directory, mode in ((work / "cache/module", 0), (work / "cache", 0o555), (outside, 0o555)):
         directory.chmod(mode)
-    ReusedDirectories(tmp_path).remove_unowned()
+    ReusedDirectories(tmp_path, Transfers(str)).remove_unowned()
     assert not work.parent.exists()
     assert (outside / "file").exists()
     assert outside.stat().st_mode & 0o777 == 0o555

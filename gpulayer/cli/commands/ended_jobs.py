@@ -159,7 +159,8 @@ def job_prune(
     )
     response: Any = send(client, replace(call, read=lambda whole: whole))
     removed = call.read(response)
-    _note_staying(response.get("staying", []))  # absent before 0.7.0
+    if "staying" in response:  # absent before 0.7.0
+        _note_staying(response["staying"])
     if json:
         print_json(removed)
     else:
