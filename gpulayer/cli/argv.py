@@ -36,6 +36,8 @@ SUBMIT_FLAGS = frozenset(
         "--movable",
         "--stateful",
         # End of the generated lines.
+        "--snapshot",
+        "--no-snapshot",
         "--detach",
         "--dry-run",
         "--json",

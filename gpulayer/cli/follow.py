@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from gpulayer.cli.arrays import ArrayProgress
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
+from gpulayer.cli.job_warnings import warning_lines
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
-from gpulayer.cli.overlaps import overlap_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
 from gpulayer.cli.render import exit_text, note, print_json, print_line, reason_code, reason_sentence
 from gpulayer.cli.set_aside import set_aside_lines
@@ -294,7 +294,7 @@ def until_ended(
                 has_succeeded = status["state"] == "succeeded"
                 # A local run reports its files itself.
                 names = new_files(job) if has_succeeded and not in_foreground else []
-                warnings = [*overlap_lines(status), *set_aside_lines(status)]
+                warnings = [*warning_lines(status), *set_aside_lines(status)]
                 output.close(message_follows=bool(names or warnings) or not has_succeeded)
                 for line in warnings:
                     note(f"gpulayer: {line}")

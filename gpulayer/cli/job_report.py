@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final
 
 from gpulayer.cli.arrays import progress_text
 from gpulayer.cli.commands.job_keep import results_lines
+from gpulayer.cli.job_warnings import warning_lines
 from gpulayer.cli.left_files import left_files_lines
 from gpulayer.cli.outlook import job_names, outlook_lines, start_by_text
-from gpulayer.cli.overlaps import overlap_lines
 from gpulayer.cli.render import ago, exit_text, job_state, pairs, print_line, reason_code, reason_text, utc
 from gpulayer.cli.set_aside import set_aside_lines
 from gpulayer.client.waits import ENDED_STATES
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import (
         AutoscalingJson,
         CheckResult,
+        JobCode,
         JobGateway,
         JobStatusJson,
         ReasonJson,
@@ -74,16 +75,33 @@ def _print_submission(found: JobStatusJson) -> None:
     if image := found.get("image"):  # absent from a 0.1.0 daemon's response
         digest = f" ({image['digest'].rpartition('@')[2][:19]})" if image["digest"] else ""
         print_line(f"image: {image['reference'] + digest}")
-    if git := found.get("git"):
+    code = origin.get("code") if (origin := found.get("origin")) else None  # absent before 0.7.0
+    if code:
+        print_line(f"code: {_code_text(code)}")
+    elif git := found.get("git"):
         dirty = " (dirty)" if git["dirty"] else ""
         print_line(f"git: {git['commit'][:12]}{dirty}")
     if workdir := found.get("workdir"):
         print_line(f"directory: {workdir}")
     if found["command"]:
         print_line(f"command: {shlex.join(found['command'])}")
+    if code and code["program"]:
+        print_line(f"program: {code['program']}")
     ended_text = f", ended {ago(found['ended_at_utc'])} ago" if found["ended_at_utc"] else ""
     by = f" by {found['owner']}" if found.get("owner") else ""
     print_line(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text}){by}")
+
+
+def _code_text(code: JobCode) -> str:
+    digest = (code["changes"] or "")[:12]
+    if code["basis"] == "unknown":
+        text = "unknown"
+    elif code["basis"] == "files":
+        text = f"not in Git; the files of its command have the digest {digest}" if digest else "not in Git"
+    else:
+        text = f"commit {code['commit'][:12]}" if code["commit"] else "no commit yet"
+        text += f", with uncommitted changes {digest}" if digest else ""
+    return f"a snapshot; {text}" if code["snapshot"] else text
 
 
 def _print_work_done(found: JobStatusJson) -> None:
@@ -100,7 +118,7 @@ def _print_work_done(found: JobStatusJson) -> None:
             print_line(f"  its files: {command}")
     for line in (*_other_attempts_lines(found), *left_files_lines(found)):
         print_line(line)
-    for line in (*overlap_lines(found), *set_aside_lines(found)):
+    for line in (*warning_lines(found), *set_aside_lines(found)):
         print_line(line)
 
 

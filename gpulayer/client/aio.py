@@ -253,15 +253,21 @@ class Client:
                 pause_seconds = retries.pause_after(error)
             await anyio.sleep(pause_seconds)
 
-    async def run(self, request: JobRequest, *, begin: datetime | str | None = None) -> Job:
+    async def run(
+        self, request: JobRequest, *, begin: datetime | str | None = None, snapshot: bool | None = None
+    ) -> Job:
         """Queue a batch job with this process's directory, variables and account, as `gpulayer run --detach` does.
 
         It gets the `gpus` that the request names, and its `checkpoint` stays in place. Raises Refused if no node sees
         the directory, or if the job would run under another account.
+
+        With `snapshot`, it runs in a copy of the project. By default, the project's pyproject.toml decides that.
         """
         from gpulayer.client.origin import run_here
 
-        response = await anyio.to_thread.run_sync(run_here, self._transport.blocking(), request, begin, self.on_upload)
+        response = await anyio.to_thread.run_sync(
+            run_here, self._transport.blocking(), request, begin, self.on_upload, snapshot
+        )
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
 
@@ -431,6 +437,8 @@ class Job:
         *,
         bundle: str | os.PathLike[str] | None = None,
         resume: bool = False,
+        recorded_variables: bool = False,
+        current_code: bool = False,
         **resources: Any,
     ) -> Job:
         """Submit this ended job again, and return the new job. Raises Refused if it has not ended.
@@ -438,9 +446,18 @@ class Job:
         With `failed`, an array runs only the tasks that did not succeed. `bundle` is a directory with new code.
         With `resume`, those tasks, or the job's replicas, start with their checkpoints. Raises Refused if one is gone.
         `resources` replace `gpus`, `gpu_model`, `gpu_memory`, `memory`, `memory_limit` or `timeout_seconds`.
-        A job from `run` gets this process's variables.
+
+        A job from `run` gets this process's variables, or with `recorded_variables` those of this job. A snapshot has
+        both its variables and its code again, unless you give `current_code`. A difference raises a UserWarning.
         """
-        response = await self.rerun_document(failed, bundle=bundle, resume=resume, **resources)
+        response = await self.rerun_document(
+            failed,
+            bundle=bundle,
+            resume=resume,
+            recorded_variables=recorded_variables,
+            current_code=current_code,
+            **resources,
+        )
         calls.warn_if_blocked(response)
         return Job(self._client, response["id"], response["name"])
 
@@ -451,19 +468,26 @@ class Job:
         *,
         bundle: str | os.PathLike[str] | None = None,
         resume: bool = False,
+        recorded_variables: bool = False,
+        current_code: bool = False,
         **resources: Any,
     ) -> RerunJobJson:
         """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
         call = job_calls.rerun_document(self, failed, bundle=bundle, resume=resume, **resources)
+        if recorded_variables or current_code:
+            from gpulayer.client.origin import require_run
+
+            require_run(await self.status())
         try:
             return await self._call(call)
         except Refused as error:
             if error.code != NEEDS_ORIGIN:
                 raise
-        from gpulayer.client.origin import earlier_run, rerun
+        from gpulayer.client.run_again import Choices, rerun_with_warnings
 
+        choices = Choices(recorded_variables, current_code)
         transport = self._client._transport.blocking()
-        return await anyio.to_thread.run_sync(lambda: rerun(transport, call, earlier_run(transport, self.id)))
+        return await anyio.to_thread.run_sync(rerun_with_warnings, transport, call, self.id, choices)
 
     async def exec(
         self,

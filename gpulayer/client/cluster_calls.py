@@ -111,7 +111,7 @@ def prune(
     narrow the selection. Raises Refused if a named job is live. A job whose files a live job needs stays.
 
     `free` also deletes their files, and those of jobs that were pruned earlier. It takes only your own jobs, unless you
-    give ids or an `owner`, and none whose files another job needs.
+    give ids or an `owner`, and none whose files another job needs. It also deletes your snapshots on this machine.
     """
     from gpulayer.wire.options.arguments import job_names
 
@@ -119,15 +119,24 @@ def prune(
     body: dict[str, object] = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
     body |= {} if owner is None else {"owner": owner}
     body |= {"free": True} if free else {}
-    return Call(method="POST", path="/v1/prune", body=body, read=_pruned_jobs)
+
+    def read(response: Any) -> list[PrunedJobJson]:
+        from gpulayer.client.pruned_runs import clean_up
+
+        pruned = pruned_jobs(response)
+        if not dry_run:
+            clean_up(pruned, free=free)
+        return pruned
+
+    return Call(method="POST", path="/v1/prune", body=body, read=read)
 
 
-def _pruned_jobs(response: Any) -> list[PrunedJobJson]:
+def pruned_jobs(response: Any) -> list[PrunedJobJson]:
     if "details" in response:
         return array(response["details"])
     # A leader before release 0.6.0 reports no more than this.
     return [
-        {"id": job["id"], "name": job["name"], "owner": None, "files": [], "unanswered": []}
+        {"id": job["id"], "name": job["name"], "owner": None, "files": [], "unanswered": [], "snapshot": None}
         for job in array(response["jobs"])
     ]
 

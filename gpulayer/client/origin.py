@@ -1,6 +1,7 @@
 """Submit a job that runs in this process's directory, with its variables and under its account. Blocks.
 
 find_nodes   which nodes see the directory, and have the program and the account
+_prepared    the code is recorded, or copied to a snapshot
 store_shell  the variables go to those nodes, and to no other
 submit       the job names only their id
 """
@@ -13,16 +14,17 @@ import time
 from binascii import b2a_base64
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from gpulayer.client import calls
-from gpulayer.client.calls import Call
 from gpulayer.client.programs import files_to_execute
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.transport import Transport
-from gpulayer.model.errors import InvalidRequest, Refused, Unreachable
+from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
+from gpulayer.model.jobs.code import Code
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.origin import MARKER_PREFIX, VARIABLES_BYTES_MAX
 from gpulayer.model.jobs.shell_variables import passed_on
@@ -32,15 +34,18 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from gpulayer.client.bundle_source import UploadProgress
-    from gpulayer.wire.api.origins import SurveyedJson, SurveyedNode
+    from gpulayer.client.run_code import Prepared
+    from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.origins import StoredOriginJson, SurveyedJson, SurveyedNode
     from gpulayer.wire.api.responses.explain import DryRunJson
-    from gpulayer.wire.api.responses.job_actions import RerunJobJson, SubmittedJson
+    from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
 # The codes of the two refusals.
 OTHER_ACCOUNT = "other_account"
 NOT_SHARED = "directory_not_shared"
 _SHIP_IT = "submit the job with a bundle instead"
 _OPEN_FILES_MAX = 2**31 - 1
+_Submitted = TypeVar("_Submitted", bound="SubmittedJson")
 
 
 class Run(NamedTuple):
@@ -50,6 +55,8 @@ class Run(NamedTuple):
     streams: Mapping[str, object] | None = None
     forced_variables: Sequence[str] = ()
     """Passed on even if they describe this host."""
+    snapshot: bool | None = None
+    """None leaves the choice to the project, and to the jobs that this one runs after."""
 
 
 def run_of(request: JobRequest) -> Run:
@@ -75,25 +82,25 @@ def _not_linux() -> Refused:
     return Refused(message, hint=_SHIP_IT, code=NOT_SHARED)
 
 
-def programs_of(spec: JobSpec) -> list[str]:
+def programs_of(spec: JobSpec, variables: Mapping[str, str]) -> list[str]:
     """Return the files that a node needs for the command. Raises InvalidRequest if the job cannot start."""
     directory = spec.workdir or ""
     if not os.path.isdir(directory):
         raise InvalidRequest(f"{directory} is not a directory on this machine", hint="check the path", field="workdir")
     try:
-        return files_to_execute(spec.argv[0], directory, dict(spec.env).get("PATH", os.environ.get("PATH", os.defpath)))
+        return files_to_execute(spec.argv[0], directory, dict(spec.env).get("PATH", variables.get("PATH", os.defpath)))
     except InvalidRequest:
         if spec.setup is None and not spec.dependencies:
             raise
         return []  # an earlier step may build it
 
 
-def find_nodes(transport: Transport, spec: JobSpec) -> list[SurveyedNode]:
+def find_nodes(transport: Transport, spec: JobSpec, variables: Mapping[str, str] = os.environ) -> list[SurveyedNode]:
     """Return every node's verdict. Raises Refused unless at least one can run the job."""
     if sys.platform != "linux":
         raise _not_linux()
     assert spec.workdir is not None
-    programs = programs_of(spec)
+    programs = programs_of(spec, variables)
     directory = os.stat(spec.workdir)
     body = {
         "directory": spec.workdir,
@@ -141,15 +148,24 @@ def _refusal(directory: str, nodes: Sequence[SurveyedNode]) -> Refused:
     return Refused(f"{how_many} can run the job as you in {directory}: {why}", hint=_SHIP_IT, code=NOT_SHARED)
 
 
-def store_shell(transport: Transport, run: Run, nodes: Iterable[SurveyedNode]) -> dict[str, Any]:
-    """Give this process's variables to the usable nodes, and return the `origin` of a submit or a rerun."""
+def records_code(nodes: Iterable[SurveyedNode]) -> bool:
+    return all(node.get("records_code") for node in nodes if node["lacks"] is None)  # absent before 0.7.0
+
+
+def shell_variables(forced: Iterable[str]) -> dict[str, str]:
+    """Return the variables of this process that a job gets."""
+    if sys.platform != "linux":
+        raise _not_linux()
+    return passed_on(os.environ, os.uname().nodename) | {name: os.environ[name] for name in forced}
+
+
+def store_shell(transport: Transport, prepared: Prepared, nodes: Iterable[SurveyedNode]) -> StoredOriginJson:
+    """Give the variables and the fingerprints of the code to the usable nodes."""
     if sys.platform != "linux":
         raise _not_linux()
     import resource
 
-    variables = passed_on(os.environ, os.uname().nodename)
-    variables |= {name: os.environ[name] for name in run.forced_variables}
-    variables["PWD"] = _shown_directory(run.request.spec.workdir or "")
+    variables = {**prepared.variables, "PWD": _shown_directory(prepared.spec.workdir or "")}
     content = os.fsencode("\0".join(f"{name}={value}" for name, value in variables.items()))
     if len(content) > VARIABLES_BYTES_MAX:
         largest = max(variables, key=lambda name: len(variables[name]))
@@ -162,30 +178,102 @@ def store_shell(transport: Transport, run: Run, nodes: Iterable[SurveyedNode]) -
         "open_files": min(resource.getrlimit(resource.RLIMIT_NOFILE)[0], _OPEN_FILES_MAX),
         **_identity(),
     }
-    stored: dict[str, Any] = transport.call(calls.post("/v1/origins", body))
-    return {"id": stored["id"], "nodes": stored["nodes"], "streams": run.streams}
+    if prepared.record is not None:
+        listing = os.fsencode("\0".join(f"{each}={path}" for path, each in prepared.record.fingerprints.items()))
+        body["fingerprints"] = b2a_base64(listing, newline=False).decode()
+    return transport.call(calls.post("/v1/origins", body))
 
 
 def submit(
     transport: Transport,
     run: Run,
-    nodes: Iterable[SurveyedNode],
+    nodes: Sequence[SurveyedNode],
     begin: datetime | str | None,
     on_upload: Callable[[UploadProgress], None] | None,
+    on_note: Callable[[str], None] = lambda _: None,
 ) -> SubmittedJson:
     call = calls.submit(run.request, None, begin, path="/v1/runs")
     if call.local_weights:  # first, because the nodes keep variables without a job only briefly
         from gpulayer.client.weight_upload import with_weights
 
         call = with_weights(call, transport, on_upload)
-    body = {"spec": call.body, "origin": store_shell(transport, run, nodes), "checkpoint": run.checkpoint}
-    retries = calls.SubmitRetries()
-    while True:
-        try:
-            return transport.call(replace(call, body=body))
-        except Unreachable as error:
-            pause_seconds = retries.pause_after(error)
-        time.sleep(pause_seconds)
+    variables = shell_variables(run.forced_variables)
+    prepared = _prepared(transport, run, nodes, variables)
+    spec = cast(dict[str, Any], call.body)
+    if prepared.spec is not run.request.spec:
+        spec = {**spec, "command": list(prepared.spec.argv), "workdir": prepared.spec.workdir}
+
+    def send(origin: dict[str, Any]) -> SubmittedJson:
+        retries = calls.SubmitRetries()
+        while True:
+            try:
+                return transport.call(
+                    replace(call, body={"spec": spec, "origin": origin, "checkpoint": run.checkpoint})
+                )
+            except Unreachable as error:
+                pause_seconds = retries.pause_after(error)
+            time.sleep(pause_seconds)
+
+    return send_job(transport, run, prepared, variables, nodes, send, on_note, is_new_snapshot=True)
+
+
+def _prepared(transport: Transport, run: Run, nodes: Sequence[SurveyedNode], variables: dict[str, str]) -> Prepared:
+    from gpulayer.client import run_code
+
+    spec = run.request.spec
+    cause = run_code.wants_snapshot(transport, spec) if run.snapshot is None else None
+    if not (run.snapshot or cause):
+        return run_code.in_place(spec, variables) if records_code(nodes) else run_code.Prepared(spec, variables)
+    if not records_code(nodes):
+        message = "a snapshot needs release 0.7.0 on every node"
+        raise Refused(message, hint="upgrade and restart the daemons, or add --no-snapshot", field="snapshot")
+    prepared = run_code.in_snapshot(spec, variables, run.checkpoint)
+    if cause is not None and spec.dependencies:
+        return prepared._replace(notes=[f"the job gets a snapshot, because {cause}", *prepared.notes])
+    return prepared
+
+
+def send_job(
+    transport: Transport,
+    run: Run,
+    prepared: Prepared,
+    variables: Mapping[str, str],
+    nodes: Iterable[SurveyedNode],
+    send: Callable[[dict[str, Any]], _Submitted],
+    on_note: Callable[[str], None],
+    is_new_snapshot: bool,
+) -> _Submitted:
+    """Store the shell, call `send` with the `origin` of a submit or a rerun, and record `variables` for a rerun."""
+    from gpulayer.client import recorded_variables
+
+    code = None if prepared.record is None else prepared.record.code
+    try:
+        stored = store_shell(transport, prepared, nodes)
+        origin = {"id": stored["id"], "nodes": stored["nodes"], "streams": run.streams}
+        response = send(origin if code is None else {**origin, "code": _code_to_json(code)})
+    except (InvalidRequest, NotFound, PermissionDenied, Refused):  # after any other error, the job may exist
+        if is_new_snapshot and code is not None and code.snapshot is not None:
+            from gpulayer.files.snapshots.making import remove_snapshot
+
+            with suppress(OSError):
+                remove_snapshot(code.snapshot.directory)
+        raise
+    for text in prepared.notes:
+        on_note(text)
+    cluster = stored.get("cluster", "")  # absent before 0.7.0
+    # Without a writable home, a job must still run. Its rerun says that nothing was recorded.
+    with suppress(OSError):
+        recorded_variables.save(response["id"], cluster, variables)
+    if cluster:
+        recorded_variables.sweep(transport, cluster)
+    return response
+
+
+def _code_to_json(code: Code) -> dict[str, Any]:
+    document: dict[str, Any] = to_builtins(code)
+    if code.snapshot is not None:
+        del document["snapshot"]["after"]  # the cluster finds those
+    return document
 
 
 def dry_run(transport: Transport, run: Run, nodes: Iterable[SurveyedNode]) -> DryRunJson:
@@ -199,25 +287,17 @@ def run_here(
     request: JobRequest,
     begin: datetime | str | None,
     on_upload: Callable[[UploadProgress], None] | None,
+    snapshot: bool | None,
 ) -> SubmittedJson:
-    """Take all three steps."""
-    run = run_of(request)
+    """Take all steps."""
+    run = run_of(request)._replace(snapshot=snapshot)
     return submit(transport, run, find_nodes(transport, run.request.spec), begin, on_upload)
 
 
-def earlier_run(transport: Transport, job: str) -> Run:
-    """Describe an ended job for its rerun. The cluster itself keeps the place of its checkpoint."""
-    from gpulayer.wire.api.job_spec import SPEC_KEYS, spec_from_json
-
-    document: dict[str, Any] = transport.call(calls.get(f"{calls.job_path(job)}/spec"))
-    spec = spec_from_json({key: value for key, value in document.items() if key in SPEC_KEYS})
-    return Run(JobRequest(spec=spec, is_named=True), None)
-
-
-def rerun(transport: Transport, call: Call[RerunJobJson], run: Run) -> RerunJobJson:
-    """Repeat a rerun that was refused for want of an origin, with this process's variables."""
-    origin = store_shell(transport, run, find_nodes(transport, run.request.spec))
-    return transport.call(replace(call, body={**cast(dict[str, Any], call.body), "origin": origin}))
+def require_run(status: JobStatusJson) -> None:
+    if not status.get("origin"):
+        message = f"job {status['name']} is not from gpulayer run, so it has no recorded variables or code"
+        raise InvalidRequest(message, hint="omit that option; --bundle gives it new code")
 
 
 def _identity() -> dict[str, object]:

@@ -13,6 +13,7 @@ from msgspec import Struct
 from gpulayer.model import ranges
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
+from gpulayer.model.jobs.snapshot_paths import as_in_project
 from gpulayer.model.state.cluster import ClusterState, Job
 
 RUNS_MAX = 1000
@@ -105,12 +106,14 @@ def _has_same_command(other: Job, job: Job) -> bool:
 def _command_of(job: Job) -> tuple[object, ...]:
     # sbatch keeps the tasks, the resources and the time limit in variables.
     env = [each for each in job.spec.env if not each[0].startswith(("SLURM_", "GL_SBATCH_"))]
-    return job.spec.argv, env, job.spec.workdir, job.spec.requirements.weights
+    in_project = as_in_project(job.spec)
+    return in_project.argv, env, in_project.workdir, job.spec.requirements.weights
 
 
 def _code_of(job: Job) -> tuple[object, ...]:
     spec = job.spec
-    return spec.bundle, spec.image, spec.setup, spec.inputs, dict(spec.env).get("GL_SBATCH_SCRIPT")
+    recorded = None if spec.code is None else spec.code.identity
+    return spec.bundle, spec.image, spec.setup, spec.inputs, dict(spec.env).get("GL_SBATCH_SCRIPT"), recorded
 
 
 def _is_fix_of(job: Job, earlier: Job) -> bool:

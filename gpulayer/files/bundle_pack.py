@@ -7,7 +7,8 @@ import stat
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from gpulayer.files.bundle_scan import refusal, unreadable
+from gpulayer.files.bundle_scan import unreadable
+from gpulayer.files.ignore_rules import refusal
 from gpulayer.files.windows_checkout import Converted, with_line_feeds
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees.bundle import CHUNK_BYTES, BundleEntry, Group, digest_of, grouped, manifest_chunks

@@ -10,34 +10,21 @@ from collections.abc import Callable, Container, Iterator
 from contextlib import closing
 from functools import cache, cached_property
 from pathlib import Path
-from typing import NamedTuple
 
 from gpulayer.files.environments import is_environment
 from gpulayer.files.git_tree import tracked_paths
 from gpulayer.files.held_files import STAGING_PREFIX
-from gpulayer.files.ignore_patterns import IgnorePatterns
-from gpulayer.files.text import refuse_wide_encoding
+from gpulayer.files.ignore_rules import Rules, inherited_rules, is_ignored, is_spared, refusal, rules_in
 from gpulayer.files.tree_reader import TreeReader
 from gpulayer.files.windows_checkout import WindowsCheckout
-from gpulayer.model.errors import InvalidRequest, escaped
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.trees.bundle import BUNDLE_BYTES_MAX, ENTRIES_MAX, PATH_BYTES_MAX, BundleEntry
 from gpulayer.model.trees.tree_rules import stays_inside
 from gpulayer.model.units import format_bytes
-from gpulayer.system.files import LITTER, as_in_git, is_rooted, with_slashes
+from gpulayer.system.files import as_in_git, is_rooted, with_slashes
 from gpulayer.system.host import IS_WINDOWS
 
-_IGNORE_FILES = (".gitignore", ".gpulayerignore")
-_IGNORE_BYTES_MAX = 2**20
-# A log that grows beside the code would fail every upload. An ignore file can override this.
-_IGNORED_BY_DEFAULT = ("nohup.out", *LITTER)
 _EXCLUDE = "list it in .gpulayerignore"
-
-
-class _Rules(NamedTuple):
-    base: str
-    """The directory of the ignore file, with a trailing slash."""
-    patterns: IgnorePatterns
-    is_of_git: bool
 
 
 def scan(
@@ -56,7 +43,7 @@ def scan(
     root = os.path.realpath(directory)
     entries: list[BundleEntry] = []
     try:
-        found = _walk(root, _inherited_rules(root), uses_gitignore, on_ignored) if only is None else _single(root, only)
+        found = _walk(root, inherited_rules(root), uses_gitignore, on_ignored) if only is None else _single(root, only)
         for entry in found:
             if entry.path in without:
                 continue
@@ -91,7 +78,7 @@ class Exclusions:
 
     def __init__(self, directory: str) -> None:
         self._root = os.path.realpath(directory)
-        self._rules_in = cache(_rules_in)
+        self._rules_in = cache(rules_in)
 
     @cached_property
     def _tracked(self) -> Container[str]:
@@ -100,19 +87,19 @@ class Exclusions:
     def part_of(self, path: str) -> str | None:
         current = root = self._root
         try:
-            rules = _inherited_rules(root)
-            is_ignored = False
+            rules = inherited_rules(root)
+            is_matched = False
             for name in Path(path).parts:
                 rules = rules + self._rules_in(os.path.join(current, ""))
                 current = os.path.join(current, name)
                 part = with_slashes(os.path.relpath(current, root))
                 marked = current + "/" if os.path.isdir(current) else current
-                is_ignored = is_ignored or _is_ignored(marked, rules)
+                is_matched = is_matched or is_ignored(marked, rules)
                 if (
                     name == ".git"
                     or name.startswith(STAGING_PREFIX)
                     or is_environment(current)
-                    or (is_ignored and not _is_spared(marked, part in self._tracked, rules))
+                    or (is_matched and not is_spared(marked, part in self._tracked, rules))
                 ):
                     return part
         except OSError as error:
@@ -134,7 +121,7 @@ def _checkout_of(root: str) -> WindowsCheckout | None:
 
 
 def _walk(
-    root: str, inherited: list[_Rules], uses_gitignore: bool, on_ignored: Callable[[str], None]
+    root: str, inherited: list[Rules], uses_gitignore: bool, on_ignored: Callable[[str], None]
 ) -> Iterator[BundleEntry]:
     """Yield all entries of a directory before those of its subdirectories. The order is part of a bundle's digest."""
     unvisited = [("", inherited, False)]
@@ -145,7 +132,7 @@ def _walk(
             prefix, rules, is_below_ignored = unvisited.pop()
             directory = os.path.join(root, prefix)
             names = sorted(as_in_git(directory, name) for name in reader.names_in(prefix.removesuffix("/")))
-            rules = [each for each in rules + _rules_in(directory) if uses_gitignore or not each.is_of_git]
+            rules = [each for each in rules + rules_in(directory) if uses_gitignore or not each.is_of_git]
             for name in (each for each in names if not each.startswith(STAGING_PREFIX)):
                 path = prefix + name
                 whole_path = directory + name
@@ -154,16 +141,16 @@ def _walk(
                 except FileNotFoundError:
                     continue  # an editor's temporary file, for example, has just been removed
                 marked = f"{whole_path}/" if found.kind == "directory" else whole_path
-                is_ignored = is_below_ignored or _is_ignored(marked, rules)
+                is_matched = is_below_ignored or is_ignored(marked, rules)
                 if name == ".git" or (found.kind in ("directory", "link") and is_environment(whole_path)):
                     continue
-                if is_ignored and not _is_spared(marked, path in tracked, rules):
-                    if not _is_ignored(marked, [each for each in rules if not each.is_of_git]):
+                if is_matched and not is_spared(marked, path in tracked, rules):
+                    if not is_ignored(marked, [each for each in rules if not each.is_of_git]):
                         on_ignored(path)
                     continue
                 _check_name(path)
                 if found.kind == "directory":
-                    unvisited.append((path + "/", rules, is_ignored))
+                    unvisited.append((path + "/", rules, is_matched))
                     yield BundleEntry(path, "directory")
                 elif found.kind == "link":
                     yield _link(path, with_slashes(_relative_within(root, directory, found.target)))
@@ -209,58 +196,5 @@ def _check_name(path: str) -> None:
         raise refusal(f"the name {path} is not valid UTF-8", f"rename it, or {_EXCLUDE}") from None
 
 
-def _inherited_rules(root: str) -> list[_Rules]:
-    """Return the rules of the parent directories in the same Git repository, unless they exclude `root` itself."""
-    rules: list[_Rules] = []
-    for below, parent in zip((Path(root), *Path(root).parents), Path(root).parents, strict=False):
-        if os.path.exists(below / ".git"):
-            return [] if _is_excluded_by_parents(Path(root), rules) else rules
-        rules = _rules_in(os.path.join(parent, "")) + rules
-    return []
-
-
-def _is_excluded_by_parents(root: Path, rules: list[_Rules]) -> bool:
-    """Return whether the rules exclude `root` or a directory above it."""
-    paths = (os.path.join(each, "") for each in (root, *root.parents))
-    return any(_is_ignored(path, [each for each in rules if len(each.base) < len(path)]) for path in paths)
-
-
-def _rules_in(directory: str) -> list[_Rules]:
-    found = []
-    for name in _IGNORE_FILES:
-        if os.path.isfile(path := directory + name):
-            with open(path, "rb") as file:
-                content = file.read(_IGNORE_BYTES_MAX + 1)
-            if len(content) > _IGNORE_BYTES_MAX:
-                raise refusal(f"{path} exceeds {format_bytes(_IGNORE_BYTES_MAX)}", "use fewer patterns")
-            # No pattern of such a file would match, and what it lists would be shipped.
-            refuse_wide_encoding(content, f"bundle: {escaped(path)}")
-            if b"\0" in content:
-                raise refusal(f"{path} contains NUL bytes", "save all of it as UTF-8; PowerShell's >> appends UTF-16")
-            text = content.decode("utf-8-sig", "surrogateescape").replace("\r\n", "\n").replace("\r", "\n")
-            try:
-                found.append(_Rules(directory, IgnorePatterns(text), name == ".gitignore"))
-            except ValueError as error:
-                raise refusal(f"{path} has an invalid pattern: {error}", "fix or remove that line") from None
-    return found
-
-
-def _is_spared(path: str, is_tracked: bool, rules: list[_Rules]) -> bool:
-    """Return whether an ignored path is shipped anyway: .gitignore does not apply to what Git tracks."""
-    return is_tracked and not _is_ignored(path, [each for each in rules if not each.is_of_git])
-
-
-def _is_ignored(path: str, rules: list[_Rules]) -> bool:
-    """Apply the innermost ignore file that has a matching pattern, as Git does."""
-    for base, patterns, _ in reversed(rules):
-        if (verdict := patterns.excludes(with_slashes(path[len(base) :]))) is not None:
-            return verdict
-    return os.path.basename(path) in _IGNORED_BY_DEFAULT
-
-
 def unreadable(error: OSError) -> InvalidRequest:
     return refusal(f"cannot read {error.filename or 'a file'}: {error.strerror}", "check the path and its permissions")
-
-
-def refusal(problem: str, hint: str) -> InvalidRequest:
-    return InvalidRequest(f"bundle: {escaped(problem)}", hint=hint, field="bundle")

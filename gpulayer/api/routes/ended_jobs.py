@@ -28,6 +28,7 @@ from gpulayer.core.views.dependencies import spec_of_rerun
 from gpulayer.core.views.needed_files import needed_files
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.core.views.shared_files import shared_files
+from gpulayer.core.views.snapshots import snapshots_in_use, with_earlier_snapshots
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.errors import Refused
@@ -125,7 +126,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
             raise Refused(f"job {job.name} runs in a --workdir, so it cannot have a bundle", hint="omit --bundle")
         spec = with_git(request, replace(spec, bundle=body.bundle))
         await check_bundle(request, spec)
-    spec = with_callers_origin(spec, body.origin, caller_of_request(request))
+    spec = with_callers_origin(spec, body.origin, caller_of_request(request), continues=only_failed)
+    spec = with_earlier_snapshots(state, spec)
     spec = with_model_rights(spec, caller_of_request(request), owner, job.spec)
     spec = with_checked_models(state, spec, owner)
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
@@ -253,6 +255,7 @@ def _details(
                 }
             )
     silent = [node for node in nodes if node.id not in answers]
+    in_use = snapshots_in_use(state, without={job.id for job in jobs})
     details: list[PrunedJobJson] = []
     for job in jobs:
         listed = state.jobs.get(job.id)
@@ -264,6 +267,7 @@ def _details(
                 "owner": job.owner or None,
                 "files": files[job.id],
                 "unanswered": unanswered[:UNANSWERED_MAX],
+                "snapshot": None if job.snapshot in in_use else job.snapshot,
             }
         )
     return details

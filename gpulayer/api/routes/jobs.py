@@ -46,6 +46,7 @@ from gpulayer.core.replica.start_errors import next_step
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.outlook import with_outlook
 from gpulayer.core.views.resolve import check_replica, newest_named, resolve_job, resolve_job_or_replica
+from gpulayer.core.views.snapshots import with_earlier_snapshots
 from gpulayer.core.views.status_types import JobView, ReplicaView
 from gpulayer.model import ids
 from gpulayer.model.access.owners import OWNER_PATTERN
@@ -197,6 +198,7 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
         spec = as_submitted_by(parent.spec, spec, has_account=caller.job_has_account)
     if query.dry_run or key not in node.cluster.state.answers:
         spec = resolved(node.cluster.state, spec, caller.name)
+        spec = with_earlier_snapshots(node.cluster.state, spec)
         spec = with_checked_models(node.cluster.state, spec, caller.name)
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
     if query.dry_run:

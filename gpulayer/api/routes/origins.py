@@ -23,6 +23,7 @@ from gpulayer.api.http.request_context import body_of, caller_of_request, node_o
 from gpulayer.api.remote.weight_sets import ask
 from gpulayer.api.routes.jobs import KEY_HEADER, SUBMIT_RESPONSES, SubmitQuery, submit_job
 from gpulayer.core.cluster.origins import uses_of
+from gpulayer.core.views.snapshots import with_snapshot_of_rerun
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused, StorageFailed, Unreachable
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.limits import PATH_BYTES_MAX
@@ -30,6 +31,7 @@ from gpulayer.model.jobs.origin import NEEDS_ORIGIN
 from gpulayer.model.jobs.shell_variables import for_another_host
 from gpulayer.model.jobs.spec_rules import validate_spec
 from gpulayer.model.nodes.node_view import NodeView
+from gpulayer.model.state.features import level_of
 from gpulayer.runtime.process import origin_probe
 from gpulayer.runtime.process.account_lookup import NoAccount
 from gpulayer.runtime.storage.origin_store import ShellState
@@ -118,6 +120,7 @@ async def _survey_here(node: NodeFacade, asked: _PeerSurvey) -> SurveyedNode:
         "has_gpus": any(device.kind != "cpu" for device in devices),
         "lacks": None if lack is None else lack[0],
         "reason": "" if lack is None else lack[1],
+        "records_code": node.cluster.state.feature_level >= level_of("Origin.code"),
     }
 
 
@@ -139,7 +142,7 @@ async def store_origin(request: Request, body: VariablesBody) -> StoredOriginJso
     stored, errors = await _ask_each((member for member in _members(node) if member.name in body.nodes), store)
     if not stored:
         raise next(iter(errors.values()), Refused("none of these nodes is a member", hint="see gpulayer node list"))
-    return {"id": asked.id, "nodes": sorted(stored)}
+    return {"id": asked.id, "cluster": node.cluster.state.cluster_id, "nodes": sorted(stored)}
 
 
 @operation("POST", _STORE_PATH, role="peer", served_by="any_node", raw_body=BINARY)
@@ -151,10 +154,11 @@ async def peer_store_origin(request: Request) -> Json:
 
 async def _store_here(node: NodeFacade, asked: _PeerStore) -> None:
     shell = asked.shell
-    variables = _decode_variables(shell.variables)
+    variables = dict(_decode_entries("variables", shell.variables))
+    fingerprints = {path: each for each, path in _decode_entries("fingerprints", shell.fingerprints)}
     if not origin_probe.is_same_host(shell.boot_id):
         variables = for_another_host(variables)
-    state = ShellState(variables=variables, umask=shell.umask, open_files=shell.open_files)
+    state = ShellState(variables=variables, umask=shell.umask, open_files=shell.open_files, fingerprints=fingerprints)
     store = node.replicas.supervisor.origins
     try:
         await origin_probe.own_account(node.replicas.supervisor.accounts, asked.user, shell.uid)
@@ -166,13 +170,13 @@ async def _store_here(node: NodeFacade, asked: _PeerStore) -> None:
         raise StorageFailed(message, hint="check the disk of its data directory") from None
 
 
-def _decode_variables(encoded: str) -> dict[str, str]:
+def _decode_entries(field: str, encoded: str) -> list[tuple[str, str]]:
     try:
         entries = os.fsdecode(b64decode(encoded, validate=True)).split("\0")
     except ValueError:
-        raise invalid("variables", "is not base64", "encode the NAME=VALUE entries") from None
+        raise invalid(field, "is not base64", "encode the NAME=VALUE entries") from None
     parts = (entry.partition("=") for entry in entries)
-    return {name: value for name, _, value in parts if name}
+    return [(name, value) for name, _, value in parts if name]
 
 
 @operation(
@@ -191,7 +195,7 @@ async def submit_run(request: Request, query: SubmitQuery, body: RunBody) -> Dry
     return await submit_job(request, query, replace(asked, spec=spec))
 
 
-def with_callers_origin(spec: JobSpec, given: OriginBody | None, caller: Caller) -> JobSpec:
+def with_callers_origin(spec: JobSpec, given: OriginBody | None, caller: Caller, *, continues: bool) -> JobSpec:
     """Return the specification of a rerun. The variables of the earlier job were deleted at its end."""
     if spec.origin is None:
         return spec
@@ -201,7 +205,7 @@ def with_callers_origin(spec: JobSpec, given: OriginBody | None, caller: Caller)
     if given is None:
         message = f"job {spec.name} is from gpulayer run, so a rerun needs the variables of a shell"
         raise Refused(message, hint=f"run gpulayer job rerun {spec.name} on its host", code=NEEDS_ORIGIN)
-    return _with_origin(spec, given, spec.origin.checkpoint)
+    return with_snapshot_of_rerun(spec, _with_origin(spec, given, spec.origin.checkpoint), continues=continues)
 
 
 def _with_origin(spec: JobSpec, given: OriginBody, checkpoint: str | None) -> JobSpec:

@@ -2,6 +2,7 @@
 
 # No `from __future__ import annotations`: add_job_options needs the evaluated signature.
 from collections import Counter
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec.structs import replace
@@ -17,8 +18,9 @@ from gpulayer.cli.render import note, note_hint, print_json, print_line, reason_
 from gpulayer.cli.run.rerun import rerun_from_here
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client import cluster_calls, job_calls
+from gpulayer.client.pruned_runs import clean_up, snapshots_of
 from gpulayer.client.sync import Job, send
-from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.units import counted, format_bytes, parse_duration
 
@@ -43,6 +45,8 @@ def job_rerun(
     failed: bool = False,
     resume: bool = False,
     bundle: Annotated[str | None, Parameter(metavar="DIR")] = None,
+    recorded_variables: bool = False,
+    current_code: bool = False,
     wait: str | None = None,
     detach: bool = False,
     json: Json = False,
@@ -51,7 +55,8 @@ def job_rerun(
 ) -> int:
     """Submit an ended job again, as a new job with the same name and options, and follow it as submit does.
 
-    A job from gpulayer run stays in its directory, and gets the variables of this shell.
+    A job from gpulayer run stays in its directory, gets the variables of this shell, and says how they differ. One
+    from run --snapshot has its recorded code and variables again.
 
     Parameters
     ----------
@@ -61,6 +66,10 @@ def job_rerun(
         Continue from the checkpoint of a job that timed out, failed or was cancelled. Implies --failed.
     bundle
         Run the code in this local directory instead of the job's bundle.
+    recorded_variables
+        Give a job from gpulayer run the variables of the earlier job. Credentials still come from this shell.
+    current_code
+        Give a job from run --snapshot a new snapshot of the project as it is now.
     wait
         Wait up to this long, such as 5m. On a timeout, exit with 124 and leave the job running.
     detach
@@ -75,7 +84,14 @@ def job_rerun(
     resources = python_arguments(given_keys(options))
     earlier = job_handle(client, job)
     call = job_calls.rerun_document(earlier, failed, bundle=bundle, resume=resume, **resources)
-    response, run = rerun_from_here(client, earlier, call, is_attached=not (detach or json))
+    response, run = rerun_from_here(
+        client,
+        earlier,
+        call,
+        is_attached=not (detach or json),
+        recorded_variables=recorded_variables,
+        current_code=current_code,
+    )
     what = (
         response["name"] if response["tasks"] is None else f"{counted(response['tasks'], 'task')} of {response['name']}"
     )
@@ -145,7 +161,8 @@ def job_prune(
         Only the jobs of this owner.
     free
         Also delete their files, and those of jobs that were pruned earlier. Takes only your own jobs, unless you give
-        ids or --owner. A --workdir and files that a live job needs stay.
+        ids or --owner. That includes their snapshots, with the outputs in them. A --workdir and files that a live job
+        needs stay.
     dry_run
         List the jobs without removing them.
     """
@@ -158,7 +175,8 @@ def job_prune(
         client, job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run, free=free
     )
     response: Any = send(client, replace(call, read=lambda whole: whole))
-    removed = call.read(response)
+    removed = cluster_calls.pruned_jobs(response)
+    problems = {} if dry_run else clean_up(removed, free=free)
     if "staying" in response:  # absent before 0.7.0
         _note_staying(response["staying"])
     if json:
@@ -168,7 +186,8 @@ def job_prune(
             print_line(f"{each['id']} {each['name']}")
         note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}{_owners_of(removed)}")
         _note_files(removed, free=free, dry_run=dry_run)
-    if free and not dry_run and any(map(_may_have_files, removed)):
+    _note_snapshots(snapshots_of(removed), problems, free=free)
+    if any(problems.values()) or (free and not dry_run and any(map(_may_have_files, removed))):
         return 1
     return 0
 
@@ -178,6 +197,20 @@ def _note_staying(jobs: "list[StayingJobJson]") -> None:
         note(f"{job['name']} stays listed, because {job['needed_by']} needs its files")
     if len(jobs) > STAYING_SHOWN_MAX:
         note(f"{counted(len(jobs) - STAYING_SHOWN_MAX, 'more job')} stay for the same reason")
+
+
+def _note_snapshots(snapshots: list[str], problems: Mapping[str, str | None], *, free: bool) -> None:
+    if not snapshots:
+        return
+    places = ", ".join(sorted({escaped(snapshot.rpartition("/")[0]) for snapshot in snapshots}))
+    if not problems:
+        verb = "would delete" if free else "without --free, this keeps"
+        note(f"{verb} {counted(len(snapshots), 'snapshot')} in {places}")
+    if deleted := sum(problem is None for problem in problems.values()):
+        note(f"deleted {counted(deleted, 'snapshot')} in {places}")
+    for snapshot, problem in problems.items():
+        if problem is not None:
+            note(f"the snapshot {escaped(snapshot)} stays: {problem}")
 
 
 def _may_have_files(job: "PrunedJobJson") -> bool:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.commands.jobs import check_replica, job_handle, replica_count
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
+from gpulayer.cli.job_warnings import warning_lines
 from gpulayer.cli.left_files import WrittenFiles
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import note, note_hint, print_json, reason_sentence
@@ -79,6 +80,8 @@ def job_wait(*job: str, timeout: str | None = None, json: Json = False, connecti
         except WaitTimeout:
             status = handle.status()
         statuses.append(status)
+        for line in warning_lines(status):
+            note(f"job {status['name']}: {line}")
         if not until.is_over(status):
             late.append(until.timeout())
         elif status["state"] != "succeeded":

@@ -184,9 +184,10 @@ def _list_reason(job: JobJson) -> str:
     reason = job["warning"] if job_state(job) == "crash-looping" else job["reason"] or job["warning"]
     # On a terminal, the code would leave no room for the text.
     text = reason_sentence(reason) if sys.stdout.isatty() else reason_text(reason)
-    if not (tasks := job.get("tasks")):
-        return text
-    return progress_text(tasks) + (f"; {text}" if text and job["state"] != "succeeded" else "")
+    if tasks := job.get("tasks"):
+        text = progress_text(tasks) + (f"; {text}" if text and job["state"] != "succeeded" else "")
+    marks = [code.replace("_", " ") for code in job.get("warning_codes", ())]  # absent before 0.7.0
+    return f"[{', '.join(marks)}] {text}".rstrip() if marks else text
 
 
 @Help(

@@ -13,14 +13,14 @@ from gpulayer.model.jobs.options import GROUP_TITLES
 @Help(
     examples={
         "Train on a free GPU.": "gpulayer run python train.py",
-        "Queue it, and return.": "gpulayer run --detach python train.py --lr 0.01",
+        "Queue it, with the code as it is now.": "gpulayer run --detach --snapshot python train.py --lr 0.01",
         "Run it 20 times, each with its own $GPULAYER_INDEX.": "gpulayer run --completions 20 python train.py",
     },
     arguments="CMD ARG…",
-    common_options="--gpus --detach --name --completions --after --timeout --checkpoint",
+    common_options="--gpus --detach --snapshot --name --completions --after --timeout --checkpoint",
     sections={
         "Follow the job": "--detach --wait --dry-run --json",
-        GROUP_TITLES["job"]: "--file",
+        GROUP_TITLES["job"]: "--file --snapshot --no-snapshot",
         GROUP_TITLES["queue"]: "--begin --timezone",
     },
 )

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from gpulayer.cli.render import note, note_hint
 from gpulayer.client.origin import NOT_SHARED, OTHER_ACCOUNT
 from gpulayer.client.requests import JobRequest
-from gpulayer.client.sync import Client
+from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.locations import CONFIG_PATH, USER_SOCKET
@@ -75,6 +75,18 @@ def gpu_notes(spec: JobSpec, nodes: Sequence[SurveyedNode], *, wants_any_gpu: bo
             yield f"the job gets no GPU: {other['node']} has some, but {other['reason']}; {_SHIP_IT}"
     elif chosen is not None and (not chosen or "," in chosen) and console.is_terminal(2):
         yield "the job gets one GPU, whatever your CUDA_VISIBLE_DEVICES says; --gpus N changes that"
+
+
+def waits_in_project(job: Job) -> bool:
+    """Return whether a job that has just been submitted has no snapshot, and cannot start now."""
+    try:
+        status = job.status()
+    except GpulayerError:
+        return False  # it is only advice
+    code = status["origin"].get("code") if status["origin"] else None  # absent before 0.7.0
+    outlook = status.get("outlook")
+    is_about_to_start = outlook is not None and outlook["start"] == "now"
+    return code is not None and not code["snapshot"] and status["state"] == "waiting" and not is_about_to_start
 
 
 class OtherNodes:

@@ -10,7 +10,7 @@ from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.job_options import given_keys, request_from_keys
 from gpulayer.cli.preflight import has_waiting_input, option_notes
 from gpulayer.cli.render import note, note_hint
-from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes
+from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes, waits_in_project
 from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
 from gpulayer.cli.submission import print_detached, print_dry_run, wait_seconds_of
 from gpulayer.cli.upload_progress import UploadPrinter
@@ -35,6 +35,8 @@ def run(
     begin: str | None = None,
     timezone: str | None = None,
     file: str | None = None,
+    snapshot: bool = False,
+    no_snapshot: bool = False,
     wait: str | None = None,
     detach: bool = False,
     dry_run: bool = False,
@@ -58,6 +60,10 @@ def run(
         The time zone of --begin, such as Europe/Berlin. Default: this machine's.
     file
         Read the job from a TOML file, whose keys are the option names and `command`. Options given here override it.
+    snapshot
+        Run it in its own copy of the project, which later edits do not affect. Its outputs appear there.
+    no_snapshot
+        Run it in this directory, although pyproject.toml or --after asks for a snapshot.
     wait
         Wait up to this long, such as 5m, for the job to end. On a timeout, exit with 124 and leave it running.
     detach
@@ -78,8 +84,13 @@ def run(
     is_attached = not (detach or dry_run or "begin" in keys)
     if is_attached and json:
         raise InvalidRequest("--json cannot be used with the command's own output", hint="add --detach")
+    if snapshot and no_snapshot:
+        raise InvalidRequest("--snapshot and --no-snapshot contradict each other", hint="remove one of them")
+    chosen_snapshot = snapshot if snapshot or no_snapshot else None
     try:
-        return _run(keys, connection, wait_seconds, is_attached=is_attached, dry_run=dry_run, json=json)
+        return _run(
+            keys, connection, wait_seconds, chosen_snapshot, is_attached=is_attached, dry_run=dry_run, json=json
+        )
     except GpulayerError as error:
         if error.code in _EXIT_CODES:
             note(f"gpulayer: {error.message}")
@@ -112,6 +123,7 @@ def _run(
     keys: Mapping[str, Any],
     connection: Connection,
     wait_seconds: float | None,
+    snapshot: bool | None,
     *,
     is_attached: bool,
     dry_run: bool,
@@ -146,7 +158,9 @@ def _run(
     others = OtherNodes(client, wanted.request, nodes)
     others.report_free_gpus()
     try:
-        response = origin.submit(transport_of(client), wanted, nodes, begin, UploadPrinter())
+        response = origin.submit(
+            transport_of(client), wanted._replace(snapshot=snapshot), nodes, begin, UploadPrinter(), note
+        )
     except KeyboardInterrupt:
         message = f"interrupted before the daemon confirmed the job {spec.name}"
         raise Interrupted(message, hint="it may have been submitted; see gpulayer job list") from None
@@ -156,6 +170,8 @@ def _run(
     print_detached(response, json=json)
     if not json:
         note(f"queued as {job.name}; see its output with: gpulayer job logs -f {job.name}")
+        if snapshot is None and waits_in_project(job):
+            note("note: it has to wait, and will run the code as it is then; --snapshot freezes the code")
     return 0
 
 

@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, NoReturn
 
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
-from gpulayer.cli.overlaps import overlap_lines
+from gpulayer.cli.job_warnings import warning_lines
 from gpulayer.cli.progress import BatchProgress
 from gpulayer.cli.render import note, reason_code
 from gpulayer.cli.run.relay import Ending, Relay, handling
@@ -100,7 +100,7 @@ def attach(
             hint = f"its log still gets the output; {_next_steps(job)}"
             raise GpulayerError(f"cannot write the output of {job.name}: {error.strerror}", hint=hint) from None
     code = _exit_code(job, status, relay)
-    for line in overlap_lines(status):
+    for line in warning_lines(status):
         relay.output.end_line()
         note(f"gpulayer: {line}")
     if relay.has_gap:

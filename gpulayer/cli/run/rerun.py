@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from gpulayer.cli.render import note
 from gpulayer.client import origin
 from gpulayer.client.calls import Call
+from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job, send, transport_of
 from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.origin import NEEDS_ORIGIN
@@ -16,9 +18,17 @@ if TYPE_CHECKING:
 
 
 def rerun_from_here(
-    client: Client, earlier: Job, call: Call[RerunJobJson], *, is_attached: bool
+    client: Client,
+    job: Job,
+    call: Call[RerunJobJson],
+    *,
+    is_attached: bool,
+    recorded_variables: bool,
+    current_code: bool,
 ) -> tuple[RerunJobJson, origin.Run | None]:
     """Also return what following such a job takes, or None for any other job."""
+    if recorded_variables or current_code:
+        origin.require_run(job.status())
     try:
         return send(client, call), None
     except Refused as error:
@@ -26,8 +36,9 @@ def rerun_from_here(
             raise
     origin.require_linux()
     from gpulayer.cli.run.streams import own_streams
+    from gpulayer.client.run_again import Choices, earlier_run, rerun
 
-    run = origin.earlier_run(transport_of(client), earlier.id)
-    if is_attached and has_one_command(run.request.spec):
-        run = run._replace(streams=own_streams())
-    return origin.rerun(transport_of(client), call, run), run
+    earlier = earlier_run(transport_of(client), job.id)
+    streams = own_streams() if is_attached and has_one_command(earlier.spec) else None
+    response = rerun(transport_of(client), call, earlier, Choices(recorded_variables, current_code), streams, note)
+    return response, origin.Run(JobRequest(spec=earlier.spec, is_named=True), None, streams)

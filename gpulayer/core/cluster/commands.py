@@ -25,6 +25,7 @@ from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.jobs.schedule import Schedule, Span
 from gpulayer.model.jobs.secret import Sealed
 from gpulayer.model.jobs.used_models import ModelPin, UseStage
+from gpulayer.model.jobs.warnings import WarningCode
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Shutdown
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.scheduling.autoscaling import Decision, Measurements, StartFailure, Surplus, Use
@@ -633,6 +634,16 @@ class FilesFound(Struct, frozen=True, kw_only=True):
     files: OwnFiles
 
 
+class WarnJob(Struct, frozen=True, kw_only=True):
+    """Report that an attempt is about to start with something other than what its owner has submitted."""
+
+    job: JobId
+    replica: int
+    attempt: int
+    code: WarningCode
+    text: str
+
+
 class KeepInstance(Struct, frozen=True, kw_only=True):
     """Make this ready instance the replica's primary one, and stop the others."""
 
@@ -1090,6 +1101,7 @@ Command: TypeAlias = (
     | ImagePulled
     | ReplicaPrepared
     | FilesFound
+    | WarnJob
     | FilesArrived
     | KeepModels
     | NoteShutdown

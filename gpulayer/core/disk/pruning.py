@@ -20,6 +20,7 @@ class EndedJob(Struct, frozen=True, kw_only=True):
     result: str
     ended_at_utc: float
     reuse: str | None
+    snapshot: str | None = None
 
 
 class FilesQuery(Struct, frozen=True):
@@ -48,6 +49,7 @@ def ended_job(job: Job) -> EndedJob:
         result=job.outcome.result,
         ended_at_utc=job.ended_at_utc or 0.0,
         reuse=job.spec.reuse,
+        snapshot=None if job.spec.snapshot is None else job.spec.snapshot.directory,
     )
 
 

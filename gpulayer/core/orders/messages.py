@@ -19,6 +19,7 @@ from gpulayer.core.cluster.commands import (
     ReplicaPrepared,
     ReplicaRefused,
     ReplicaReleased,
+    WarnJob,
 )
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId, NodeId
@@ -73,6 +74,7 @@ class Reported(Struct, frozen=True, kw_only=True):
         | ReplicaPrepared
         | FilesFound
         | FilesArrived
+        | WarnJob
     )
 
 

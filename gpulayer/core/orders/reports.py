@@ -16,6 +16,7 @@ from gpulayer.core.cluster.commands import (
     ReplicaPrepared,
     ReplicaRefused,
     ReplicaReleased,
+    WarnJob,
 )
 from gpulayer.core.replica.messages import AttemptEffect, Report, ReportAccepted, ReportRefused, ReportReleased
 from gpulayer.model.jobs.replica import HOST_FAULT_REASONS
@@ -29,6 +30,7 @@ LogReport: TypeAlias = (
     | ReplicaPrepared
     | FilesFound
     | FilesArrived
+    | WarnJob
 )
 
 

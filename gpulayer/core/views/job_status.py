@@ -118,6 +118,7 @@ def job_view(
         set_aside=job.set_aside,
         interruptions=job.interruptions,
         overlaps=tuple(overlaps_with_retries(job)),
+        warnings=job.warnings,
         left_files=left_behind(job, node_names),
         use=job.use,
         reservation=job.reservation if job.reservation is not None and job.waiting_replicas() else None,

@@ -24,6 +24,7 @@ from gpulayer.model.jobs.replica import (
 )
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
+from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.state.cluster import Interruption, Overlap, Reservation, Rollout
 
 JobState: TypeAlias = Literal[
@@ -154,6 +155,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     set_aside: tuple[SetAside, ...] = ()
     interruptions: tuple[Interruption, ...] = ()
     overlaps: tuple[Overlap, ...] = ()
+    warnings: tuple[JobWarning, ...] = ()
     left_files: tuple[DirectoryView, ...] = ()
     use: ResourceUse | None = None
     reservation: Reservation | None = None

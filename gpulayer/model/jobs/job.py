@@ -11,6 +11,7 @@ from msgspec.structs import force_setattr
 from gpulayer.model import ranges
 from gpulayer.model.ids import JobId, checked_name
 from gpulayer.model.jobs.batch import PARALLELISM_MAX, indices_of
+from gpulayer.model.jobs.code import Code, Snapshot
 from gpulayer.model.jobs.declarations import LOST_AFTER_SILENT_SECONDS, OPTIONS, JobFields
 from gpulayer.model.jobs.image import WantedImage
 from gpulayer.model.jobs.inputs import WantedInputs
@@ -57,6 +58,14 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
         if self.completions is None:
             return ()
         return (0, self.completions) if self.indices is None else indices_of(self.indices, OPTIONS["indices"])
+
+    @property
+    def code(self) -> Code | None:
+        return None if self.origin is None else self.origin.code
+
+    @property
+    def snapshot(self) -> Snapshot | None:
+        return None if self.code is None else self.code.snapshot
 
     @property
     def dependencies(self) -> tuple[str, ...]:

@@ -10,6 +10,8 @@ from typing import Literal
 
 from msgspec import Struct
 
+from gpulayer.model.jobs.code import Code
+
 # The code of a refused rerun, which the client then repeats with an origin of its own.
 NEEDS_ORIGIN = "needs_origin"
 # In base64, they still fit in the body of a request.
@@ -40,3 +42,4 @@ class Origin(Struct, frozen=True, kw_only=True):
     """Where the job saves. It is not `JobSpec.checkpoint`, so nothing copies these files or sets them aside."""
     streams: StandardStreams | None = None
     """None if the output goes only to the log."""
+    code: Code | None = None

@@ -32,6 +32,7 @@ from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import Secret
 from gpulayer.model.jobs.used_models import ModelPin, UseStage
+from gpulayer.model.jobs.warnings import JobWarning
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.autoscaling import Autoscaling, StartFailure
 from gpulayer.model.scheduling.policy import ClusterPolicy, PastUse
@@ -389,6 +390,7 @@ class Job(Struct, frozen=True, kw_only=True):
     """The latest ones, oldest first."""
     overlaps: tuple[Overlap, ...] = ()
     """The latest ones, oldest first (core/cluster/shared_directory.py)."""
+    warnings: tuple[JobWarning, ...] = ()
     use: ResourceUse | None = None
     """Of the attempts that have ended one of its replicas."""
     displaced_at_utc: float = 0.0

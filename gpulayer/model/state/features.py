@@ -407,6 +407,8 @@ _ROWS: tuple[Feature, ...] = (
         name="a record of the files that services have left",
         formats=("NoteLeftFiles", "ReleaseLeftFiles", "Replica.left", "Replica.unlisted_attempts"),
     ),
+    Feature(level=6, name="a record of the code", formats=("Origin.code",)),
+    Feature(level=6, name="warnings that stay with a job", formats=("WarnJob", "Job.warnings")),
     # Add new features above this line.
 )
 

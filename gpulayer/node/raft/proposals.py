@@ -26,6 +26,7 @@ ENDING = (
     cmd.CheckpointCopied,
     cmd.FilesFound,
     cmd.FilesArrived,
+    cmd.WarnJob,
     cmd.NoteShutdown,
     cmd.MarkLost,
     cmd.Reconcile,

@@ -193,6 +193,7 @@ class ReplicaHost:
             accounts=AccountSettings() if config.tethered else config.accounts,
             accounts_changed=self._publish,
             report=self._report,
+            commit=self._commit,
             count_check=self.service_counts.checked,
         )
 
@@ -309,6 +310,9 @@ class ReplicaHost:
         if not self._reports:
             self._nursery.start_soon(self._send_reports)
         self._reports.append(command)
+
+    async def _commit(self, command: LogReport) -> None:
+        await self._context.session.report_nowait(command).wait()
 
     async def _send_reports(self) -> None:
         """Send all reports before waiting, to keep the order: a release that overtook its end would be refused."""

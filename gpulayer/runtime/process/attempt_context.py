@@ -54,6 +54,10 @@ ProvideInputs: TypeAlias = Callable[[WantedInputs, Path | None, Meter], Awaitabl
 """Fetches a job's inputs, and copies them into a new directory if one is given. Raises GpulayerError."""
 
 
+async def no_log(report: LogReport) -> None:
+    """For a supervisor without a cluster."""
+
+
 async def no_inputs(wanted: WantedInputs, directory: Path | None, meter: Meter) -> list[str]:
     raise GpulayerError("this supervisor cannot reach other jobs")
 
@@ -104,6 +108,7 @@ class Services:
     origins: OriginStore
     order: Callable[[AttemptId], Order | None]  # the latest one
     report: Callable[[LogReport], None]
+    commit: Callable[[LogReport], Awaitable[None]]
     count_check: Callable[[AttemptId, CheckOutcome], None]
     secret_keys: SecretKeys = field(default_factory=SecretKeys)
     provide_inputs: ProvideInputs = no_inputs

@@ -21,13 +21,13 @@ class RunOrigin:
         self._state: ShellState | None = None
 
     def obstacle(self, order: Order) -> Reason | None:
-        if order.spec.origin is None or self._load(order) is not None:
+        if order.spec.origin is None or self.shell(order) is not None:
             return None
         text = f"{self._context.services.node_name} no longer has the shell's variables for the job's account"
         return Reason(code="secret_unavailable", text=text, hint="run `RERUN` in a shell that has them")
 
     def variables(self, order: Order) -> dict[str, str]:
-        if (state := self._load(order)) is None:
+        if (state := self.shell(order)) is None:
             return {}
         checkpoint = checkpoint_in_place(order)
         return state.variables if checkpoint is None else state.variables | {"GPULAYER_CHECKPOINT": checkpoint}
@@ -35,7 +35,7 @@ class RunOrigin:
     def start_fields(self, order: Order, *, is_setup: bool) -> Json:
         """Return the additional fields of the shim's start request."""
         origin = order.spec.origin
-        state = self._load(order)
+        state = self.shell(order)
         if origin is None or state is None:
             return {}
         fields: Json = {"umask": state.umask, "open_files": state.open_files}
@@ -45,7 +45,7 @@ class RunOrigin:
             fields["streams"] = asdict(origin.streams)
         return fields
 
-    def _load(self, order: Order) -> ShellState | None:
+    def shell(self, order: Order) -> ShellState | None:
         origin = order.spec.origin
         runs_as = self._context.runs_as
         if self._state is None and origin is not None and runs_as.is_decided(order.spec.requirements.user):

@@ -39,6 +39,7 @@ from gpulayer.runtime.process.run_account import NO_ACCOUNT
 from gpulayer.runtime.process.run_arrival import await_files
 from gpulayer.runtime.process.run_bundle import RunBundle
 from gpulayer.runtime.process.run_cache import cache_of, claim_cache, with_cache_variables
+from gpulayer.runtime.process.run_code import prepare_code, with_snapshot_variables
 from gpulayer.runtime.process.run_confinement import confinement
 from gpulayer.runtime.process.run_container import RunContainer, check_volumes, open_to_any_user, write_group_file
 from gpulayer.runtime.process.run_directory import await_directory, holder_for, place_copied_directory
@@ -188,6 +189,8 @@ class RunStarter:
         if not effect.is_setup and (failure := await place_copied_directory(context, order, effect.run, lines)):
             return failure
         if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
+            return failure
+        if failure := await prepare_code(context, effect, order, self._origin.shell(order), lines):
             return failure
         lines += sharing_notes(self._gpu_readings())
         if failure := await place_requeued_files(context, order.assignment, effect.run, lines):
@@ -523,6 +526,7 @@ class RunStarter:
             gpus=run.gpus or self._gpu_names(order),
             interface=None if order.assignment.gang is None else gang_interface(self._services.advertise),
         )
+        env = with_snapshot_variables(order.spec.code, env)
         env |= sharing_variables(self._gpu_readings())
         env |= socket_variables(self._context)
         gateway = self._services.gateway if order.spec.used_models else None

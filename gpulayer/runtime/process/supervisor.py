@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import zlib
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from pathlib import Path
 from random import Random
 from types import MappingProxyType
@@ -63,6 +63,7 @@ from gpulayer.runtime.process.attempt_context import (
     no_api,
     no_bundles,
     no_inputs,
+    no_log,
     no_requeued_files,
 )
 from gpulayer.runtime.process.environment import with_user
@@ -140,6 +141,7 @@ class Supervisor:
         accounts: AccountSettings = NO_ACCOUNT_SETTINGS,
         accounts_changed: Callable[[], None] = lambda: None,
         report: Callable[[LogReport], None] = lambda _: None,
+        commit: Callable[[LogReport], Awaitable[None]] = no_log,
         count_check: Callable[[AttemptId, CheckOutcome], None] = lambda *_: None,
     ) -> None:
         """Configure the supervisor.
@@ -152,6 +154,7 @@ class Supervisor:
         - `engine_changed`: called when `images.state` has changed. The caller runs `images`.
         - `accounts_changed`: called when `accounts.state` or the state of `port_filter` has changed.
         - `report`: sends a report to the leader, which may be lost.
+        - `commit`: sends a report, and returns once the log has it. Raises GpulayerError.
         """
         self._emit = emit
         self._held: list[AttemptEvent] | None = None
@@ -215,6 +218,7 @@ class Supervisor:
             limit_groups=self.limit_groups,
             order=lambda attempt: wanted().get(attempt),
             report=report,
+            commit=commit,
             count_check=count_check,
         )
         devices.renewed = self._share_locks_again

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
 
+from msgspec import field
 from msgspec.structs import asdict
 
 from gpulayer.files.atomic import TEMPORARY_GLOB, atomic_write, sync_directory
@@ -35,6 +36,8 @@ class ShellState(WithSecrets, frozen=True, kw_only=True):
     variables: dict[str, str]
     umask: int
     open_files: int
+    fingerprints: dict[str, str] = field(default_factory=dict)
+    """Of the code at the submit (files/code_record.py)."""
 
 
 class OriginStore:
@@ -75,7 +78,7 @@ class OriginStore:
         """Return None if the file is missing or damaged."""
         try:
             content = json.loads(self._path(uid, id).read_bytes())
-            return ShellState(**{name: content[name] for name in ShellState.__struct_fields__})
+            return ShellState(**{name: content[name] for name in ShellState.__struct_fields__ if name in content})
         except (OSError, ValueError, LookupError, TypeError):
             return None
 

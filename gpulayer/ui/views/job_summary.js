@@ -94,6 +94,8 @@ function leftFiles(job, directory) {
 function summary(job, address) {
   const scaling = job.autoscaling;
   const wait = scaling?.expected_wait_seconds;
+  const warnings = [...(job.warnings ?? []), ...(job.overlaps ?? [])];
+  const code = job.origin?.code;
   const isLink = /^https?:\/\//.test(address?.url);
   return [
     facts({
@@ -104,6 +106,8 @@ function summary(job, address) {
       Priority: `${job.priority}${job.preemptible ? ", preemptible" : ""}`,
       Restarts: job.kind === "service" && job.restarts,
       Owner: job.owner,
+      Commit: code?.commit && [h("code", code.commit.slice(0, 12)), code.changes && " with uncommitted changes"],
+      Snapshot: code?.snapshot && h("code", code.snapshot),
       Submitted: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
       Duration: durationOf(job),
@@ -116,7 +120,7 @@ function summary(job, address) {
       Interrupted:
         job.interruptions?.length > 0 &&
         job.interruptions.map((each) => h("div", `attempt ${each.attempt}: ${each.text} `, muted(ago(each.at_utc)))),
-      Warning: job.overlaps?.length > 0 && job.overlaps.map((each) => h("div", each.text)),
+      Warning: warnings.length > 0 && warnings.map((each) => h("div", each.text)),
       "Removed for lack of room": job.results?.removed_sandboxes > 0 && [
         `the files of ${number(job.results.removed_sandboxes)} of its sandboxes, on ${job.results.removed_from} `,
         muted(ago(job.results.removed_at_utc)),

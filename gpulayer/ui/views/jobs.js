@@ -41,7 +41,7 @@ const COLUMNS = [
   ["Job", jobWithCommand, "job"],
   ["Owner", (job) => job.owner ?? NONE],
   ["Kind", (job) => (job.tasks ? "array" : job.kind)],
-  ["State", jobBadge],
+  ["State", (job) => [jobBadge(job), ...(job.warning_codes ?? []).map((code) => muted(` ${code.replace("_", " ")}`))]],
   ["Ready", progressOf, "number"],
   gpusColumn,
   ["Node", (job) => (job.nodes > 1 ? [nodeLink(job.node), muted(` +${job.nodes - 1}`)] : nodeLink(job.node)), "nowrap"],

@@ -10,11 +10,13 @@ from gpulayer.core.views.batches import TasksView
 from gpulayer.core.views.status_types import JOB_STATES, JobView, ReplicaView, Successor
 from gpulayer.model import ranges
 from gpulayer.model.jobs.check import CheckStage, status_to_json
+from gpulayer.model.jobs.code import Basis, Code
 from gpulayer.model.jobs.git import DIRTY
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import DeviceShare, Exit, Reason, ReplicaState, SandboxState
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
+from gpulayer.model.jobs.warnings import WarningCode
 from gpulayer.model.scheduling.autoscaling import (
     Autoscaling,
     Cause,
@@ -181,6 +183,7 @@ class UseJson(TypedDict):
 
 class JobFields(Named):
     use: Annotated[UseJson | None, doc("What the ended replicas of a batch used, from a sample every 5 s.")]
+    warning_codes: Annotated[list[WarningCode], doc("The kinds of the `warnings` in its status.")]
     number: JobNumber
     owner: Annotated[str | None, doc("Who submitted it; null if that was not recorded.")]
     user_job: Annotated[bool, doc("It was submitted with the role user, and runs under an unprivileged account.")]
@@ -280,7 +283,17 @@ class JobGateway(TypedDict):
     drain_timeout_seconds: float
 
 
+class JobCode(TypedDict):
+    basis: Annotated[Basis, doc("`files` is outside Git. `unknown` means that the record has failed.")]
+    project: str
+    commit: str | None
+    changes: Annotated[str | None, doc("A digest of the uncommitted changes, or of the command's files outside Git.")]
+    program: Annotated[str | None, doc("The full path of the command's program.")]
+    snapshot: Annotated[str | None, doc("The copy of the project in which the job runs.")]
+
+
 class JobOrigin(TypedDict):
+    code: Annotated[JobCode | None, doc("The code at the submit. null for a job from before release 0.7.0.")]
     nodes: Annotated[list[str], doc("The nodes that have seen its `workdir`. The job runs on no other.")]
     checkpoint: str | None
     streams: Annotated[dict[str, str] | None, doc("The kinds of stdin, stdout and stderr. null for a detached job.")]
@@ -288,7 +301,7 @@ class JobOrigin(TypedDict):
 
 class JobGit(TypedDict):
     commit: str
-    dirty: Annotated[bool, doc("Whether the bundle's directory had changed or untracked files.")]
+    dirty: Annotated[bool, doc("Whether the project or the bundle's directory had changed or untracked files.")]
 
 
 class JobImage(TypedDict):
@@ -310,6 +323,12 @@ class OverlapJson(TypedDict):
     text: str
 
 
+class WarningJson(TypedDict):
+    code: WarningCode
+    text: str
+    replicas: Annotated[str, doc("The replicas or tasks that it concerns, such as `0-3,7`.")]
+
+
 class SetAsideJson(TypedDict):
     paths: Annotated[list[str], doc("Up to 10 saves, within the checkpoint.")]
     command: Annotated[str, doc("Fetches them.")]
@@ -329,6 +348,7 @@ class JobStatusJson(JobFields):
     overlaps: Annotated[
         list[OverlapJson], doc("The latest 10 attempts that may still have run when a retry started in their workdir.")
     ]
+    warnings: Annotated[list[WarningJson], doc("Why its result may not be what its owner meant. They stay.")]
     left_files: Annotated[list[DirectoryJson], doc("The directories of a service in which no instance works.")]
     gateway: Annotated[JobGateway | None, doc("How the service is exposed; null if it is not.")]
     autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
@@ -436,6 +456,7 @@ def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
         "state": view.state,
         "reason": reason_to_json(view.reason),
         "warning": reason_to_json(view.warning),
+        "warning_codes": sorted({each.code for each in view.warnings}),
         "crash_looping": view.crash_loop is not None,
         "revision": view.revision,
         "ready": view.ready,
@@ -551,6 +572,10 @@ def full_status(
             {"replica": each.replica, "attempt": each.attempt, "node": each.node, "text": each.text}
             for each in view.overlaps
         ],
+        "warnings": [
+            {"code": each.code, "text": each.text, "replicas": ranges.formatted(each.replicas)}
+            for each in view.warnings
+        ],
         "left_files": [directory_to_json(each) for each in view.left_files],
         "autoscaling": autoscaling,
         "expected_start_utc": None if outlook is None or view.state == "idle" else outlook["start_by_utc"],
@@ -562,7 +587,7 @@ def full_status(
         "command": list(spec.argv),
         "workdir": spec.workdir,
         "image": None if spec.image is None else {"reference": spec.image, "digest": image_digest(spec)},
-        "git": None if spec.git is None else {"commit": spec.git.removesuffix(DIRTY), "dirty": DIRTY in spec.git},
+        "git": _git_to_json(spec),
         "origin": _origin_to_json(spec),
         "on_replica_end": spec.on_replica_end,
         "rollout": None
@@ -611,6 +636,7 @@ def without_private(status: JobStatusJson) -> JobStatusJson:
         "left_files": [{**each, "workdir": None} for each in status["left_files"]],
         "git": None,
         "origin": None,
+        "warnings": [],
         "replicas": [_without_output(each) for each in status["replicas"]],
     }
 
@@ -629,7 +655,27 @@ def _origin_to_json(spec: JobSpec) -> JobOrigin | None:
     streams: dict[str, str] | None = None
     if own is not None:
         streams = {"stdin": own.stdin, "stdout": own.stdout, "stderr": own.stderr}
-    return {"nodes": list(origin.nodes), "checkpoint": origin.checkpoint, "streams": streams}
+    code = None if origin.code is None else _code_to_json(origin.code)
+    return {"nodes": list(origin.nodes), "checkpoint": origin.checkpoint, "streams": streams, "code": code}
+
+
+def _code_to_json(code: Code) -> JobCode:
+    return {
+        "basis": code.basis,
+        "project": code.project,
+        "commit": code.commit,
+        "changes": code.changes,
+        "program": code.program,
+        "snapshot": None if code.snapshot is None else code.snapshot.directory,
+    }
+
+
+def _git_to_json(spec: JobSpec) -> JobGit | None:
+    if spec.code is not None and spec.code.commit is not None:
+        return {"commit": spec.code.commit, "dirty": spec.code.changes is not None}
+    if spec.git is not None:
+        return {"commit": spec.git.removesuffix(DIRTY), "dirty": DIRTY in spec.git}
+    return None
 
 
 def image_digest(spec: JobSpec) -> str | None:

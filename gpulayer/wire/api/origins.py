@@ -1,9 +1,10 @@
 """The requests and responses with which `gpulayer run` finds its nodes, and gives them its shell's variables."""
 
-from typing import Annotated, ClassVar, Literal, TypeAlias, TypedDict
+from typing import Annotated, ClassVar, Literal, NotRequired, TypeAlias, TypedDict
 
 from msgspec import Meta, Struct, convert
 
+from gpulayer.model.jobs.code import FINGERPRINTS_BYTES_MAX, Basis, Code
 from gpulayer.model.jobs.limits import NODE_NAMES_MAX, PATH_BYTES_MAX
 from gpulayer.model.jobs.name_lists import NODE_NAME_PATTERN
 from gpulayer.model.jobs.origin import (
@@ -50,6 +51,7 @@ class SurveyedNode(TypedDict):
     has_gpus: bool
     lacks: Annotated[Lack | None, doc("null if it can run the job.")]
     reason: str
+    records_code: NotRequired[Annotated[bool, doc("Its cluster accepts `code` and `fingerprints`.")]]
 
 
 class SurveyedJson(TypedDict):
@@ -70,10 +72,16 @@ class VariablesBody(WithSecrets, frozen=True, kw_only=True):
     ]
     umask: Annotated[int, Meta(ge=0, le=0o777)]
     open_files: Annotated[Annotated[int, Meta(ge=0, le=2**31 - 1)], doc("The soft limit.")]
+    fingerprints: Annotated[
+        str,
+        Meta(max_length=FINGERPRINTS_BYTES_MAX * 4 // 3 + 4),
+        doc("Base64 of FINGERPRINT=PATH entries, separated by NUL bytes. A node compares them before the start."),
+    ] = ""
 
 
 class StoredOriginJson(TypedDict):
     id: str
+    cluster: Annotated[str, doc("The cluster's id.")]
     nodes: Annotated[list[str], doc("Those that have stored the variables.")]
 
 
@@ -85,11 +93,31 @@ class StreamsBody(Struct, frozen=True, kw_only=True):
     columns: _Size
 
 
+class SnapshotBody(Struct, frozen=True, kw_only=True):
+    directory: Annotated[_Path, doc("A copy of the project. The job's `workdir` is in it.")]
+    has_environment: Annotated[bool, doc("It shares the project's virtual environment.")] = False
+
+
+class CodeBody(Struct, frozen=True, kw_only=True):
+    basis: Basis
+    project: _Path
+    commit: Annotated[str, Meta(pattern="^[0-9a-f]{40}([0-9a-f]{24})?$")] | None = None
+    changes: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")] | None = None
+    program: _Path | None = None
+    snapshot: SnapshotBody | None = None
+
+    def code(self) -> Code:
+        return convert(self, Code, from_attributes=True)
+
+
 class OriginBody(Struct, frozen=True, kw_only=True):
     id: _Id
     nodes: _Nodes
     streams: Annotated[StreamsBody | None, doc("The standard streams of the client that will attach.")] = None
+    code: Annotated[CodeBody | None, doc("The code that the job should run.")] = None
 
     def origin(self, checkpoint: str | None) -> Origin:
         streams = None if self.streams is None else convert(self.streams, StandardStreams, from_attributes=True)
-        return Origin(id=self.id, nodes=tuple(sorted(set(self.nodes))), checkpoint=checkpoint, streams=streams)
+        code = None if self.code is None else self.code.code()
+        nodes = tuple(sorted(set(self.nodes)))
+        return Origin(id=self.id, nodes=nodes, checkpoint=checkpoint, streams=streams, code=code)

@@ -70,6 +70,9 @@ class PrunedJobJson(Named):
     owner: str | None
     files: list[PrunedFilesJson]
     unanswered: Annotated[list[str], doc("Up to 10 nodes that may have files of the job, and have not answered.")]
+    snapshot: Annotated[
+        str | None, doc("Its copy of a project, unless another job uses that. The client deletes it, not the cluster.")
+    ]
 
 
 class StayingJobJson(Named):

@@ -1,0 +1,19 @@
+"""Print the warnings that stay with a job, because its result may not be what its owner meant."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
+
+
+def warning_lines(status: JobStatusJson) -> Iterator[str]:
+    has_several = bool(status.get("tasks")) or len(status["replicas"]) > 1
+    noun = "tasks" if status.get("tasks") else "replicas"
+    for warning in status.get("warnings", ()):  # absent before 0.7.0, like the next
+        which = f" ({noun} {warning['replicas']})" if has_several else ""
+        yield f"warning: {warning['text']}{which}"
+    for overlap in status.get("overlaps", ()):
+        yield f"warning: {overlap['text']}"

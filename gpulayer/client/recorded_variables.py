@@ -1,0 +1,92 @@
+"""Keep the variables of each `gpulayer run` for its rerun, in $XDG_CONFIG_HOME/gpulayer/runs/JOB.json. Blocks.
+
+Only the user can read these files, and they have no credentials. A file stays for as long as its job is listed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from gpulayer.client import cluster_calls
+from gpulayer.client.transport import Transport
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.jobs.repeated_variables import is_noise, of_experiment
+from gpulayer.model.locations import config_home
+from gpulayer.system.files import O_NOFOLLOW, PRIVATE_DIRECTORY_MODE
+
+SWEEP_SECONDS = 86400.0
+_FILE_BYTES_MAX = 4 * 2**20
+
+
+class Recorded(NamedTuple):
+    cluster: str
+    variables: dict[str, str]
+    credentials: list[str]
+    """The names of those that were left out."""
+
+
+def directory() -> str:
+    return f"{config_home(os.environ)}/gpulayer/runs"
+
+
+def save(job: str, cluster: str, variables: Mapping[str, str]) -> None:
+    """Raises OSError."""
+    kept = of_experiment(variables)
+    credentials = sorted(name for name in variables if name not in kept and not is_noise(name))
+    os.makedirs(os.path.dirname(directory()), PRIVATE_DIRECTORY_MODE, exist_ok=True)
+    os.makedirs(directory(), PRIVATE_DIRECTORY_MODE, exist_ok=True)
+    with open(os.open(_path(job), os.O_WRONLY | os.O_CREAT | os.O_TRUNC | O_NOFOLLOW, 0o600), "w") as file:
+        file.write(json.dumps(Recorded(cluster, kept, credentials)._asdict()))
+
+
+def read(job: str) -> Recorded | None:
+    """Return None if the file is missing or damaged."""
+    try:
+        with open(os.open(_path(job), os.O_RDONLY | O_NOFOLLOW), "rb") as file:
+            content = json.loads(file.read(_FILE_BYTES_MAX))
+        variables = {name: str(value) for name, value in content["variables"].items()}
+        return Recorded(str(content["cluster"]), variables, list(map(str, content["credentials"])))
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return None
+
+
+def forget(jobs: Iterable[str]) -> None:
+    for job in jobs:
+        with suppress(OSError):
+            os.unlink(_path(job))
+
+
+def sweep(transport: Transport, cluster: str) -> None:
+    """Once a day, remove the files of the jobs that this cluster no longer lists."""
+    stamp = f"{directory()}/.swept-{os.path.basename(cluster)}"
+    with suppress(OSError, GpulayerError):  # the next day tries again
+        is_first = not os.path.exists(stamp)
+        if not is_first and abs(time.time() - os.path.getmtime(stamp)) < SWEEP_SECONDS:
+            return
+        with open(stamp, "w") as file:
+            file.write(cluster)
+        if is_first:
+            return
+        # The files come first, so that the job of each is older than the list.
+        jobs = {name.removesuffix(".json") for name in os.listdir(directory()) if name.endswith(".json")}
+        unlisted = jobs - _listed_jobs(transport)
+        forget(job for job in unlisted if (found := read(job)) is None or found.cluster == cluster)
+
+
+def _listed_jobs(transport: Transport) -> set[str]:
+    listed: set[str] = set()
+    cursor = None
+    while True:
+        page, cursor = transport.call(cluster_calls.jobs_page("all", False, cursor, mine=False, owner=None))
+        listed.update(job["id"] for job in page)
+        if not cursor:
+            return listed
+
+
+def _path(job: str) -> str:
+    return f"{directory()}/{os.path.basename(job)}.json"

@@ -1,0 +1,173 @@
+"""Rerun a job from `gpulayer run`, as the same experiment or with a note of how it differs. Blocks."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from msgspec.structs import replace
+
+from gpulayer.client import calls, origin, recorded_variables, run_code
+from gpulayer.client.calls import Call
+from gpulayer.client.recorded_variables import Recorded
+from gpulayer.client.requests import JobRequest
+from gpulayer.client.run_code import Prepared
+from gpulayer.client.transport import Transport
+from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.jobs.code import Code, changed_text
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.repeated_variables import differences, repeated
+from gpulayer.model.jobs.snapshot_paths import moved
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.job_actions import RerunJobJson
+
+_NAMES_SHOWN_MAX = 12
+_WARNING = "warning: "
+
+
+class Choices(NamedTuple):
+    recorded_variables: bool = False
+    current_code: bool = False
+
+
+class Earlier(NamedTuple):
+    id: str
+    spec: JobSpec
+    code: Code | None
+    """As recorded, without its snapshot."""
+    snapshot: str | None
+    checkpoint: str | None
+
+
+def earlier_run(transport: Transport, job: str) -> Earlier:
+    from gpulayer.wire.api.job_spec import SPEC_KEYS, spec_from_json
+
+    status = transport.call(calls.find_job(job, None))
+    document: dict[str, Any] = transport.call(calls.get(f"{calls.job_path(status['id'])}/spec"))
+    spec = spec_from_json({key: value for key, value in document.items() if key in SPEC_KEYS})
+    assert status["origin"] is not None
+    checkpoint = status["origin"]["checkpoint"]
+    if not (found := status["origin"].get("code")):  # absent before 0.7.0
+        return Earlier(status["id"], spec, None, None, checkpoint)
+    code = Code(
+        basis=found["basis"],
+        project=found["project"],
+        commit=found["commit"],
+        changes=found["changes"],
+        program=found["program"],
+    )
+    return Earlier(status["id"], spec, code, found["snapshot"], checkpoint)
+
+
+def rerun(
+    transport: Transport,
+    call: Call[RerunJobJson],
+    earlier: Earlier,
+    choices: Choices,
+    streams: Mapping[str, object] | None,
+    on_note: Callable[[str], None],
+) -> RerunJobJson:
+    """Repeat a rerun that was refused for want of an origin."""
+    body = cast(dict[str, Any], call.body)
+    recorded = recorded_variables.read(earlier.id)
+    callers = origin.shell_variables(())
+    takes_recorded = choices.recorded_variables or earlier.snapshot is not None
+    if choices.recorded_variables and recorded is None:
+        message = f"the variables of {earlier.spec.name} are not in {recorded_variables.directory()}"
+        raise Refused(message, hint="rerun it on the machine that has submitted it, or omit --recorded-variables")
+    variables = repeated(recorded.variables, callers) if takes_recorded and recorded else callers
+
+    spec = _spec_to_run(earlier, choices)
+    try:
+        nodes = origin.find_nodes(transport, spec, variables)
+    except InvalidRequest as error:
+        if recorded is not None and variables.get("PATH") != recorded.variables.get("PATH"):
+            error.hint = f"it ran with another PATH; to repeat it: {_command(earlier, body, '--recorded-variables')}"
+        raise
+    if not origin.records_code(nodes):
+        prepared = Prepared(spec, variables)
+    elif earlier.snapshot is None or earlier.code is None:
+        prepared = run_code.in_place(spec, variables)
+    elif choices.current_code:
+        prepared = run_code.in_snapshot(spec, variables, earlier.checkpoint)
+    else:
+        continues = bool(body["failed"] or body.get("resume"))
+        prepared = run_code.in_same_code(spec, variables, earlier.code, earlier.snapshot, continues=continues)
+
+    def send(given: dict[str, Any]) -> RerunJobJson:
+        return transport.call(replace(call, body={**body, "origin": given}))
+
+    run = origin.Run(JobRequest(spec=prepared.spec, is_named=True), None, streams)
+    is_new_snapshot = prepared.spec.workdir != earlier.spec.workdir
+    response = origin.send_job(transport, run, prepared, variables, nodes, send, on_note, is_new_snapshot)
+    for text in _code_notes(earlier, prepared, choices, body):
+        on_note(text)
+    for text in _variable_notes(earlier, recorded, callers, takes_recorded, body):
+        on_note(text)
+    return response
+
+
+def rerun_with_warnings(transport: Transport, call: Call[RerunJobJson], job: str, choices: Choices) -> RerunJobJson:
+    """Rerun a job for a program, which has no terminal for the notes."""
+    notes: list[str] = []
+    response = rerun(transport, call, earlier_run(transport, job), choices, None, notes.append)
+    for text in notes:
+        if text.startswith(_WARNING):
+            warnings.warn(f"job {response['name']}: {text.removeprefix(_WARNING)}", stacklevel=4)
+    return response
+
+
+def _spec_to_run(earlier: Earlier, choices: Choices) -> JobSpec:
+    if earlier.snapshot is None or earlier.code is None:
+        return earlier.spec
+    if choices.current_code:
+        return moved(earlier.spec, earlier.snapshot, earlier.code.project)
+    if not os.path.isdir(earlier.snapshot):
+        message = f"the snapshot of {earlier.spec.name} is not on this machine: {earlier.snapshot}"
+        raise Refused(message, hint="rerun it on its own host, or add --current-code to run the project as it is now")
+    return earlier.spec
+
+
+def _code_notes(earlier: Earlier, prepared: Prepared, choices: Choices, body: Mapping[str, Any]) -> Iterator[str]:
+    if earlier.code is None or prepared.record is None:
+        return
+    if earlier.snapshot is not None and not choices.current_code:
+        yield f"it has the earlier job's code; for today's: {_command(earlier, body, '--current-code')}"
+        return
+    before = earlier.code
+    now = prepared.record.code
+    if "unknown" in (before.basis, now.basis):
+        yield "warning: whether its code is that of the earlier job is unknown"
+    elif before.commit != now.commit:
+        commits = f"{(now.commit or 'none')[:12]}, and the earlier job had {(before.commit or 'none')[:12]}"
+        yield f"warning: its code differs: it has the commit {commits}"
+    elif before.changes != now.changes:
+        what = "uncommitted changes" if now.basis == "git" else "files of its command"
+        yield f"warning: its code differs: the {what} are not those of the earlier job"
+    if earlier.snapshot is None and before.program not in (None, now.program):
+        yield f"warning: its program is {now.program}, and the earlier job's was {before.program}"
+
+
+def _variable_notes(
+    earlier: Earlier,
+    recorded: Recorded | None,
+    callers: Mapping[str, str],
+    takes_recorded: bool,
+    body: Mapping[str, Any],
+) -> Iterator[str]:
+    if recorded is None:
+        yield "warning: it has this shell's variables; those of the earlier job were not recorded on this machine"
+        return
+    if missing := [name for name in recorded.credentials if name not in callers]:
+        yield f"warning: credentials are not recorded, and this shell lacks {changed_text(missing, _NAMES_SHOWN_MAX)}"
+    if not takes_recorded and (differing := differences(recorded.variables, callers)):
+        yield f"warning: it has this shell's variables, which differ: {changed_text(differing, _NAMES_SHOWN_MAX)}"
+        yield f"  to repeat the earlier job: {_command(earlier, body, '--recorded-variables')}"
+
+
+def _command(earlier: Earlier, body: Mapping[str, Any], option: str) -> str:
+    repeated_options = [f"--{key}" for key in ("failed", "resume") if body.get(key)]
+    return " ".join(["gpulayer job rerun", earlier.id, *repeated_options, option])

@@ -1,0 +1,59 @@
+"""Connect the snapshots of jobs: whose outputs a job gets, and which directories are still in use. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from msgspec.structs import replace
+
+from gpulayer.model.errors import Refused
+from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.snapshot_paths import moved
+from gpulayer.model.state.cluster import ClusterState
+
+
+def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
+    """Name the snapshots of the same project and account that a new job runs after, in the order of their submits."""
+    if spec.code is None or spec.snapshot is None:
+        return spec
+    awaited = [state.jobs[JobId(id)] for id in spec.dependencies if id in state.jobs]
+    directories = [
+        job.spec.snapshot.directory
+        for job in sorted(awaited, key=lambda job: job.submitted_at_index)
+        if job.spec.code is not None
+        and job.spec.snapshot is not None
+        and (job.spec.code.project, job.spec.requirements.user) == (spec.code.project, spec.requirements.user)
+    ]
+    return _with_after(spec, (*directories, *spec.snapshot.after))
+
+
+def with_snapshot_of_rerun(earlier: JobSpec, spec: JobSpec, *, continues: bool) -> JobSpec:
+    """Move a rerun to the snapshot that its client has made. If it `continues`, it gets the earlier outputs."""
+    if earlier.snapshot is None:
+        return spec
+    if spec.snapshot is None:
+        message = f"job {spec.name} ran in a snapshot, and this rerun would overwrite its outputs"
+        raise Refused(message, hint="use gpulayer job rerun, of release 0.7.0 or later")
+    old = earlier.snapshot.directory
+    new = spec.snapshot.directory
+    if continues and new != old:
+        spec = _with_after(spec, (old,))
+    return moved(spec, old, new)
+
+
+def snapshots_in_use(state: ClusterState, without: Container[JobId]) -> set[str]:
+    """Return the snapshots of the listed jobs, and those whose outputs they may have links to."""
+    found = set()
+    for job in state.jobs.values():
+        if job.spec.snapshot is not None and job.id not in without:
+            found |= {job.spec.snapshot.directory, *job.spec.snapshot.after}
+    return found
+
+
+def _with_after(spec: JobSpec, directories: tuple[str, ...]) -> JobSpec:
+    assert spec.origin is not None
+    assert spec.code is not None
+    assert spec.snapshot is not None
+    code = replace(spec.code, snapshot=replace(spec.snapshot, after=tuple(dict.fromkeys(directories))))
+    return replace(spec, origin=replace(spec.origin, code=code))

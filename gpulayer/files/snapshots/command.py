@@ -1,0 +1,53 @@
+"""Rewrite a command line, so that it means in a snapshot what it has meant in the project."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+
+from gpulayer.files.snapshots.manifest import Manifest
+from gpulayer.model.jobs.code import is_source
+
+_PATH_END = r"""[^\s'":;,&|<>()]*"""
+_PATH_START = r"""(?<![^\s'"=:,(])"""
+
+
+def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str, manifest: Manifest) -> tuple[str, ...]:
+    """An absolute path to the project's code leads to the copy. A relative path out of the project becomes absolute.
+
+    Any other absolute path stays, so `--out /home/me/project/results` still writes there.
+    """
+    code = _code_paths(root, manifest)
+
+    def moved(path: str) -> str:
+        whole_path = os.path.normpath(os.path.join(directory, path))
+        if not os.path.isabs(path):
+            is_inside = f"{whole_path}/".startswith(f"{root}/")
+            return path if is_inside else whole_path + ("/" if path.endswith("/") else "")
+        # The user's $PWD may lead through a link. The last name is kept, because a script may itself be one.
+        parent, name = os.path.split(whole_path)
+        for real in (os.path.join(os.path.realpath(parent), name), os.path.realpath(whole_path)):
+            if real in code:
+                return snapshot + real.removeprefix(root)
+        return path
+
+    def moved_word(word: str) -> str:
+        if word.startswith(("/", "../")) and os.path.exists(os.path.join(directory, word)):
+            return moved(word)  # it may contain spaces
+        return re.sub(rf"{_PATH_START}(?:/|\.\./){_PATH_END}", lambda found: moved(found[0]), word)
+
+    return tuple(map(moved_word, argv))
+
+
+def _code_paths(root: str, manifest: Manifest) -> set[str]:
+    """Return the copied sources and programs, and the directories that have them."""
+    found = set()
+    for path in manifest.files:
+        is_program = "." not in os.path.basename(path) and os.access(f"{root}/{path}", os.X_OK)
+        if is_source(path) or is_program:
+            found.add(root)
+            while path and f"{root}/{path}" not in found:
+                found.add(f"{root}/{path}")
+                path = os.path.dirname(path)
+    return found

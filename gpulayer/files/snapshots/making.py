@@ -1,0 +1,157 @@
+"""Make a snapshot, repeat an earlier one, and remove one. Each function raises OSError."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from gpulayer.files.snapshots.manifest import (
+    MANIFEST_PATH,
+    PYTHON_DIRECTORY,
+    RUNS_DIRECTORY,
+    Manifest,
+    read_manifest,
+    stamp_of,
+    write_manifest,
+)
+from gpulayer.files.snapshots.plan import Plan
+from gpulayer.files.snapshots.python_hook import hook_source
+
+_PIECE_BYTES = 2**30
+
+
+def make_snapshot(root: str, name: str, plan: Plan, commit: str | None) -> tuple[str, Manifest]:
+    """Return the new directory, and what it has."""
+    manifest = Manifest(plan.directories, {}, plan.links)
+    with _new_snapshot(root, name, manifest) as directory:
+        for path in plan.copies:
+            with suppress(FileNotFoundError):  # it has just been removed
+                manifest.files[path] = stamp_of(copy_file(f"{root}/{path}", f"{directory}/{path}"))
+        if commit is not None:
+            _add_git_directory(directory, root, commit, index_of=root)
+    return directory, manifest
+
+
+def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None) -> str:
+    """Return a new directory with the code of an earlier snapshot, and without its outputs.
+
+    A copy that has been edited there keeps its first stamp, so the new job reports the edit too.
+    """
+    manifest = read_manifest(earlier)
+    with _new_snapshot(root, name, manifest) as directory:
+        for path in manifest.files:
+            with suppress(FileNotFoundError):
+                copy_file(f"{earlier}/{path}", f"{directory}/{path}")
+        if commit is not None:
+            _add_git_directory(directory, root, commit, index_of=earlier)
+    return directory
+
+
+def is_snapshot(directory: str) -> bool:
+    is_in_place = os.path.dirname(directory).endswith(f"/{RUNS_DIRECTORY}") and not os.path.islink(directory)
+    return is_in_place and os.path.isfile(f"{directory}/{MANIFEST_PATH}")
+
+
+def remove_snapshot(directory: str) -> None:
+    """Remove a snapshot with its outputs. Links are removed, and never followed."""
+    assert shutil.rmtree.avoids_symlink_attacks
+    shutil.rmtree(directory)
+
+
+def copy_file(source: str, target: str) -> os.stat_result:
+    """Copy the content, the mode and the time to a new file. Where a file system can share blocks, it does."""
+    reader = os.open(source, os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        found = os.fstat(reader)
+        writer = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, stat.S_IMODE(found.st_mode) & 0o777)
+        try:
+            _copy_bytes(reader, writer)
+            os.utime(writer, ns=(found.st_atime_ns, found.st_mtime_ns))
+            return os.fstat(writer)
+        finally:
+            os.close(writer)
+    finally:
+        os.close(reader)
+
+
+def _copy_bytes(reader: int, writer: int) -> None:
+    try:
+        while os.copy_file_range(reader, writer, _PIECE_BYTES):
+            pass
+    except (OSError, AttributeError):  # a file system, or a build of Python, without that call
+        with open(reader, "rb", closefd=False) as source, open(writer, "wb", closefd=False) as target:
+            shutil.copyfileobj(source, target)
+
+
+@contextmanager
+def _new_snapshot(root: str, name: str, manifest: Manifest) -> Iterator[str]:
+    """Make everything but the copies. After an error, nothing remains."""
+    runs = f"{root}/{RUNS_DIRECTORY}"
+    os.makedirs(runs, exist_ok=True)
+    _ignore_everything_in(runs)
+    # A job's name is taken again once the job has ended, so it alone would not say whose directory this is.
+    directory = f"{runs}/{name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(2).hex()}"
+    os.mkdir(directory)
+    try:
+        for path in manifest.directories:
+            # A private directory stays private.
+            os.mkdir(f"{directory}/{path}", _mode_of(f"{root}/{path}") | stat.S_IRWXU)
+        for path, target in manifest.links.items():
+            os.symlink(target, f"{directory}/{path}")
+        os.makedirs(f"{directory}/{PYTHON_DIRECTORY}")
+        _ignore_everything_in(os.path.dirname(f"{directory}/{PYTHON_DIRECTORY}"))
+        _write(f"{directory}/{PYTHON_DIRECTORY}/sitecustomize.py", hook_source(root, directory))
+        yield directory
+        write_manifest(directory, manifest)
+    except BaseException:
+        shutil.rmtree(directory, ignore_errors=True)
+        raise
+
+
+def _mode_of(directory: str) -> int:
+    try:
+        return os.stat(directory).st_mode & 0o777
+    except OSError:
+        return stat.S_IRWXU
+
+
+def _ignore_everything_in(directory: str) -> None:
+    for name in (".gitignore", ".gpulayerignore"):
+        if not os.path.exists(f"{directory}/{name}"):
+            _write(f"{directory}/{name}", "*\n")
+
+
+def _add_git_directory(directory: str, root: str, commit: str, *, index_of: str) -> None:
+    """Make the snapshot a work tree with a detached HEAD. The repository is not told, so it has nothing to clean up."""
+    try:
+        own = _git_directory(root)
+    except FileNotFoundError:
+        return  # the repository has been removed since the first snapshot
+    common = own
+    with suppress(FileNotFoundError):  # the project may be a linked work tree itself
+        common = os.path.join(own, _read(f"{own}/commondir"))
+    os.mkdir(f"{directory}/.git")
+    _write(f"{directory}/.git/HEAD", f"{commit}\n")
+    _write(f"{directory}/.git/commondir", f"{os.path.normpath(common)}\n")
+    with suppress(FileNotFoundError):
+        copy_file(f"{_git_directory(index_of)}/index", f"{directory}/.git/index")
+
+
+def _git_directory(root: str) -> str:
+    if os.path.isdir(f"{root}/.git"):
+        return f"{root}/.git"
+    return os.path.join(root, _read(f"{root}/.git").removeprefix("gitdir: "))
+
+
+def _read(path: str) -> str:
+    with open(path, "rb") as file:
+        return os.fsdecode(file.readline()).rstrip("\r\n")
+
+
+def _write(path: str, text: str) -> None:
+    with open(path, "wb") as file:
+        file.write(os.fsencode(text))

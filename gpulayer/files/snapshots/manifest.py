@@ -1,0 +1,58 @@
+"""The list of what a snapshot had when it was made."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import NamedTuple
+
+# In a project, this holds the snapshots. In a snapshot, it also holds gpulayer's own files.
+OWN_DIRECTORY = ".gpulayer"
+RUNS_DIRECTORY = f"{OWN_DIRECTORY}/runs"
+PYTHON_DIRECTORY = f"{OWN_DIRECTORY}/python"
+MANIFEST_PATH = f"{OWN_DIRECTORY}/snapshot.json"
+
+
+class Manifest(NamedTuple):
+    """All paths are relative to the snapshot."""
+
+    directories: list[str]
+    """Parents come first."""
+    files: dict[str, str]
+    """The stamp of each copy."""
+    links: dict[str, str]
+    """The target of each link."""
+
+
+def stamp_of(found: os.stat_result) -> str:
+    return f"{found.st_size}-{found.st_mtime_ns}"
+
+
+def read_manifest(snapshot: str) -> Manifest:
+    """Raises OSError."""
+    path = f"{snapshot}/{MANIFEST_PATH}"
+    try:
+        with open(path, "rb") as file:
+            content = json.load(file)
+        return Manifest(list(content["directories"]), dict(content["files"]), dict(content["links"]))
+    except (ValueError, LookupError, TypeError):
+        raise OSError(0, "the file is damaged", path) from None
+
+
+def write_manifest(snapshot: str, manifest: Manifest) -> None:
+    path = f"{snapshot}/{MANIFEST_PATH}"
+    with open(f"{path}.new", "w") as file:
+        file.write(json.dumps(manifest._asdict()))
+    os.replace(f"{path}.new", path)
+
+
+def edited_files(snapshot: str) -> list[str]:
+    """Return the copies that have been changed or removed. Raises OSError."""
+    edited = []
+    for path, stamp in read_manifest(snapshot).files.items():
+        try:
+            if stamp_of(os.lstat(f"{snapshot}/{path}")) != stamp:
+                edited.append(path)
+        except OSError:
+            edited.append(path)
+    return edited

@@ -1,0 +1,104 @@
+"""Give a snapshot the outputs of the snapshots that its job runs after.
+
+They are copied, because a job may overwrite what it reads: three fine-tunings that resume from out/ckpt.pt all save to
+that name. Only what exceeds COPIED_BYTES_MAX is linked.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from gpulayer.files.snapshots.making import copy_file
+from gpulayer.files.snapshots.manifest import OWN_DIRECTORY, Manifest, read_manifest, stamp_of, write_manifest
+from gpulayer.model.jobs.code import is_source
+
+COPIED_BYTES_MAX = 16 * 2**30
+_NO_OUTPUTS = (".git", OWN_DIRECTORY, "__pycache__")
+
+
+class _Output(NamedTuple):
+    size: int
+    path: str
+    source: str
+
+
+def take_outputs(snapshot: str, earlier: Sequence[str]) -> list[str]:
+    """Return the files that are linked instead of copied. Raises OSError.
+
+    The first task of a sweep does the work, and a retry keeps what its earlier attempt has written.
+    """
+    own = f"{snapshot}/{OWN_DIRECTORY}"
+    with open(f"{own}/outputs.lock", "wb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if os.path.exists(f"{own}/outputs.done"):
+            return []
+        manifest = read_manifest(snapshot)
+        latest = {output.path: output for directory in earlier for output in _outputs_of(directory)}
+        own_code = {path for path in latest if path in manifest.files and is_source(path)}
+        linked = _place(snapshot, manifest, sorted(latest[path] for path in latest.keys() - own_code))
+        write_manifest(snapshot, manifest)
+        open(f"{own}/outputs.done", "wb").close()
+    return linked
+
+
+def _outputs_of(snapshot: str) -> Iterator[_Output]:
+    manifest = read_manifest(snapshot)
+    unvisited = [""]
+    while unvisited:
+        prefix = unvisited.pop()
+        with os.scandir(f"{snapshot}/{prefix}") as listing:
+            entries = [entry for entry in listing if entry.name not in _NO_OUTPUTS]
+        for entry in entries:
+            path = prefix + entry.name
+            found = entry.stat(follow_symlinks=False)
+            is_new_file = stat.S_ISREG(found.st_mode) and stamp_of(found) != manifest.files.get(path)
+            is_new_link = stat.S_ISLNK(found.st_mode) and os.readlink(entry.path) != manifest.links.get(path)
+            if stat.S_ISDIR(found.st_mode):
+                unvisited.append(f"{path}/")
+            elif is_new_file or is_new_link:
+                yield _Output(found.st_size, path, entry.path)
+
+
+def _place(snapshot: str, manifest: Manifest, outputs: Sequence[_Output]) -> list[str]:
+    """Place them, smallest first. What they replace leaves the manifest, because it is an output from now on."""
+    linked = []
+    copied_bytes = 0
+    for size, path, source in outputs:
+        _make_parents(snapshot, manifest, path)
+        target = f"{snapshot}/{path}"
+        if _is_real_directory(target):
+            os.rmdir(target)  # such as an empty out/, which the earlier job has replaced by a link
+        elif os.path.lexists(target):
+            os.unlink(target)
+        manifest.files.pop(path, None)
+        copied_bytes += size
+        if os.path.islink(source):
+            os.symlink(os.readlink(source), target)
+        elif copied_bytes <= COPIED_BYTES_MAX:
+            copy_file(source, target)
+        else:
+            os.symlink(source, target)
+            linked.append(path)
+    return linked
+
+
+def _make_parents(snapshot: str, manifest: Manifest, path: str) -> None:
+    """Replace a link among the parents by a directory, so that nothing is written to the project."""
+    parts = path.split("/")
+    for count in range(1, len(parts)):
+        parent = "/".join(parts[:count])
+        if _is_real_directory(f"{snapshot}/{parent}"):
+            continue
+        with suppress(FileNotFoundError):
+            os.unlink(f"{snapshot}/{parent}")
+        manifest.files.pop(parent, None)
+        os.mkdir(f"{snapshot}/{parent}")
+
+
+def _is_real_directory(path: str) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)

@@ -1,0 +1,168 @@
+"""Decide what a snapshot of a project copies, links and leaves out.
+
+| in the project                                       | in the snapshot    |
+| a file that a bundle would take                      | a copy             |
+| what is ignored, an environment, a very large file   | a link             |
+| an ignored directory with the name of an output      | an empty directory |
+| a cache, such as __pycache__                         | nothing            |
+
+A job that writes through a link changes the original, so nothing in a directory of outputs is linked unless the command
+names it.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from gpulayer.files.environments import is_environment
+from gpulayer.files.git_tree import tracked_paths
+from gpulayer.files.held_files import STAGING_PREFIX
+from gpulayer.files.ignore_rules import Rules, is_ignored, is_spared, rules_in
+from gpulayer.files.project import has_output_name
+from gpulayer.files.snapshots.manifest import OWN_DIRECTORY
+from gpulayer.model.errors import InvalidRequest, escaped
+from gpulayer.model.jobs.origin import MARKER_PREFIX
+from gpulayer.model.units import format_bytes
+
+LARGE_BYTES = 16 * 2**20
+COPIED_BYTES_MAX = 2**30
+ENTRIES_MAX = 100_000
+# Python would take the bytecode of another version of a file with the same size and second.
+_NEVER_TAKEN = frozenset(
+    (
+        ".git",
+        OWN_DIRECTORY,
+        "__pycache__",
+        ".pytest_cache",
+        ".mypy_cache",
+        ".ruff_cache",
+        ".ipynb_checkpoints",
+        "nohup.out",
+    )
+)
+
+
+@dataclass
+class Plan:
+    """All paths are relative to the project."""
+
+    directories: list[str] = field(default_factory=list)
+    copies: list[str] = field(default_factory=list)
+    links: dict[str, str] = field(default_factory=dict)
+    """The target of each link."""
+    shared: list[str] = field(default_factory=list)
+    """The links through which a job reaches the project's own files. A directory ends with a slash."""
+    left_out: list[str] = field(default_factory=list)
+
+
+def plan_of(root: str, outputs: tuple[str, ...], named: Collection[str], checkpoint: str | None) -> Plan:
+    """`named` are the files of the command line. Raises InvalidRequest and OSError."""
+    planner = _Planner(root, outputs, checkpoint)
+    planner.walk()
+    for path in named:
+        planner.take_named(path)
+    return planner.plan
+
+
+class _Planner:
+    def __init__(self, root: str, outputs: tuple[str, ...], checkpoint: str | None) -> None:
+        self.plan = Plan()
+        self._root = root
+        self._outputs = outputs
+        self._checkpoint = checkpoint
+        self._tracked = tracked_paths(root)
+        self._copied_bytes = 0
+
+    def walk(self) -> None:
+        unvisited: list[tuple[str, list[Rules], bool, bool]] = [("", [], False, False)]
+        while unvisited:
+            prefix, rules, is_below_ignored, is_below_output = unvisited.pop()
+            rules = rules + rules_in(f"{self._root}/{prefix}")
+            with os.scandir(f"{self._root}/{prefix}") as listing:
+                entries = sorted(listing, key=lambda entry: entry.name)
+            for entry in entries:
+                if entry.name in _NEVER_TAKEN or entry.name.startswith((STAGING_PREFIX, MARKER_PREFIX)):
+                    continue
+                path = prefix + entry.name
+                is_directory = entry.is_dir(follow_symlinks=False)
+                marked = f"{entry.path}/" if is_directory else entry.path
+                is_matched = is_below_ignored or is_ignored(marked, rules)
+                is_excluded = is_matched and not is_spared(marked, path in self._tracked, rules)
+                is_output = is_below_output or self._is_output(path, entry, is_excluded)
+                if path == self._checkpoint or (is_excluded and is_output):
+                    self._leave_out(path, entry.is_dir())
+                    if entry.is_dir() and not is_below_output:
+                        self.plan.directories.append(path)  # a program may expect it to exist
+                elif is_excluded or (is_directory and self._must_stay(entry.path)):
+                    self._share(path, is_directory)
+                elif is_directory:
+                    self.plan.directories.append(path)
+                    unvisited.append((f"{path}/", rules, is_matched, is_output))
+                else:
+                    self._take_file(path, is_output=is_below_output and path not in self._tracked)
+            self._check_size(prefix)
+
+    def take_named(self, path: str) -> None:
+        """Take a file of the command line, although it or its directory has been left out."""
+        is_left_out = any(path == each or (each.endswith("/") and path.startswith(each)) for each in self.plan.left_out)
+        if not is_left_out:
+            return
+        parts = path.split("/")
+        parents = ["/".join(parts[:count]) for count in range(1, len(parts))]
+        self.plan.directories += [parent for parent in parents if parent not in self.plan.directories]
+        if path in self.plan.left_out:
+            self.plan.left_out.remove(path)
+        # A small one is copied, because the command may name it in order to overwrite it.
+        self._take_file(path, is_output=False)
+
+    def _is_output(self, path: str, entry: os.DirEntry[str], is_excluded: bool) -> bool:
+        if not entry.is_dir() or not has_output_name(entry.name, self._outputs):
+            return False
+        return is_excluded or not os.path.exists(f"{self._root}/{path}/__init__.py")
+
+    def _must_stay(self, directory: str) -> bool:
+        return is_environment(directory) or not os.access(directory, os.R_OK | os.X_OK)
+
+    def _take_file(self, path: str, *, is_output: bool) -> None:
+        whole_path = f"{self._root}/{path}"
+        try:
+            found = os.lstat(whole_path)
+        except FileNotFoundError:
+            return  # an editor's temporary file, for example, has just been removed
+        if stat.S_ISLNK(found.st_mode):
+            self._take_link(path)
+        elif stat.S_ISREG(found.st_mode) and found.st_size < LARGE_BYTES:
+            self.plan.copies.append(path)
+            self._copied_bytes += found.st_size
+        elif is_output:
+            self._leave_out(path, is_directory=False)
+        else:
+            self._share(path, is_directory=False)
+
+    def _take_link(self, path: str) -> None:
+        """A link within the project leads to the snapshot's own copy. Any other keeps its destination."""
+        directory = os.path.dirname(f"{self._root}/{path}")
+        target = os.path.normpath(os.path.join(directory, os.readlink(f"{self._root}/{path}")))
+        if target == self._root or target.startswith(f"{self._root}/"):
+            self.plan.links[path] = os.path.relpath(target, directory)
+        else:
+            self._share(path, os.path.isdir(target))
+
+    def _share(self, path: str, is_directory: bool) -> None:
+        self.plan.links[path] = f"{self._root}/{path}"
+        self.plan.shared.append(f"{path}/" if is_directory else path)
+
+    def _leave_out(self, path: str, is_directory: bool) -> None:
+        self.plan.left_out.append(f"{path}/" if is_directory else path)
+
+    def _check_size(self, prefix: str) -> None:
+        plan = self.plan
+        has_too_many = len(plan.directories) + len(plan.copies) + len(plan.links) > ENTRIES_MAX
+        if has_too_many or self._copied_bytes > COPIED_BYTES_MAX:
+            limit = f"{ENTRIES_MAX} files" if has_too_many else format_bytes(COPIED_BYTES_MAX)
+            message = f"a snapshot of {self._root} would copy over {limit}; the limit was reached in {prefix or './'}"
+            hint = "list data in .gitignore or .gpulayerignore, so that it is linked"
+            raise InvalidRequest(escaped(message), hint=hint, field="snapshot")

@@ -1,0 +1,46 @@
+"""Examine a job's code, or fill its snapshot, in a process of the job's account.
+
+Git runs the filters that a repository names, and a project's links lead anywhere, so a root daemon must do neither
+itself. Standard input has the request, and standard output gets the result, both as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from gpulayer.files.code_check import check_code
+from gpulayer.files.code_record import Record
+from gpulayer.files.snapshots.outputs import take_outputs
+from gpulayer.model.jobs.code import Code
+from gpulayer.runtime.process.sandbox_account import enter_sandbox
+
+
+def serve(request: dict[str, Any]) -> dict[str, Any]:
+    code = msgspec.convert(request["code"], Code)
+    try:
+        if request["sandbox"] is not None:
+            enter_sandbox(Path(request["sandbox"]))
+        os.umask(request["umask"])
+        if request["action"] == "outputs":
+            assert code.snapshot is not None
+            return {"linked": take_outputs(code.snapshot.directory, code.snapshot.after)}
+    except OSError as error:
+        return {"problem": f"{error.filename}: {error.strerror}" if error.filename else str(error)}
+    except ValueError as error:
+        return {"problem": str(error)}
+    verdict = check_code(Record(code, request["fingerprints"]), request["name"], request["variables"])
+    return {"changed": verdict.changed, "problem": verdict.problem}
+
+
+def main() -> None:
+    print(json.dumps(serve(json.load(sys.stdin))))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,131 @@
+"""What a snapshot has, and what a program in it imports."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import gpulayer as gl
+from gpulayer.client.run_code import in_snapshot
+from gpulayer.files.bundle_scan import scan
+from gpulayer.files.snapshots import outputs
+from gpulayer.files.snapshots.manifest import edited_files
+from gpulayer.files.snapshots.plan import LARGE_BYTES
+from gpulayer.runtime.process.run_code import with_snapshot_variables
+from tests.integration.run.repository import commit, git, write
+
+
+def snapshot_of(directory, *argv, checkpoint=None):
+    spec = gl.batch(argv or ["true"], name="train", workdir=str(directory)).spec
+    prepared = in_snapshot(spec, os.environ, checkpoint)
+    return Path(prepared.record.code.snapshot.directory), prepared
+
+
+def large(path):
+    with open(path, "wb") as file:
+        file.truncate(LARGE_BYTES)
+
+
+def test_code_is_copied_data_is_linked_and_outputs_are_left_out(tmp_path, tmp_path_factory):
+    library = tmp_path_factory.mktemp("library")
+    commit(library, {"lib.py": ""})
+    commit(tmp_path, {"a.py": "", "logs/.keep": "", ".gitignore": "data/\nout-*\nlogs/*\n!.keep\nckpt\n__pycache__\n"})
+    git(tmp_path, "submodule", "add", str(library), "lib")
+    old = ("out-a/named.pt", "out-a/other.pt", "logs/1.txt", "ckpt/1.pt", "__pycache__/a.pyc", "runs/small")
+    write(tmp_path, dict.fromkeys((*old, "data/x", "env/pyvenv.cfg", "new.py"), ""))
+    large(tmp_path / "weights.pt")
+    large(tmp_path / "runs/large")
+    (tmp_path / "alias.py").symlink_to(tmp_path / "a.py")
+    snapshot_of(tmp_path)
+    snapshot, _ = snapshot_of(tmp_path, "cat", "out-a/named.pt", checkpoint="ckpt")
+
+    found = [path for path in snapshot.rglob("*") if not path.relative_to(snapshot).parts[0].startswith(".")]
+    links = {path.name: os.readlink(path) for path in found if path.is_symlink()}
+    assert links == {"alias.py": "a.py", **{name: f"{tmp_path}/{name}" for name in ("data", "env", "weights.pt")}}
+    copies = sorted(str(path.relative_to(snapshot)) for path in found if path.is_file() and not path.is_symlink())
+    assert copies == ["a.py", "lib/lib.py", "logs/.keep", "new.py", "out-a/named.pt", "runs/small"]
+    assert not (snapshot / ".gpulayer/runs").exists()
+    assert [each.path for each in scan(str(tmp_path)) if each.path.startswith(".gpulayer/runs/")] == []
+    assert git(snapshot, "diff", "--name-only") == ""
+    write(snapshot, {"a.py": "edited", "result": ""})
+    assert edited_files(str(snapshot)) == ["a.py"]
+
+
+def test_a_command_leads_to_the_copied_code_and_keeps_its_other_paths(tmp_path):
+    root = tmp_path / "my project"
+    commit_files = {"sub/a.py": "", "conf/x.yaml": "", "results/old.csv": ""}
+    root.mkdir()
+    commit(root, commit_files)
+    (tmp_path / "alias").symlink_to(root)
+    alias = f"{tmp_path}/alias"
+    kept = ("python", f"{root}/results", "../conf", "http://h/x", "s/a/b/")
+    paths = (f"{root}/sub/a.py", f"--conf={alias}/conf", "../../data")
+    snapshot, prepared = snapshot_of(root / "sub", *kept, *paths)
+    moved = (f"{snapshot}/sub/a.py", f"--conf={snapshot}/conf", f"{tmp_path}/data")
+    assert (prepared.spec.argv, prepared.spec.workdir) == ((*kept, *moved), f"{snapshot}/sub")
+
+
+def test_a_directory_that_its_repository_ignores_is_a_project_of_its_own(tmp_path):
+    commit(tmp_path, {".gitignore": "/work\n", "work/a.py": ""})
+    snapshot, prepared = snapshot_of(tmp_path / "work")
+    assert (snapshot.parents[2], prepared.record.code.commit) == (tmp_path / "work", None)
+    assert not (snapshot / "a.py").is_symlink()
+
+
+def test_outputs_are_handed_on_once_and_never_through_a_link(tmp_path, monkeypatch):
+    commit(tmp_path, {"a.py": "", ".gitignore": "results\n"})
+    first, _ = snapshot_of(tmp_path)
+    write(tmp_path, {"results/r": "of the project"})
+    second, _ = snapshot_of(tmp_path)
+    write(first, {"results/r": "of the first", "out/large": "x" * 100, "a.py": "edited"})
+    monkeypatch.setattr(outputs, "COPIED_BYTES_MAX", 50)
+    assert outputs.take_outputs(str(second), [str(first)]) == ["out/large"]
+    assert [(each / "results/r").read_text() for each in (tmp_path, second)] == ["of the project", "of the first"]
+    assert edited_files(str(second)) == []
+    write(second, {"results/r": "of the second"})
+    outputs.take_outputs(str(second), [str(first)])
+    assert [(each / "results/r").read_text() for each in (first, second)] == ["of the first", "of the second"]
+
+
+def imported(snapshot, prepared, *python):
+    env = with_snapshot_variables(prepared.record.code, dict(prepared.variables))
+    env.pop("VIRTUAL_ENV", None)
+    command = [*python, "-c", "import pkg; print(pkg.NAME)"]
+    return subprocess.check_output(command, cwd=snapshot / "scripts", env=env, text=True).strip()
+
+
+def test_a_path_file_of_the_environment_leads_to_the_snapshot(tmp_path):
+    commit(tmp_path, {"src/pkg/__init__.py": "NAME = 'first'", "scripts/.keep": "", ".gitignore": ".venv\n"})
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / ".venv"], check=True)
+    site = next(tmp_path.glob(".venv/lib/*/site-packages"))
+    write(site, {"pkg.pth": f"{tmp_path}/src\n"})
+    snapshot, prepared = snapshot_of(tmp_path)
+    shutil.rmtree(tmp_path / "src")
+    assert imported(snapshot, prepared, tmp_path / ".venv/bin/python") == "first"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("package", ["pkg", "src/pkg"])
+@pytest.mark.parametrize(("installer", "backend"), [("pip", "setuptools"), ("uv", "setuptools"), ("uv", "hatchling")])
+def test_an_editable_install_is_imported_from_the_snapshot_and_stays_as_it_is(tmp_path, package, installer, backend):
+    uv = shutil.which("uv", path=os.pathsep.join((os.path.dirname(sys.executable), os.environ["PATH"])))
+    if installer == "uv" and uv is None:
+        pytest.skip("uv is not installed")
+    module = {"setuptools": "setuptools.build_meta", "hatchling": "hatchling.build"}[backend]
+    settings = '[project]\nname = "pkg"\nversion = "1"\n'
+    settings += f'[build-system]\nrequires = ["{backend}"]\nbuild-backend = "{module}"\n'
+    files = {"pyproject.toml": settings, ".gitignore": ".venv\n*.egg-info\n", "scripts/.keep": ""}
+    commit(tmp_path, {**files, f"{package}/__init__.py": "NAME = 'first'"})
+    python = tmp_path / ".venv/bin/python"
+    if installer == "pip":
+        subprocess.run([sys.executable, "-m", "venv", tmp_path / ".venv"], check=True)
+        subprocess.run([python, "-m", "pip", "install", "-q", "-e", tmp_path], check=True)
+    else:
+        subprocess.run([uv, "sync", "-q", "--python", sys.executable], cwd=tmp_path, check=True)
+    snapshot, prepared = snapshot_of(tmp_path)
+    write(tmp_path, {f"{package}/__init__.py": "NAME = 'the second'"})
+    assert imported(snapshot, prepared, *([python] if installer == "pip" else [uv, "run", "python"])) == "first"
+    assert subprocess.check_output([python, "-c", "import pkg; print(pkg.NAME)"], cwd="/") == b"the second\n"
