@@ -22,6 +22,7 @@ from gpulayer.wire.api.jobs import (
     ExitJson,
     HeldDevice,
     InterruptionJson,
+    JobCode,
     JobFields,
     JobGateway,
     JobGit,
@@ -45,6 +46,7 @@ from gpulayer.wire.api.jobs import (
     UsedModelJson,
     UseJson,
     WakeJson,
+    WarningJson,
 )
 from gpulayer.wire.api.limits import LimitsJson
 from gpulayer.wire.api.node_types import (
@@ -233,6 +235,7 @@ __all__ = [
     "Holder",
     "InTheWayJson",
     "InterruptionJson",
+    "JobCode",
     "JobDirectoryJson",
     "JobFields",
     "JobGateway",
@@ -350,6 +353,7 @@ __all__ = [
     "UsedModelJson",
     "VersionGroup",
     "WakeJson",
+    "WarningJson",
     "WeightTransfer",
     "WeightsJson",
 ]

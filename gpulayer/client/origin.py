@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from gpulayer.client import calls
+from gpulayer.client import calls, cluster_calls
 from gpulayer.client.programs import files_to_execute
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.transport import Transport
@@ -238,7 +238,7 @@ def send_job(
     run: Run,
     prepared: Prepared,
     variables: Mapping[str, str],
-    nodes: Iterable[SurveyedNode],
+    nodes: Sequence[SurveyedNode],
     send: Callable[[dict[str, Any]], _Submitted],
     on_note: Callable[[str], None],
     is_new_snapshot: bool,
@@ -260,13 +260,23 @@ def send_job(
         raise
     for text in prepared.notes:
         on_note(text)
-    cluster = stored.get("cluster", "")  # absent before 0.7.0
+    cluster = max(node.get("cluster", "") for node in nodes)  # absent before 0.7.0
     # Without a writable home, a job must still run. Its rerun says that nothing was recorded.
     with suppress(OSError):
         recorded_variables.save(response["id"], cluster, variables)
     if cluster:
-        recorded_variables.sweep(transport, cluster)
+        recorded_variables.sweep(cluster, lambda: _listed_jobs(transport))
     return response
+
+
+def _listed_jobs(transport: Transport) -> set[str]:
+    listed: set[str] = set()
+    cursor = None
+    while True:
+        page, cursor = transport.call(cluster_calls.jobs_page("all", False, cursor, mine=False, owner=None))
+        listed.update(job["id"] for job in page)
+        if not cursor:
+            return listed
 
 
 def _code_to_json(code: Code) -> dict[str, Any]:

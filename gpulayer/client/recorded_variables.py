@@ -8,12 +8,10 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from gpulayer.client import cluster_calls
-from gpulayer.client.transport import Transport
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.repeated_variables import is_noise, of_experiment
 from gpulayer.model.locations import config_home
@@ -61,7 +59,7 @@ def forget(jobs: Iterable[str]) -> None:
             os.unlink(_path(job))
 
 
-def sweep(transport: Transport, cluster: str) -> None:
+def sweep(cluster: str, listed_jobs: Callable[[], set[str]]) -> None:
     """Once a day, remove the files of the jobs that this cluster no longer lists."""
     stamp = f"{directory()}/.swept-{os.path.basename(cluster)}"
     with suppress(OSError, GpulayerError):  # the next day tries again
@@ -74,18 +72,8 @@ def sweep(transport: Transport, cluster: str) -> None:
             return
         # The files come first, so that the job of each is older than the list.
         jobs = {name.removesuffix(".json") for name in os.listdir(directory()) if name.endswith(".json")}
-        unlisted = jobs - _listed_jobs(transport)
+        unlisted = jobs - listed_jobs()
         forget(job for job in unlisted if (found := read(job)) is None or found.cluster == cluster)
-
-
-def _listed_jobs(transport: Transport) -> set[str]:
-    listed: set[str] = set()
-    cursor = None
-    while True:
-        page, cursor = transport.call(cluster_calls.jobs_page("all", False, cursor, mine=False, owner=None))
-        listed.update(job["id"] for job in page)
-        if not cursor:
-            return listed
 
 
 def _path(job: str) -> str:

@@ -63,6 +63,9 @@ def in_snapshot(spec: JobSpec, variables: Mapping[str, str], checkpoint: str | N
         original = _recorded(spec, variables, project, directory)
         assert original.record is not None
         code = original.record.code
+        if code.basis == "unknown" and project.is_git:  # otherwise Git would answer with the project's later commits
+            with suppress(Unknown):
+                code = replace(code, commit=Examiner(project.root, variables).commit())
         snapshot, manifest = make_snapshot(project.root, spec.name, plan, code.commit)
     except OSError as error:
         raise _failure(error) from None

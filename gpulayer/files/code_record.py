@@ -68,6 +68,9 @@ class Examiner:
         paths = [*status.tracked, *self._untracked_sources(status.untracked)]
         return status.commit, self.fingerprints(paths, status.commit)
 
+    def commit(self) -> str:
+        return self._git("rev-parse", "--verify", "HEAD", ending="\n")[0]
+
     def fingerprints(self, paths: Sequence[str], commit: str | None) -> dict[str, str]:
         if len(paths) > FINGERPRINTS_MAX:
             raise Unknown(f"over {FINGERPRINTS_MAX} files are not committed")
@@ -160,7 +163,7 @@ class Examiner:
         except OSError:
             return MISSING
 
-    def _git(self, *arguments: str) -> list[str]:
+    def _git(self, *arguments: str, ending: str = "\0") -> list[str]:
         command = ["git", "--no-optional-locks", "-c", "core.fsmonitor=", "-C", self._root, *arguments]
         try:
             done = subprocess.run(
@@ -172,7 +175,7 @@ class Examiner:
             raise Unknown(f"git cannot be started: {error.strerror}") from None
         if done.returncode != 0:
             raise Unknown(f"git {arguments[0]} has failed")
-        return os.fsdecode(done.stdout).split("\0")[:-1]
+        return os.fsdecode(done.stdout).split(ending)[:-1]
 
     def _seconds_left(self) -> float:
         if (seconds := self._deadline - time.monotonic()) <= 0:

@@ -3,7 +3,7 @@
     python -m tests.bench.bench_loss [SCENARIO …]
 
 Needs root: real daemons run in network namespaces. Every node has one replica of three jobs: a service with a port, a
-service without one, and a retryable batch job. Each scenario runs --runs times:
+service without one, and a batch job that is retried after 10 s. Each scenario runs --runs times:
 
 - off: a host loses power; time until each of its replicas runs elsewhere, and how many others moved
 - killed: a daemon is killed and restarts 20 s later
@@ -70,7 +70,9 @@ class Work:
         self.jobs = {
             "port": asked.submit(serve(), name=f"port-{self._number}", **more),
             "no port": asked.submit(sleep, name=f"plain-{self._number}", port=False, **more),
-            "batch": asked.batch(sleep, name=f"batch-{self._number}", retry_max_attempts=100, **more),
+            "batch": asked.batch(
+                sleep, name=f"batch-{self._number}", retry_max_attempts=100, lost_after_seconds=10, **more
+            ),
         }
         for job in self.jobs.values():
             asked.wait_job(job, lambda status: status["state"] == "running")

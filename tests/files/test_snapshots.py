@@ -32,10 +32,13 @@ def large(path):
 def test_code_is_copied_data_is_linked_and_outputs_are_left_out(tmp_path, tmp_path_factory):
     library = tmp_path_factory.mktemp("library")
     commit(library, {"lib.py": ""})
-    commit(tmp_path, {"a.py": "", "logs/.keep": "", ".gitignore": "data/\nout-*\nlogs/*\n!.keep\nckpt\n__pycache__\n"})
+    commit(
+        tmp_path,
+        {"a.py": "", "logs/.keep": "", ".gitignore": "data/\nout-*\nlogs/*\n!.keep\nckpt\n__pycache__\nnew.*\n"},
+    )
     git(tmp_path, "submodule", "add", str(library), "lib")
     old = ("out-a/named.pt", "out-a/other.pt", "logs/1.txt", "ckpt/1.pt", "__pycache__/a.pyc", "runs/small")
-    write(tmp_path, dict.fromkeys((*old, "data/x", "env/pyvenv.cfg", "new.py"), ""))
+    write(tmp_path, dict.fromkeys((*old, "data/x", "env/pyvenv.cfg", "new.py", "new.db"), ""))
     large(tmp_path / "weights.pt")
     large(tmp_path / "runs/large")
     (tmp_path / "alias.py").symlink_to(tmp_path / "a.py")
@@ -44,7 +47,10 @@ def test_code_is_copied_data_is_linked_and_outputs_are_left_out(tmp_path, tmp_pa
 
     found = [path for path in snapshot.rglob("*") if not path.relative_to(snapshot).parts[0].startswith(".")]
     links = {path.name: os.readlink(path) for path in found if path.is_symlink()}
-    assert links == {"alias.py": "a.py", **{name: f"{tmp_path}/{name}" for name in ("data", "env", "weights.pt")}}
+    assert links == {
+        "alias.py": "a.py",
+        **{name: f"{tmp_path}/{name}" for name in ("data", "env", "new.db", "weights.pt")},
+    }
     copies = sorted(str(path.relative_to(snapshot)) for path in found if path.is_file() and not path.is_symlink())
     assert copies == ["a.py", "lib/lib.py", "logs/.keep", "new.py", "out-a/named.pt", "runs/small"]
     assert not (snapshot / ".gpulayer/runs").exists()
@@ -61,7 +67,7 @@ def test_a_command_leads_to_the_copied_code_and_keeps_its_other_paths(tmp_path):
     commit(root, commit_files)
     (tmp_path / "alias").symlink_to(root)
     alias = f"{tmp_path}/alias"
-    kept = ("python", f"{root}/results", "../conf", "http://h/x", "s/a/b/")
+    kept = ("python", f"{root}/results", "../conf", "http://h/x", "s/a/b/", "cd x && cat ../../conf/x.yaml")
     paths = (f"{root}/sub/a.py", f"--conf={alias}/conf", "../../data")
     snapshot, prepared = snapshot_of(root / "sub", *kept, *paths)
     moved = (f"{snapshot}/sub/a.py", f"--conf={snapshot}/conf", f"{tmp_path}/data")

@@ -19,7 +19,7 @@ class Project:
         directory.mkdir(exist_ok=True)
         self.daemon = daemon
         self.directory = directory
-        self.env = daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)}
+        self.env = daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir), "XDG_CONFIG_HOME": f"{daemon.home}/config"}
         self._screens = []
         self._processes = []
 

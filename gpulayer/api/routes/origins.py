@@ -120,6 +120,7 @@ async def _survey_here(node: NodeFacade, asked: _PeerSurvey) -> SurveyedNode:
         "has_gpus": any(device.kind != "cpu" for device in devices),
         "lacks": None if lack is None else lack[0],
         "reason": "" if lack is None else lack[1],
+        "cluster": node.cluster.state.cluster_id,
         "records_code": node.cluster.state.feature_level >= level_of("Origin.code"),
     }
 
@@ -142,7 +143,7 @@ async def store_origin(request: Request, body: VariablesBody) -> StoredOriginJso
     stored, errors = await _ask_each((member for member in _members(node) if member.name in body.nodes), store)
     if not stored:
         raise next(iter(errors.values()), Refused("none of these nodes is a member", hint="see gpulayer node list"))
-    return {"id": asked.id, "cluster": node.cluster.state.cluster_id, "nodes": sorted(stored)}
+    return {"id": asked.id, "nodes": sorted(stored)}
 
 
 @operation("POST", _STORE_PATH, role="peer", served_by="any_node", raw_body=BINARY)

@@ -1,7 +1,7 @@
 """Decide what a snapshot of a project copies, links and leaves out.
 
 | in the project                                       | in the snapshot    |
-| a file that a bundle would take                      | a copy             |
+| a file that a bundle would take, and any source file | a copy             |
 | what is ignored, an environment, a very large file   | a link             |
 | an ignored directory with the name of an output      | an empty directory |
 | a cache, such as __pycache__                         | nothing            |
@@ -24,6 +24,7 @@ from gpulayer.files.ignore_rules import Rules, is_ignored, is_spared, rules_in
 from gpulayer.files.project import has_output_name
 from gpulayer.files.snapshots.manifest import OWN_DIRECTORY
 from gpulayer.model.errors import InvalidRequest, escaped
+from gpulayer.model.jobs.code import is_source
 from gpulayer.model.jobs.origin import MARKER_PREFIX
 from gpulayer.model.units import format_bytes
 
@@ -96,8 +97,10 @@ class _Planner:
                     self._leave_out(path, entry.is_dir())
                     if entry.is_dir() and not is_below_output:
                         self.plan.directories.append(path)  # a program may expect it to exist
-                elif is_excluded or (is_directory and self._must_stay(entry.path)):
+                elif is_directory and (is_excluded or self._must_stay(entry.path)):
                     self._share(path, is_directory)
+                elif is_excluded and not is_source(path):  # a linked script would import the project's live modules
+                    self._share(path, entry.is_dir())
                 elif is_directory:
                     self.plan.directories.append(path)
                     unvisited.append((f"{path}/", rules, is_matched, is_output))
@@ -164,5 +167,5 @@ class _Planner:
         if has_too_many or self._copied_bytes > COPIED_BYTES_MAX:
             limit = f"{ENTRIES_MAX} files" if has_too_many else format_bytes(COPIED_BYTES_MAX)
             message = f"a snapshot of {self._root} would copy over {limit}; the limit was reached in {prefix or './'}"
-            hint = "list data in .gitignore or .gpulayerignore, so that it is linked"
+            hint = "list the directories of your data in .gitignore or .gpulayerignore, so that they are linked"
             raise InvalidRequest(escaped(message), hint=hint, field="snapshot")

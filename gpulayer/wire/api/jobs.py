@@ -671,7 +671,7 @@ def _code_to_json(code: Code) -> JobCode:
 
 
 def _git_to_json(spec: JobSpec) -> JobGit | None:
-    if spec.code is not None and spec.code.commit is not None:
+    if spec.code is not None and spec.code.basis == "git" and spec.code.commit is not None:
         return {"commit": spec.code.commit, "dirty": spec.code.changes is not None}
     if spec.git is not None:
         return {"commit": spec.git.removesuffix(DIRTY), "dirty": DIRTY in spec.git}

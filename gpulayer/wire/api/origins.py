@@ -51,6 +51,7 @@ class SurveyedNode(TypedDict):
     has_gpus: bool
     lacks: Annotated[Lack | None, doc("null if it can run the job.")]
     reason: str
+    cluster: NotRequired[Annotated[str, doc("The id of its cluster.")]]
     records_code: NotRequired[Annotated[bool, doc("Its cluster accepts `code` and `fingerprints`.")]]
 
 
@@ -81,7 +82,6 @@ class VariablesBody(WithSecrets, frozen=True, kw_only=True):
 
 class StoredOriginJson(TypedDict):
     id: str
-    cluster: Annotated[str, doc("The cluster's id.")]
     nodes: Annotated[list[str], doc("Those that have stored the variables.")]
 
 

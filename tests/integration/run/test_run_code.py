@@ -71,7 +71,7 @@ def test_a_snapshot_is_repeated_followed_and_pruned(project, first_commit):
     assert (code, output.split()[:3]) == (0, [b"first", b"a", b"0.01"])
     assert "the job gets a snapshot, because it runs after" in errors
     first = ended(project, train)[0]
-    recorded = Path(project.env.get("XDG_CONFIG_HOME") or f"{project.env['HOME']}/.config", "gpulayer/runs")
+    recorded = Path(project.env["XDG_CONFIG_HOME"], "gpulayer/runs")
     assert (recorded / f"{train}.json").stat().st_mode & 0o777 == 0o600
     assert "s3cret" not in (recorded / f"{train}.json").read_text()
 
@@ -119,8 +119,8 @@ def test_a_project_makes_snapshots_its_default_also_in_a_subdirectory_and_from_p
     assert Path(output.split()[0].decode()).match(".gpulayer/runs/*/tools")
     assert project.run("--no-snapshot", "pwd")[1] == bytes(project.directory) + b"\n"
     monkeypatch.chdir(project.directory)
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(project.directory / "config"))
-    with gl.connect(project.daemon.url) as client:
+    monkeypatch.setenv("XDG_CONFIG_HOME", project.env["XDG_CONFIG_HOME"])
+    with project.daemon.client() as client:
         job = client.run(gl.batch(["true"]))
         snapshot = job.wait()["origin"]["code"]["snapshot"]
         assert os.path.isdir(snapshot)

@@ -107,17 +107,21 @@ def test_the_options_of_submit_work(project, daemon):
 async def test_python_queues_and_reruns_with_its_own_variables(project, daemon, monkeypatch):
     monkeypatch.chdir(project.directory)
     request = gl.batch(["sh", "-c", "echo $WORD >> $GPULAYER_CHECKPOINT/words"], checkpoint="saves")
+    monkeypatch.setenv("XDG_CONFIG_HOME", project.env["XDG_CONFIG_HOME"])
     monkeypatch.setenv("WORD", "one")
     job = daemon.client().run(request)
     job.wait(SECONDS_MAX)
     monkeypatch.setenv("WORD", "two")
-    job.rerun().wait(SECONDS_MAX)
+    with pytest.warns(UserWarning, match=r"WORD \(changed\)"):
+        job.rerun().wait(SECONDS_MAX)
     async with aio.connect(f"unix://{daemon.socket}") as client:
         job = await client.run(request)
         await job.wait(SECONDS_MAX)
         monkeypatch.setenv("WORD", "three")
-        await (await job.rerun()).wait(SECONDS_MAX)
-    assert project.wait_file("saves/words").split() == ["one", "two", "two", "three"]
+        with pytest.warns(UserWarning, match=r"WORD \(changed\)"):
+            await (await job.rerun()).wait(SECONDS_MAX)
+        await (await job.rerun(recorded_variables=True)).wait(SECONDS_MAX)
+    assert project.wait_file("saves/words").split() == ["one", "two", "two", "three", "two"]
     with pytest.raises(gl.InvalidRequest):
         daemon.client().run(gl.service(["true"]))
 

@@ -119,6 +119,14 @@ def test_on_a_root_daemon_it_runs_as_its_caller_or_not_at_all():
             assert "another account" in daemon.cli("job", "rerun", "own").stderr
             assert bob.client().job("own").status()["origin"] is None
 
+            # Her code is examined, and her snapshot is filled, with her rights alone.
+            (alice.home / "a.sh").write_text("echo >> a.sh; echo made > result; false\n")
+            os.chown(alice.home / "a.sh", alice.uid, alice.gid)
+            assert as_alice(hers, "--name", "first", "--snapshot", "--retries", "1", "sh", "a.sh").returncode == 1
+            assert "changed since the submit: a.sh" in daemon.cli("job", "status", "first").stdout
+            assert bob.client().job("first").status()["warnings"] == []
+            assert as_alice(hers, "--after-any", "first", "stat", "-c", "%u", "result").stdout == f"{alice.uid}\n"
+
             # The id of her variables is of no use to the job of another account.
             origin = {"id": stored.name.partition("-")[2], "nodes": ["n1"]}
             job = daemon.call("POST", "/v1/runs", {"spec": {"command": ["env"], "workdir": "/"}, "origin": origin})
