@@ -26,7 +26,8 @@ def clean_up(jobs: Sequence[PrunedJobJson], *, free: bool) -> dict[str, str | No
         from gpulayer.client import recorded_variables
 
         recorded_variables.forget(job["id"] for job in jobs)
-    return {snapshot: _remove(snapshot) for snapshot in snapshots_of(jobs) if free}
+    inner_first = reversed(snapshots_of(jobs) if free else [])
+    return {snapshot: _remove(snapshot) for snapshot in inner_first}
 
 
 def _remove(snapshot: str) -> str | None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container
 
 from msgspec.structs import replace
 
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.code import RUNS_DIRECTORY
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.snapshot_paths import moved
 from gpulayer.model.state.cluster import ClusterState
@@ -43,11 +45,17 @@ def with_snapshot_of_rerun(earlier: JobSpec, spec: JobSpec, *, continues: bool) 
 
 
 def snapshots_in_use(state: ClusterState, without: Container[JobId]) -> set[str]:
-    """Return the snapshots of the listed jobs, and those whose outputs they may have links to."""
-    found = set()
+    """Return the snapshots in which listed jobs work, and those whose outputs they may have links to.
+
+    A script in a snapshot may have started further jobs, whose directories then lie within it.
+    """
+    found: set[str] = set()
     for job in state.jobs.values():
-        if job.spec.snapshot is not None and job.id not in without:
-            found |= {job.spec.snapshot.directory, *job.spec.snapshot.after}
+        if job.id in without or (workdir := job.spec.workdir) is None:
+            continue
+        found.update(workdir[: each.end()] for each in re.finditer(f"/{re.escape(RUNS_DIRECTORY)}/[^/]+", workdir))
+        if job.spec.snapshot is not None:
+            found.update(job.spec.snapshot.after)
     return found
 
 

@@ -12,7 +12,6 @@ from contextlib import contextmanager, suppress
 from gpulayer.files.snapshots.manifest import (
     MANIFEST_PATH,
     PYTHON_DIRECTORY,
-    RUNS_DIRECTORY,
     Manifest,
     read_manifest,
     stamp_of,
@@ -20,6 +19,7 @@ from gpulayer.files.snapshots.manifest import (
 )
 from gpulayer.files.snapshots.plan import Plan
 from gpulayer.files.snapshots.python_hook import hook_source
+from gpulayer.model.jobs.code import RUNS_DIRECTORY
 
 _PIECE_BYTES = 2**30
 

@@ -6,9 +6,8 @@ import json
 import os
 from typing import NamedTuple
 
-# In a project, this holds the snapshots. In a snapshot, it also holds gpulayer's own files.
-OWN_DIRECTORY = ".gpulayer"
-RUNS_DIRECTORY = f"{OWN_DIRECTORY}/runs"
+from gpulayer.model.jobs.code import OWN_DIRECTORY
+
 PYTHON_DIRECTORY = f"{OWN_DIRECTORY}/python"
 MANIFEST_PATH = f"{OWN_DIRECTORY}/snapshot.json"
 

@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from gpulayer.files.snapshots.making import copy_file
-from gpulayer.files.snapshots.manifest import OWN_DIRECTORY, Manifest, read_manifest, stamp_of, write_manifest
-from gpulayer.model.jobs.code import is_source
+from gpulayer.files.snapshots.manifest import Manifest, read_manifest, stamp_of, write_manifest
+from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
 
 COPIED_BYTES_MAX = 16 * 2**30
 _NO_OUTPUTS = (".git", OWN_DIRECTORY, "__pycache__")

@@ -22,9 +22,8 @@ from gpulayer.files.git_tree import tracked_paths
 from gpulayer.files.held_files import STAGING_PREFIX
 from gpulayer.files.ignore_rules import Rules, is_ignored, is_spared, rules_in
 from gpulayer.files.project import has_output_name
-from gpulayer.files.snapshots.manifest import OWN_DIRECTORY
 from gpulayer.model.errors import InvalidRequest, escaped
-from gpulayer.model.jobs.code import is_source
+from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
 from gpulayer.model.jobs.origin import MARKER_PREFIX
 from gpulayer.model.units import format_bytes
 

@@ -10,6 +10,9 @@ from typing import Literal
 from msgspec import Struct
 
 Basis = Literal["git", "files", "unknown"]
+# In a project, this holds the snapshots. In a snapshot, it also holds gpulayer's own files.
+OWN_DIRECTORY = ".gpulayer"
+RUNS_DIRECTORY = f"{OWN_DIRECTORY}/runs"
 # With 512 KiB of variables, the fingerprints still fit in the body of a request.
 FINGERPRINTS_MAX = 1000
 FINGERPRINTS_BYTES_MAX = 200 * 1024

@@ -148,6 +148,14 @@ def test_a_slow_repository_is_recorded_as_unknown_and_the_job_runs(project, firs
 
 
 @pytest.mark.full
+def test_a_snapshot_stays_while_a_job_that_it_has_started_is_listed(project, first_commit):
+    inner = [PYTHON, "-m", "gpulayer", "run", "--gpus", "0", "--snapshot", "--name", "inner", "true"]
+    assert project.run("--snapshot", "--name", "outer", *inner)[0] == 0
+    assert project.cli("job", "prune", "--free", "outer")[0] == 0
+    assert os.path.isdir(ended(project, "inner")[0]["workdir"])
+
+
+@pytest.mark.full
 def test_a_refused_submit_leaves_no_snapshot(project, first_commit):
     assert project.run("--snapshot", "--after", "nothing", "true")[0] == 125
     assert [each for each in (project.directory / ".gpulayer/runs").iterdir() if each.is_dir()] == []
