@@ -3,6 +3,7 @@
     spawner     one process per daemon, which forks the shims
     shim        the shim's event loop, which supervises one run at a time
     run, container_run    one run: its main process, marker and exit note
+    background  whether the processes that `gpulayer run` has left are still computing
     output      a run's pipes
     terminal    the terminal of an interactive run, and its client
     streams, stream_*    the standard streams of `gpulayer run`, and their client

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from gpulayer.shim import launch, limits, linux, log_format, notes, ordered_stop, results, shared_memory, tree, writer
+from gpulayer.shim.background import LINGER_SECONDS, Background, cpu_seconds
 from gpulayer.shim.channel import failure
 from gpulayer.shim.ordered_stop import OrderedStop
 from gpulayer.shim.output import Output, Shared
@@ -22,8 +23,6 @@ Json: TypeAlias = dict[str, Any]
 
 # Caps the grace period of the processes that remain after the main process exits by itself.
 LEFTOVER_GRACE_SECONDS_MAX = 10.0
-# In a shell, a filter such as tee finishes after its command. `gpulayer run` gives it this long before any signal.
-LINGER_SECONDS = 5.0
 LEFT_NAMES_MAX = 5
 # A character can take twelve bytes in JSON, and the exit note must fit in notes.HALF_BYTES.
 MESSAGE_CHARACTERS_MAX = 250
@@ -61,6 +60,10 @@ class Run:
         """Whether the daemon expects no further run."""
         self.wanted_terminal: WantedTerminal | None = None
         self.wanted_streams: WantedStreams | None = None
+        self.awaits_background = False
+        """Whether processes that compute keep the run going after its command has succeeded."""
+        self.background: Background | None = None
+        """Set from that success. The main process has been reaped then, although `has_exited` is still false."""
         self._may_linger = False
         self._linger_until: float | None = None
         self.began_ns = results.file_clock_ns()
@@ -144,8 +147,7 @@ class Run:
 
     def _stop_lingering(self, alive: list[tree.ProcessStat]) -> None:
         if alive and self.output.streams is not None:
-            names = tree.printable(", ".join(stat.comm for stat in alive[:LEFT_NAMES_MAX]))
-            self.output.streams.tell(f"stopping what the command has left in the background: {names}")
+            self.output.streams.tell(f"stopping what the command has left in the background: {names_of(alive)}")
         signal_each(alive, self._shared.attempt.stop_signal, self._shared.attempt.cgroup)
 
     def _signal_others(self, stop: OrderedStop) -> bool:
@@ -162,11 +164,40 @@ class Run:
         has_terminal = self.output.terminal is not None
         return self._shared.attempt.stops_top_first or (has_terminal and ordered_stop.is_shell(main.pid))
 
+    # --- background work ---
+
+    def begin_background(self, status: int) -> bool:
+        """Postpone the exit of a command that has succeeded and left processes. Return whether it was postponed."""
+        # The client of an interactive job stays until the job's end, so that job must end with its shell.
+        may_go_on = self.awaits_background and self.stopping is None and self.output.terminal is None
+        if status != 0 or not may_go_on or not (left := self.left_processes()):
+            return False
+        self.background = Background(time.monotonic(), cpu_seconds(left))
+        self.output.drain()
+        if self.output.streams is not None:
+            self.output.streams.pid = 0
+        return True
+
+    def left_processes(self) -> list[tree.ProcessStat]:
+        return [stat for stat in self._job_processes() if not stat.is_zombie and not tree.is_of_session(stat.pid)]
+
+    def sample_background(self, background: Background, now: float, *, has_daemon: bool) -> None:
+        left = self.left_processes()
+        waits_for_disk = any(stat.state == "D" for stat in left)
+        background.sample(now, cpu_seconds(left), waits_for_disk=waits_for_disk, has_daemon=has_daemon)
+        streams = self.output.streams
+        if streams is not None and background.is_computing:
+            # The process may be a filter, such as sort, whose output belongs in the client's pipe or file.
+            may_owe_output = streams.has_piped_stdout and now < background.began_at + LINGER_SECONDS
+            if not may_owe_output:
+                streams.release_client(names_of(left))
+
     # --- stopping ---
 
     def note_writer(self, number: int) -> None:
         """Before the first stop signal of a batch: record whether its program will end by itself."""
-        main = tree.process_stat(self.marker["pid"] or 0) if self.is_last and not self.stop_signal else None
+        has_program = self.is_last and not self.stop_signal and self.background is None
+        main = tree.process_stat(self.marker["pid"] or 0) if has_program else None
         if main is not None and (found := writer.find(main, number)) is not None:
             self._writer = found.process
             self.amend(writer_killed=not found.survives)
@@ -184,6 +215,9 @@ class Run:
         if self.stop_signal == number:
             return
         self.stop_signal = number
+        if self.background is not None:
+            signal_each(self.left_processes(), number, self._shared.attempt.cgroup)
+            return
         main = tree.process_stat(self.pid)
         if number != signal.SIGKILL and main is not None and self._stops_top_first(main):
             self._begin_ordered(number).begin_with_programs(main)
@@ -247,8 +281,9 @@ class Run:
         attempt = self._shared.attempt
         grace_seconds = min(attempt.stop_grace_seconds, LEFTOVER_GRACE_SECONDS_MAX)
         if self._may_linger and not is_stopping:
-            self._linger_until = time.monotonic() + LINGER_SECONDS
-            return LINGER_SECONDS + grace_seconds
+            linger_seconds = LINGER_SECONDS if self.background is None else 0.0
+            self._linger_until = time.monotonic() + linger_seconds
+            return linger_seconds + grace_seconds
         # During a stop, the main process's group already got the signal, and a second one may force an exit.
         unsignalled = [stat for stat in alive if not self.stop_signal or stat.pgrp != self.pid]
         signal_each(unsignalled, self.stop_signal or attempt.stop_signal, attempt.cgroup)
@@ -323,6 +358,10 @@ class Run:
     def close(self) -> None:
         self.output.close()
         os.close(self._note_fd)
+
+
+def names_of(processes: list[tree.ProcessStat]) -> str:
+    return ", ".join(stat.comm for stat in processes[:LEFT_NAMES_MAX])
 
 
 def signal_each(processes: list[tree.ProcessStat], number: int, cgroup: str | None) -> None:

@@ -26,13 +26,14 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from gpulayer.shim import deadline, launch, limits, linux, log_format, notes, pre_stop, requests, results, saves, tree
+from gpulayer.shim.background import IDLE_SECONDS_MAX, Background
 from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, listen
 from gpulayer.shim.container_run import ContainerRun
 from gpulayer.shim.log_writer import LogWriter
 from gpulayer.shim.output import PIPE_BYTES, Shared
 from gpulayer.shim.pre_stop import URGENT_REASONS, Stop
 from gpulayer.shim.requests import BadAttempt, BadRequest
-from gpulayer.shim.run import Run, signal_each
+from gpulayer.shim.run import Run, names_of, signal_each
 from gpulayer.shim.streams import Streams
 from gpulayer.shim.terminal import Terminal
 
@@ -131,6 +132,8 @@ class Shim:
         self._unkillable_at: float | None = None
         self._owes_gone = False
         """A hello reported processes, which may be those of a session between two runs."""
+        self._announced_background: bool | None = None
+        """The value of `is_computing` that the daemon has been told."""
         self._leaving = False
         self._terminating = False
         self.spare_fd = -1
@@ -202,6 +205,7 @@ class Shim:
         now = time.monotonic()
         if self._run is not None and _is_due(self._run.poll_at, now):
             self._run.poll()
+        self._follow_background(now)
         self._stop_if_unattended()
         if self._streams is not None:
             self._streams.poll(has_daemon=self._channel.has_connection)
@@ -272,6 +276,10 @@ class Shim:
         return self._run is not None and (not self._run.has_exited or self._run.unsynced_exit is not None)
 
     @property
+    def _background(self) -> Background | None:
+        return None if self._run is None or self._run.has_exited else self._run.background
+
+    @property
     def _terminal(self) -> Terminal | None:
         return None if self._run is None else self._run.output.terminal
 
@@ -286,7 +294,8 @@ class Shim:
         slow_at = None if self._sync is None else self._sync.slow_at
         streams_at = None if self._streams is None else self._streams.link.poll_at
         save_at = None if self._save is None else self._save.poll_at
-        wanted = (self._sweep_at, self._unkillable_at, poll_at, terminal_at, slow_at, streams_at, save_at)
+        sample_at = None if self._background is None else self._background.poll_at
+        wanted = (self._sweep_at, self._unkillable_at, poll_at, terminal_at, slow_at, streams_at, save_at, sample_at)
         times = [at for at in wanted if at is not None]
         if self._kill_at is not None and not self._is_killing:
             times.append(self._kill_at)
@@ -355,6 +364,10 @@ class Shim:
                     if self._streams is not None:
                         self._streams.link.note_left()
                     return {"ok": True}
+                case "gpu_busy":
+                    if self._background is not None:
+                        self._background.note_work(time.monotonic())
+                    return {"ok": True}
                 case "hold":
                     return self._hold(connection, request)
                 case "held":
@@ -383,6 +396,7 @@ class Shim:
             self._sync.slow_at = time.monotonic()  # this daemon may have missed the event
         if self._save is not None:
             self._save.is_announced = False
+        self._announced_background = None
         return {
             "ok": True,
             "protocol": PROTOCOL,
@@ -443,6 +457,8 @@ class Shim:
         run.pre_stop_command, run.is_last = pre_stop_command, request.get("is_last") is True
         run.wanted_terminal = terminal
         run.wanted_streams = streams
+        run.awaits_background = request.get("awaits_background") is True
+        self._announced_background = None
         self._last_run = number
         self._last_exit = None
         self._run = run
@@ -599,7 +615,7 @@ class Shim:
         try:
             if self._streams is None:
                 return failure("no_streams", "no command with a client's streams is running")
-            self._streams.link.attach(fd, is_relayed=request.get("is_relayed") is True)
+            self._streams.attach(fd, is_relayed=request.get("is_relayed") is True)
             return {"ok": True}
         finally:
             os.close(fd)
@@ -634,15 +650,24 @@ class Shim:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:
-                return
+                break
             if pid == 0:
-                return
+                break
             run = self._run
-            if run is not None and pid == run.pid and not run.has_exited:
+            if run is None:
+                continue
+            if pid == run.pid and not run.has_exited and run.background is None:
                 self._main_ended(run, status)
-            elif run is not None and run.pre_stop is not None and pid == run.pre_stop.pid:
+            elif run.pre_stop is not None and pid == run.pre_stop.pid:
                 run.pre_stop.reaped(status)
                 self._after_pre_stop(run)
+            elif status and self._background is not None and run.stopping is None:
+                code = os.waitstatus_to_exitcode(status)
+                ending = f"exited with {code}" if code > 0 else f"was killed by signal {-code}"
+                run.output.note(f"warning: the background process {pid} {ending}")
+        # A scan can miss a process that is forking, so only the lack of children proves that the work is over.
+        if self._run is not None and self._background is not None and not _has_children():
+            self._end_background(self._run)
 
     def _main_ended(self, run: Run, status: int) -> None:
         run.has_exited = True
@@ -652,6 +677,36 @@ class Shim:
             run.read_report(self._not_executed)
         if self._run is not run:
             return  # the exec failed
+        if run.begin_background(status):
+            run.has_exited = False  # to the daemon, the timeout and a stop, the run goes on
+        else:
+            self._record_exit(run, status)
+
+    def _follow_background(self, now: float) -> None:
+        run = self._run
+        background = self._background
+        if run is None or background is None:
+            return
+        if _is_due(background.poll_at, now):
+            run.sample_background(background, now, has_daemon=self._channel.has_connection)
+            if background.is_idle(now) and run.stopping is None:
+                if background.is_computing:
+                    run.output.note(f"the background processes have been idle for {IDLE_SECONDS_MAX:g} s")
+                self._end_background(run)
+                self._settle()
+                return
+        if self._announced_background != background.is_computing:
+            self._announced_background = background.is_computing
+            names = names_of(run.left_processes())
+            event = {"event": "background", "run": run.number, "is_computing": background.is_computing, "names": names}
+            self._channel.broadcast(event)
+
+    def _end_background(self, run: Run) -> None:
+        """Record the postponed exit. Work that was stopped is no success, so it ends as if by the stop signal."""
+        run.has_exited = True
+        self._record_exit(run, 0 if run.stopping is None else run.stop_signal or self._attempt.stop_signal)
+
+    def _record_exit(self, run: Run, status: int) -> None:
         self._after_pre_stop(run, kill_because="was ended, because the run has exited")
         alive = [stat for stat in self._tree() if not stat.is_zombie]
         note = run.exited(status, alive)
@@ -704,6 +759,8 @@ class Shim:
         extend it.
         """
         self._reap()
+        if self._run is not None and self._background is not None and not self._background.is_computing:
+            self._end_background(self._run)  # an idle leftover must not cost the command its success
         self._settle()
         run = self._run
         if run is not None and reason == "shutdown":

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import fcntl
 import os
+import sys
 from contextlib import suppress
 
 from gpulayer.shim import linux
 from gpulayer.shim.stream_messages import FIRST_INPUT_BYTES, PAYLOAD_BYTES_MAX, WINDOW_BYTES
+
+_FIONREAD = 0x541B  # the termios module would enlarge every shim
 
 
 class InputPipe:
@@ -60,15 +63,17 @@ class InputPipe:
             os.close(self.fd)
         self.fd = -1
 
+    def taken_bytes(self) -> int:
+        """Return how many bytes the command has read."""
+        left = int.from_bytes(fcntl.ioctl(self.run_fd, _FIONREAD, bytes(4)), sys.byteorder)
+        return max(0, self._written - left)
+
     def close(self) -> int:
         """Return how many bytes the command has read."""
         self.close_writer()
-        os.set_blocking(self.run_fd, False)
-        left = b""
-        with suppress(OSError):
-            left = os.read(self.run_fd, PAYLOAD_BYTES_MAX)
+        taken = self.taken_bytes()
         os.close(self.run_fd)
-        return max(0, self._written - len(left))
+        return taken
 
     def _resize(self, size: int) -> None:
         with suppress(OSError):  # over the user's pipe limit

@@ -47,6 +47,8 @@ class StreamLink:
         self._is_relayed = False
         """The client talks to another node's daemon."""
         self._has_daemon = True
+        self.is_released = False
+        """The client has been told that it may leave, so nothing waits for its return."""
 
     @property
     def is_full(self) -> bool:
@@ -65,6 +67,8 @@ class StreamLink:
         return self._waiting_since + self._seconds_to_wait()
 
     def _seconds_to_wait(self) -> float:
+        if self.is_released and self._client is None:
+            return 0.0
         if self._has_left or not self._is_exact:
             return LEFT_SECONDS_MAX
         if self._is_relayed and not self._has_daemon:

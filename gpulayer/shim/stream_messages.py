@@ -20,6 +20,7 @@ TAKEN = 4  # the payload is the number of input bytes that the command has taken
 END = 5
 NOTE = 6  # a line of gpulayer's own, for standard error
 ECHO = 7  # the payload is empty while the command's terminal hides what is typed
+BACKGROUND = 8  # the command has exited with 0, and the job goes on; the payload names the processes that compute
 # From the shim, outside that sequence.
 REPLACED = 15
 

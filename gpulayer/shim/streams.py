@@ -66,6 +66,7 @@ class Streams:
         self._echoes = True
         self._last_signal: Message | None = None
         self._watched: dict[int, int] = {}
+        self._background_names = b""
 
     def open(self) -> tuple[int, int, int]:
         """Return the command's three descriptors, with -1 for no input. Raises OSError; `close` then cleans up."""
@@ -105,6 +106,26 @@ class Streams:
         while self._write_ends:
             os.close(self._write_ends.pop())
 
+    @property
+    def has_piped_stdout(self) -> bool:
+        """Whether a process can still write to the pipe or file that is the client's standard output."""
+        return STDOUT in self._outputs.values()
+
+    def attach(self, fd: int, *, is_relayed: bool) -> None:
+        self.link.attach(fd, is_relayed=is_relayed)
+        if self.link.is_released:  # the first message may have been confirmed or dropped
+            self.link.send(stream_messages.BACKGROUND, self._background_names)
+
+    def release_client(self, names: str) -> None:
+        """Tell the client, once, that only these background processes are left. Their output is still logged."""
+        if self.link.is_released:
+            return
+        self.link.is_released = True
+        self._background_names = names.encode(errors="replace")
+        if self._input is not None:
+            self.link.send(stream_messages.TAKEN, b"%d" % self._input.taken_bytes())
+        self.link.send(stream_messages.BACKGROUND, self._background_names)
+
     def owns(self, fd: int) -> bool:
         return fd in self._watched or self.link.owns(fd)
 
@@ -124,7 +145,7 @@ class Streams:
 
     def poll(self, *, has_daemon: bool) -> None:
         """Call this after every event, and at `link.poll_at`."""
-        was_abandoned = self.link.is_abandoned
+        was_abandoned = self.link.is_abandoned or self.link.is_released
         self.link.poll(has_daemon=has_daemon)
         pipe = self._input
         if pipe is not None and not pipe.has_ended and self.link.is_abandoned and not was_abandoned:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NoReturn
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.job_warnings import warning_lines
 from gpulayer.cli.progress import BatchProgress
-from gpulayer.cli.render import note, reason_code
+from gpulayer.cli.render import note, note_hint, reason_code
 from gpulayer.cli.run.relay import Ending, Relay, handling
 from gpulayer.cli.run.streams import OutputWriter
 from gpulayer.client.origin import Run
@@ -99,7 +99,13 @@ def attach(
                 raise
             hint = f"its log still gets the output; {_next_steps(job)}"
             raise GpulayerError(f"cannot write the output of {job.name}: {error.strerror}", hint=hint) from None
-    code = _exit_code(job, status, relay)
+    if relay.background_names is None:
+        code = _exit_code(job, status, relay)
+    else:
+        code = 0
+        relay.output.end_line()
+        note(f"gpulayer: job {job.name} goes on while its background processes compute: {relay.background_names}")
+        note_hint(f"further output goes only to its log; {_next_steps(job)}")
     for line in warning_lines(status):
         relay.output.end_line()
         note(f"gpulayer: {line}")
@@ -135,7 +141,7 @@ class _Attempts:
         self._is_setup_reported = False
 
     def follow(self) -> JobStatusJson:
-        """Return the job's last status, once all of its output has been written."""
+        """Return the job's last status, once all of its command's output has been written."""
         self._progress.begin()
         try:
             status = self._wait()
@@ -148,6 +154,8 @@ class _Attempts:
                     note(f"gpulayer: warning: the output of attempt {self._attempt} follows that of an earlier one")
                 status = self._relay_attempt(status)
                 self._relay.output.flush()
+                if self._relay.background_names is not None:
+                    return status
                 self._attempt += 1
                 if status["state"] not in ENDED_STATES:
                     status = self._wait()
@@ -161,7 +169,7 @@ class _Attempts:
         """Reconnect until the attempt's output is complete, or cannot be had. Return the latest status."""
         self._relayed_attempt = self._attempt
         give_up_at = math.inf
-        while (ending := self._connect()) != "ended":
+        while (ending := self._connect()) not in ("ended", "background"):
             if ending == "timeout":
                 raise self._timeout()
             if ending == "replaced":

@@ -22,7 +22,7 @@ from gpulayer.system.console import Wakeups
 POLL_SECONDS = 0.5
 _FORWARDED = (signal.SIGINT, signal.SIGQUIT)
 
-Ending = Literal["ended", "replaced", "cut", "timeout"]
+Ending = Literal["ended", "background", "replaced", "cut", "timeout"]
 
 
 @contextmanager
@@ -53,6 +53,8 @@ class Relay:
         """The number of the attempt's next message."""
         self.has_gap = False
         self.has_written_stdout = False
+        self.background_names: str | None = None
+        """Set once the command has exited with 0, and these processes keep its job running."""
         self.is_interrupted = False
         """The last thing that the user has typed is Ctrl-C."""
 
@@ -156,6 +158,9 @@ class Relay:
         if message.kind == stream_messages.STDOUT:
             self.has_written_stdout = True
         self.output.put(message)
+        if message.kind == stream_messages.BACKGROUND:
+            self.background_names = message.payload.decode(errors="replace")
+            return "background"
         return "ended" if message.kind == stream_messages.END else None
 
 

@@ -134,6 +134,8 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     unkillable: tuple[int, ...] = ()
     not_clear: str = ""
     """What the driver still reports on the devices after all processes have exited."""
+    background: msg.BackgroundWork | None = None
+    """The latest report of a run that outlasts its command."""
     syncing_run: int | None = None
     """The run whose exit has had to wait for its files to reach the disk."""
     is_listening: bool = False

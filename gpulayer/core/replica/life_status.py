@@ -63,7 +63,7 @@ def is_over(life: Lifecycle) -> bool:
 
 
 def status(life: Lifecycle) -> ReplicaStatus:
-    """Return the attempt's published status. Every state except ready has a reason (P9)."""
+    """Return the attempt's published status. Every state except ready must have a reason (P9)."""
     state, reason, process = _state(life)
     phase = life.phase
     return ReplicaStatus(
@@ -116,6 +116,8 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
             return "stopping", SYNCING, replace(life.phase.process, pid=None)
         case Starting(process=process, reason=reason):
             return "starting", reason, process
+        case Ready(process=process) if life.background is not None and life.background.run == life.run:
+            return "ready", reasons.background_work(life.background.names), process
         case Ready(process=process):
             return "ready", None, process
         case Unready(process=process, reason=reason):

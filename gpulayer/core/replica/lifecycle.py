@@ -223,6 +223,8 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
             return on_listener_missing(life, reason)
         case msg.Unkillable(pids=pids):
             return on_unkillable(life, pids)
+        case msg.BackgroundWork():
+            return replace(life, background=event), []
         case msg.SyncingResults(run=run):
             return replace(life, syncing_run=run), []
         case msg.Saving(seconds=seconds):
@@ -297,6 +299,7 @@ def _run_of(
     | msg.ConnectionsCounted
     | msg.ShimDied
     | msg.Unkillable
+    | msg.BackgroundWork
     | msg.SyncingResults
     | msg.Saving
     | msg.RunWarning

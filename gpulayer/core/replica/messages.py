@@ -141,6 +141,13 @@ class Saving(Struct, frozen=True, kw_only=True):
     seconds: float
 
 
+class BackgroundWork(Struct, frozen=True, kw_only=True):
+    """The command of `gpulayer run` has exited with 0. RunExited follows once these processes no longer compute."""
+
+    run: int
+    names: str
+
+
 class SyncingResults(Struct, frozen=True, kw_only=True):
     """The run has exited with 0. RunExited follows once its files are on disk."""
 
@@ -191,6 +198,7 @@ ReplicaEvent: TypeAlias = (
     | OrderAmended
     | ShimDied
     | Unkillable
+    | BackgroundWork
     | SyncingResults
     | Saving
     | DevicesNotClear

@@ -177,6 +177,11 @@ def never_ready(spec: JobSpec, last_seen: Reason | None) -> Reason:
     )
 
 
+def background_work(names: str) -> Reason:
+    text = f"its command has exited with 0, but processes in the background are still computing: {names}"
+    return Reason(code="background_work", text=text)
+
+
 def left_in_background(exit: Exit, spec: JobSpec) -> Reason | None:
     """Return a warning if the run's main process exited before its children."""
     if not _has_left(exit):

@@ -20,7 +20,7 @@ NEEDS_NO_ACTION = frozenset(
     (
         *("queued", "deferred", "dependency", "preempting", "fetching", "pulling", "restoring", "setting_up"),
         *("starting", "waiting_for_ranks", "restart_requested", "gang_restart", "requeued", "preempted", "moved"),
-        "superseded",
+        *("superseded", "background_work"),
         *("replaced", "idle", "node_suspect", "devices_not_clear", "syncing", "saving"),
     )
 )

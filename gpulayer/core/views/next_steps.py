@@ -120,6 +120,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return f"gets SIG{spec.stop_signal} after its pre-stop command (at most {most}), and SIGKILL {grace} later"
         case "stopping":
             return f"killed if still running {format_duration(spec.stop_grace_seconds)} after SIG{spec.stop_signal}"
+        case "ready" if view.reason is not None and view.reason.code == "background_work":
+            return "ends when those processes have exited, or have been idle for a minute"
         case "ready" if spec.kind == "batch":
             return "runs to completion"
         case _:

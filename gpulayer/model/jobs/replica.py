@@ -118,6 +118,7 @@ REASON_CODES: tuple[str, ...] = (
     "files_unavailable",
     "files_kept",
     "superseded",
+    "background_work",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
 DRAIN_REASONS = ("replaced", "scaled_down", "moved", "yielded")

@@ -159,6 +159,9 @@ class AttemptShell:
         run = self._tracker.run
         if run is None or run.has_exited or not run.pid:
             return []
+        if run.is_in_background:  # the main process is gone, and the shim has inherited its children
+            shim = self._connection.shim
+            return [] if shim is None else [stat.pid for stat in tree.descendants(shim.pid)]
         return [run.pid, *(stat.pid for stat in tree.descendants(run.pid))]
 
     @property

@@ -39,6 +39,8 @@ class RunOrigin:
         if origin is None or state is None:
             return {}
         fields: Json = {"umask": state.umask, "open_files": state.open_files}
+        if order.spec.kind == "batch" and not is_setup:
+            fields["awaits_background"] = True
         if (checkpoint := checkpoint_in_place(order)) is not None:
             fields["new_directory"] = checkpoint
         if origin.streams is not None and not is_setup:

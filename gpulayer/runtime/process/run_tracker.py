@@ -22,6 +22,7 @@ from gpulayer.core.replica.start_errors import LINE_CHARS_MAX, has_driver_error
 from gpulayer.model.jobs.replica import Exit, Reason
 from gpulayer.runtime.process import adoption, orphans
 from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.run_background import report_gpu_work
 from gpulayer.runtime.process.shim_connection import ShimConnection
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimProcess, ShimSilent
 from gpulayer.runtime.process.start_watch import output_of, watch_start
@@ -47,6 +48,7 @@ class Run:
     has_exited: bool = False
     is_gone: bool = False
     is_stopping: bool = False
+    is_in_background: bool = False  # its command has exited, and the shim waits for the processes that are left
     is_orphaned: bool = False  # its shim died, and cleanup has begun
     gpus: GpuNames | None = None  # None for an adopted run
     misuse: Reason | None = None  # set while it uses GPUs that it does not hold
@@ -194,6 +196,8 @@ class RunTracker:
                 self._on_exit(run, event)
             case "gone":
                 self._on_gone(run)
+            case "background":
+                self._on_background(run, event)
             case "saving":
                 self._emit(messages.Saving(run=run.number, seconds=adoption.number(event.get("seconds"), 0.0)))
             case "syncing":
@@ -203,6 +207,15 @@ class RunTracker:
             case "unkillable":
                 pids = tuple(pid for pid in event.get("pids", ()) if isinstance(pid, int))
                 self._emit(messages.Unkillable(run=run.number, pids=pids))
+
+    def _on_background(self, run: Run, event: Json) -> None:
+        if not run.is_in_background and self._context.shares:
+            self._context.start_soon(
+                report_gpu_work, self._context, self.connection, lambda: run.has_exited or run.is_gone
+            )
+        run.is_in_background = True
+        if event.get("is_computing") is True:
+            self._emit(messages.BackgroundWork(run=run.number, names=str(event.get("names", ""))))
 
     async def _release_devices(self, run: Run) -> None:
         """Free the GPUs of a run that only waits for its disk. If the report is lost, they are freed at its end."""
