@@ -10,6 +10,7 @@ import gc
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
@@ -17,12 +18,15 @@ from gpulayer import __version__
 from gpulayer.cli import errors, plain_arguments
 from gpulayer.cli.argv import misplaced_gpus_note, with_command_marked, with_globals_last, with_wait_limit
 from gpulayer.cli.command_tree import COMMANDS, GROUPS
+from gpulayer.cli.connection import Connection
 from gpulayer.system.host import needs_linux
 
 if TYPE_CHECKING:
     from cyclopts import App
 
 _HELP_FLAGS = ("--help", "-h")
+# These report on a daemon, or work on a stopped one, so they never start the user's own.
+_START_NO_DAEMON = ("status", "doctor", "systemd", "demo", "login", "logout", "cluster status", "cluster recover")
 
 
 def make_app() -> App:
@@ -98,6 +102,7 @@ def _run(arguments: list[str]) -> int:
             raise needs_linux("a stand-in for a Slurm command")
         from gpulayer.cli import slurm_commands
 
+        Connection.before_first_use = partial(_check_own_daemon, may_start=True)
         return slurm_commands.run(arguments[1], arguments[2:])
     if arguments == ["--version"]:
         print(__version__)
@@ -112,11 +117,25 @@ def _run(arguments: list[str]) -> int:
         from gpulayer.cli.render import note
 
         note(misplaced)
+    Connection.before_first_use = partial(_check_own_daemon, may_start=_may_start_daemon(tokens))
     if (call := plain_arguments.parse(tokens)) is not None:
         code = call.command(*call.arguments, **call.options)
     else:
         code = make_app()(tokens, exit_on_error=False, print_error=False)
     return code if isinstance(code, int) else 0
+
+
+def _check_own_daemon(connection: Connection, *, may_start: bool) -> None:
+    if sys.platform == "linux":
+        from gpulayer.cli.run.revival import check_own_daemon
+
+        check_own_daemon(connection, may_start=may_start)
+
+
+def _may_start_daemon(tokens: Sequence[str]) -> bool:
+    own = list(takewhile(lambda token: token != "--", tokens))
+    command = " ".join(own[:2] if own and own[0] in GROUPS else own[:1])
+    return command not in _START_NO_DAEMON and "--dry-run" not in own
 
 
 def _as_options(arguments: list[str]) -> list[str]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import gc
 import os
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
     from gpulayer.client.sync import Client
@@ -16,10 +17,20 @@ _START_POLL_SECONDS = 0.05
 
 
 class Connection:
+    before_first_use: ClassVar[Callable[[Connection], None] | None] = None
+    """Called once in a command, when it first needs a daemon. app.py sets it."""
+
     def __init__(self, url: str | None = None, token: str | None = None, data_dir: str | None = None) -> None:
         self.url = url
         self.token = token
         self.data_dir = data_dir
+
+    def finds_a_daemon(self) -> bool:
+        """Return whether there is a daemon to use, after waiting for one that starts or is started again."""
+        if (prepare := Connection.before_first_use) is not None:
+            Connection.before_first_use = None
+            prepare(self)
+        return self.names_a_daemon() or self.wait_for_start()
 
     def names_a_daemon(self) -> bool:
         """Return whether a URL or a login selects a daemon, or the local socket exists.
@@ -88,8 +99,7 @@ class Connection:
         if not gc.isenabled():
             gc.freeze()  # otherwise the first collection would traverse everything that was imported
             gc.enable()
-        if not self.names_a_daemon():
-            self.wait_for_start()
+        self.finds_a_daemon()
         client = connect(self.url, self.token, self.data_dir)
         client.absence = OutageReporter(report_outage)
         return client

@@ -194,7 +194,7 @@ def is_local(target: Literal["remote", "local"] | None, connection: Connection, 
         raise InvalidRequest("--token and --target local cannot be combined", hint="remove one of them")
     if target == "local":
         return True
-    if connection.names_a_daemon() or connection.wait_for_start() or target == "remote" or detach:
+    if connection.finds_a_daemon() or target == "remote" or detach:
         return False
     from gpulayer.client.address import UnixSocket
     from gpulayer.client.discovery import find_address

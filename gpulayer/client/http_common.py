@@ -127,7 +127,8 @@ def start_hint(address: Address) -> str:
             elsewhere = login_hint() or login
             is_from_run = os.path.exists(os.path.join(directory, OWN_LOG_NAME))
             if is_from_run and not os.path.exists(os.path.join(directory, HAD_OPTIONS_NAME)):
-                return f"start it again with `{command}`, or in the background with any gpulayer run{elsewhere}"
+                restart = command.replace("gpulayer up", "gpulayer up --restart", 1)
+                return f"start it again with `{restart}`, or with any gpulayer run{elsewhere}"
             if os.path.exists(os.path.join(directory, "node.json")):
                 # A daemon has run here. It does not remember options such as --bind, its ports or --config.
                 return f"start it as before: {command} with the same options, or its systemd unit{elsewhere}"

@@ -13,6 +13,8 @@ USER_SOCKET = f"/run/{SOCKET_NAME}"
 LEFT_NAME = "cluster-left.json"
 # In the data directory: the log of a daemon that `gpulayer run` has started.
 OWN_LOG_NAME = "daemon.log"
+# Exists while that daemon is meant to be running (files/own_daemon_record.py).
+OWN_RECORD_NAME = "own-daemon"
 # Exists if the last daemon was started with options (node/last_start.py).
 HAD_OPTIONS_NAME = "started-with-options"
 API_PORT = 7450

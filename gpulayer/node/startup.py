@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Literal, NoReturn
@@ -23,6 +24,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.server import BoundSockets, bind_sockets, bind_user_socket
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import judge_log
+from gpulayer.files import own_daemon_record
 from gpulayer.files.atomic import atomic_write
 from gpulayer.files.text import read_text
 from gpulayer.model.errors import GpulayerError, Refused
@@ -30,7 +32,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.nodes.node import Capabilities
-from gpulayer.node import last_start
+from gpulayer.node import last_start, own_stop
 from gpulayer.node.config import Config, UpOptions
 from gpulayer.node.config_loader import load_config
 from gpulayer.node.daemon import SHUTDOWN_SECONDS, Daemon
@@ -166,6 +168,7 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
             await trio.to_thread.run_sync(_end_what_was_abandoned, data.path)
         forget_cluster_if_left(data.path)
         last_start.note_start(data.path, has_options=config.has_flags)
+        own_daemon_record.note_start(data.path)
         config = replace(config, follows_address=not config.advertise and not config.stop_replicas)
         if peers is not None and way_in(config, data) == "join":
             notifier.send("STATUS=joining the cluster")
@@ -176,7 +179,8 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
         else:
             config = replace(config, advertise=await own_address(config, data.path))
         try:
-            return await run_node(_named(config, data), data, sockets, peers, notifier, beside=_stop_on_signal)
+            stop_on_signal = partial(_stop_on_signal, data.path)
+            return await run_node(_named(config, data), data, sockets, peers, notifier, beside=stop_on_signal)
         finally:
             if config.stop_replicas:
                 log.info("daemon.replicas_stopped", replicas=end_shims(data.path))
@@ -441,7 +445,7 @@ async def _closed(close: Callable[[], Awaitable[None]]) -> None:
         await close()
 
 
-async def _stop_on_signal(node: NodeFacade) -> None:
+async def _stop_on_signal(data_dir: Path, node: NodeFacade) -> None:
     """Stop on SIGTERM, SIGINT or SIGHUP, unless nohup has set SIGHUP to be ignored."""
     wanted = [signal.SIGTERM, signal.SIGINT]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
@@ -449,6 +453,7 @@ async def _stop_on_signal(node: NodeFacade) -> None:
     with trio.open_signal_receiver(*wanted) as received:
         async for number in received:
             log.info("daemon.signalled", signal=signal.Signals(number).name)
+            await own_stop.note_signal(data_dir)
             node.lifecycle.stop()
 
 

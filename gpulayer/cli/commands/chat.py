@@ -56,7 +56,7 @@ def chat(model: str, /, *message: str, system: str | None = None, connection: Co
     """
     wanted = served_name(model)
     lines = messages_of(message)
-    if not connection.names_a_daemon() and not connection.wait_for_start():
+    if not connection.finds_a_daemon():
         _talk(*_find_in_foreground(connection, wanted, None), system, lines)
         return
     client = connection.client()

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.parameter import Parameter
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.system.host import needs_linux
 from gpulayer.wire.options.arguments import key_value
 
@@ -29,7 +30,7 @@ OBJECTS_PER_COLLECTION = 20_000
         "Listen": "--bind --advertise --api-port --peer-port --gateway-port",
         "Join a cluster": "--join --token --token-file --join-secret-file --bootstrap --abandon-state",
         "Describe this node": "--name --label --voter",
-        "Run the daemon": "--data-dir --config --run-as --log-format --log-level --stop-replicas",
+        "Run the daemon": "--data-dir --config --run-as --log-format --log-level --stop-replicas --restart",
     },
 )
 def up(
@@ -54,6 +55,7 @@ def up(
     log_level: Literal["info", "debug"] | None = None,
     abandon_state: bool = False,
     stop_replicas: bool = False,
+    restart: bool = False,
 ) -> int:
     """Run this host's daemon in the foreground, until SIGTERM or Ctrl-C. Replicas keep running without it.
 
@@ -105,6 +107,8 @@ def up(
         Move the data directory's content aside and start as a new node, without its jobs and its cluster.
     stop_replicas
         Stop this node's replicas when the daemon exits, as a host shutdown does. For a daemon in a container.
+    restart
+        Restart the daemon that `gpulayer run` has started, in the background, as after an upgrade. Jobs keep running.
     """
     if sys.platform != "linux":
         raise needs_linux("gpulayer up")
@@ -113,32 +117,39 @@ def up(
     from gpulayer.node.startup import run
     from gpulayer.runtime.host.allocator import return_large_blocks
 
+    options = UpOptions(
+        data_dir=data_dir,
+        bind=bind,
+        advertise=advertise,
+        api_port=api_port,
+        peer_port=peer_port,
+        gateway_port=gateway_port,
+        join=join,
+        join_token=token,
+        join_token_file=token_file,
+        join_secret_file=join_secret_file,
+        bootstrap=bootstrap,
+        name=name,
+        config=config,
+        labels=tuple(key_value("label", text) for text in label),
+        voter=voter,
+        run_as=run_as,
+        log_format=log_format,
+        log_level=log_level,
+        abandon_state=abandon_state,
+        stop_replicas=stop_replicas,
+    )
+    if restart:
+        from gpulayer.cli.run.own_daemon import restart_own_daemon
+
+        if options != UpOptions(data_dir=data_dir):
+            hint = "put the settings in the configuration file"
+            raise InvalidRequest("--restart takes no option but --data-dir", hint=hint, field="restart")
+        restart_own_daemon(data_dir)
+        return 0
     return_large_blocks()
     gc.freeze()  # the modules
     gc.set_threshold(OBJECTS_PER_COLLECTION)
     gc.enable()
     sys.setswitchinterval(SWITCH_SECONDS)
-    return run(
-        UpOptions(
-            data_dir=data_dir,
-            bind=bind,
-            advertise=advertise,
-            api_port=api_port,
-            peer_port=peer_port,
-            gateway_port=gateway_port,
-            join=join,
-            join_token=token,
-            join_token_file=token_file,
-            join_secret_file=join_secret_file,
-            bootstrap=bootstrap,
-            name=name,
-            config=config,
-            labels=tuple(key_value("label", text) for text in label),
-            voter=voter,
-            run_as=run_as,
-            log_format=log_format,
-            log_level=log_level,
-            abandon_state=abandon_state,
-            stop_replicas=stop_replicas,
-        )
-    )
+    return run(options)

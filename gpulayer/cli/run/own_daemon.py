@@ -14,14 +14,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from gpulayer import __version__
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import note
 from gpulayer.cli.run.advice import account_setup
 from gpulayer.client.address import UnixSocket, is_loopback
-from gpulayer.client.sync import Client, transport_of
+from gpulayer.client.sync import Client, connect, transport_of
 from gpulayer.client.system_daemon import no_access
 from gpulayer.files.environments import is_environment
-from gpulayer.model.errors import GpulayerError, Unreachable
+from gpulayer.files.own_daemon_record import is_own_daemon
+from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.locations import (
     API_PORT,
     GATEWAY_PORT,
@@ -71,38 +73,84 @@ def start_own_daemon(client: Client, connection: Connection, absence: Unreachabl
     if connection.starting_daemon() is not None:
         _wait_until_ready(client, connection, None, data_dir)
         return
-    environment = daemon_environment(os.environ)
-    config = load_config(UpOptions(data_dir=connection.data_dir), environment, uid=os.getuid())
-    if hint := _other_way_to_start(config, data_dir):
+    if hint := _other_way_to_start(_config(connection), data_dir):
         absence.hint = hint
         raise absence
-    try:
-        data_dir.mkdir(0o700, parents=True, exist_ok=True)
-        with _open_log(data_dir) as turn:
-            fcntl.flock(turn, fcntl.LOCK_EX)  # its holder waits for at most START_SECONDS_MAX
-            process = None if connection.starting_daemon() else _spawn(data_dir, environment | _free_ports(config))
-            _wait_until_ready(client, connection, process, data_dir)
-    except OSError as error:
-        hint = "set GPULAYER_DATA_DIR to a directory on a local disk that you can write to"
-        raise GpulayerError(f"cannot start a daemon in {data_dir}: {error.strerror}", hint=hint) from None
-    if process is not None:
-        unit = "gpulayer systemd --user --now" if os.geteuid() else "gpulayer systemd --now"
-        note(f"gpulayer: started your own daemon on loopback; its log is {data_dir / OWN_LOG_NAME}")
-        note(f"gpulayer: `kill {process.pid}` stops it, and `{unit}` keeps it across reboots")
+    if (pid := _start(connection, data_dir)) is not None:
+        _announce("started your own daemon on loopback", pid, data_dir)
+
+
+def revive_own_daemon(connection: Connection, data_dir: Path) -> None:
+    """Start the daemon that a crash or a reboot has ended, unless the host has been set up differently since."""
+    is_member = (data_dir / "cluster.json").exists()  # not after `gpulayer leave`
+    # A container that shares the directory can reach the daemon without seeing its process.
+    if not is_member or connect(data_dir=str(data_dir)).ready() or _other_way_to_start(_config(connection), data_dir):
+        return
+    if (pid := _start(connection, data_dir)) is not None:
+        note(f"gpulayer: started your own daemon again, after a reboot or a crash; `kill {pid}` stops it")
+
+
+def restart_own_daemon(given_data_dir: str | None) -> None:
+    """Replace the daemon that `run` has started by one of this release, or start one if none runs."""
+    if "GPULAYER_JOB_ID" in os.environ:
+        raise Refused("a daemon cannot be restarted from inside a job", hint="run this command in your own shell")
+    config = _config(Connection(data_dir=given_data_dir))
+    data_dir = config.data_dir.absolute()
+    connection = Connection(data_dir=str(data_dir))
+    with suppress(OSError):
+        if data_dir.stat().st_uid != os.geteuid():
+            raise Refused(f"{data_dir} belongs to another user", hint="run this command as that user")
+    pid = connection.starting_daemon()
+    hint = _other_way_to_start(config, data_dir)
+    if pid is not None and not is_own_daemon(pid, data_dir):
+        message = f"the daemon of {data_dir} (pid {pid}) was not started by gpulayer run"
+        raise Refused(message, hint=f"stop it, and {hint or 'start it as before'}")
+    if hint:
+        raise Refused("--restart is only for a daemon that gpulayer run would start", hint=hint)
+    stop_own_daemon(str(data_dir))
+    if pid is not None and connection.starting_daemon() == pid:
+        raise Refused(f"your own daemon (pid {pid}) has not stopped", hint=f"see {data_dir / OWN_LOG_NAME}")
+    if (started := _start(connection, data_dir)) is not None:
+        _announce(f"started your own daemon, as gpulayer {__version__}", started, data_dir)
 
 
 def stop_own_daemon(data_dir: str) -> None:
-    """Make way for a unit, if the directory's daemon is one that `run` has started. Its jobs keep running."""
+    """Make way for another daemon, if the directory's is one that `run` has started. Its jobs keep running."""
     connection = Connection(data_dir=data_dir)
     pid = connection.starting_daemon()
+    if pid is None or not is_own_daemon(pid, Path(data_dir)):
+        return
     with suppress(OSError):
-        if pid is None or not os.path.samefile(f"/proc/{pid}/fd/2", os.path.join(data_dir, OWN_LOG_NAME)):
-            return
         os.kill(pid, signal.SIGTERM)
         note(f"stopping the daemon that gpulayer run has started (pid {pid}); its jobs keep running")
         deadline = time.monotonic() + START_SECONDS_MAX
         while connection.starting_daemon() == pid and time.monotonic() < deadline:
             time.sleep(POLL_SECONDS)
+
+
+def _config(connection: Connection) -> Config:
+    return load_config(UpOptions(data_dir=connection.data_dir), daemon_environment(os.environ), uid=os.getuid())
+
+
+def _start(connection: Connection, data_dir: Path) -> int | None:
+    """Return the new daemon's pid once it responds, or None if another command has started it."""
+    try:
+        data_dir.mkdir(0o700, parents=True, exist_ok=True)
+        with _open_log(data_dir) as turn:
+            fcntl.flock(turn, fcntl.LOCK_EX)  # its holder waits for at most START_SECONDS_MAX
+            environment = daemon_environment(os.environ) | _free_ports(_config(connection))
+            process = None if connection.starting_daemon() else _spawn(data_dir, environment)
+            _wait_until_ready(connect(data_dir=str(data_dir)), connection, process, data_dir)
+    except OSError as error:
+        hint = "set GPULAYER_DATA_DIR to a directory on a local disk that you can write to"
+        raise GpulayerError(f"cannot start a daemon in {data_dir}: {error.strerror}", hint=hint) from None
+    return None if process is None else process.pid
+
+
+def _announce(what: str, pid: int, data_dir: Path) -> None:
+    unit = "gpulayer systemd --user --now" if os.geteuid() else "gpulayer systemd --now"
+    note(f"gpulayer: {what}; its log is {data_dir / OWN_LOG_NAME}")
+    note(f"gpulayer: `kill {pid}` stops it, and `{unit}` keeps it across reboots")
 
 
 def _other_way_to_start(config: Config, data_dir: Path) -> str:

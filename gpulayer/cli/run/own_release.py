@@ -1,0 +1,61 @@
+"""Find the daemon that `gpulayer run` has started, and tell its user how to upgrade it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import sys
+from pathlib import Path
+
+from gpulayer import __version__
+from gpulayer.cli.connection import Connection
+from gpulayer.client.address import UnixSocket
+from gpulayer.client.discovery import find_address
+from gpulayer.client.sync import connect
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.locations import OWN_LOG_NAME, SOCKET_NAME, default_data_dir
+
+
+def upgrade_advice(connection: Connection) -> str:
+    """Return how to upgrade the user's own daemon if it runs an earlier release, or else an empty string."""
+    from gpulayer.files.own_daemon_record import is_own_daemon
+
+    data_dir = own_directory(connection)
+    pid = connection.starting_daemon()
+    if data_dir is None or pid is None or not is_own_daemon(pid, data_dir):
+        return ""
+    try:
+        running = connect(data_dir=str(data_dir)).status()["version"]
+    except GpulayerError:
+        return ""  # the command's own request reports the problem
+    if _numbers(running) >= _numbers(__version__):
+        return ""
+    command = restart_command(data_dir)
+    return f"your own daemon runs gpulayer {running}; `{command}` upgrades it to {__version__}, and keeps its jobs"
+
+
+def restart_command(data_dir: Path) -> str:
+    assert sys.platform == "linux"
+    is_default = data_dir == Path(default_data_dir(os.environ, os.getuid()))
+    return "gpulayer up --restart" + ("" if is_default else f" --data-dir {shlex.quote(str(data_dir))}")
+
+
+def own_directory(connection: Connection) -> Path | None:
+    """Return the data directory that the connection selects, if this user's `run` has ever started a daemon there."""
+    assert sys.platform == "linux"
+    has_url = connection.url or (os.environ.get("GPULAYER_URL") and not connection.data_dir)
+    if has_url or "GPULAYER_JOB_ID" in os.environ:
+        return None
+    address = find_address(None, connection.data_dir, os.environ)
+    if not isinstance(address, UnixSocket) or os.path.basename(address.path) != SOCKET_NAME:
+        return None
+    data_dir = Path(address.path).parent
+    try:
+        return data_dir if (data_dir / OWN_LOG_NAME).stat().st_uid == os.geteuid() else None
+    except OSError:
+        return None
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"[0-9]{1,9}", version)[:3]]
