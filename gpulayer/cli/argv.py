@@ -36,8 +36,6 @@ SUBMIT_FLAGS = frozenset(
         "--movable",
         "--stateful",
         # End of the generated lines.
-        "--snapshot",
-        "--no-snapshot",
         "--detach",
         "--dry-run",
         "--json",
@@ -46,6 +44,7 @@ SUBMIT_FLAGS = frozenset(
         "--version",
     )
 )
+_RUN_FLAGS = ("--snapshot", "--no-snapshot")
 # Docker's spellings of --interactive.
 _TERMINAL_FLAGS = ("-it", "-ti", "-i", "-t")
 # With one of these, the user has decided about the job's GPUs, or a job file may have.
@@ -123,7 +122,7 @@ def command_place(arguments: Sequence[str]) -> int:
             return place
         # An unknown flag such as -d must not swallow the next option, whose value would become the command.
         is_before_option = "".join(arguments[place + 1 : place + 2]).startswith("--") and arguments[place + 1] != "--"
-        is_flag = argument in SUBMIT_FLAGS or argument in _TERMINAL_FLAGS
+        is_flag = argument in SUBMIT_FLAGS or argument in _RUN_FLAGS or argument in _TERMINAL_FLAGS
         place += 1 if is_flag or "=" in argument or is_before_option else 2
     return len(arguments)
 
