@@ -226,12 +226,15 @@ def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[Restart
 
 
 def hold(self: Handle, replica: int | None = None) -> Call[HeldJson]:
-    """Request that a replica (default: the first) stops its command and checks, but keeps its sandbox and GPUs."""
+    """Request that a replica (default: the first) stops its command and checks, but keeps its sandbox and GPUs.
+
+    A batch job can be held while it is queued. It then does not start until `release`.
+    """
     return post(f"{job_path(self.id)}/hold", {} if replica is None else {"replica": replica})
 
 
 def release(self: Handle, replica: int | None = None) -> Call[HeldJson]:
-    """Start the command of a held replica (default: of every held one) again."""
+    """Start the command of a held replica (default: of every held one) again, or queue a held batch job again."""
     return post(f"{job_path(self.id)}/release", {} if replica is None else {"replica": replica})
 
 

@@ -158,6 +158,14 @@ class ClusterView:
             return None
         return self._outlooks.of(self.state, job, may_lag=may_lag)
 
+    def queue_position(self, job: Job) -> int | None:
+        """Return a job's place in the queue, from 1, or None if it is not queued or can never start."""
+        return self._queue_positions.get(job.id) if job.is_live and job.waiting_replicas() else None
+
+    @cached_property
+    def _queue_positions(self) -> Mapping[JobId, int]:
+        return Explainer(self.node.planner).queue_positions(self.state, self.node.closed_nodes.now())
+
     def reason_to_move(self, job: Job, index: int) -> Reason | None:
         """Return why a replica on a draining node has not been moved yet."""
         return self._reason_to_wait(job.id)(index) if job.replica(index).is_to_move else None

@@ -304,7 +304,13 @@ async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     page = jobs[:limit]
     caller = caller_of_request(request)
     summaries = [
-        job_summary(current.view_for(caller, job), job.spec, shows_command=caller.may_enter(job)) for job in page
+        job_summary(
+            current.view_for(caller, job),
+            job.spec,
+            shows_command=caller.may_enter(job),
+            queue_position=current.queue_position(job),
+        )
+        for job in page
     ]
     remaining = len(jobs) - len(page)
     return {"jobs": summaries, "next": str(page[-1].submitted_at_index) if remaining else None, "remaining": remaining}

@@ -15,11 +15,17 @@ from gpulayer.model.units import format_duration, parse_duration
 POLL_SECONDS = 0.1
 
 
-@Help(examples={"Stop a crashing replica, to inspect its sandbox.": "gpulayer job hold web.1"})
+@Help(
+    examples={
+        "Keep a queued job from starting.": "gpulayer job hold train",
+        "Stop a crashing replica, to inspect its sandbox.": "gpulayer job hold web.1",
+    }
+)
 def job_hold(job: JobOrReplica, /, *, wait: str = "2m", json: Json = False, connection: Connection = LOCAL) -> None:
-    """Stop the command and checks of a service's replica, but keep its sandbox and GPUs for debugging.
+    """Keep a queued batch job from starting, or stop a service's replica for debugging, until job release.
 
-    JOB means the first replica. Use job shell, exec and cp in the held replica, and job release to start it again.
+    A replica's command and checks stop, but it keeps its sandbox and GPUs for job shell, exec and cp. For a service,
+    JOB means the first replica.
 
     Parameters
     ----------
@@ -30,6 +36,12 @@ def job_hold(job: JobOrReplica, /, *, wait: str = "2m", json: Json = False, conn
     seconds = parse_duration(wait, "wait")
     handle = connection.client().job(name)
     response = handle.hold(index)
+    if response.get("whole_job"):  # absent before 0.7.0
+        if json:
+            print_json(response)
+        else:
+            note(f"{response['name']} is held, and does not start until: gpulayer job release {response['name']}")
+        return
     replica = f"{response['name']}.{response['replicas'][0]}"
     deadline = time.monotonic() + seconds
     while not _is_held(handle, response["replicas"][0]):
@@ -51,11 +63,15 @@ def _is_held(job: Job, index: int) -> bool:
 
 @Help(examples={"Start it again.": "gpulayer job release web.1"})
 def job_release(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
-    """Start the command of a held replica again, after ending its shells. JOB means every held replica."""
+    """Return a held batch job to the queue, or start the command of a held replica again.
+
+    A replica's shells are ended first. For a service, JOB means every held replica.
+    """
     name, index = job_and_replica(job, connection)
     response = connection.client().job(name).release(index)
     if json:
         print_json(response)
     else:
         which = ", ".join(f"{response['name']}.{each}" for each in response["replicas"])
+        which = response["name"] if response.get("whole_job") else which
         note(f"released {which}; see: gpulayer job status {response['name']}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Sequence
@@ -75,13 +76,14 @@ def job_list(
     owner: str | None = None,
     kept: bool = False,
     stale: bool = False,
+    wide: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
     """List jobs, newest first.
 
     A terminal gets one screenful. In a narrow one, reasons are cut and some columns may be hidden. Piped output and
-    --json are complete.
+    --json have every job and whole reasons.
 
     Parameters
     ----------
@@ -97,13 +99,15 @@ def job_list(
         Only the jobs whose results are kept, whether or not they have ended.
     stale
         Read the node's own log replica, which also works without a leader.
+    wide
+        Add the columns QUEUE, DURATION and DIRECTORY to piped output. A terminal has those that apply.
     """
     client = connection.client()
     state = "all" if all or kept else state
     # The daemon cannot select kept jobs, so a first page might have none of them.
     if sys.stdout.isatty() and not json and not kept:
         page = client.newest_jobs(_jobs_per_screen(), state, stale, mine=mine, owner=owner)
-        _print_jobs(page["jobs"])
+        _print_jobs(page["jobs"], wide=wide)
         if page["next"] is not None:
             shown = len(page["jobs"])
             total = f" of {shown + page['remaining']:,}" if "remaining" in page else ""  # absent before 0.4.0
@@ -115,7 +119,7 @@ def job_list(
     if json:
         print_json(found)
     else:
-        _print_jobs(found)
+        _print_jobs(found, wide=wide)
 
 
 def _jobs_per_screen() -> int:
@@ -125,7 +129,7 @@ def _jobs_per_screen() -> int:
     return min(_SCREEN_JOBS_MAX, max(_SCREEN_JOBS_MIN, shutil.get_terminal_size().lines - around))
 
 
-def _print_jobs(found: Sequence[JobJson]) -> None:
+def _print_jobs(found: Sequence[JobJson], *, wide: bool = False) -> None:
     # Scripts may split the table of a cluster with one owner by position.
     is_shared = len({job.get("owner") for job in found} - {None}) > 1 or any(job.get("user_job") for job in found)
     of_owner = ("OWNER",) if is_shared else ()
@@ -135,6 +139,12 @@ def _print_jobs(found: Sequence[JobJson]) -> None:
     has_commands = any(job["state"] in ENDED_STATES for job in described) or (
         has_several_batches and sys.stdout.isatty()
     )
+    # Scripts may split the piped table by position, so it gets further columns only on request.
+    further = {
+        header: cell_of
+        for header, cell_of in (("QUEUE", _queue_cell), ("DURATION", _duration_cell), ("DIRECTORY", _directory_cell))
+        if wide or (sys.stdout.isatty() and any(map(cell_of, found)))
+    }
     rows = [
         Row(
             (
@@ -147,6 +157,7 @@ def _print_jobs(found: Sequence[JobJson]) -> None:
                 f"{job['gpus']:g}" if job["gpus"] else "-",
                 ago(job["submitted_at_utc"]),
                 *((job.get("owner") or "-",) if is_shared else ()),
+                *(cell_of(job) or "-" for cell_of in further.values()),
                 location(job) or "-",
                 _list_reason(job),
                 *((job["command_line"] or "-",) if has_commands else ()),
@@ -164,6 +175,7 @@ def _print_jobs(found: Sequence[JobJson]) -> None:
         "GPUS",
         "AGE",
         *of_owner,
+        *further,
         "WHERE",
         "REASON",
     )
@@ -177,7 +189,27 @@ def _print_jobs(found: Sequence[JobJson]) -> None:
         headers = (*headers, "COMMAND")
         names = (*names, "REASON")
         optional += ["READY", "WHERE"]
+    if "DIRECTORY" in further and sys.stdout.isatty():
+        names = (*names, "DIRECTORY")
+    optional += reversed(further)
     print_table(headers, rows, names=names, optional=optional, cuts_last=True, is_whole_elsewhere=True)
+
+
+def _queue_cell(job: JobJson) -> str:
+    return str(job.get("queue_position") or "")  # absent before 0.7.0, like the next two
+
+
+def _duration_cell(job: JobJson) -> str:
+    if (started_at_utc := job.get("started_at_utc")) is None:
+        return ""
+    return format_duration(max(0, round((job["ended_at_utc"] or time.time()) - started_at_utc)))
+
+
+def _directory_cell(job: JobJson) -> str:
+    directory = job.get("directory") or ""
+    home = os.path.expanduser("~")
+    is_shortened = sys.stdout.isatty() and f"{directory}/".startswith(f"{home}/")
+    return f"~{directory.removeprefix(home)}" if is_shortened else directory
 
 
 def _list_reason(job: JobJson) -> str:

@@ -175,6 +175,7 @@ HANDLERS = dict(
         _handles(cmd.StopJob, job_control.stop_job),
         _handles(cmd.RestartReplicas, job_control.restart_replicas),
         _handles(cmd.HoldReplica, holds.hold_replica),
+        _handles(cmd.HoldJob, holds.hold_job),
         _handles(cmd.ScaleJob, scaling.scale_job),
         _handles(cmd.ParkJob, scaling.park_job),
         _handles(cmd.Autoscale, autoscaling.autoscale),

@@ -192,6 +192,13 @@ class HoldReplica(Struct, frozen=True, kw_only=True):
     held: bool
 
 
+class HoldJob(Struct, frozen=True, kw_only=True):
+    """Keep a batch job that has nothing placed out of the queue, or return it there if `held` is false."""
+
+    job: JobId
+    held: bool
+
+
 class ScaleJob(Struct, frozen=True, kw_only=True):
     """Set a service's replica count. A scale-down removes replicas that are not serving first, then the highest
     indexes.
@@ -1083,6 +1090,7 @@ Command: TypeAlias = (
     | StopJobs
     | RestartReplicas
     | HoldReplica
+    | HoldJob
     | ScaleJob
     | ParkJob
     | Autoscale

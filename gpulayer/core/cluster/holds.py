@@ -1,7 +1,9 @@
 """Apply `job hold` and `job release`.
 
-A hold is a restart request whose next run waits for the release, so the stopped run counts as no failure. It belongs to
-one instance: whatever withdraws the instance also ends the hold.
+The hold of a service's replica is a restart request whose next run waits for the release, so the stopped run counts as
+no failure. It belongs to one instance: whatever withdraws the instance also ends the hold.
+
+The hold of a batch job stops nothing. It belongs to the whole job, and only keeps it out of the queue.
 """
 
 from __future__ import annotations
@@ -9,9 +11,34 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
-from gpulayer.core.cluster.commands import HoldReplica
+from gpulayer.core.cluster.commands import HoldJob, HoldReplica
 from gpulayer.core.cluster.instances import with_job, with_primary, with_replica
 from gpulayer.model.state.cluster import ClusterState, Job
+
+
+def hold_job(state: ClusterState, command: HoldJob) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None:
+        return rejected(state, "not_found", f"there is no job {command.job}")
+    see_status = f"see gpulayer job status {job.name}"
+    if job.outcome is not None or job.stopping is not None:
+        return rejected(state, "refused", f"job {job.name} {'is stopping' if job.is_live else 'has ended'}", see_status)
+    accepted = Accepted(job=job.id, name=job.name)
+    if job.is_on_hold == command.held:
+        return Applied(state=state, result=accepted, events=())
+    if not command.held:
+        # The time on hold is no wait that would let it go ahead of other owners.
+        job = replace(job, is_on_hold=False, turn_at_utc=state.time_utc)
+    elif job.spec.kind != "batch":
+        return rejected(state, "refused", f"{job.name} is a service, which is held one replica at a time", see_status)
+    elif any(replica.instances or replica.awaited_instance for replica in job.replicas):
+        text = f"{job.name} has started, and a batch job can be held only while it is queued"
+        return rejected(state, "refused", text, "use gpulayer job shell to inspect it, or gpulayer job cancel")
+    else:
+        job = replace(job, is_on_hold=True, claims=(), reservation=None)
+    kind, text = ("job.held", "held") if command.held else ("job.hold_released", "hold released")
+    event = event_of(state, kind, f"{job.name}: {text}", job=job.id)
+    return Applied(state=with_job(state, job), result=accepted, events=(event,))
 
 
 def hold_replica(state: ClusterState, command: HoldReplica) -> Applied:

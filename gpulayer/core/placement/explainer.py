@@ -15,7 +15,7 @@ from gpulayer.core.placement.plan import Planner
 from gpulayer.core.placement.queue import class_of
 from gpulayer.core.placement.refusal import NotPlaceable, Refusal
 from gpulayer.core.placement.score import Score
-from gpulayer.core.placement.turns import Turn, place_in_queue, turns
+from gpulayer.core.placement.turns import Turn, place_in_queue, places_in_queue, turns
 from gpulayer.core.placement.view import View
 from gpulayer.core.placement.waiting_reason import waiting_reason
 from gpulayer.model.ids import JobId, NodeId
@@ -79,6 +79,11 @@ class Explainer:
             position, waiting = place_in_queue(self._index, draft, job)
             self._planner.give_turns(draft, EXPLAINED_AHEAD_MAX)
             return outlook_of(draft, job, position, waiting)
+
+    def queue_positions(self, state: ClusterState, closed_nodes: Mapping[NodeId, str]) -> Mapping[JobId, int]:
+        """Return the place of each job in the queue, from 1, without those that can never start. It needs no plan."""
+        with self._planner.draft(state, closed_nodes) as draft:
+            return places_in_queue(self._index, draft)
 
     def waiting_reasons(self, state: ClusterState, closed_nodes: Mapping[NodeId, str]) -> Mapping[ReplicaKey, Reason]:
         """Return the user-facing reason of each waiting replica."""

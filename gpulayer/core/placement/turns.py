@@ -31,6 +31,7 @@ from gpulayer.core.placement.needs import (
     waiting_since_utc,
 )
 from gpulayer.core.placement.queue import Family, Position, Size, position_of, size_of
+from gpulayer.model.ids import JobId
 from gpulayer.model.scheduling.policy import UNITS_PER_MILLI
 from gpulayer.model.state.cluster import Job
 
@@ -191,16 +192,28 @@ def place_in_queue(index: Index, draft: Draft, job: Job) -> tuple[int, int]:
 
     Other jobs that can never start do not count. The draft must be unused.
     """
-    counted = {job.id}
+    counted = {job.id} | _able_to_start(index, draft)
+    before = sum(index.queue.jobs[id].spec.priority > job.spec.priority for id in counted)
+    level = dict(_levels(index))[job.spec.priority]
+    in_order = (other for other in _in_order(index, draft, job.spec.priority, level) if other.id in counted)
+    return before + next(number for number, other in enumerate(in_order, 1) if other.id == job.id), len(counted)
+
+
+def places_in_queue(index: Index, draft: Draft) -> dict[JobId, int]:
+    """Return `place_in_queue` for all jobs that can ever start, at the cost of one."""
+    counted = _able_to_start(index, draft)
+    in_order = (job.id for priority, level in _levels(index) for job in _in_order(index, draft, priority, level))
+    return {id: number for number, id in enumerate((id for id in in_order if id in counted), 1)}
+
+
+def _able_to_start(index: Index, draft: Draft) -> set[JobId]:
+    counted: set[JobId] = set()
     for family in index.queue.families():
         # Asking about every job would cost too much, so a long family is judged by its first ones.
         ids = [position[2] for position in family.positions]
         if able := [id for id in ids[:REFUSED_MAX] if draft.rooms.can_ever_start(index.queue.jobs[id])]:
             counted.update(able, ids[REFUSED_MAX:])
-    before = sum(index.queue.jobs[id].spec.priority > job.spec.priority for id in counted)
-    level = dict(_levels(index))[job.spec.priority]
-    in_order = (other for other in _in_order(index, draft, job.spec.priority, level) if other.id in counted)
-    return before + next(number for number, other in enumerate(in_order, 1) if other.id == job.id), len(counted)
+    return counted
 
 
 def _in_order(index: Index, draft: Draft, priority: int, level: _Level) -> Iterator[Job]:

@@ -94,6 +94,8 @@ def reason_of_stranded(job: Job, replica: Replica, nodes: Mapping[NodeId, Node])
 
 def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
     """Return why an unplaced replica is not in the queue, if it waits for something other than resources."""
+    if job.is_on_hold:
+        return Reason(code="held", text="held by a user", hint="`gpulayer job release JOB` returns it to the queue")
     if job.begin_utc:
         return Reason(code="deferred", text=f"waiting until {format_time(job.begin_utc, seen_from_utc=0)}")
     if job.pending is not None and job.is_placeholder:
@@ -132,6 +134,8 @@ def next_while_waiting(replica: Replica, reason: Reason | None, now_utc: float) 
         case "node_unreachable":
             limit = format_time(replica.retry_at_utc, seen_from_utc=now_utc)
             return f"ends as lost unless its node returns before {limit}"
+        case "held":
+            return "joins the queue when it is released"
         case "deferred":
             return "joins the queue at that time"
         case "checkpoint_unavailable":

@@ -231,7 +231,9 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     if (
         len(replicas) == 1
         or job.tasks is not None
-        or (state == "waiting" and (job.awaited or job.begin_utc or job.models_wait or job.spec.nodes))
+        or (
+            state == "waiting" and (job.awaited or job.begin_utc or job.models_wait or job.is_on_hold or job.spec.nodes)
+        )
     ):
         return worst.reason
     summary = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"

@@ -414,6 +414,8 @@ class Job(Struct, frozen=True, kw_only=True):
     pending: PendingWeights | None = None
     dropped_update: Reason | None = None
     """Why its last pending revision was given up. The next revision clears it."""
+    is_on_hold: bool = False
+    """A user has held it before it was placed. It stays out of the queue until its release."""
 
     @property
     def is_placeholder(self) -> bool:
@@ -654,7 +656,7 @@ class Job(Struct, frozen=True, kw_only=True):
 
     def waiting_replicas(self) -> list[int]:
         """Return the indexes of the replicas that need a placement and are not blocked."""
-        if self.stopping is not None or self.awaited or self.begin_utc or self.models_wait:
+        if self.stopping is not None or self.awaited or self.begin_utc or self.models_wait or self.is_on_hold:
             return []
         if self.spec.has_groups:
             return self._waiting_ranks()

@@ -409,6 +409,7 @@ _ROWS: tuple[Feature, ...] = (
     ),
     Feature(level=6, name="a record of the code", formats=("Origin.code",)),
     Feature(level=6, name="warnings that stay with a job", formats=("WarnJob", "Job.warnings")),
+    Feature(level=6, name="holding a queued job", formats=("HoldJob", "Job.is_on_hold")),
     # Add new features above this line.
 )
 

@@ -24,6 +24,7 @@ _BY_FAILURE = {"timeout": "TIMEOUT", "out_of_memory": "OUT_OF_MEMORY", "dependen
 _REASONS = {"queued": "Resources", "dependency": "Dependency", "deferred": "BeginTime", "requeued": "BeginTime"}
 _REASONS.update(retrying="BeginTime", timeout="TimeLimit", exit_nonzero="NonZeroExitCode", exit_zero="None")
 _REASONS.update(cancelled="None", dependency_failed="DependencyNeverSatisfied", bad_workdir="WorkDirMissing")
+_REASONS.update(held="JobHeldUser")
 _ID = r"([0-9]{1,10})(?:_([0-9]{1,6})|_\[([0-9]{1,6}(?:[-,][0-9]{1,6})*)(?:%[0-9]+)?\])?"
 
 

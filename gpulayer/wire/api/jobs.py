@@ -206,6 +206,9 @@ class JobFields(Named):
 
 class JobJson(JobFields):
     command_line: Annotated[str | None, doc("The start of its command. Only in lists of jobs, and not for others.")]
+    directory: Annotated[str | None, doc("Its --workdir, as of `run`. Only in lists of jobs, and not for others.")]
+    started_at_utc: Annotated[Utc | None, doc("Of a batch job's latest run. Null while it waits, and for an array.")]
+    queue_position: Annotated[Positive | None, doc("From 1. Only in /v1/jobs, and not for a job that can never start.")]
     replicas: Count
     node: Annotated[str | None, doc("The node of its first placed replica.")]
     nodes: Annotated[Count, doc("The number of nodes that its replicas are or were placed on.")]
@@ -415,19 +418,31 @@ def devices_to_json(devices: Iterable[DeviceShare]) -> list[HeldDevice]:
     return [{"uuid": device.uuid, "share": share(device.milli)} for device in devices]
 
 
-def job_summary(view: JobView, spec: JobSpec, *, shows_command: bool = False) -> JobJson:
+def job_summary(
+    view: JobView, spec: JobSpec, *, shows_command: bool = False, queue_position: int | None = None
+) -> JobJson:
     nodes = dict.fromkeys(replica.node for replica in view.replicas if replica.node)
     fields = _job_fields(view, spec)
     wanted = sum(not each.is_surplus for each in view.replicas) // spec.ranks
     return {
         **fields,
         "command_line": _command_line(spec) if shows_command else None,
+        "directory": spec.workdir if shows_command else None,
+        "started_at_utc": _started_at_utc(view),
+        "queue_position": queue_position,
         "replicas": fields["tasks"]["total"] if fields["tasks"] else wanted,
         "node": next(iter(nodes), None),
         "nodes": len(nodes),
         "endpoint": next((str(replica.endpoint) for replica in view.replicas if replica.endpoint is not None), None),
         "expected_start_utc": view.start_by_utc,
     }
+
+
+def _started_at_utc(view: JobView) -> float | None:
+    # An array keeps no times of the tasks that have succeeded.
+    if view.kind != "batch" or view.tasks is not None or view.state == "waiting":
+        return None
+    return min((each.started_at_utc for each in view.replicas if each.started_at_utc), default=None)
 
 
 def _command_line(spec: JobSpec) -> str:

@@ -81,11 +81,11 @@ def changes(before: OverviewJson, after: OverviewJson) -> OverviewJson:
 
 
 def for_user(overview: OverviewJson, user: str) -> OverviewJson:
-    """Remove the commands that the role `user` may not see: those of all jobs that do not run as this user."""
+    """Remove what the role `user` may not see: the commands and directories of jobs that do not run as this user."""
     jobs = dict(overview["jobs"])
     for id, job in overview["jobs"].items():
         if job is not None and not (job["user_job"] and job["owner"] == user):
-            jobs[id] = {**job, "command_line": None}
+            jobs[id] = {**job, "command_line": None, "directory": None}
     return {**overview, "jobs": jobs, "problems": problems_for_user(overview["problems"], user)}
 
 

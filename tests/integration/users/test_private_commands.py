@@ -14,5 +14,7 @@ def test_a_user_sees_only_their_own_commands_and_directories(daemon):
         after = daemon.batch(["echo", "after"], gpus=64)
         jobs = next(seen["jobs"] for seen in stream if after in seen["jobs"])
     assert [jobs[id]["command_line"] for id in (own, before, after)] == ["echo own", None, None]
+    assert [jobs[id]["directory"] for id in (own, before)] == ["/own", None]
+    assert {job["id"]: job["directory"] for job in alice.client().jobs()} == {own: "/own", before: None, after: None}
     assert daemon.client().overview()["jobs"][before]["command_line"] == "echo before"
     assert [alice.client().job(id).status()["workdir"] for id in (own, before)] == ["/own", None]

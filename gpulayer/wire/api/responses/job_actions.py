@@ -87,6 +87,7 @@ class PrunedJson(TypedDict):
 
 class HeldJson(Named):
     replicas: list[Count]
+    whole_job: Annotated[bool, doc("It is a batch job, which is held as a whole. `replicas` is then [0].")]
 
 
 class MovedJson(Named):
