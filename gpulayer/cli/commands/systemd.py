@@ -236,6 +236,7 @@ def _install(setup: _Setup, *, starts_now: bool, abandons_state: bool) -> None:
         _provide_account(setup.run_as)
     previous = _write_files(setup, checked, unit)
     _warn_about_the_program(is_user=setup.is_user)
+    _warn_about_wsl()
     if setup.is_user:
         _show_time_at_shutdown()
     elif not checked.accounts.run_as:
@@ -321,6 +322,14 @@ def _warn_about_the_program(*, is_user: bool) -> None:
         note(f"warning: the unit runs {program}, which may be gone after a reboot; move it to /usr/local/bin")
     for finding in () if is_user else check_selinux(program):
         note(f"warning: {finding.text}; {finding.hint}")
+
+
+def _warn_about_wsl() -> None:
+    assert sys.platform == "linux"
+    from gpulayer.runtime.host.environments import is_wsl
+
+    if is_wsl():
+        note("warning: WSL stops this unit and its jobs soon after its last terminal has closed; keep one open")
 
 
 def _show_time_at_shutdown() -> None:

@@ -18,6 +18,7 @@ from gpulayer import __version__
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import note
 from gpulayer.cli.run.advice import account_setup
+from gpulayer.cli.run.own_scope import in_own_scope
 from gpulayer.client.address import UnixSocket, is_loopback
 from gpulayer.client.sync import Client, connect, transport_of
 from gpulayer.client.system_daemon import no_access
@@ -36,6 +37,7 @@ from gpulayer.model.locations import (
 from gpulayer.node.config import Config, UpOptions
 from gpulayer.node.config_loader import load_config
 from gpulayer.node.last_start import needs_its_options
+from gpulayer.runtime.host.environments import is_wsl
 from gpulayer.runtime.process.child_env import without_users_modules
 
 # A host with many GPUs takes a while to list them.
@@ -150,7 +152,10 @@ def _start(connection: Connection, data_dir: Path) -> int | None:
 def _announce(what: str, pid: int, data_dir: Path) -> None:
     unit = "gpulayer systemd --user --now" if os.geteuid() else "gpulayer systemd --now"
     note(f"gpulayer: {what}; its log is {data_dir / OWN_LOG_NAME}")
-    note(f"gpulayer: `kill {pid}` stops it, and `{unit}` keeps it across reboots")
+    if is_wsl():
+        note(f"gpulayer: `kill {pid}` stops it; until then it keeps WSL running, which a systemd unit would not")
+    else:
+        note(f"gpulayer: `kill {pid}` stops it, and `{unit}` keeps it across reboots")
 
 
 def _other_way_to_start(config: Config, data_dir: Path) -> str:
@@ -215,11 +220,14 @@ def _spawn(data_dir: Path, environment: Mapping[str, str]) -> subprocess.Popen[b
     program = [os.path.abspath(sys.argv[0])] if getattr(sys, "frozen", False) else [sys.executable, "-m", "gpulayer"]
     with suppress(OSError):  # after taskset, the daemon and all later jobs would have only those CPUs
         os.sched_setaffinity(0, range(os.cpu_count() or 1))
+    command = [*program, "up", "--data-dir", str(data_dir)]
+    with suppress(OSError):
+        command = in_own_scope(command, environment, cgroup=Path("/proc/self/cgroup").read_text(), uid=os.geteuid())
     with _open_log(data_dir) as log:  # opened again, so that the daemon does not inherit the lock
         if log.tell() > LOG_BYTES_MAX:
             log.truncate(0)
         return subprocess.Popen(
-            [*program, "up", "--data-dir", str(data_dir)],
+            command,
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

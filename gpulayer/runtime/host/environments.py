@@ -26,6 +26,11 @@ def is_plain_container(root: Path = Path("/")) -> bool:
     return False
 
 
+def is_wsl() -> bool:
+    """Return whether this is a distribution under WSL. sudo and ssh drop the variable, and containers lack the path."""
+    return "WSL_DISTRO_NAME" in os.environ or os.path.isdir("/run/WSL")
+
+
 def should_have_cgroups(pid: int) -> bool:
     """Return whether a daemon's lack of cgroups is a fault. An ordinary account's shell has none to give."""
     return os.geteuid() == 0 or "/gpulayer.service" in _text(Path(f"/proc/{pid}/cgroup"))

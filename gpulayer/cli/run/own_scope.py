@@ -1,0 +1,43 @@
+"""Take the user's own daemon out of the systemd scope of the terminal in which it is started.
+
+tmux and desktop terminals put each pane in a scope of the user's service manager. By default, systemd stops such a
+scope as a whole when the kernel kills one of its processes for lack of memory, which would end the daemon and all jobs.
+
+A daemon elsewhere stays where it is. A login session's scope already has OOMPolicy=continue, and may outlast the
+logout, whereas the user's manager stops with the last session unless the user lingers.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Mapping, Sequence
+
+PROBE_SECONDS_MAX = 5.0
+# Delegate: the daemon creates one cgroup per replica. --collect: a scope that has failed does not stay listed.
+_OPTIONS = ("--scope", "--quiet", "--collect", "--description=gpulayer", "--property=Delegate=yes")
+# Scopes have this property from systemd 253. Earlier releases may refuse it.
+_CONTINUE = "--property=OOMPolicy=continue"
+
+
+def in_own_scope(command: Sequence[str], environment: Mapping[str, str], *, cgroup: str, uid: int) -> list[str]:
+    """Wrap a command in systemd-run, which keeps its pid, if a trial succeeds. `cgroup` is /proc/self/cgroup."""
+    manager = re.search(r"/user@(\d+)\.service/", cgroup)
+    would_be_expanded = any("$" in word for word in command)  # by some releases of systemd-run
+    if manager is None or uid not in (0, int(manager[1])) or would_be_expanded:
+        return list(command)
+    plain = ["systemd-run", *(["--user"] if uid else []), *_OPTIONS]
+    for wrapper in ([*plain, _CONTINUE, "--"], [*plain, "--"]):
+        if _succeeds([*wrapper, "true"], environment):
+            return [*wrapper, *command]
+    return list(command)
+
+
+def _succeeds(command: Sequence[str], environment: Mapping[str, str]) -> bool:
+    try:
+        done = subprocess.run(
+            command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_SECONDS_MAX
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    return done.returncode == 0
