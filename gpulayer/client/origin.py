@@ -247,6 +247,8 @@ def send_job(
     from gpulayer.client import recorded_variables
 
     code = None if prepared.record is None else prepared.record.code
+    if code is not None and prepared.spec.completions:
+        code = replace(code, variables=recorded_variables.keyed_digest(variables))
     try:
         stored = store_shell(transport, prepared, nodes)
         origin = {"id": stored["id"], "nodes": stored["nodes"], "streams": run.streams}

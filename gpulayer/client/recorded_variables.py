@@ -19,6 +19,7 @@ from gpulayer.system.files import O_NOFOLLOW, PRIVATE_DIRECTORY_MODE
 
 SWEEP_SECONDS = 86400.0
 _FILE_BYTES_MAX = 4 * 2**20
+_KEY_BYTES = 32
 
 
 class Recorded(NamedTuple):
@@ -36,8 +37,7 @@ def save(job: str, cluster: str, variables: Mapping[str, str]) -> None:
     """Raises OSError."""
     kept = of_experiment(variables)
     credentials = sorted(name for name in variables if name not in kept and not is_noise(name))
-    os.makedirs(os.path.dirname(directory()), PRIVATE_DIRECTORY_MODE, exist_ok=True)
-    os.makedirs(directory(), PRIVATE_DIRECTORY_MODE, exist_ok=True)
+    _make_directory()
     with open(os.open(_path(job), os.O_WRONLY | os.O_CREAT | os.O_TRUNC | O_NOFOLLOW, 0o600), "w") as file:
         file.write(json.dumps(Recorded(cluster, kept, credentials)._asdict()))
 
@@ -51,6 +51,33 @@ def read(job: str) -> Recorded | None:
         return Recorded(str(content["cluster"]), variables, list(map(str, content["credentials"])))
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return None
+
+
+def keyed_digest(variables: Mapping[str, str]) -> str:
+    """Identify the variables of a sweep. Without the key, nobody can test a guess of a value against the digest."""
+    from hashlib import blake2b
+
+    compared = sorted(each for each in variables.items() if not is_noise(each[0]))
+    return blake2b(json.dumps(compared).encode(), key=_key(), digest_size=16).hexdigest()
+
+
+def _key() -> bytes:
+    """Without a writable home, each call has another key, so that only reruns are collected together."""
+    path = f"{directory()}/.key"
+    key = os.urandom(_KEY_BYTES)
+    with suppress(OSError):
+        _make_directory()
+        with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | O_NOFOLLOW, 0o600), "r+b", buffering=0) as file:
+            if len(file.read(_KEY_BYTES)) < _KEY_BYTES:
+                file.write(key)  # of two that append at once, the first wins
+            file.seek(0)
+            return file.read(_KEY_BYTES)
+    return key
+
+
+def _make_directory() -> None:
+    os.makedirs(os.path.dirname(directory()), PRIVATE_DIRECTORY_MODE, exist_ok=True)
+    os.makedirs(directory(), PRIVATE_DIRECTORY_MODE, exist_ok=True)
 
 
 def forget(jobs: Iterable[str]) -> None:

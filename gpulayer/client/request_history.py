@@ -236,7 +236,7 @@ HISTORY = """
 0.7.0 POST /v1/jobs/*/rerun origin.code origin.code.basis origin.code.basis=files origin.code.basis=git
 0.7.0 POST /v1/jobs/*/rerun origin.code.basis=unknown origin.code.changes origin.code.commit origin.code.program
 0.7.0 POST /v1/jobs/*/rerun origin.code.project origin.code.snapshot origin.code.snapshot.directory
-0.7.0 POST /v1/jobs/*/rerun origin.code.snapshot.has_environment
+0.7.0 POST /v1/jobs/*/rerun origin.code.snapshot.has_environment origin.code.variables
 0.7.0 POST /v1/leave abandon_files
 0.7.0 POST /v1/nodes/*/remove abandon_files
 0.7.0 POST /v1/notifications/* events=node.cannot_free_space events=node.disk_low
@@ -245,5 +245,5 @@ HISTORY = """
 0.7.0 POST /v1/runs origin.code origin.code.basis origin.code.basis=files origin.code.basis=git
 0.7.0 POST /v1/runs origin.code.basis=unknown origin.code.changes origin.code.commit origin.code.program
 0.7.0 POST /v1/runs origin.code.project origin.code.snapshot origin.code.snapshot.directory
-0.7.0 POST /v1/runs origin.code.snapshot.has_environment
+0.7.0 POST /v1/runs origin.code.snapshot.has_environment origin.code.variables
 """

@@ -13,6 +13,7 @@ from msgspec import Struct
 from gpulayer.model import ranges
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
+from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.snapshot_paths import as_in_project
 from gpulayer.model.state.cluster import ClusterState, Job
 
@@ -27,6 +28,8 @@ class Run(Struct, frozen=True, kw_only=True):
     succeeded: ranges.Ranges
     placed: dict[int, tuple[int, NodeId]]
     """The last attempt and its node, where the state has them."""
+    end: JobEnd | None = None
+    """Set by core/job_ends.py, for an ended job with a workdir."""
 
 
 class CollectionPlan(Struct, frozen=True, kw_only=True):
@@ -107,7 +110,8 @@ def _command_of(job: Job) -> tuple[object, ...]:
     # sbatch keeps the tasks, the resources and the time limit in variables.
     env = [each for each in job.spec.env if not each[0].startswith(("SLURM_", "GL_SBATCH_"))]
     in_project = as_in_project(job.spec)
-    return in_project.argv, env, in_project.workdir, job.spec.requirements.weights
+    of_shell = None if job.spec.code is None else job.spec.code.variables
+    return in_project.argv, env, of_shell, in_project.workdir, job.spec.requirements.weights
 
 
 def _code_of(job: Job) -> tuple[object, ...]:

@@ -86,6 +86,7 @@ class CollectionReceiver:
         self._jobs: dict[str, str] = {}
         self._missing: dict[str, list[ranges.Ranges]] = {}
         self._skipped: list[str] = []
+        self._warnings: list[str] = []
         self._earlier: dict[int, _Copy] = {}
         """By task: the last copy of an earlier call under the same name."""
         with explained("write", destination):
@@ -226,6 +227,8 @@ class CollectionReceiver:
         self._resumed_bytes = self._meter.resumed_bytes
         self._skipped += [posixpath.normpath(f"{index}/{each}") for each in tree.skipped]
         del self._skipped[SKIPPED_LISTED_MAX:]
+        if tree.warning and tree.warning not in self._warnings and len(self._warnings) < REASONS_MAX:
+            self._warnings.append(tree.warning)
         self._report(self._present + self._copied, self._total)
 
     def _discard(self) -> None:
@@ -244,7 +247,7 @@ class CollectionReceiver:
 
     @property
     def result(self) -> Collected:
-        return {
+        collected: Collected = {
             "tasks": self._total,
             "copied": self._copied,
             "present": self._present,
@@ -257,3 +260,6 @@ class CollectionReceiver:
                 for reason, parts in self._missing.items()
             ],
         }
+        if self._warnings:
+            collected["warnings"] = self._warnings
+        return collected

@@ -31,7 +31,7 @@ from gpulayer.files.tree_copy import (
 from gpulayer.files.tree_stream import is_stream
 from gpulayer.files.tree_writer import TreeWriter, UnsafeEntry
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
-from gpulayer.model.jobs.session import Copied, Frame, Kind, malformed
+from gpulayer.model.jobs.session import Copied, Frame, Kind, malformed, warning_in
 from gpulayer.model.meter import Meter
 from gpulayer.model.units import format_bytes
 from gpulayer.system.files import (
@@ -135,6 +135,7 @@ class TreeReceiver:
         self._keeps_any_link = is_for_its_job
         self.files = self.size = 0
         self.skipped: list[str] = []
+        self.warning = ""
         self._protect = protect
         self._protects_top = protects_top
         self._destination = _followed(destination)
@@ -175,6 +176,7 @@ class TreeReceiver:
                 return False
             if frame.kind != Kind.EOF or self._name is None or not os.path.lexists(self._tree):
                 raise malformed(f"a copy cannot continue with {frame.kind.name}")
+            self.warning = warning_in(frame)
             self._commit(self._name)
             self._is_complete = True
             return True
@@ -334,7 +336,10 @@ class TreeReceiver:
 
     @property
     def result(self) -> Copied:
-        return {"files": self.files, "bytes": self.size, "skipped": self.skipped}
+        copied: Copied = {"files": self.files, "bytes": self.size, "skipped": self.skipped}
+        if self.warning:
+            copied["warnings"] = [self.warning]
+        return copied
 
 
 def _leaves_the_directory(name: str) -> GpulayerError:

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from gpulayer.files.tree_copy import CopiedEntry, explained
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.jobs.session import Copied, Frame, Kind, malformed
+from gpulayer.model.jobs.session import Copied, Frame, Kind, malformed, warning_in
 from gpulayer.model.meter import Meter
 from gpulayer.system.files import O_BINARY
 
@@ -65,6 +65,7 @@ class StreamReceiver:
         self._meter = meter
         self._entry: CopiedEntry | None = None
         self._written = 0
+        self._warning = ""
         descriptor = 1 if destination == STANDARD_OUTPUT else _descriptor_named(destination)
         with explained("write", destination):
             # Opening the path of a descriptor would lose the position of a shell's `>>`, and fails for a socket.
@@ -85,6 +86,7 @@ class StreamReceiver:
             return False
         if frame.kind != Kind.EOF or left != 0:
             raise malformed("a file does not have its stated size")
+        self._warning = warning_in(frame)
         return True
 
     def _write(self, data: bytes) -> None:
@@ -105,4 +107,7 @@ class StreamReceiver:
 
     @property
     def result(self) -> Copied:
-        return {"files": 1, "bytes": self._written, "skipped": []}
+        copied: Copied = {"files": 1, "bytes": self._written, "skipped": []}
+        if self._warning:
+            copied["warnings"] = [self._warning]
+        return copied

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -24,13 +24,14 @@ import trio
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.remote.result_streams import Sink
 from gpulayer.api.remote.results import PlanRequest, collect, find_plan
+from gpulayer.core.cluster.job_warnings import TEXTS_PER_CODE_MAX
 from gpulayer.core.disk.items import Cost
 from gpulayer.core.results import CollectionPlan
 from gpulayer.files.tree_copy import explained, name_of
 from gpulayer.files.tree_receiver import SKIPPED_LISTED_MAX, TreeReceiver, held_in
 from gpulayer.model import ranges
 from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
-from gpulayer.model.jobs.inputs import Input, WantedInputs
+from gpulayer.model.jobs.inputs import Input, InputNotes, WantedInputs
 from gpulayer.model.jobs.session import Frame, Kind
 from gpulayer.model.meter import Meter
 from gpulayer.runtime.storage.arrivals import Arrival
@@ -49,17 +50,19 @@ class _Finished(NamedTuple):
     task: int
     size: int
     skipped: list[str]
+    warning: str = ""
 
 
 class _Summary(NamedTuple):
     size: int
     skipped: list[str]
+    warnings: Sequence[str] = ()
 
 
 async def provide_inputs(
     node: NodeFacade, wanted: WantedInputs, directory: Path | None, meter: Meter, *, is_a_guess: bool = False
-) -> list[str]:
-    """Write DIRECTORY/JOB/[INDEX/]PATH, and return the paths that were left out. Without a directory, only fetch.
+) -> InputNotes:
+    """Write DIRECTORY/JOB/[INDEX/]PATH. Without a directory, only fetch.
 
     Raises GpulayerError, and Unreachable if another try may succeed.
     """
@@ -74,7 +77,7 @@ async def provide_inputs(
                 keeps = wanted.is_shared and await trio.to_thread.run_sync(has_room_for_both, summary.size)
                 meter.become(Meter(total_bytes=summary.size))
                 await trio.to_thread.run_sync(_give_copy if keeps else _give_away, arrival, directory)
-    return summary.skipped
+    return InputNotes(summary.skipped, list(summary.warnings))
 
 
 def _summary_in(arrival: Arrival) -> _Summary | None:
@@ -104,6 +107,7 @@ def _give_away(arrival: Arrival, directory: Path) -> None:
 async def _fetch(node: NodeFacade, wanted: WantedInputs, arrival: Arrival, has_room: Callable[[int], bool]) -> _Summary:
     size = 0
     skipped: list[str] = []
+    warnings: list[str] = []
     for number, each in enumerate(wanted.inputs):
         if any(other.job == each.job and _contains(other.path, each.path) for other in wanted.inputs if other != each):
             continue
@@ -119,20 +123,21 @@ async def _fetch(node: NodeFacade, wanted: WantedInputs, arrival: Arrival, has_r
         size += sum(task.size for task in receiver.finished.values())
         paths = sorted({path for task in receiver.finished.values() for path in task.skipped})
         skipped += [f"{each.name}:{path}" for path in paths[:SKIPPED_LISTED_MAX]]
-    summary = _Summary(size, skipped)
+        warnings += receiver.warnings()
+    summary = _Summary(size, skipped, warnings)
     await trio.to_thread.run_sync((arrival.path / "complete").write_text, json.dumps(summary))
     return summary
 
 
 async def fetch_one_result(
     node: NodeFacade, arrival: Arrival, wanted: Input, plan: CollectionPlan, exclude: tuple[str, ...]
-) -> tuple[Path, list[str]]:
-    """Copy a path of a plan's only task into an arrival. Return the copy, and the paths that were left out."""
+) -> tuple[Path, InputNotes]:
+    """Copy a path of a plan's only task into an arrival. Return the copy, and what to say about it."""
     await trio.to_thread.run_sync(arrival.prepare)
     receiver = _InputReceiver(arrival, 0, wanted, plan, False, node.restorer.store.has_room_for_attempt)
     await _receive(node, receiver, exclude)
     skipped = [path for task in receiver.finished.values() for path in task.skipped]
-    return arrival.path / "tree" / wanted.name / wanted.path, skipped
+    return arrival.path / "tree" / wanted.name / wanted.path, InputNotes(skipped, receiver.warnings())
 
 
 def _contains(outer: str, inner: str) -> bool:
@@ -198,6 +203,9 @@ class _InputReceiver:
         tasks = self.finished.values()
         return {run.job: ranges.of(each.task for each in tasks if each.job == run.job) for run in self.plan.runs}
 
+    def warnings(self) -> list[str]:
+        return sorted({task.warning for task in self.finished.values() if task.warning})[:TEXTS_PER_CODE_MAX]
+
     def close(self) -> None:
         if self._current is not None:
             self._current[2].close()
@@ -238,7 +246,7 @@ class _InputReceiver:
         self._arrival.meter.expected_bytes = later_tasks * self._finished_bytes // max(1, len(self.finished))
 
     def _finish(self, job: str, index: int, tree: TreeReceiver) -> None:
-        self.finished[index] = _Finished(job, index, tree.size, tree.skipped)
+        self.finished[index] = _Finished(job, index, tree.size, tree.skipped, tree.warning)
         self._finished_bytes += tree.size
         with explained("write", str(self._parts)), open(self._parts / "finished", "a") as file:
             file.write(f"\n{json.dumps(self.finished[index])}")

@@ -40,13 +40,11 @@ async def _import(node: NodeFacade, order: ImportOrder) -> ImportReport:
     key = f"{order.waiting_job}.weights-{key_of(repr(order))}"
     async with node.restorer.store.arrivals.taken(key, Meter()) as arrival:
         with explained("write", str(arrival.path)):
-            copy, skipped = await fetch_one_result(
-                node, arrival, wanted, plan, _TRAINING_STATE if order.is_model else ()
-            )
+            copy, notes = await fetch_one_result(node, arrival, wanted, plan, _TRAINING_STATE if order.is_model else ())
             try:
-                return await node.weight_imports.store(order, copy)
+                return replace(await node.weight_imports.store(order, copy), warnings=tuple(notes.warnings))
             except InvalidRequest as error:
-                error.hint = _hint_of_checkpoints(source, plan.name, skipped) or error.hint
+                error.hint = _hint_of_checkpoints(source, plan.name, notes.skipped) or error.hint
                 raise
             finally:
                 with trio.CancelScope(shield=True):

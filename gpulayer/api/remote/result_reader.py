@@ -13,11 +13,16 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from gpulayer.files.changed_results import checked
 from gpulayer.files.resume_frames import packed
 from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
 from gpulayer.model.errors import GpulayerError, NotFound
+from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, Kind, task_frame
 from gpulayer.runtime.checkpoints.work_path import alias_of
+from gpulayer.runtime.process.local_end import local_end
 from gpulayer.runtime.process.sandbox_account import account_in, enter_sandbox
 
 _output = open(1, "wb", buffering=PAYLOAD_BYTES_MAX, closefd=False)  # noqa: SIM115
@@ -35,7 +40,9 @@ def main(request: dict[str, Any]) -> None:
             problem = "the directory has expired, was removed for lack of room, or --reuse has passed it on"
             _write(task_frame(index, problem=problem, code="expired"))
             continue
-        arguments = index, name, workdir or str(sandbox / "work"), alias_of(sandbox), request
+        given_end = request["ends"].get(job)
+        end = None if given_end is None else local_end(msgspec.convert(given_end, JobEnd), sandbox)
+        arguments = index, name, workdir or str(sandbox / "work"), alias_of(sandbox), end, request
         if not has_account:
             _send(*arguments)
             continue
@@ -47,7 +54,9 @@ def main(request: dict[str, Any]) -> None:
     _output.flush()
 
 
-def _send_as(sandbox: Path, index: str, attempt: str, root: str, alias: Alias | None, request: dict[str, Any]) -> None:
+def _send_as(
+    sandbox: Path, index: str, attempt: str, root: str, alias: Alias | None, end: JobEnd | None, request: dict[str, Any]
+) -> None:
     code = 1
     try:
         try:
@@ -55,21 +64,23 @@ def _send_as(sandbox: Path, index: str, attempt: str, root: str, alias: Alias | 
         except (OSError, ValueError) as error:
             _write(task_frame(index, problem=f"cannot switch to the job's account: {error}"))
         else:
-            _send(index, attempt, root, alias, request)
+            _send(index, attempt, root, alias, end, request)
         _output.flush()
         code = 0
     finally:
         os._exit(code)
 
 
-def _send(index: str, attempt: str, root: str, alias: Alias | None, request: dict[str, Any]) -> None:
+def _send(
+    index: str, attempt: str, root: str, alias: Alias | None, end: JobEnd | None, request: dict[str, Any]
+) -> None:
     path = request["path"]
     job = attempt.partition(".")[0]
     held = request["held"].get(attempt) or request["held"].get(f"{job}.{index}")
     _write(task_frame(index, job=job, attempt=attempt))
     try:
         source = inside(root, path, alias)
-        frames = frames_of(
+        tree = frames_of(
             source,
             name_of(path),
             may_grow=True,
@@ -79,6 +90,7 @@ def _send(index: str, attempt: str, root: str, alias: Alias | None, request: dic
             held=held,
             pass_file=_pass_file if request["passes_files"] else None,
         )
+        frames = checked(tree, end, root, path)
         for frame in packed(frames) if held and not request["passes_files"] else frames:
             _write(frame)
     except NotFound:

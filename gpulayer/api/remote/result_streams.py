@@ -27,6 +27,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import error_in
 from gpulayer.model.errors import Refused, Unreachable
 from gpulayer.model.ids import NodeId
+from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.session import Frame, FrameReader, Kind
 from gpulayer.runtime.net.blob_links import BlobLink, LinkBroken
 from gpulayer.runtime.process.child_env import without_users_modules
@@ -54,6 +55,8 @@ class ReadRequest(Struct, frozen=True):
     is_for_its_job: bool = False
     held: Mapping[str, Mapping[str, int]] = {}
     """By attempt or by JOB.INDEX, what the receiver has from an earlier try (files/held_files.py)."""
+    ends: Mapping[str, JobEnd] = {}
+    """By job id. Releases before 0.7.0 ignore it."""
 
 
 class Sink(NamedTuple):

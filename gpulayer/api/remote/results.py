@@ -12,17 +12,20 @@ from collections.abc import Iterable, Mapping
 import msgspec
 import trio
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.access import not_own
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.to_leader import ask_leader, ask_node
 from gpulayer.api.remote.result_streams import ReadRequest, Sink, peer_head, read_from
+from gpulayer.core.job_ends import end_of
 from gpulayer.core.results import CollectionPlan, Kept, Source, choose, plan_of
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model import ranges
-from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
+from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
+from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.session import Frame, Kind, task_frame
 from gpulayer.runtime.process.sandboxes import Sandboxes, has_exited_well
 
@@ -48,13 +51,25 @@ def plan_here(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
     job = resolve_job(node.cluster.state, asked.job, asked.owner)
     if asked.user is not None and not (caller := Caller(role="user", name=asked.user)).may_enter(job):
         raise not_own(caller, job.name, job.owner)
-    return plan_of(node.cluster.state, job)
+    state = node.cluster.state
+    plan = plan_of(state, job)
+    ids = {run.job for run in plan.runs}
+    runs = (replace(run, end=end_of(state, state.jobs[run.job], ids)) if run.workdir else run for run in plan.runs)
+    return replace(plan, runs=tuple(runs))
 
 
 async def find_plan(node: NodeFacade, asked: PlanRequest) -> CollectionPlan:
     if node.cluster.leads:
         return plan_here(node, asked)
     return msgspec.json.decode(await ask_leader(node, peer_head(PLAN_PATH, asked)), type=CollectionPlan)
+
+
+async def find_end(node: NodeFacade, job: JobId) -> JobEnd | None:
+    """Return None for a job that is live, and for a service."""
+    try:
+        return (await find_plan(node, PlanRequest(job))).runs[0].end
+    except Refused:
+        return None
 
 
 async def list_here(node: NodeFacade, jobs: frozenset[JobId]) -> list[Kept]:
@@ -110,9 +125,10 @@ async def collect(
     by_node = defaultdict(list)
     for index in sorted(chosen.keys() - had):
         by_node[chosen[index].node].append(chosen[index])
+    ends: dict[str, JobEnd] = {run.job: run.end for run in plan.runs if run.end is not None}
     for holder, sources in by_node.items():
         for start in range(0, len(sources), TASKS_PER_STREAM_MAX):
-            await _read(node, holder, sources[start : start + TASKS_PER_STREAM_MAX], path, exclude, sink)
+            await _read(node, holder, sources[start : start + TASKS_PER_STREAM_MAX], path, exclude, ends, sink)
 
 
 async def _list_everywhere(
@@ -144,11 +160,17 @@ async def _list_everywhere(
 
 
 async def _read(
-    node: NodeFacade, holder: NodeId, sources: list[Source], path: str, exclude: tuple[str, ...], sink: Sink
+    node: NodeFacade,
+    holder: NodeId,
+    sources: list[Source],
+    path: str,
+    exclude: tuple[str, ...],
+    ends: Mapping[str, JobEnd],
+    sink: Sink,
 ) -> None:
     """Emit one node's stream. If it breaks, report the tasks that it has not finished."""
     workdirs: dict[str, str] = {each.attempt.replica.job: each.workdir for each in sources if each.workdir}
-    asked = ReadRequest(path, exclude, [str(each.attempt) for each in sources], workdirs)
+    asked = ReadRequest(path, exclude, [str(each.attempt) for each in sources], workdirs, ends=ends)
     finished = 0
     is_emitting = False
 

@@ -206,6 +206,10 @@ def with_callers_origin(spec: JobSpec, given: OriginBody | None, caller: Caller,
     if given is None:
         message = f"job {spec.name} is from gpulayer run, so a rerun needs the variables of a shell"
         raise Refused(message, hint=f"run gpulayer job rerun {spec.name} on its host", code=NEEDS_ORIGIN)
+    if continues and given.code is not None:
+        # It completes the earlier sweep from any terminal. The client names the variables that differ.
+        variables = None if spec.code is None else spec.code.variables
+        given = replace(given, code=replace(given.code, variables=variables))
     return with_snapshot_of_rerun(spec, _with_origin(spec, given, spec.origin.checkpoint), continues=continues)
 
 

@@ -21,7 +21,7 @@ from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.handover import CHANNEL_HEADER
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of, caller_of_request, node_of, views_of
-from gpulayer.api.remote.results import successful_attempts
+from gpulayer.api.remote.results import find_end, successful_attempts
 from gpulayer.api.routes.endpoints import ask_leader_about, known_job_for
 from gpulayer.api.routes.logs import ATTEMPTS_KEPT
 from gpulayer.api.sessions import copies, work
@@ -36,6 +36,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, program_name
 from gpulayer.model.jobs.batch import COMPLETIONS_MAX
 from gpulayer.model.jobs.limits import STRING_BYTES_MAX
 from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
+from gpulayer.runtime.process.local_end import local_end
 from gpulayer.runtime.process.sandbox_account import account_in
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.api.fields import Json, invalid
@@ -499,6 +500,9 @@ async def _prepare_copy(
         hint = "it has not started, its files were removed (see gpulayer job status), or --reuse has passed them on"
         raise NotFound(f"the directory of {place.name} does not exist on {node.node_name}", hint=hint)
     asked = CopyRequest(action, str(sandbox), root, path, exclude, request.headers.get(RESUME_HEADER, ""), device)
+    if action == "download" and place.workdir and (end := await find_end(node, place.attempt.replica.job)):
+        end = await trio.to_thread.run_sync(local_end, end, sandbox, abandon_on_cancel=True)
+        asked = asked._replace(end=msgspec.to_builtins(end))
     transfers = node.replicas.supervisor.sandboxes.transfers
     return partial(copies.copy, asked, node.restorer.store, transfers, kept, account is not None)
 

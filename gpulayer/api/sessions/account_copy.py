@@ -16,12 +16,16 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+import msgspec
+
 from gpulayer.api.sessions.listing import list_directory
+from gpulayer.files.changed_results import checked
 from gpulayer.files.resume_frames import batched, held_frames, packed, read_held
 from gpulayer.files.staging import Staging
 from gpulayer.files.tree_copy import Alias, frames_of, inside, name_of
 from gpulayer.files.tree_receiver import TreeReceiver, directory_for
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
+from gpulayer.model.jobs.job_end import JobEnd
 from gpulayer.model.jobs.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind
 from gpulayer.runtime.checkpoints.work_path import alias_of
 from gpulayer.runtime.process.sandbox_account import enter_sandbox
@@ -40,6 +44,8 @@ class CopyRequest(NamedTuple):
     """Empty for a client that cannot continue a copy."""
     device: int
     """The file system of the sandboxes. Removing files there makes no room for a --workdir on another."""
+    end: dict[str, Any] | None = None
+    """A JobEnd in JSON, for a download from the workdir of an ended job."""
 
 
 class CopyIo(NamedTuple):
@@ -58,7 +64,8 @@ def serve_copy(request: CopyRequest, alias: Alias | None, io: CopyIo) -> dict[st
         return _receive(request, path, io)
     held = read_held(io.frames).trees.get(Path(request.sandbox).name) if request.resume_key else None
     name = name_of(request.path)
-    with closing(frames_of(path, name, may_grow=True, exclude=request.exclude, alias=alias, held=held)) as frames:
+    with closing(frames_of(path, name, may_grow=True, exclude=request.exclude, alias=alias, held=held)) as tree:
+        frames = checked(tree, msgspec.convert(request.end, JobEnd | None), request.root, request.path)
         for batch in batched(packed(frames) if held else frames):
             io.send(batch)
     return {}

@@ -102,6 +102,8 @@ def job_cp(
             )
         else:
             copied = job.copy_to(source, path, replica=replica, exclude=exclude, on_transfer=progress.show)
+    for text in copied.get("warnings", ()):
+        note(f"warning: {text}")
     if json:
         print_json(copied)
     elif not is_printed:
@@ -180,6 +182,8 @@ def _collect(job: Job, path: str, destination: str, exclude: tuple[str, ...], *,
             on_progress=progress.count_tasks,
             on_transfer=progress.show,
         )
+    for text in found.get("warnings", ()):
+        note(f"warning: {text}")
     if json:
         print_json(found)
         return int(bool(found["missing"]))

@@ -43,6 +43,8 @@ class Code(Struct, frozen=True, kw_only=True):
     program: str | None = None
     """None if a setup command or an earlier job has yet to build it."""
     snapshot: Snapshot | None = None
+    variables: str | None = None
+    """Equal for two sweeps with the same variables. It is a digest with a key that only the user's machine has."""
 
     @property
     def identity(self) -> tuple[object, ...]:

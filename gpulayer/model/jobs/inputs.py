@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -40,6 +41,13 @@ class WantedInputs(Struct, frozen=True, kw_only=True):
     def key(self) -> str:
         described = repr((self.inputs, self.successful, self.user)).encode()
         return f"{self.job}.inputs-{hashlib.sha256(described).hexdigest()[:16]}"
+
+
+class InputNotes(NamedTuple):
+    skipped: list[str]
+    """The paths that were left out."""
+    warnings: list[str]
+    """About the files that have changed since their jobs have ended."""
 
 
 def checked_dependencies(key: str, given: Iterable[str]) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import struct
 from enum import IntEnum
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, NamedTuple, NotRequired, TypedDict
 
 from gpulayer.model.errors import InvalidRequest
 
@@ -87,6 +87,8 @@ class Copied(TypedDict):
     bytes: int
     skipped: list[str]
     """The first paths that were excluded, were virtual environments or had vanished."""
+    warnings: NotRequired[list[str]]
+    """Present if files have changed since their job has ended."""
 
 
 class CopyProgress(TypedDict):
@@ -121,6 +123,13 @@ class Collected(TypedDict):
     missing: list[MissingTasks]
     skipped: list[str]
     """The first 100 paths that were left out, such as `3/out/link`."""
+    warnings: NotRequired[list[str]]
+    """Present if files have changed since their job has ended."""
+
+
+def warning_in(eof: Frame) -> str:
+    """Return the warning at the end of a tree (files/changed_results.py), or an empty text."""
+    return eof.fields(warning=str)[0] if eof.payload else ""
 
 
 def task_frame(

@@ -17,7 +17,7 @@ from gpulayer.api.remote.job_weights import follow_import
 from gpulayer.api.remote.weight_sets import ask, with_pinned_weights
 from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.api.routes.waiting_models import default_name
-from gpulayer.core.cluster.commands import SettleWeights
+from gpulayer.core.cluster.commands import SettleWeights, WarnJob
 from gpulayer.core.results import plan_of
 from gpulayer.core.weights.job_sources import obstacle_to_weights
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
@@ -196,8 +196,15 @@ class _Settlement:
                     f"{path.shown(source.name)} cannot be used: {report.failure.text}", hint=report.failure.hint
                 )
             if report.upload:
+                await self._warn(report.warnings)
                 self._imported[order] = report
         return self._imported[order]
+
+    async def _warn(self, texts: tuple[str, ...]) -> None:
+        for text in texts:
+            warning = WarnJob(job=self._job.id, replica=0, attempt=0, code="input_changed", text=text)
+            with suppress(Refused):  # the job has ended, or the cluster's feature level is too low
+                await self._node.cluster.propose(warning)
 
     def _holder_of(self, source: Job, path: JobPath) -> NodeId:
         """Return the node with the files. If that is unknown or away, this node searches for them."""

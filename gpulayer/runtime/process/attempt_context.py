@@ -17,7 +17,7 @@ from gpulayer.core.replica.messages import Order, ReplicaEvent, StartDelayed
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.jobs.declarations import GpuIds
-from gpulayer.model.jobs.inputs import WantedInputs
+from gpulayer.model.jobs.inputs import InputNotes, WantedInputs
 from gpulayer.model.jobs.replica import DeviceShare, Reason
 from gpulayer.model.meter import Meter, MeterReader
 from gpulayer.model.trees.weights import key_of
@@ -50,7 +50,7 @@ async def no_bundles(digest: str, work: Path | None) -> None:
     raise GpulayerError("this supervisor has no chunk store")
 
 
-ProvideInputs: TypeAlias = Callable[[WantedInputs, Path | None, Meter], Awaitable[list[str]]]
+ProvideInputs: TypeAlias = Callable[[WantedInputs, Path | None, Meter], Awaitable[InputNotes]]
 """Fetches a job's inputs, and copies them into a new directory if one is given. Raises GpulayerError."""
 
 
@@ -58,7 +58,7 @@ async def no_log(report: LogReport) -> None:
     """For a supervisor without a cluster."""
 
 
-async def no_inputs(wanted: WantedInputs, directory: Path | None, meter: Meter) -> list[str]:
+async def no_inputs(wanted: WantedInputs, directory: Path | None, meter: Meter) -> InputNotes:
     raise GpulayerError("this supervisor cannot reach other jobs")
 
 

@@ -15,6 +15,7 @@ from gpulayer.model.meter import Meter
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.placed_files import is_placed, mark_placed
 from gpulayer.runtime.process.run_bundle import RETRY_SECONDS, UNAVAILABLE_SECONDS_MAX
+from gpulayer.runtime.process.run_warnings import record_warning
 from gpulayer.runtime.process.sandbox_account import give_tree
 from gpulayer.runtime.storage.removal import remove_tree
 
@@ -51,7 +52,7 @@ async def _fetch(
     deadline = 0.0
     while True:
         try:
-            skipped = await context.services.provide_inputs(wanted, staged, meter)
+            skipped, warnings = await context.services.provide_inputs(wanted, staged, meter)
         except GpulayerError as error:
             if meter.done_bytes > most_bytes:  # the limit ends only a copy that makes no progress
                 most_bytes = meter.done_bytes
@@ -63,6 +64,8 @@ async def _fetch(
                 names = ", ".join(map(repr, sorted(skipped)[:_SKIPPED_NAMED_MAX]))
                 kinds = "links that lead outside, virtual environments, sockets and pipes"
                 notes.append(f"warning: the inputs lack {names}; {kinds} are not copied")
+            for text in () if staged is None else warnings:
+                await record_warning(context, "input_changed", text, notes)
             return None
         await trio.sleep(RETRY_SECONDS)
 

@@ -105,6 +105,10 @@ class CodeBody(Struct, frozen=True, kw_only=True):
     changes: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")] | None = None
     program: _Path | None = None
     snapshot: SnapshotBody | None = None
+    variables: Annotated[
+        Annotated[str, Meta(pattern="^[0-9a-f]{32}$")] | None,
+        doc("A keyed digest of the shell's variables. Arrays that differ in it are not collected together."),
+    ] = None
 
     def code(self) -> Code:
         return convert(self, Code, from_attributes=True)

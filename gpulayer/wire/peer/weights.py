@@ -65,3 +65,5 @@ class ImportReport(Struct, frozen=True, kw_only=True):
     failure: Reason | None = None
     may_pass: bool = False
     """Another try may not have the failure."""
+    warnings: tuple[str, ...] = ()
+    """About the files that have changed since their job has ended."""
