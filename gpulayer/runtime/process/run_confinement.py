@@ -45,6 +45,8 @@ def confinement_in(content: Json) -> Json:
 def _needs_host_shm(context: AttemptContext, order: Order) -> bool:
     services = context.services
     spec = order.spec
+    if spec.origin is not None:  # the command of `gpulayer run` sees the files that its shell sees
+        return True
     if _MPS_VARIABLE in services.node_env or _MPS_VARIABLE in dict(spec.env) or os.path.exists(_MPS_DIRECTORY):
         return True
     paths = (context.directory, spec.workdir, *map(services.volumes.get, spec.requirements.volume_names))

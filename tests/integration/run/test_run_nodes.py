@@ -127,6 +127,10 @@ def test_on_a_root_daemon_it_runs_as_its_caller_or_not_at_all():
             assert bob.client().job("first").status()["warnings"] == []
             assert as_alice(hers, "--after-any", "first", "stat", "-c", "%u", "result").stdout == f"{alice.uid}\n"
 
+            # Her shell's /dev/shm, where data may be staged.
+            shared_memory = as_alice(hers, "stat", "-c", "%d", "/dev/shm").stdout
+            assert shared_memory == f"{os.stat('/dev/shm').st_dev}\n"
+
             # The id of her variables is of no use to the job of another account.
             origin = {"id": stored.name.partition("-")[2], "nodes": ["n1"]}
             job = daemon.call("POST", "/v1/runs", {"spec": {"command": ["env"], "workdir": "/"}, "origin": origin})
