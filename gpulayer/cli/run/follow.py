@@ -87,7 +87,7 @@ def attach(
             handlers[signal.SIGHUP] = relay.output.hang_up
         attempts = _Attempts(client, job, relay, wait_seconds, while_queued, is_new=is_new)
         try:
-            with handling(handlers):
+            with handling(handlers), relay.output.guarding_notes():
                 status = attempts.follow()
         except _Terminated:
             # A shutdown and a logout send it too, and the job must outlast both.
@@ -109,7 +109,7 @@ def attach(
     for line in warning_lines(status):
         relay.output.end_line()
         note(f"gpulayer: {line}")
-    if relay.has_gap:
+    if relay.has_gap or relay.output.has_dropped:
         relay.output.end_line()
         note(f"gpulayer: some output has not reached this client; see gpulayer job logs {job.name}")
     return NO_JOB_EXIT_CODE if relay.has_gap and is_exact and code == 0 else code

@@ -49,6 +49,7 @@ class Relay:
         has_keyboard = streams["stdin"] == "terminal" and os.isatty(0)
         self._keyboard = Keyboard(sends_lines=streams["stdout"] != "terminal") if has_keyboard else None
         self._last_signal: Message | None = None
+        self._owes_echo = False
         self.received = 0
         """The number of the attempt's next message."""
         self.has_gap = False
@@ -86,7 +87,7 @@ class Relay:
         self.is_interrupted = True
         self._last_signal = Message(stream_messages.SIGNAL, number, os.urandom(8))
         if self._keyboard is not None and self._keyboard.is_silenced and number == signal.SIGINT:
-            self.output.echo(b"^C")
+            self._owes_echo = True  # a signal handler must not enter the output's queue
 
     def _relay(self, session: Session, deadline: float) -> Ending:
         for message in self._input.unconfirmed if self._input is not None else ():
@@ -97,6 +98,9 @@ class Relay:
                 raise self.output.failure
             if time.monotonic() > deadline:
                 return "timeout"
+            if self._owes_echo:
+                self._owes_echo = False
+                self.output.echo(b"^C")
             state = self._state()
             for message in state:
                 if message not in reported:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import io
 import os
 import stat
 import threading
 from collections.abc import Callable
-from queue import SimpleQueue
+from contextlib import AbstractContextManager, nullcontext, redirect_stderr
+from functools import partial
 
+from gpulayer.cli.run.output_queue import OutputQueue
+from gpulayer.cli.run.ssh_session import SshSession, has_lost_reader
 from gpulayer.shim.stream_messages import NOTE, STDERR, STDOUT, TERMINAL, Message
 from gpulayer.system import console
 
@@ -41,25 +45,40 @@ def terminal_size() -> tuple[int, int]:
     return 24, 80
 
 
-class OutputWriter:
-    """Writes in a thread, so that a reader such as less blocks neither Ctrl-C nor the connection.
+class _Notes(io.StringIO):
+    """Stands in for sys.stderr."""
 
-    The shim's window bounds the queue, because a message is confirmed only after it has been written.
-    """
+    def __init__(self, write: Callable[[bytes], None]) -> None:
+        super().__init__()
+        self._write = write
+
+    def write(self, text: str) -> int:
+        self._write(text.encode(errors="replace"))
+        return len(text)
+
+
+class OutputWriter:
+    """Writes in a thread, so that a reader such as less blocks neither Ctrl-C nor the connection."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._terminals = [fd for fd in (1, 2, 0) if os.isatty(fd)]
         self._fds = {STDOUT: 1, STDERR: 2, NOTE: 2, TERMINAL: self._terminals[0] if self._terminals else 1}
-        self._queue: SimpleQueue[Message | threading.Event] = SimpleQueue()
+        self._queue = OutputQueue()
         self.delivered = 0
         """The number of the next message to be written."""
         self.closed: frozenset[int] = frozenset()
         """The kinds of output whose reader is gone."""
         self.failure: OSError | None = None
         self.has_hung_up = False
+        self._ssh = SshSession()
         self._is_at_line_start = True
         threading.Thread(target=self._write_all, name="output", daemon=True).start()
+
+    @property
+    def has_dropped(self) -> bool:
+        """Whether a stalled terminal has missed some output."""
+        return self._queue.has_dropped
 
     def put(self, message: Message) -> None:
         self._queue.put(message)
@@ -81,11 +100,17 @@ class OutputWriter:
             self._write(TERMINAL, b"\n")
 
     def hang_up(self, *_: object) -> None:
-        """Carry on without the terminal, so that a file still gets all of the output."""
+        """Carry on without the terminal or the ssh connection, so that a file still gets all of the output."""
         self.has_hung_up = True
         with open(os.devnull, "r+b") as nothing:
-            for fd in self._terminals:
+            for fd in (*self._terminals, *filter(has_lost_reader, (1, 2))):
                 os.dup2(nothing.fileno(), fd)
+
+    def guarding_notes(self) -> AbstractContextManager[object]:
+        """Within the block, a message of our own does not end this process if the ssh connection has dropped."""
+        if not self._ssh.is_remote:
+            return nullcontext()
+        return redirect_stderr(_Notes(partial(self._write, NOTE)))
 
     def _write_all(self) -> None:
         while True:
@@ -103,7 +128,9 @@ class OutputWriter:
         try:
             console.write_all(fd, data)
         except OSError as error:
-            if not all(map(os.isatty, self._terminals)):  # this can precede SIGHUP
+            has_lost_terminal = not all(map(os.isatty, self._terminals))  # this can precede SIGHUP
+            is_first_loss = isinstance(error, ConnectionError) and not self.has_hung_up
+            if has_lost_terminal or (is_first_loss and self._ssh.has_dropped()):
                 self.hang_up()
             if fd not in self._terminals and not isinstance(error, ConnectionError):
                 self.failure = error
