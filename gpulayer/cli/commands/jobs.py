@@ -191,7 +191,10 @@ def _print_jobs(found: Sequence[JobJson], *, wide: bool = False) -> None:
         optional += ["READY", "WHERE"]
     if "DIRECTORY" in further and sys.stdout.isatty():
         names = (*names, "DIRECTORY")
-    optional += reversed(further)
+        optional.append("DIRECTORY")
+    # 80 columns have room for one of the two beside a command.
+    if "QUEUE" in further and "DURATION" in further:
+        optional.append("DURATION")
     print_table(headers, rows, names=names, optional=optional, cuts_last=True, is_whole_elsewhere=True)
 
 
