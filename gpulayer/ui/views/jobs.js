@@ -2,8 +2,8 @@
 
 import { poll } from "../api.js";
 import { h } from "../dom.js";
-import { NONE, number } from "../format.js";
-import { knowsJobs, live } from "../live.js";
+import { NONE, duration, number } from "../format.js";
+import { knowsJobs, live, nowUtc } from "../live.js";
 import { pageUrl, param } from "../router.js";
 import { session } from "../session.js";
 import { ago, jobBadge, jobLink, muted, nodeLink, pager, searchField, searchMatcher, table, tabs } from "../widgets.js";
@@ -37,6 +37,10 @@ export function progressOf(job) {
   return job.kind === "service" && job.ended_at_utc === null ? `${job.ready} / ${job.replicas}` : NONE;
 }
 
+function durationOf({ started_at_utc: started, ended_at_utc: ended }) {
+  return started ? duration(Math.max(0, (ended ?? nowUtc()) - started)) : NONE;
+}
+
 const COLUMNS = [
   ["Job", jobWithCommand, "job"],
   ["Owner", (job) => job.owner ?? NONE],
@@ -47,6 +51,7 @@ const COLUMNS = [
   ["Node", (job) => (job.nodes > 1 ? [nodeLink(job.node), muted(` +${job.nodes - 1}`)] : nodeLink(job.node)), "nowrap"],
   ["Restarts", (job) => job.restarts, "number"],
   ["Submitted", (job) => ago(job.submitted_at_utc), "number"],
+  ["Duration", durationOf, "number"],
   ["Reason", (job) => (job.warning ?? job.reason)?.text, "wide"],
 ];
 
@@ -67,6 +72,7 @@ export function jobsView(signal) {
         job.kind,
         job.owner ?? "",
         job.command_line,
+        job.directory ?? "",
         ...job.node_names,
       ),
     );
