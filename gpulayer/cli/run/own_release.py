@@ -36,14 +36,14 @@ def upgrade_advice(connection: Connection) -> str:
 
 
 def restart_command(data_dir: Path) -> str:
-    assert sys.platform == "linux"
-    is_default = data_dir == Path(default_data_dir(os.environ, os.getuid()))
+    is_default = sys.platform == "linux" and data_dir == Path(default_data_dir(os.environ, os.getuid()))
     return "gpulayer up --restart" + ("" if is_default else f" --data-dir {shlex.quote(str(data_dir))}")
 
 
 def own_directory(connection: Connection) -> Path | None:
     """Return the data directory that the connection selects, if this user's `run` has ever started a daemon there."""
-    assert sys.platform == "linux"
+    if sys.platform != "linux":
+        return None
     has_url = connection.url or (os.environ.get("GPULAYER_URL") and not connection.data_dir)
     if has_url or "GPULAYER_JOB_ID" in os.environ:
         return None

@@ -39,7 +39,8 @@ def check_own_daemon(connection: Connection, *, may_start: bool) -> None:
 
 def _is_being_started(data_dir: Path) -> bool:
     """Return whether another command has locked the log, as it does until the daemon that it starts is ready."""
-    assert sys.platform == "linux"
+    if sys.platform != "linux":
+        return False
     import fcntl
 
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +21,7 @@ from gpulayer.files.snapshots.manifest import (
 from gpulayer.files.snapshots.plan import Plan
 from gpulayer.files.snapshots.python_hook import hook_source
 from gpulayer.model.jobs.code import RUNS_DIRECTORY
+from gpulayer.system.files import O_NONBLOCK
 
 _PIECE_BYTES = 2**30
 
@@ -64,7 +66,7 @@ def remove_snapshot(directory: str) -> None:
 
 def copy_file(source: str, target: str) -> os.stat_result:
     """Copy the content, the mode and the time to a new file. Where a file system can share blocks, it does."""
-    reader = os.open(source, os.O_RDONLY | os.O_NONBLOCK)
+    reader = os.open(source, os.O_RDONLY | O_NONBLOCK)
     try:
         found = os.fstat(reader)
         writer = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, stat.S_IMODE(found.st_mode) & 0o777)
@@ -79,12 +81,13 @@ def copy_file(source: str, target: str) -> os.stat_result:
 
 
 def _copy_bytes(reader: int, writer: int) -> None:
-    try:
-        while os.copy_file_range(reader, writer, _PIECE_BYTES):
-            pass
-    except (OSError, AttributeError):  # a file system, or a build of Python, without that call
-        with open(reader, "rb", closefd=False) as source, open(writer, "wb", closefd=False) as target:
-            shutil.copyfileobj(source, target)
+    if sys.platform == "linux":
+        with suppress(OSError, AttributeError):  # a file system, or a build of Python, may lack this call
+            while os.copy_file_range(reader, writer, _PIECE_BYTES):
+                pass
+            return
+    with open(reader, "rb", closefd=False) as source, open(writer, "wb", closefd=False) as target:
+        shutil.copyfileobj(source, target)
 
 
 @contextmanager

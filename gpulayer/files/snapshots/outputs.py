@@ -6,9 +6,9 @@ that name. Only what exceeds COPIED_BYTES_MAX is linked.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import stat
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -16,6 +16,9 @@ from typing import NamedTuple
 from gpulayer.files.snapshots.making import copy_file
 from gpulayer.files.snapshots.manifest import Manifest, read_manifest, stamp_of, write_manifest
 from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
+
+if sys.platform != "win32":
+    import fcntl
 
 COPIED_BYTES_MAX = 16 * 2**30
 _NO_OUTPUTS = (".git", OWN_DIRECTORY, "__pycache__")
@@ -34,7 +37,7 @@ def take_outputs(snapshot: str, earlier: Sequence[str]) -> list[str]:
     """
     own = f"{snapshot}/{OWN_DIRECTORY}"
     with open(f"{own}/outputs.lock", "wb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        _wait_for_lock(lock.fileno())
         if os.path.exists(f"{own}/outputs.done"):
             return []
         manifest = read_manifest(snapshot)
@@ -44,6 +47,11 @@ def take_outputs(snapshot: str, earlier: Sequence[str]) -> list[str]:
         write_manifest(snapshot, manifest)
         open(f"{own}/outputs.done", "wb").close()
     return linked
+
+
+def _wait_for_lock(fd: int) -> None:
+    if sys.platform != "win32":
+        fcntl.flock(fd, fcntl.LOCK_EX)
 
 
 def _outputs_of(snapshot: str) -> Iterator[_Output]:
