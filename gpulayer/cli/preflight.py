@@ -80,8 +80,14 @@ def _notes_on_state(spec: JobSpec) -> Iterator[str]:
         yield STATEFUL_CONTAINER
 
 
+def run_notes(spec: JobSpec) -> Iterator[str]:
+    """Yield the notes of `submit` that also hold for a job with this shell's files and variables."""
+    yield from map(str, command_lint.at_run(spec))
+    yield from islice(_files_not_in_workdir(spec, spec.workdir or os.curdir), 1)
+    yield from option_notes(spec)
+
+
 def option_notes(spec: JobSpec) -> Iterator[str]:
-    """Yield the notes that `gpulayer run` needs too."""
     yield from _ineffective_options(spec)
     yield from _side_effects(spec)
     yield from comma_notes(spec.models, dict(spec.requirements.labels))

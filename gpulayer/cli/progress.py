@@ -143,6 +143,14 @@ class _Progress(ABC):
         if transfer := self._transfers.of_job(status):
             self._news_at = time.monotonic()
             note(self.prefix + transfer)
+        self._report_warnings(status)
+
+    def report_warnings(self, status: JobStatusJson) -> None:
+        """Report only the urgent warnings, such as beside a command's own output."""
+        with self._lock:
+            self._report_warnings(status)
+
+    def _report_warnings(self, status: JobStatusJson) -> None:
         for replica in status["replicas"]:
             warning = replica["warning"]
             if warning and warning["code"] in _URGENT_WARNINGS and warning["text"] not in self._warnings:
@@ -218,6 +226,7 @@ class ServiceProgress(_Progress):
 
     def mark_reported(self, status: JobStatusJson) -> None:
         super().mark_reported(status)
+        self._warnings.update(each["text"] for each in status.get("warnings", ()))  # absent before 0.7.0
         self._attempts = {replica["index"]: replica["attempt"] for replica in status["replicas"]}
         for replica in status["replicas"]:
             if replica["last_exit"]:
@@ -225,6 +234,10 @@ class ServiceProgress(_Progress):
 
     def _report(self, status: JobStatusJson) -> None:
         super()._report(status)
+        for warning in status.get("warnings", ()):
+            if warning["text"] not in self._warnings:
+                self._warnings.add(warning["text"])
+                note(f"warning: {warning['text']}")
         for replica in status["replicas"]:
             failed_run = self._ended_run(replica)
             if failed_run and not self._is_explained:

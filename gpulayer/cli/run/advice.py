@@ -16,7 +16,6 @@ from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.locations import CONFIG_PATH, USER_SOCKET
-from gpulayer.system import console
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.origins import SurveyedNode
@@ -70,15 +69,16 @@ def _submit_line(typed: Mapping[str, Any], has_gpus_key: bool) -> str:
 
 
 def gpu_notes(spec: JobSpec, nodes: Sequence[SurveyedNode], *, wants_any_gpu: bool) -> Iterator[str]:
-    """Point out a default that may surprise. An explicit --gpus silences these."""
-    if not wants_any_gpu:
-        return
+    """Point out that the job does not get the GPUs that its user may expect."""
     chosen = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if not spec.requirements.gpus_milli:
+    # Inside a job, gpulayer has set the variable.
+    is_overridden = "GPULAYER_JOB_ID" not in os.environ and "CUDA_VISIBLE_DEVICES" not in dict(spec.env)
+    if wants_any_gpu and not spec.requirements.gpus_milli:
         if other := next((node for node in nodes if node["has_gpus"]), None):
             yield f"the job gets no GPU: {other['node']} has some, but {other['reason']}; {_SHIP_IT}"
-    elif chosen is not None and (not chosen or "," in chosen) and console.is_terminal(2):
-        yield "the job gets one GPU, whatever your CUDA_VISIBLE_DEVICES says; --gpus N changes that"
+    elif chosen is not None and is_overridden and spec.requirements.gpus_milli:
+        instead = "one free GPU, and --gpus N changes that" if wants_any_gpu else "free GPUs, as many as --gpus says"
+        yield f"this shell's CUDA_VISIBLE_DEVICES={chosen:.80} does not apply; the job gets {instead}"
 
 
 def waits_in_project(job: Job) -> bool:

@@ -5,10 +5,12 @@ import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.job_options import given_keys, request_from_keys
-from gpulayer.cli.preflight import has_waiting_input, option_notes
+from gpulayer.cli.preflight import has_waiting_input, run_notes
 from gpulayer.cli.render import note, note_hint
 from gpulayer.cli.run.advice import OtherNodes, advise, gpu_notes, waits_in_project
 from gpulayer.cli.run.options import ONLY_FOR_SUBMIT, only_for_submit
@@ -19,6 +21,7 @@ from gpulayer.client.origin import Run
 from gpulayer.client.programs import NOT_EXECUTABLE, NOT_FOUND
 from gpulayer.client.sync import Client, Job, transport_of
 from gpulayer.model.errors import GpulayerError, InvalidRequest, Unreachable
+from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.spec_rules import has_one_command
 
 if TYPE_CHECKING:
@@ -145,10 +148,18 @@ def _run(
     if wants_any_gpu and not has_gpus and not wanted.request.spec.requirements.selects_gpus:
         wanted = _run_from(keys)
     spec = wanted.request.spec
-    for text in (*gpu_notes(spec, nodes, wants_any_gpu=wants_any_gpu), *option_notes(spec)):
+    noted = _with_forced_gpus(wanted)
+    for text in (*gpu_notes(noted, nodes, wants_any_gpu=wants_any_gpu), *run_notes(noted)):
         note(f"note: {text}")
     if dry_run:
         return print_dry_run(origin.dry_run(transport_of(client), wanted, nodes), json=json)
+
+    if is_attached and "GPULAYER_JOB_ID" in os.environ:
+        from gpulayer.cli.run.borrowing import find_lender, run_borrowing
+
+        others_given = given_keys({"snapshot": snapshot, "wait": wait_seconds})
+        if lender := find_lender(client, spec, nodes, [*keys, *others_given]):
+            return run_borrowing(lender, spec)
 
     # 3. Submit, and follow.
     if is_attached and has_one_command(spec):
@@ -181,6 +192,13 @@ def _run_from(keys: Mapping[str, Any]) -> Run:
     stored = [text for text in keys.get("env", ()) if text not in forced]
     request = request_from_keys({"workdir": os.getcwd(), **keys, "env": stored, "checkpoint": None})
     return Run(request, keys.get("checkpoint"), forced_variables=forced)
+
+
+def _with_forced_gpus(wanted: Run) -> JobSpec:
+    """Return the specification as `submit --env CUDA_VISIBLE_DEVICES` would have it, so that the notes are the same."""
+    spec = wanted.request.spec
+    forced = {name: os.environ[name] for name in wanted.forced_variables if name == "CUDA_VISIBLE_DEVICES"}
+    return replace(spec, env=tuple(sorted({**forced, **dict(spec.env)}.items()))) if forced else spec
 
 
 def _begin_of(keys: Mapping[str, Any]) -> "datetime | None":

@@ -14,6 +14,7 @@ from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.job_warnings import warning_lines
 from gpulayer.cli.progress import BatchProgress
 from gpulayer.cli.render import note, note_hint, reason_code
+from gpulayer.cli.run.onlooker import looking_on
 from gpulayer.cli.run.relay import Ending, Relay, handling
 from gpulayer.cli.run.streams import OutputWriter
 from gpulayer.client.origin import Run
@@ -87,7 +88,7 @@ def attach(
             handlers[signal.SIGHUP] = relay.output.hang_up
         attempts = _Attempts(client, job, relay, wait_seconds, while_queued, is_new=is_new)
         try:
-            with handling(handlers), relay.output.guarding_notes():
+            with handling(handlers), relay.output.guarding_notes(), looking_on(job, attempts.progress):
                 status = attempts.follow()
         except _Terminated:
             # A shutdown and a logout send it too, and the job must outlast both.
@@ -131,7 +132,7 @@ class _Attempts:
         self._relay = relay
         self._deadline = math.inf if wait_seconds is None else time.monotonic() + wait_seconds
         self._while_queued = while_queued
-        self._progress = BatchProgress(job, in_foreground=is_new)
+        self.progress = BatchProgress(job, in_foreground=is_new)
         self._attempt = 1 if is_new else _current_attempt(job.status())
         """The attempt whose output is due."""
         self._relayed_attempt = 0
@@ -142,7 +143,7 @@ class _Attempts:
 
     def follow(self) -> JobStatusJson:
         """Return the job's last status, once all of its command's output has been written."""
-        self._progress.begin()
+        self.progress.begin()
         try:
             status = self._wait()
             while status["replicas"][0]["attempt"] >= self._attempt:
@@ -163,7 +164,7 @@ class _Attempts:
             self._relay.has_gap |= status["state"] == "succeeded" and _current_attempt(status) in self._given_up
             return status
         finally:
-            self._progress.end()
+            self.progress.end()
 
     def _relay_attempt(self, status: JobStatusJson) -> JobStatusJson:
         """Reconnect until the attempt's output is complete, or cannot be had. Return the latest status."""
@@ -232,7 +233,7 @@ class _Attempts:
         starts_again = _current_attempt(status) > self._relayed_attempt
         if self._relay.is_interrupted and starts_again and status["state"] not in ENDED_STATES:
             raise KeyboardInterrupt  # --retries must not undo Ctrl-C
-        self._progress.report(status)
+        self.progress.report(status)
         if self._is_over(status):
             return True
         if reason_code(replica["reason"]) != "setting_up":

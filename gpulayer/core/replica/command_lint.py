@@ -71,6 +71,12 @@ def at_submit(spec: JobSpec) -> tuple[Finding, ...]:
     return tuple(_found(_AT_SUBMIT, spec, 0, may_quote=True))
 
 
+def at_run(spec: JobSpec) -> tuple[Finding, ...]:
+    """Like `at_submit`, for `gpulayer run`, whose job lasts while its background processes work."""
+    rules = tuple(rule for rule in _AT_SUBMIT if rule is not _all_in_background)
+    return tuple(_found(rules, spec, 0, may_quote=True))
+
+
 def after_exit(spec: JobSpec, exit: Exit) -> Finding | None:
     """Return the most likely cause of an exit, unless a signal or gpulayer ended the run."""
     if exit.ended_by != "itself" or exit.code is None:

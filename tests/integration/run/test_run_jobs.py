@@ -24,7 +24,8 @@ def test_the_command_has_the_shells_directory_variables_and_umask_and_one_gpu(pr
     env = {"ODD": os.fsdecode(b"a\n\xff=b"), "PORT": "80", "CUDA_VISIBLE_DEVICES": "7", "DISPLAY": ":0"}
     script = 'pwd; umask; echo "$ODD" $PORT ${DISPLAY-none} ${CUDA_VISIBLE_DEVICES%-?} "$@"'
     code, output, errors = project.run("sh", "-c", script, "sh", "--gpus", "2", "-h", env=env, umask=0o027)
-    assert (code, errors) == (0, "")
+    assert (code, errors.count("\n")) == (0, 1)
+    assert "CUDA_VISIBLE_DEVICES=7 does not apply" in errors
     assert output == bytes(project.directory) + b"\n0027\na\n\xff=b 80 none GPU --gpus 2 -h\n"
     assert project.run("--gpus", "0", "printenv", "CUDA_VISIBLE_DEVICES") == (0, b"\n", "")
     assert not list(project.directory.iterdir())

@@ -40,6 +40,8 @@ def test_every_reader_warns_and_refuses(project, tmp_path):
     assert warning in collected["warnings"][0]
     status = ended(project, project.queue("--weights", "first:out", "true"))[0]
     assert (status["state"], status["warnings"][0]["code"]) == ("succeeded", "input_changed")
+    service = "--service", "--wait", "10s", "--weights", "first:out", "--", "sleep", "1000"
+    assert warning in project.cli("submit", *service)[2]
 
     writes(project, "b", "--name", "second")
     refusal = "while the job second ran"
