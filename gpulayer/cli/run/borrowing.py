@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -93,6 +94,8 @@ def _is_in_the_way(client: Client, parent: JobStatusJson, spec: JobSpec, nodes: 
 
 def run_borrowing(lender: Lender, spec: JobSpec) -> int:
     """Wait for this command's turn, run it, and return its exit code."""
+    if sys.platform != "linux":
+        raise AssertionError("run has refused every other system")
     note(f"note: this command borrows the GPU of the job {lender.name} and runs as a part of it, because no other fits")
     env = {**os.environ, _LENDER_VARIABLE: str(os.getpid())}
     for name in _GPU_LISTS:

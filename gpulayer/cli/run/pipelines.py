@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from contextlib import suppress
 
 from gpulayer.cli.render import note, note_hint
@@ -40,6 +41,8 @@ def _leads_to_a_run(own: int, other: int) -> bool:
 
 
 def _process_group() -> set[int]:
+    if sys.platform != "linux":
+        return set()
     found = set()
     for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
         with suppress(OSError):
