@@ -192,6 +192,8 @@ def submit(
     on_upload: Callable[[UploadProgress], None] | None,
     on_note: Callable[[str], None] = lambda _: None,
 ) -> SubmittedJson:
+    from gpulayer.client.run_code import missed_outputs_notes
+
     call = calls.submit(run.request, None, begin, path="/v1/runs")
     if call.local_weights:  # first, because the nodes keep variables without a job only briefly
         from gpulayer.client.weight_upload import with_weights
@@ -199,6 +201,7 @@ def submit(
         call = with_weights(call, transport, on_upload)
     variables = shell_variables(run.forced_variables)
     prepared = _prepared(transport, run, nodes, variables)
+    prepared = prepared._replace(notes=[*prepared.notes, *missed_outputs_notes(transport, prepared)])
     spec = cast(dict[str, Any], call.body)
     if prepared.spec is not run.request.spec:
         spec = {**spec, "command": list(prepared.spec.argv), "workdir": prepared.spec.workdir}
@@ -284,7 +287,8 @@ def _listed_jobs(transport: Transport) -> set[str]:
 def _code_to_json(code: Code) -> dict[str, Any]:
     document: dict[str, Any] = to_builtins(code)
     if code.snapshot is not None:
-        del document["snapshot"]["after"]  # the cluster finds those
+        # The cluster adds the jobs that this one runs after.
+        document["snapshot"] = {"directory": code.snapshot.directory, "has_environment": code.snapshot.has_environment}
     return document
 
 

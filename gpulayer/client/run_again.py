@@ -126,8 +126,8 @@ def _spec_to_run(earlier: Earlier, choices: Choices) -> JobSpec:
     if choices.current_code:
         return moved(earlier.spec, earlier.snapshot, earlier.code.project)
     if not os.path.isdir(earlier.snapshot):
-        message = f"the snapshot of {earlier.spec.name} is not on this machine: {earlier.snapshot}"
-        raise Refused(message, hint="rerun it on its own host, or add --current-code to run the project as it is now")
+        message = f"the snapshot of {earlier.spec.name} is gone, or on another machine: {earlier.snapshot}"
+        raise Refused(message, hint="add --current-code to run the project as it is now")
     return earlier.spec
 
 

@@ -39,12 +39,33 @@ def wants_snapshot(transport: Transport, spec: JobSpec) -> str | None:
     project = project_of(directory)
     if settings_of(project, directory).snapshot:
         return "pyproject.toml asks for one"
+    name = awaited_snapshot(transport, spec, project.root)
+    return None if name is None else f"it runs after {name}, whose outputs are in a snapshot"
+
+
+def missed_outputs_notes(transport: Transport, prepared: Prepared) -> list[str]:
+    """Warn if a job may read old files of the project, while the outputs that it waits for are in a snapshot."""
+    code = None if prepared.record is None else prepared.record.code
+    if code is None or not prepared.spec.dependencies:
+        return []
+    if code.snapshot is not None:
+        arguments = " ".join(prepared.spec.argv[1:]).replace(code.snapshot.directory, "")
+        if f"{code.project}/" not in arguments:
+            return []
+    if (name := awaited_snapshot(transport, prepared.spec, code.project)) is None:
+        return []
+    how = "this job works in the project" if code.snapshot is None else "an absolute path leads to the project"
+    return [f"warning: the outputs of {name} are in its snapshot, but {how}"]
+
+
+def awaited_snapshot(transport: Transport, spec: JobSpec, root: str) -> str | None:
+    """Return a job that this one runs after, and that has a snapshot of the same project."""
     for name in spec.dependencies:
         with suppress(NotFound, InvalidRequest):  # the submit reports that
             origin = transport.call(calls.find_job(name.partition(":")[0], None)).get("origin")
             code = origin.get("code") if origin else None
-            if code and code["snapshot"] and code["project"] == project.root:
-                return f"it runs after {name}, whose outputs are in a snapshot"
+            if code and code["snapshot"] and code["project"] == root:
+                return name
     return None
 
 
@@ -78,16 +99,20 @@ def in_snapshot(spec: JobSpec, variables: Mapping[str, str], checkpoint: str | N
 def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlier: str, *, continues: bool) -> Prepared:
     """Prepare the rerun of a snapshot. Unless it `continues` the earlier job's work, it gets a new directory."""
     from gpulayer.files.snapshots.making import repeat_snapshot
-    from gpulayer.files.snapshots.manifest import read_manifest
+    from gpulayer.files.snapshots.manifest import edited_files, read_manifest
     from gpulayer.model.jobs.snapshot_paths import moved
 
     try:
         snapshot = earlier if continues else repeat_snapshot(code.project, spec.name, earlier, code.commit)
         manifest = read_manifest(snapshot)
+        edited = edited_files(snapshot)
     except OSError as error:
         raise _failure(error) from None
     prepared = _frozen(moved(spec, earlier, snapshot), variables, code, snapshot, manifest)
-    return prepared._replace(notes=[f"it runs in {_shown(snapshot)}"])
+    notes = [f"it runs in {_shown(snapshot)}"]
+    if edited:
+        notes.append(f"warning: these files have changed in the earlier snapshot: {changed_text(edited)}")
+    return prepared._replace(notes=notes)
 
 
 def _recorded(spec: JobSpec, variables: Mapping[str, str], project: Project, directory: str) -> Prepared:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from gpulayer.model.errors import InvalidRequest
 
-OUTPUTS = ("out*", "runs", "logs", "checkpoints", "multirun", "wandb")
+OUTPUTS = ("out*", "runs", "logs", "checkpoints", "multirun", "wandb", "results")
 _SETTINGS_FILE = "pyproject.toml"
 _SETTINGS_BYTES_MAX = 2**20
 

@@ -12,8 +12,10 @@ import gpulayer as gl
 from gpulayer.client.run_code import in_snapshot
 from gpulayer.files.bundle_scan import scan
 from gpulayer.files.snapshots import outputs
+from gpulayer.files.snapshots.making import repeat_snapshot
 from gpulayer.files.snapshots.manifest import edited_files
 from gpulayer.files.snapshots.plan import LARGE_BYTES
+from gpulayer.model.jobs.code import Snapshot
 from gpulayer.runtime.process.run_code import with_snapshot_variables
 from tests.integration.run.repository import commit, git, write
 
@@ -68,9 +70,9 @@ def test_a_command_leads_to_the_copied_code_and_keeps_its_other_paths(tmp_path):
     (tmp_path / "alias").symlink_to(root)
     alias = f"{tmp_path}/alias"
     kept = ("python", f"{root}/results", "../conf", "http://h/x", "s/a/b/", "cd x && cat ../../conf/x.yaml")
-    paths = (f"{root}/sub/a.py", f"--conf={alias}/conf", "../../data")
+    paths = (f"{root}/sub/a.py", f"--conf={alias}/conf", "../../data", "../../my project/sub/a.py")
     snapshot, prepared = snapshot_of(root / "sub", *kept, *paths)
-    moved = (f"{snapshot}/sub/a.py", f"--conf={snapshot}/conf", f"{tmp_path}/data")
+    moved = (f"{snapshot}/sub/a.py", f"--conf={snapshot}/conf", f"{tmp_path}/data", f"{snapshot}/sub/a.py")
     assert (prepared.spec.argv, prepared.spec.workdir) == ((*kept, *moved), f"{snapshot}/sub")
 
 
@@ -82,18 +84,29 @@ def test_a_directory_that_its_repository_ignores_is_a_project_of_its_own(tmp_pat
 
 
 def test_outputs_are_handed_on_once_and_never_through_a_link(tmp_path, monkeypatch):
-    commit(tmp_path, {"a.py": "", ".gitignore": "results\n"})
+    commit(tmp_path, {"a.py": "", ".gitignore": "scores\n"})
     first, _ = snapshot_of(tmp_path)
-    write(tmp_path, {"results/r": "of the project"})
+    write(tmp_path, {"scores/r": "of the project"})
     second, _ = snapshot_of(tmp_path)
-    write(first, {"results/r": "of the first", "out/large": "x" * 100, "a.py": "edited"})
-    monkeypatch.setattr(outputs, "COPIED_BYTES_MAX", 50)
-    assert outputs.take_outputs(str(second), [str(first)]) == ["out/large"]
-    assert [(each / "results/r").read_text() for each in (tmp_path, second)] == ["of the project", "of the first"]
+    write(first, {"scores/r": "of the first", "out/large": "x" * 1000, "a.py": "edited"})
+    monkeypatch.setattr(outputs, "COPIED_BYTES_MAX", 1000)
+    (first / "out/last").symlink_to(first / "scores/r")
+    wanted = Snapshot(directory=str(second), after=(str(first),))
+    assert outputs.take_outputs(str(tmp_path), wanted) == ["out/large"]
+    assert [(each / "scores/r").read_text() for each in (tmp_path, second)] == ["of the project", "of the first"]
     assert edited_files(str(second)) == []
-    write(second, {"results/r": "of the second"})
-    outputs.take_outputs(str(second), [str(first)])
-    assert [(each / "results/r").read_text() for each in (first, second)] == ["of the first", "of the second"]
+    write(second, {"out/last": "of the second"})
+    outputs.take_outputs(str(tmp_path), wanted)
+    assert [(each / "scores/r").read_text() for each in (first, second)] == ["of the first", "of the second"]
+
+
+def test_a_repeated_snapshot_has_the_original_of_a_file_that_its_job_has_overwritten(tmp_path):
+    commit(tmp_path, {"count": "0", "both": "0"})
+    first, _ = snapshot_of(tmp_path)
+    write(first, {"count": "11", "both": "11"})
+    write(tmp_path, {"both": "222"})
+    second = repeat_snapshot(str(tmp_path), "train", str(first), None)
+    assert (Path(second, "count").read_text(), edited_files(second)) == ("0", ["both"])
 
 
 def imported(snapshot, prepared, *python):

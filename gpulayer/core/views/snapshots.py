@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import JobId
-from gpulayer.model.jobs.code import RUNS_DIRECTORY
+from gpulayer.model.jobs.code import RUNS_DIRECTORY, Snapshot
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.snapshot_paths import moved
 from gpulayer.model.state.cluster import ClusterState
@@ -20,14 +20,17 @@ def with_earlier_snapshots(state: ClusterState, spec: JobSpec) -> JobSpec:
     if spec.code is None or spec.snapshot is None:
         return spec
     awaited = [state.jobs[JobId(id)] for id in spec.dependencies if id in state.jobs]
-    directories = [
-        job.spec.snapshot.directory
-        for job in sorted(awaited, key=lambda job: job.submitted_at_index)
-        if job.spec.code is not None
-        and job.spec.snapshot is not None
-        and (job.spec.code.project, job.spec.requirements.user) == (spec.code.project, spec.requirements.user)
-    ]
-    return _with_after(spec, (*directories, *spec.snapshot.after))
+    alike = [job for job in sorted(awaited, key=lambda job: job.submitted_at_index) if _is_alike(job.spec, spec)]
+    directories = [job.spec.snapshot.directory for job in alike if job.spec.snapshot is not None]
+    since_utc = min((job.submitted_at_utc for job in alike if job.spec.snapshot is None), default=None)
+    after = tuple(dict.fromkeys((*directories, *spec.snapshot.after)))
+    return _with_snapshot(spec, replace(spec.snapshot, after=after, project_outputs_since_utc=since_utc))
+
+
+def _is_alike(other: JobSpec, spec: JobSpec) -> bool:
+    if other.code is None or spec.code is None:
+        return False
+    return (other.code.project, other.requirements.user) == (spec.code.project, spec.requirements.user)
 
 
 def with_snapshot_of_rerun(earlier: JobSpec, spec: JobSpec, *, continues: bool) -> JobSpec:
@@ -40,7 +43,7 @@ def with_snapshot_of_rerun(earlier: JobSpec, spec: JobSpec, *, continues: bool) 
     old = earlier.snapshot.directory
     new = spec.snapshot.directory
     if continues and new != old:
-        spec = _with_after(spec, (old,))
+        spec = _with_snapshot(spec, replace(spec.snapshot, after=(old,)))
     return moved(spec, old, new)
 
 
@@ -59,9 +62,7 @@ def snapshots_in_use(state: ClusterState, without: Container[JobId]) -> set[str]
     return found
 
 
-def _with_after(spec: JobSpec, directories: tuple[str, ...]) -> JobSpec:
+def _with_snapshot(spec: JobSpec, snapshot: Snapshot) -> JobSpec:
     assert spec.origin is not None
     assert spec.code is not None
-    assert spec.snapshot is not None
-    code = replace(spec.code, snapshot=replace(spec.snapshot, after=tuple(dict.fromkeys(directories))))
-    return replace(spec, origin=replace(spec.origin, code=code))
+    return replace(spec, origin=replace(spec.origin, code=replace(spec.code, snapshot=snapshot)))

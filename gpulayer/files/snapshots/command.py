@@ -23,11 +23,13 @@ def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str,
     def moved(path: str) -> str:
         whole_path = os.path.normpath(os.path.join(directory, path))
         if not os.path.isabs(path):
-            is_inside = f"{whole_path}/".startswith(f"{root}/")
+            stays_inside = not os.path.normpath(os.path.join(os.path.relpath(directory, root), path)).startswith("..")
             # It may begin in another directory of the project, as in `cd src && cat ../conf/a.yaml`.
             name = next((each for each in path.split("/") if each != ".."), "")
             begins_elsewhere = not os.path.exists(whole_path) and os.path.exists(f"{root}/{name}")
-            return path if is_inside or begins_elsewhere else whole_path + ("/" if path.endswith("/") else "")
+            if stays_inside or begins_elsewhere:
+                return path
+            path = whole_path + ("/" if path.endswith("/") else "")
         # The user's $PWD may lead through a link. The last name is kept, because a script may itself be one.
         parent, name = os.path.split(whole_path)
         for real in (os.path.join(os.path.realpath(parent), name), os.path.realpath(whole_path)):

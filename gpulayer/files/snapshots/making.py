@@ -14,6 +14,7 @@ from gpulayer.files.snapshots.manifest import (
     MANIFEST_PATH,
     PYTHON_DIRECTORY,
     Manifest,
+    edited_files,
     read_manifest,
     stamp_of,
     write_manifest,
@@ -28,7 +29,7 @@ _PIECE_BYTES = 2**30
 
 def make_snapshot(root: str, name: str, plan: Plan, commit: str | None) -> tuple[str, Manifest]:
     """Return the new directory, and what it has."""
-    manifest = Manifest(plan.directories, {}, plan.links)
+    manifest = Manifest(plan.directories, {}, plan.links, list(plan.outputs))
     with _new_snapshot(root, name, manifest) as directory:
         for path in plan.copies:
             with suppress(FileNotFoundError):  # it has just been removed
@@ -41,13 +42,15 @@ def make_snapshot(root: str, name: str, plan: Plan, commit: str | None) -> tuple
 def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None) -> str:
     """Return a new directory with the code of an earlier snapshot, and without its outputs.
 
-    A copy that has been edited there keeps its first stamp, so the new job reports the edit too.
+    A file that has been changed there is taken from the project, if that still has the original. Otherwise it keeps its
+    first stamp, so that the new job reports the change.
     """
     manifest = read_manifest(earlier)
+    restorable = set(edited_files(earlier)) - set(edited_files(earlier, within=root))
     with _new_snapshot(root, name, manifest) as directory:
         for path in manifest.files:
             with suppress(FileNotFoundError):
-                copy_file(f"{earlier}/{path}", f"{directory}/{path}")
+                copy_file(f"{root if path in restorable else earlier}/{path}", f"{directory}/{path}")
         if commit is not None:
             _add_git_directory(directory, root, commit, index_of=earlier)
     return directory

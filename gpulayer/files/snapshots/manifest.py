@@ -21,6 +21,8 @@ class Manifest(NamedTuple):
     """The stamp of each copy."""
     links: dict[str, str]
     """The target of each link."""
+    outputs: list[str]
+    """The patterns for the names of directories of outputs."""
 
 
 def stamp_of(found: os.stat_result) -> str:
@@ -33,7 +35,9 @@ def read_manifest(snapshot: str) -> Manifest:
     try:
         with open(path, "rb") as file:
             content = json.load(file)
-        return Manifest(list(content["directories"]), dict(content["files"]), dict(content["links"]))
+        return Manifest(
+            list(content["directories"]), dict(content["files"]), dict(content["links"]), list(content["outputs"])
+        )
     except (ValueError, LookupError, TypeError):
         raise OSError(0, "the file is damaged", path) from None
 
@@ -45,12 +49,12 @@ def write_manifest(snapshot: str, manifest: Manifest) -> None:
     os.replace(f"{path}.new", path)
 
 
-def edited_files(snapshot: str) -> list[str]:
-    """Return the copies that have been changed or removed. Raises OSError."""
+def edited_files(snapshot: str, within: str | None = None) -> list[str]:
+    """Return the files that have been changed or removed, in the snapshot or `within` its project. Raises OSError."""
     edited = []
     for path, stamp in read_manifest(snapshot).files.items():
         try:
-            if stamp_of(os.lstat(f"{snapshot}/{path}")) != stamp:
+            if stamp_of(os.lstat(f"{within or snapshot}/{path}")) != stamp:
                 edited.append(path)
         except OSError:
             edited.append(path)

@@ -13,14 +13,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from gpulayer.files.project import has_output_name
 from gpulayer.files.snapshots.making import copy_file
 from gpulayer.files.snapshots.manifest import Manifest, read_manifest, stamp_of, write_manifest
-from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
+from gpulayer.model.jobs.code import OWN_DIRECTORY, Snapshot, is_source
 
 if sys.platform != "win32":
     import fcntl
 
 COPIED_BYTES_MAX = 16 * 2**30
+# A file server has a clock of its own.
+_CLOCK_SLACK_SECONDS = 300.0
 _NO_OUTPUTS = (".git", OWN_DIRECTORY, "__pycache__")
 
 
@@ -30,18 +33,22 @@ class _Output(NamedTuple):
     source: str
 
 
-def take_outputs(snapshot: str, earlier: Sequence[str]) -> list[str]:
+def take_outputs(project: str, wanted: Snapshot) -> list[str]:
     """Return the files that are linked instead of copied. Raises OSError.
 
     The first task of a sweep does the work, and a retry keeps what its earlier attempt has written.
     """
+    snapshot = wanted.directory
     own = f"{snapshot}/{OWN_DIRECTORY}"
     with open(f"{own}/outputs.lock", "wb") as lock:
         _wait_for_lock(lock.fileno())
         if os.path.exists(f"{own}/outputs.done"):
             return []
         manifest = read_manifest(snapshot)
-        latest = {output.path: output for directory in earlier for output in _outputs_of(directory)}
+        latest = {}
+        if (since_utc := wanted.project_outputs_since_utc) is not None:
+            latest = {output.path: output for output in _outputs_in_project(project, manifest, since_utc)}
+        latest |= {output.path: output for directory in wanted.after for output in _outputs_of(directory)}
         own_code = {path for path in latest if path in manifest.files and is_source(path)}
         linked = _place(snapshot, manifest, sorted(latest[path] for path in latest.keys() - own_code))
         write_manifest(snapshot, manifest)
@@ -72,6 +79,26 @@ def _outputs_of(snapshot: str) -> Iterator[_Output]:
                 yield _Output(found.st_size, path, entry.path)
 
 
+def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> Iterator[_Output]:
+    """Yield the recent files in the project's directories of outputs. Any other change there may be the user's edit."""
+    directories = set(manifest.directories)
+    unvisited = [("", False)]
+    while unvisited:
+        prefix, is_below_output = unvisited.pop()
+        with os.scandir(f"{project}/{prefix}") as listing:
+            entries = [entry for entry in listing if entry.name not in _NO_OUTPUTS]
+        for entry in entries:
+            path = prefix + entry.name
+            if entry.is_dir(follow_symlinks=False):
+                is_output = is_below_output or has_output_name(entry.name, tuple(manifest.outputs))
+                if is_output or path in directories:
+                    unvisited.append((f"{path}/", is_output))
+            elif is_below_output and (entry.is_file() or entry.is_symlink()):
+                found = entry.stat(follow_symlinks=False)
+                if found.st_mtime > since_utc - _CLOCK_SLACK_SECONDS:
+                    yield _Output(found.st_size, path, entry.path)
+
+
 def _place(snapshot: str, manifest: Manifest, outputs: Sequence[_Output]) -> list[str]:
     """Place them, smallest first. What they replace leaves the manifest, because it is an output from now on."""
     linked = []
@@ -86,13 +113,20 @@ def _place(snapshot: str, manifest: Manifest, outputs: Sequence[_Output]) -> lis
         manifest.files.pop(path, None)
         copied_bytes += size
         if os.path.islink(source):
-            os.symlink(os.readlink(source), target)
+            os.symlink(_link_target(source, path), target)
         elif copied_bytes <= COPIED_BYTES_MAX:
             copy_file(source, target)
         else:
             os.symlink(source, target)
             linked.append(path)
     return linked
+
+
+def _link_target(source: str, path: str) -> str:
+    """An absolute link to another output, such as last.ckpt, must lead to the copy of that."""
+    target = os.readlink(source)
+    is_to_own_file = target.startswith(source.removesuffix(path))
+    return os.path.relpath(target, os.path.dirname(source)) if is_to_own_file else target
 
 
 def _make_parents(snapshot: str, manifest: Manifest, path: str) -> None:

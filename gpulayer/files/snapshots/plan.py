@@ -49,6 +49,7 @@ _NEVER_TAKEN = frozenset(
 class Plan:
     """All paths are relative to the project."""
 
+    outputs: tuple[str, ...]
     directories: list[str] = field(default_factory=list)
     copies: list[str] = field(default_factory=list)
     links: dict[str, str] = field(default_factory=dict)
@@ -69,7 +70,7 @@ def plan_of(root: str, outputs: tuple[str, ...], named: Collection[str], checkpo
 
 class _Planner:
     def __init__(self, root: str, outputs: tuple[str, ...], checkpoint: str | None) -> None:
-        self.plan = Plan()
+        self.plan = Plan(outputs)
         self._root = root
         self._outputs = outputs
         self._checkpoint = checkpoint
@@ -92,7 +93,8 @@ class _Planner:
                 is_matched = is_below_ignored or is_ignored(marked, rules)
                 is_excluded = is_matched and not is_spared(marked, path in self._tracked, rules)
                 is_output = is_below_output or self._is_output(path, entry, is_excluded)
-                if path == self._checkpoint or (is_excluded and is_output):
+                is_log = not is_directory and entry.name.endswith(".log")
+                if path == self._checkpoint or (is_excluded and (is_output or is_log)):
                     self._leave_out(path, entry.is_dir())
                     if entry.is_dir() and not is_below_output:
                         self.plan.directories.append(path)  # a program may expect it to exist

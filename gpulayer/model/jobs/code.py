@@ -31,6 +31,8 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """The project has a virtual environment, which `uv run` must not point at the copy."""
     after: tuple[str, ...] = ()
     """The snapshots whose outputs the job gets when it starts. Later ones take precedence."""
+    project_outputs_since_utc: float | None = None
+    """It runs after a job that was submitted then, and that writes its outputs to the project itself."""
 
 
 class Code(Struct, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
         os.umask(request["umask"])
         if request["action"] == "outputs":
             assert code.snapshot is not None
-            return {"linked": take_outputs(code.snapshot.directory, code.snapshot.after)}
+            return {"linked": take_outputs(code.project, code.snapshot)}
     except OSError as error:
         return {"problem": f"{error.filename}: {error.strerror}" if error.filename else str(error)}
     except ValueError as error:

@@ -57,7 +57,7 @@ def with_snapshot_variables(code: Code | None, env: dict[str, str]) -> dict[str,
 async def _prepare(
     context: AttemptContext, order: Order, code: Code, shell: ShellState, run: int, notes: list[str]
 ) -> Reason | None:
-    if code.snapshot is not None and code.snapshot.after:
+    if code.snapshot is not None and (code.snapshot.after or code.snapshot.project_outputs_since_utc is not None):
         context.emit(StartDelayed(run=run, reason=Reason(code="fetching", text="copying the outputs of earlier jobs")))
         result = await _ask_child(context, code, shell, {"action": "outputs"})
         context.emit(StartDelayed(run=run, reason=None))

@@ -43,6 +43,7 @@ def test_an_edit_while_queued_is_named_everywhere_and_does_not_reach_a_snapshot(
     assert "left out as earlier outputs: out/\n" in errors
     assert "freezes" not in errors
     frozen = output.decode().strip()
+    reader = project.queue("--snapshot", "--after", plain, "grep", "plain", "out/result")
     second_commit = commit(project.directory, {"model.py": "NAME = 'second'"})
     project.go()
 
@@ -53,6 +54,8 @@ def test_an_edit_while_queued_is_named_everywhere_and_does_not_reach_a_snapshot(
     assert warning in project.cli("job", "status", plain)[1].decode()
     assert (status["git"], status["origin"]["code"]["program"]) == ({"commit": first_commit, "dirty": False}, PYTHON)
     assert result_of(status) == ["second", "plain", "None", "tokens", second_commit]
+
+    assert result_of(ended(project, reader)[0]) == result_of(status)
 
     status, said = ended(project, frozen)
     assert (status["warnings"], said) == ([], "")
@@ -70,6 +73,7 @@ def test_a_snapshot_is_repeated_followed_and_pruned(project, first_commit):
     code, output, errors = project.run("--after", train, "sh", "-c", f"{script}; cat seen")
     assert (code, output.split()[:3]) == (0, [b"first", b"a", b"0.01"])
     assert "the job gets a snapshot, because it runs after" in errors
+    assert "but an absolute path leads" in project.run("--after", train, "cat", f"{project.directory}/out/result")[2]
     first = ended(project, train)[0]
     recorded = Path(project.env["XDG_CONFIG_HOME"], "gpulayer/runs")
     assert (recorded / f"{train}.json").stat().st_mode & 0o777 == 0o600
