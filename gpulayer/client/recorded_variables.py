@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import time
+from binascii import crc32
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
@@ -25,8 +26,8 @@ _KEY_BYTES = 32
 class Recorded(NamedTuple):
     cluster: str
     variables: dict[str, str]
-    credentials: list[str]
-    """The names of those that were left out."""
+    credentials: dict[str, str]
+    """A checksum for each of those that were left out."""
 
 
 def directory() -> str:
@@ -35,11 +36,9 @@ def directory() -> str:
 
 def save(job: str, cluster: str, variables: Mapping[str, str]) -> None:
     """Raises OSError."""
-    kept = of_experiment(variables)
-    credentials = sorted(name for name in variables if name not in kept and not is_noise(name))
     _make_directory()
     with open(os.open(_path(job), os.O_WRONLY | os.O_CREAT | os.O_TRUNC | O_NOFOLLOW, 0o600), "w") as file:
-        file.write(json.dumps(Recorded(cluster, kept, credentials)._asdict()))
+        file.write(json.dumps(Recorded(cluster, of_experiment(variables), credential_checksums(variables))._asdict()))
 
 
 def read(job: str) -> Recorded | None:
@@ -48,9 +47,16 @@ def read(job: str) -> Recorded | None:
         with open(os.open(_path(job), os.O_RDONLY | O_NOFOLLOW), "rb") as file:
             content = json.loads(file.read(_FILE_BYTES_MAX))
         variables = {name: str(value) for name, value in content["variables"].items()}
-        return Recorded(str(content["cluster"]), variables, list(map(str, content["credentials"])))
+        return Recorded(str(content["cluster"]), variables, dict(content["credentials"]))
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return None
+
+
+def credential_checksums(variables: Mapping[str, str]) -> dict[str, str]:
+    """EOS_TOKEN only looks like a credential. 16 bits show that it differs, and are too few to reveal a secret."""
+    kept = of_experiment(variables)
+    left_out = {name: value for name, value in variables.items() if name not in kept and not is_noise(name)}
+    return {name: f"{crc32(os.fsencode(value)) & 0xFFFF:04x}" for name, value in sorted(left_out.items())}
 
 
 def keyed_digest(variables: Mapping[str, str]) -> str:

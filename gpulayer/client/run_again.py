@@ -163,6 +163,10 @@ def _variable_notes(
         return
     if missing := [name for name in recorded.credentials if name not in callers]:
         yield f"warning: credentials are not recorded, and this shell lacks {changed_text(missing, _NAMES_SHOWN_MAX)}"
+    checksums = recorded_variables.credential_checksums(callers)
+    if other := [name for name, checksum in checksums.items() if recorded.credentials.get(name) != checksum]:
+        names = changed_text(other, _NAMES_SHOWN_MAX)
+        yield f"warning: these look like credentials, so they come from this shell, where they differ: {names}"
     if not takes_recorded and (differing := differences(recorded.variables, callers)):
         yield f"warning: it has this shell's variables, which differ: {changed_text(differing, _NAMES_SHOWN_MAX)}"
         yield f"  to repeat the earlier job: {_command(earlier, body, '--recorded-variables')}"

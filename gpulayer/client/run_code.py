@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from gpulayer.client import calls
 from gpulayer.client.programs import which
 from gpulayer.client.transport import Transport
-from gpulayer.files.code_record import Examiner, Record, Unknown, named_files, record
+from gpulayer.files.code_record import Examiner, Record, Unknown, is_input, named_files, record
 from gpulayer.files.project import Project, project_of, settings_of
 from gpulayer.model.errors import InvalidRequest, NotFound, StorageFailed, escaped
-from gpulayer.model.jobs.code import Code, Snapshot, changed_text, is_source
+from gpulayer.model.jobs.code import Code, Snapshot, changed_text
 from gpulayer.model.jobs.job import JobSpec
 
 if TYPE_CHECKING:
@@ -90,9 +90,11 @@ def in_snapshot(spec: JobSpec, variables: Mapping[str, str], checkpoint: str | N
         snapshot, manifest = make_snapshot(project.root, spec.name, plan, code.commit)
     except OSError as error:
         raise _failure(error) from None
-    spec = replace(spec, argv=_moved(spec.argv, directory, code, snapshot, manifest))
-    spec = replace(spec, workdir=snapshot + directory.removeprefix(project.root))
+    argv = _moved(spec.argv, directory, code, snapshot, manifest)
     notes = [*original.notes, *_snapshot_notes(snapshot, plan)]
+    if redirected := [typed for typed, word in zip(spec.argv, argv, strict=True) if snapshot in word]:
+        notes.append(f"  these now lead into the snapshot: {changed_text(redirected)}")
+    spec = replace(spec, argv=argv, workdir=snapshot + directory.removeprefix(project.root))
     return _frozen(spec, variables, code, snapshot, manifest)._replace(notes=notes)
 
 
@@ -157,7 +159,7 @@ def _frozen(spec: JobSpec, variables: Mapping[str, str], code: Code, snapshot: s
     values = _moved(list(of_project.values()), code.project, code, snapshot, manifest)
     variables = {**variables, **dict(zip(of_project, values, strict=True))}
     named = named_files(spec.argv, spec.workdir or "", snapshot)
-    scripts = [path for path in named if os.path.isabs(path) and is_source(path)]
+    scripts = [path for path in named if os.path.isabs(path) and is_input(path.removeprefix(f"{code.project}/"))]
     try:
         fingerprints = Examiner(code.project, variables).fingerprints(scripts, code.commit)
     except Unknown:

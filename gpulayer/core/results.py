@@ -91,9 +91,11 @@ def _runs_of(state: ClusterState, job: Job) -> list[Job]:
     earlier = earlier[: RUNS_MAX - 1]
     runs = [job]
     for place, other in enumerate(earlier):
-        code = _code_of(runs[-1])
-        is_same_work = _code_of(other) == code
-        if is_same_work or (_is_fix_of(runs[-1], other) and all(_code_of(each) != code for each in earlier[place:])):
+        latest = runs[-1]
+        is_same_work = _has_same_code(other, latest)
+        if is_same_work or (
+            _is_fix_of(latest, other) and not any(_has_same_code(each, latest) for each in earlier[place:])
+        ):
             runs.append(other)
     return runs
 
@@ -103,21 +105,27 @@ def _has_same_command(other: Job, job: Job) -> bool:
     is_alike = (other.name, other.owner) == (job.name, job.owner) and None not in (other.tasks, job.tasks)
     if not is_alike or other.submitted_at_index >= job.submitted_at_index:
         return False
-    return other.spec.requirements.user == job.spec.requirements.user and _command_of(other) == _command_of(job)
+    # A client before release 0.7.0 has recorded no variables, and a sweep may span the upgrade.
+    shells = {each.spec.code.variables for each in (other, job) if each.spec.code is not None} - {None}
+    has_same_account = other.spec.requirements.user == job.spec.requirements.user
+    return has_same_account and len(shells) < 2 and _command_of(other) == _command_of(job)
 
 
 def _command_of(job: Job) -> tuple[object, ...]:
     # sbatch keeps the tasks, the resources and the time limit in variables.
     env = [each for each in job.spec.env if not each[0].startswith(("SLURM_", "GL_SBATCH_"))]
     in_project = as_in_project(job.spec)
-    of_shell = None if job.spec.code is None else job.spec.code.variables
-    return in_project.argv, env, of_shell, in_project.workdir, job.spec.requirements.weights
+    return in_project.argv, env, in_project.workdir, job.spec.requirements.weights
+
+
+def _has_same_code(other: Job, job: Job) -> bool:
+    recorded = {each.spec.code.identity for each in (other, job) if each.spec.code is not None}
+    return len(recorded) < 2 and _code_of(other) == _code_of(job)
 
 
 def _code_of(job: Job) -> tuple[object, ...]:
     spec = job.spec
-    recorded = None if spec.code is None else spec.code.identity
-    return spec.bundle, spec.image, spec.setup, spec.inputs, dict(spec.env).get("GL_SBATCH_SCRIPT"), recorded
+    return spec.bundle, spec.image, spec.setup, spec.inputs, dict(spec.env).get("GL_SBATCH_SCRIPT")
 
 
 def _is_fix_of(job: Job, earlier: Job) -> bool:

@@ -19,7 +19,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from gpulayer.files.environments import is_environment
-from gpulayer.files.project import OUTPUTS, Project, has_output_name
+from gpulayer.files.project import DATABASE_SUFFIXES, OUTPUTS, Project, has_output_name, is_among_outputs
 from gpulayer.model.jobs.code import FINGERPRINTS_BYTES_MAX, FINGERPRINTS_MAX, Code, is_source
 
 SECONDS_MAX = 2.0
@@ -188,9 +188,8 @@ def record(project: Project, named: Sequence[str], program: str | None, environ:
     examiner = Examiner(project.root, environ)
     if project.is_git:
         commit, changes = examiner.uncommitted()
-        # Git may ignore a script, or it may lie outside the project.
-        scripts = [path for path in named if is_source(path) or os.access(os.path.join(project.root, path), os.X_OK)]
-        fingerprints = examiner.fingerprints(scripts, commit) | changes
+        # Git may ignore a file of the command, or it may lie outside the project.
+        fingerprints = examiner.fingerprints(list(filter(is_input, named)), commit) | changes
     else:
         commit = None
         fingerprints = changes = examiner.fingerprints(named, None)
@@ -235,6 +234,12 @@ def named_files(argv: Sequence[str], directory: str, root: str) -> list[str]:
         elif not is_system_file:
             found[path] = True
     return list(found)
+
+
+def is_input(path: str) -> bool:
+    """Return whether a file that a command names is unlikely to be written by other jobs."""
+    is_written = path.endswith((".log", *DATABASE_SUFFIXES)) or is_among_outputs(path, OUTPUTS)
+    return is_source(path) or not is_written
 
 
 def digest_of(fingerprints: Mapping[str, str]) -> str | None:

@@ -10,6 +10,8 @@ from typing import NamedTuple
 from gpulayer.model.errors import InvalidRequest
 
 OUTPUTS = ("out*", "runs", "logs", "checkpoints", "multirun", "wandb", "results")
+# The jobs of a study, as in Optuna or MLflow, are meant to share these.
+DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3")
 _SETTINGS_FILE = "pyproject.toml"
 _SETTINGS_BYTES_MAX = 2**20
 
@@ -48,6 +50,10 @@ def settings_of(project: Project, directory: str) -> Settings:
 
 def has_output_name(name: str, patterns: tuple[str, ...]) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def is_among_outputs(path: str, patterns: tuple[str, ...]) -> bool:
+    return any(has_output_name(name, patterns) for name in path.split("/")[:-1])
 
 
 def _upwards(directory: str) -> Iterator[str]:

@@ -52,10 +52,10 @@ def test_an_edit_a_stash_a_removal_and_another_branch_are_found(repository):
 
 def test_the_results_of_other_jobs_are_not_code_but_an_ignored_configuration_of_the_command_is(repository):
     results = {"train.log": "1", "metrics.json": "1", "outputs/x/config.yaml": "1"}
-    write(repository, {**results, "local.yaml": "1"})
-    found = recorded(repository, "a.py", "--config=local.yaml", "--log", "train.log")
-    write(repository, dict.fromkeys([*results, "local.yaml", "more.csv"], "2"))
-    assert (found.code.changes, changes(found)) == (None, ["local.yaml"])
+    write(repository, {**results, "local.yaml": "1", "c.json": "1"})
+    found = recorded(repository, "a.py", "--config=local.yaml", "--log", "train.log", "c.json")
+    write(repository, dict.fromkeys([*results, "local.yaml", "c.json", "more.csv"], "2"))
+    assert (found.code.changes, changes(found)) == (None, ["c.json", "local.yaml"])
 
 
 def test_a_second_edit_within_a_submodule_is_found(repository, tmp_path_factory):
@@ -86,7 +86,16 @@ def test_a_faulty_setting_is_refused(tmp_path, line):
 
 
 def test_credentials_are_told_from_hyperparameters():
-    names = ("HF_TOKEN", "WANDB_API_KEY", "AWS_SECRET_ACCESS_KEY", "PGPASSWORD", "MYSQL_PWD", "GITHUB_PAT")
+    names = (
+        "HF_TOKEN",
+        "WANDB_API_KEY",
+        "AWS_SECRET_ACCESS_KEY",
+        "PGPASSWORD",
+        "MYSQL_PWD",
+        "GITHUB_PAT",
+        "SSHPASS",
+        "DB_PW",
+    )
     values = (
         "https://me:pw@pypi/simple",
         "redis://:pw@host",
@@ -95,6 +104,7 @@ def test_credentials_are_told_from_hyperparameters():
         "hf_" + "a" * 30,
     )
     assert all(is_credential(name, "x") for name in names)
-    assert all(is_credential("X", value) for value in values)
+    assert all(is_credential("X", value) for value in (*values, "Server=a;Pwd=x", "postgres://u:p/q@h"))
+    assert not any(is_credential(name, "/opt/monkey:/bin") for name in ("PATH", "NUM_KEY_VALUE_HEADS", "PASS_AT_K"))
     plain = {"MAX_TOKENS": "9", "TOKENIZERS_PARALLELISM": "0", "PATH": "/a", "URL": "http://h:80/a@b", "KEYPOINTS": "3"}
     assert not any(is_credential(name, value) for name, value in plain.items())

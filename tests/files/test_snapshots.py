@@ -40,12 +40,12 @@ def test_code_is_copied_data_is_linked_and_outputs_are_left_out(tmp_path, tmp_pa
     )
     git(tmp_path, "submodule", "add", str(library), "lib")
     old = ("out-a/named.pt", "out-a/other.pt", "logs/1.txt", "ckpt/1.pt", "__pycache__/a.pyc", "runs/small")
-    write(tmp_path, dict.fromkeys((*old, "data/x", "env/pyvenv.cfg", "new.py", "new.db"), ""))
+    write(tmp_path, dict.fromkeys((*old, "data/x", "env/pyvenv.cfg", "new.py", "new.db", "new.json"), ""))
     large(tmp_path / "weights.pt")
     large(tmp_path / "runs/large")
     (tmp_path / "alias.py").symlink_to(tmp_path / "a.py")
     snapshot_of(tmp_path)
-    snapshot, _ = snapshot_of(tmp_path, "cat", "out-a/named.pt", checkpoint="ckpt")
+    snapshot, _ = snapshot_of(tmp_path, "cat", "out-a/named.pt", "new.json", "new.db", checkpoint="ckpt")
 
     found = [path for path in snapshot.rglob("*") if not path.relative_to(snapshot).parts[0].startswith(".")]
     links = {path.name: os.readlink(path) for path in found if path.is_symlink()}
@@ -54,7 +54,7 @@ def test_code_is_copied_data_is_linked_and_outputs_are_left_out(tmp_path, tmp_pa
         **{name: f"{tmp_path}/{name}" for name in ("data", "env", "new.db", "weights.pt")},
     }
     copies = sorted(str(path.relative_to(snapshot)) for path in found if path.is_file() and not path.is_symlink())
-    assert copies == ["a.py", "lib/lib.py", "logs/.keep", "new.py", "out-a/named.pt", "runs/small"]
+    assert copies == ["a.py", "lib/lib.py", "logs/.keep", "new.json", "new.py", "out-a/named.pt", "runs/small"]
     assert not (snapshot / ".gpulayer/runs").exists()
     assert [each.path for each in scan(str(tmp_path)) if each.path.startswith(".gpulayer/runs/")] == []
     assert git(snapshot, "diff", "--name-only") == ""
@@ -64,7 +64,7 @@ def test_code_is_copied_data_is_linked_and_outputs_are_left_out(tmp_path, tmp_pa
 
 def test_a_command_leads_to_the_copied_code_and_keeps_its_other_paths(tmp_path):
     root = tmp_path / "my project"
-    commit_files = {"sub/a.py": "", "conf/x.yaml": "", "results/old.csv": ""}
+    commit_files = {"sub/a.py": "", "conf/x.yaml": "", "results/config.yaml": ""}
     root.mkdir()
     commit(root, commit_files)
     (tmp_path / "alias").symlink_to(root)
@@ -84,17 +84,17 @@ def test_a_directory_that_its_repository_ignores_is_a_project_of_its_own(tmp_pat
 
 
 def test_outputs_are_handed_on_once_and_never_through_a_link(tmp_path, monkeypatch):
-    commit(tmp_path, {"a.py": "", ".gitignore": "scores\n"})
+    commit(tmp_path, {"a.py": "", "best.yaml": "", ".gitignore": "scores\n"})
     first, _ = snapshot_of(tmp_path)
-    write(tmp_path, {"scores/r": "of the project"})
+    write(tmp_path, {"scores/r": "of the project", "a.py": "newer"})
     second, _ = snapshot_of(tmp_path)
-    write(first, {"scores/r": "of the first", "out/large": "x" * 1000, "a.py": "edited"})
+    write(first, {"scores/r": "of the first", "out/large": "x" * 1000, "a.py": "edited", "best.yaml": "tuned"})
     monkeypatch.setattr(outputs, "COPIED_BYTES_MAX", 1000)
     (first / "out/last").symlink_to(first / "scores/r")
     wanted = Snapshot(directory=str(second), after=(str(first),))
-    assert outputs.take_outputs(str(tmp_path), wanted) == ["out/large"]
+    assert outputs.take_outputs(str(tmp_path), wanted) == (["out/large"], ["a.py"])
     assert [(each / "scores/r").read_text() for each in (tmp_path, second)] == ["of the project", "of the first"]
-    assert edited_files(str(second)) == []
+    assert (edited_files(str(second)), (second / "best.yaml").read_text()) == ([], "tuned")
     write(second, {"out/last": "of the second"})
     outputs.take_outputs(str(tmp_path), wanted)
     assert [(each / "scores/r").read_text() for each in (first, second)] == ["of the first", "of the second"]

@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Sequence
 
+from gpulayer.files.project import is_among_outputs
 from gpulayer.files.snapshots.manifest import Manifest
 from gpulayer.model.jobs.code import is_source
 
@@ -45,12 +46,17 @@ def moved_command(argv: Sequence[str], directory: str, root: str, snapshot: str,
     return tuple(map(moved_word, argv))
 
 
+def _is_saved_setting(path: str, manifest: Manifest) -> bool:
+    return is_among_outputs(path, tuple(manifest.outputs)) and not path.endswith((".py", ".sh"))
+
+
 def _code_paths(root: str, manifest: Manifest) -> set[str]:
     """Return the copied sources and programs, and the directories that have them."""
     found = set()
     for path in manifest.files:
         is_program = "." not in os.path.basename(path) and os.access(f"{root}/{path}", os.X_OK)
-        if is_source(path) or is_program:
+        # Hydra and Lightning leave configurations among their outputs.
+        if (is_source(path) or is_program) and not _is_saved_setting(path, manifest):
             found.add(root)
             while path and f"{root}/{path}" not in found:
                 found.add(f"{root}/{path}")

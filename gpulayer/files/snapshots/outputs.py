@@ -31,10 +31,19 @@ class _Output(NamedTuple):
     size: int
     path: str
     source: str
+    replaced_stamp: str = ""
+    """Of the copy that the earlier job has overwritten, if there was one."""
 
 
-def take_outputs(project: str, wanted: Snapshot) -> list[str]:
-    """Return the files that are linked instead of copied. Raises OSError.
+class Taken(NamedTuple):
+    linked: list[str]
+    """They exceed the limit for copies."""
+    skipped: list[str]
+    """The job's own version of these sources is not the one that the earlier job has overwritten."""
+
+
+def take_outputs(project: str, wanted: Snapshot) -> Taken:
+    """Raises OSError.
 
     The first task of a sweep does the work, and a retry keeps what its earlier attempt has written.
     """
@@ -43,17 +52,18 @@ def take_outputs(project: str, wanted: Snapshot) -> list[str]:
     with open(f"{own}/outputs.lock", "wb") as lock:
         _wait_for_lock(lock.fileno())
         if os.path.exists(f"{own}/outputs.done"):
-            return []
+            return Taken([], [])
         manifest = read_manifest(snapshot)
         latest = {}
         if (since_utc := wanted.project_outputs_since_utc) is not None:
             latest = {output.path: output for output in _outputs_in_project(project, manifest, since_utc)}
         latest |= {output.path: output for directory in wanted.after for output in _outputs_of(directory)}
-        own_code = {path for path in latest if path in manifest.files and is_source(path)}
+        own_sources = filter(is_source, latest.keys() & manifest.files.keys())
+        own_code = {path for path in own_sources if manifest.files[path] != latest[path].replaced_stamp}
         linked = _place(snapshot, manifest, sorted(latest[path] for path in latest.keys() - own_code))
         write_manifest(snapshot, manifest)
         open(f"{own}/outputs.done", "wb").close()
-    return linked
+    return Taken(linked, sorted(own_code))
 
 
 def _wait_for_lock(fd: int) -> None:
@@ -76,7 +86,7 @@ def _outputs_of(snapshot: str) -> Iterator[_Output]:
             if stat.S_ISDIR(found.st_mode):
                 unvisited.append(f"{path}/")
             elif is_new_file or is_new_link:
-                yield _Output(found.st_size, path, entry.path)
+                yield _Output(found.st_size, path, entry.path, manifest.files.get(path, ""))
 
 
 def _outputs_in_project(project: str, manifest: Manifest, since_utc: float) -> Iterator[_Output]:
@@ -103,7 +113,7 @@ def _place(snapshot: str, manifest: Manifest, outputs: Sequence[_Output]) -> lis
     """Place them, smallest first. What they replace leaves the manifest, because it is an output from now on."""
     linked = []
     copied_bytes = 0
-    for size, path, source in outputs:
+    for size, path, source, _ in outputs:
         _make_parents(snapshot, manifest, path)
         target = f"{snapshot}/{path}"
         if _is_real_directory(target):

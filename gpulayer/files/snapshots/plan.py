@@ -21,7 +21,7 @@ from gpulayer.files.environments import is_environment
 from gpulayer.files.git_tree import tracked_paths
 from gpulayer.files.held_files import STAGING_PREFIX
 from gpulayer.files.ignore_rules import Rules, is_ignored, is_spared, rules_in
-from gpulayer.files.project import has_output_name
+from gpulayer.files.project import DATABASE_SUFFIXES, has_output_name
 from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.jobs.code import OWN_DIRECTORY, is_source
 from gpulayer.model.jobs.origin import MARKER_PREFIX
@@ -110,7 +110,12 @@ class _Planner:
             self._check_size(prefix)
 
     def take_named(self, path: str) -> None:
-        """Take a file of the command line, although it or its directory has been left out."""
+        """Take a file of the command line, although it would be linked, or it or its directory has been left out."""
+        if path in self.plan.shared and not path.endswith(DATABASE_SUFFIXES):
+            self.plan.shared.remove(path)
+            del self.plan.links[path]
+            self._take_file(path, is_output=False)
+            return
         is_left_out = any(path == each or (each.endswith("/") and path.startswith(each)) for each in self.plan.left_out)
         if not is_left_out:
             return

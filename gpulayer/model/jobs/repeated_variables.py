@@ -7,12 +7,13 @@ from collections.abc import Mapping
 
 # Whole words, because MAX_TOKENS and TOKENIZERS_PARALLELISM are part of an experiment.
 _CREDENTIAL_NAME = (
-    r"(?i)PASSW(OR)?D|PASSPHRASE|SECRET|CREDENTIAL|WEBHOOK|CONNECTION_STRING|._PWD$"
-    r"|(TOKEN|API_?KEYS?|ACCESSKEY)(_|\d|$)|(^|_)(KEYS?|PASS|PAT|AUTH|AUTHORIZATION|COOKIES?|DSN|JWT|SAS)(_|\d|$)"
+    r"(?i)PASSW(OR)?D|PASSPHRASE|SECRET|CREDENTIAL|WEBHOOK|CONNECTION_STRING|^(BW|OP)_SESSION"
+    r"|(TOKEN|API_?KEYS?)(_|\d|$)|(KEYS?|PASS|._PWD?)(_ID|_?\d+)?$"
+    r"|(^|_)(PAT|AUTH|AUTHORIZATION|COOKIES?|DSN|JWT|SAS)(_|\d|$)"
 )
 _CREDENTIAL_VALUE = (
-    r"://[^/@\s]*:[^/\s]*@|https?://[^/@\s]+@|PRIVATE KEY-----|\bBearer \S"
-    r"|(?i:(token|password|passwd|secret|api_?key|sig|signature)\"?\s*[=:]\s*\S)"
+    r"://[^/@\s]*:(?!\d+/)\S*@|https?://[^/@\s]+@|PRIVATE KEY-----|\bBearer \S"
+    r"|(?i:(token|password|passwd|pwd|secret|key|sig|signature)\"?\s*(=|\":|: )\s*\S)"
     r"|\b(hf_|sk-|gh[pousr]_|github_pat_|glpat-|xox[abp]-|AKIA|eyJ)[\w-]{16}"
 )
 # These differ between any two terminals.

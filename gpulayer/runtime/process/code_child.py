@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,7 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
         os.umask(request["umask"])
         if request["action"] == "outputs":
             assert code.snapshot is not None
-            return {"linked": take_outputs(code.project, code.snapshot)}
+            return take_outputs(code.project, code.snapshot)._asdict()
     except OSError as error:
         return {"problem": f"{error.filename}: {error.strerror}" if error.filename else str(error)}
     except ValueError as error:
@@ -39,7 +40,9 @@ def serve(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def main() -> None:
-    print(json.dumps(serve(json.load(sys.stdin))))
+    print(json.dumps(serve(json.load(sys.stdin))), flush=True)
+    if os.getpgrp() == os.getpid():
+        os.killpg(0, signal.SIGKILL)  # a filter that Git has started may still be running
 
 
 if __name__ == "__main__":

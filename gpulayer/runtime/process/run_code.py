@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -66,6 +68,11 @@ async def _prepare(
             return Reason(code="inputs_unavailable", text=text, hint="correct that, and run `RERUN`")
         if result["linked"]:
             notes.append(f"shared with the earlier job, and not copied: {changed_text(result['linked'])}")
+        if result["skipped"]:
+            text = (
+                f"it keeps its own version of files that an earlier job has written: {changed_text(result['skipped'])}"
+            )
+            await record_warning(context, "input_changed", text, notes)
 
     # Without a record, there is nothing to compare with. A snapshot has its manifest in any case.
     if code.basis == "unknown" and code.snapshot is None:
@@ -105,8 +112,15 @@ async def _ask_child(context: AttemptContext, code: Code, shell: ShellState, req
             cwd="/",
             env=without_users_modules({name: os.environ[name] for name in _INHERITED if name in os.environ}),
             start_new_session=True,
+            check=False,
+            deliver_cancel=_kill_group,
         )
         result: dict[str, Any] = json.loads(done.stdout)
-    except (OSError, ValueError, subprocess.CalledProcessError):
+    except (OSError, ValueError):
         return {"problem": "a helper process has failed"}
     return result
+
+
+async def _kill_group(process: trio.Process) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)

@@ -108,6 +108,7 @@ def test_a_rerun_names_what_differs_and_prints_the_command_that_repeats_the_job(
     code, output, errors = project.cli("job", "rerun", job, env={"API_KEY": "new", "SEED": "1", **path})
     assert (code, output) == (0, b"new\n")
     assert "which differ: LR (now unset), SEED (new)\n" in errors
+    assert "where they differ: API_KEY\n" in errors
     assert repeat in errors
     assert project.cli(*repeat.split()[1:], env={"API_KEY": "new", "LR": "5"})[:2] == (0, b"0.01 new\n")
 
