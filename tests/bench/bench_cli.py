@@ -80,10 +80,12 @@ def main(runs: int) -> int:
     script = shutil.which("gpulayer", path=str(Path(sys.executable).parent))
     gpulayer = [script] if script else [sys.executable, "-m", "gpulayer"]
     with tempfile.TemporaryDirectory(prefix="gpulayer-bench-") as home:
+        os.chdir(home)  # bench_run_code measures what a repository adds to `run`
         daemon = Daemon(Path(home)).start()
         try:
             env = {key: value for key, value in os.environ.items() if not key.startswith("GPULAYER_")}
             env["GPULAYER_DATA_DIR"] = str(daemon.data_dir)
+            env["XDG_CONFIG_HOME"] = f"{home}/config"
             taken = measure(
                 {
                     "python -c pass": [sys.executable, "-c", "pass"],
