@@ -205,7 +205,7 @@ def _install_service_manager():
         initialize(self, *args, **named)
         HOST.get().at_exit.callback(self.close)  # as the kernel does when a daemon's process ends
 
-    async def stop_on_signal(facade):
+    async def stop_on_signal(_data_dir, facade):
         await HOST.get().sigterm.wait()
         facade.lifecycle.stop()
 
