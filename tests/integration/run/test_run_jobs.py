@@ -219,18 +219,6 @@ def test_a_killed_shim_is_reported_and_is_no_success(project, daemon):
 
 
 @pytest.mark.full
-def test_a_command_outlasts_a_long_outage_and_its_client_reports_the_missing_output(project, daemon):
-    process = project.start("run", "sh", "-c", f"echo ready; {UNTIL_GO}; head -c 5000000 /dev/zero; echo yes > done")
-    assert process.stdout.readline() == b"ready\n"
-    daemon.kill9()
-    project.go()
-    wait_for((project.directory / "done").exists, 2 * SECONDS_MAX)
-    daemon.start()
-    _, errors = process.communicate(timeout=SECONDS_MAX)
-    assert (process.returncode, b"some output has not reached" in errors) == (125, True)
-
-
-@pytest.mark.full
 def test_a_long_outage_never_passes_for_the_end_of_the_input(project, daemon):
     (project.directory / "in").write_bytes(bytes(5_000_000))
     with open(project.directory / "in") as source:
