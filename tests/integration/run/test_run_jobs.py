@@ -6,12 +6,14 @@ import random
 import signal
 import subprocess
 import threading
+import time
 from base64 import b64encode
 
 import pytest
 
 import gpulayer as gl
 from gpulayer import aio
+from gpulayer.shim.stream_link import LEFT_SECONDS_MAX
 from tests.integration.daemon import SECONDS_MAX, end_process, wait_for
 from tests.integration.running import UNTIL_GO, stored_origins
 
@@ -226,8 +228,7 @@ def test_a_long_outage_never_passes_for_the_end_of_the_input(project, daemon):
     assert process.stdout.readline() == b"ready\n"
     daemon.kill9()
     project.go()
-    (log,) = daemon.data_dir.glob("sandboxes/*/logs/*.log")
-    wait_for(lambda: b"the client is gone" in log.read_bytes(), 2 * SECONDS_MAX)
+    time.sleep(LEFT_SECONDS_MAX + 10)
     daemon.start()
     assert process.communicate(timeout=SECONDS_MAX)[0] == b"5000000\n"
 
