@@ -263,6 +263,11 @@ def send_job(
             with suppress(OSError):
                 remove_snapshot(code.snapshot.directory)
         raise
+    if code is not None and code.snapshot is not None:
+        from gpulayer.files.snapshots.making import record_job
+
+        with suppress(OSError):  # `job prune --free` then keeps the snapshot, and says so
+            record_job(code.snapshot.directory, response["id"])
     for text in prepared.notes:
         on_note(text)
     cluster = max(node.get("cluster", "") for node in nodes)  # absent before 0.7.0

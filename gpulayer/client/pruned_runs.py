@@ -27,13 +27,14 @@ def clean_up(jobs: Sequence[PrunedJobJson], *, free: bool) -> dict[str, str | No
 
         recorded_variables.forget(job["id"] for job in jobs)
     inner_first = reversed(snapshots_of(jobs) if free else [])
-    return {snapshot: _remove(snapshot) for snapshot in inner_first}
+    ids = {job["id"] for job in jobs}
+    return {snapshot: _remove(snapshot, ids) for snapshot in inner_first}
 
 
-def _remove(snapshot: str) -> str | None:
+def _remove(snapshot: str, pruned_ids: set[str]) -> str | None:
     if sys.platform != "linux" or not os.path.isdir(os.path.dirname(snapshot)):
         return "it is not on this machine"
-    from gpulayer.files.snapshots.making import is_snapshot, remove_snapshot
+    from gpulayer.files.snapshots.making import is_snapshot, recorded_jobs, remove_snapshot
 
     if not os.path.lexists(snapshot):
         return None
@@ -43,6 +44,8 @@ def _remove(snapshot: str) -> str | None:
         # A job's owner has named this path, and may be somebody else.
         if os.lstat(snapshot).st_uid != os.geteuid():
             return "it belongs to another account"
+        if pruned_ids.isdisjoint(recorded_jobs(snapshot)):
+            return "it was made for another job"
         remove_snapshot(snapshot)
     except OSError as error:
         return escaped(f"{error.strerror}: {error.filename}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from gpulayer.client.recorded_variables import Recorded
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.run_code import Prepared
 from gpulayer.client.transport import Transport
-from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.errors import GpulayerError, InvalidRequest, Refused
 from gpulayer.model.jobs.code import Code, changed_text
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.repeated_variables import differences, repeated
@@ -43,11 +44,8 @@ class Earlier(NamedTuple):
 
 
 def earlier_run(transport: Transport, job: str) -> Earlier:
-    from gpulayer.wire.api.job_spec import SPEC_KEYS, spec_from_json
-
     status = transport.call(calls.find_job(job, None))
-    document: dict[str, Any] = transport.call(calls.get(f"{calls.job_path(status['id'])}/spec"))
-    spec = spec_from_json({key: value for key, value in document.items() if key in SPEC_KEYS})
+    spec = _spec_of(transport, status["id"])
     assert status["origin"] is not None
     checkpoint = status["origin"]["checkpoint"]
     if not (found := status["origin"].get("code")):  # absent before 0.7.0
@@ -60,6 +58,13 @@ def earlier_run(transport: Transport, job: str) -> Earlier:
         program=found["program"],
     )
     return Earlier(status["id"], spec, code, found["snapshot"], checkpoint)
+
+
+def _spec_of(transport: Transport, job_id: str) -> JobSpec:
+    from gpulayer.wire.api.job_spec import SPEC_KEYS, spec_from_json
+
+    document: dict[str, Any] = transport.call(calls.get(f"{calls.job_path(job_id)}/spec"))
+    return spec_from_json({key: value for key, value in document.items() if key in SPEC_KEYS})
 
 
 def rerun(
@@ -107,6 +112,8 @@ def rerun(
         on_note(text)
     for text in _variable_notes(earlier, recorded, callers, takes_recorded, body):
         on_note(text)
+    for text in _input_notes(transport, earlier, response["id"]):
+        on_note(text)
     return response
 
 
@@ -149,6 +156,16 @@ def _code_notes(earlier: Earlier, prepared: Prepared, choices: Choices, body: Ma
         yield f"warning: its code differs: the {what} are not those of the earlier job"
     if earlier.snapshot is None and before.program not in (None, now.program):
         yield f"warning: its program is {now.program}, and the earlier job's was {before.program}"
+
+
+def _input_notes(transport: Transport, earlier: Earlier, job_id: str) -> Iterator[str]:
+    """A rerun follows the latest run of each job that it waits for, whose outputs may differ."""
+    if not earlier.spec.dependencies:
+        return
+    with suppress(GpulayerError):  # the job has been submitted, and must be reported
+        newer = sorted({*_spec_of(transport, job_id).dependencies} - {*earlier.spec.dependencies})
+        if newer:
+            yield f"warning: it follows later runs of the jobs that the earlier job followed: {changed_text(newer)}"
 
 
 def _variable_notes(

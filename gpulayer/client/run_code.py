@@ -88,14 +88,30 @@ def in_snapshot(spec: JobSpec, variables: Mapping[str, str], checkpoint: str | N
             with suppress(Unknown):
                 code = replace(code, commit=Examiner(project.root, variables).commit())
         snapshot, manifest = make_snapshot(project.root, spec.name, plan, code.commit)
+        cause = _record_way_back(spec, variables, project.root, snapshot, manifest)
     except OSError as error:
         raise _failure(error) from None
     argv = _moved(spec.argv, directory, code, snapshot, manifest)
     notes = [*original.notes, *_snapshot_notes(snapshot, plan)]
+    if cause is not None:
+        notes.append(escaped(f"warning: {cause}, so later edits may reach the job; its status will then say so"))
     if redirected := [typed for typed, word in zip(spec.argv, argv, strict=True) if snapshot in word]:
         notes.append(f"  these now lead into the snapshot: {changed_text(redirected)}")
     spec = replace(spec, argv=argv, workdir=snapshot + directory.removeprefix(project.root))
     return _frozen(spec, variables, code, snapshot, manifest)._replace(notes=notes)
+
+
+def _record_way_back(
+    spec: JobSpec, variables: Mapping[str, str], root: str, snapshot: str, manifest: Manifest
+) -> str | None:
+    from gpulayer.files.snapshots.manifest import write_manifest
+    from gpulayer.files.snapshots.ways_back import environments_of, way_back
+
+    named = named_files(spec.argv, spec.workdir or "", root)
+    cause = way_back(root, manifest, spec.argv, named, environments_of(root, variables))
+    if cause is not None:
+        write_manifest(snapshot, manifest._replace(way_back=cause))
+    return cause
 
 
 def in_same_code(spec: JobSpec, variables: Mapping[str, str], code: Code, earlier: str, *, continues: bool) -> Prepared:

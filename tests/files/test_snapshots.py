@@ -1,5 +1,6 @@
 """What a snapshot has, and what a program in it imports."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -9,10 +10,12 @@ from pathlib import Path
 import pytest
 
 import gpulayer as gl
+from gpulayer.client.pruned_runs import clean_up
 from gpulayer.client.run_code import in_snapshot
 from gpulayer.files.bundle_scan import scan
+from gpulayer.files.code_check import check_code
 from gpulayer.files.snapshots import outputs
-from gpulayer.files.snapshots.making import repeat_snapshot
+from gpulayer.files.snapshots.making import record_job, repeat_snapshot
 from gpulayer.files.snapshots.manifest import edited_files
 from gpulayer.files.snapshots.plan import LARGE_BYTES
 from gpulayer.model.jobs.code import Snapshot
@@ -109,6 +112,48 @@ def test_a_repeated_snapshot_has_the_original_of_a_file_that_its_job_has_overwri
     assert (Path(second, "count").read_text(), edited_files(second)) == ("0", ["both"])
 
 
+def test_an_ignored_package_is_copied_and_its_data_is_linked(tmp_path):
+    commit(tmp_path, {".gitignore": "local/\ndata/\n"})
+    code = ("local/__init__.py", "local/net.py", "local/table.bin", "local/cache/x")
+    write(tmp_path, dict.fromkeys((*code, "data/__init__.py", "data/1.bin", "data/2.bin"), ""))
+    snapshot, _ = snapshot_of(tmp_path)
+    links = sorted(str(path.relative_to(snapshot)) for path in snapshot.rglob("*") if path.is_symlink())
+    assert links == ["data", "local/cache", "local/table.bin"]
+    assert (snapshot / "local/net.py").is_file()
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("cd ROOT && python a.py", "names the project's own directory"),
+        ("python 'ROOT/src/pkg.py'", "names the project's own directory"),
+        ("export PYTHONPATH=lib", "replaces PYTHONPATH"),
+        ("export PYTHONPATH=lib:${PYTHONPATH}", None),
+        ("# cd ROOT\npython a.py --data ROOT/data ROOT-2", None),
+    ],
+)
+def test_a_script_that_leads_back_to_the_project_is_warned_of_once_the_project_has_changed(tmp_path, line, cause):
+    commit(tmp_path, {"src/pkg.py": "", "go.sh": line.replace("ROOT", str(tmp_path)), ".gitignore": ".venv\n"})
+    installed = json.dumps({"url": tmp_path.as_uri(), "dir_info": {"editable": True}})
+    write(tmp_path, {".venv/lib/python3/site-packages/pkg-1.dist-info/direct_url.json": installed})
+    _, prepared = snapshot_of(tmp_path, "sh", "go.sh")
+    assert any(f"warning: go.sh {cause or ''}" in note for note in prepared.notes) == bool(cause)
+    assert check_code(prepared.record, "sh", os.environ).problem is None
+    write(tmp_path, {"src/pkg.py": "edited"})
+    problem = check_code(prepared.record, "sh", os.environ).problem
+    assert problem.endswith("have changed: src/pkg.py") if cause else problem is None
+
+
+def test_a_pruned_job_cannot_name_the_snapshot_of_another(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    snapshot = str(snapshot_of(tmp_path)[0])
+    record_job(snapshot, "j-mine")
+    assert clean_up([{"id": "j-other", "snapshot": snapshot}], free=True) == {snapshot: "it was made for another job"}
+    assert os.path.isdir(snapshot)
+    assert clean_up([{"id": "j-mine", "snapshot": snapshot}], free=True) == {snapshot: None}
+    assert not os.path.exists(snapshot)
+
+
 def imported(snapshot, prepared, *python):
     env = with_snapshot_variables(prepared.record.code, dict(prepared.variables))
     env.pop("VIRTUAL_ENV", None)
@@ -145,6 +190,7 @@ def test_an_editable_install_is_imported_from_the_snapshot_and_stays_as_it_is(tm
     else:
         subprocess.run([uv, "sync", "-q", "--python", sys.executable], cwd=tmp_path, check=True)
     snapshot, prepared = snapshot_of(tmp_path)
+    assert "replaces PYTHONPATH" in snapshot_of(tmp_path, "env", "PYTHONPATH=lib", "true")[1].notes[-1]
     write(tmp_path, {f"{package}/__init__.py": "NAME = 'the second'"})
     assert imported(snapshot, prepared, *([python] if installer == "pip" else [uv, "run", "python"])) == "first"
     assert subprocess.check_output([python, "-c", "import pkg; print(pkg.NAME)"], cwd="/") == b"the second\n"

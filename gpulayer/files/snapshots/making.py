@@ -21,10 +21,11 @@ from gpulayer.files.snapshots.manifest import (
 )
 from gpulayer.files.snapshots.plan import Plan
 from gpulayer.files.snapshots.python_hook import hook_source
-from gpulayer.model.jobs.code import RUNS_DIRECTORY
+from gpulayer.model.jobs.code import OWN_DIRECTORY, RUNS_DIRECTORY
 from gpulayer.system.files import O_NONBLOCK
 
 _PIECE_BYTES = 2**30
+_JOBS_PATH = f"{OWN_DIRECTORY}/jobs"
 
 
 def make_snapshot(root: str, name: str, plan: Plan, commit: str | None) -> tuple[str, Manifest]:
@@ -59,6 +60,18 @@ def repeat_snapshot(root: str, name: str, earlier: str, commit: str | None) -> s
 def is_snapshot(directory: str) -> bool:
     is_in_place = os.path.dirname(directory).endswith(f"/{RUNS_DIRECTORY}") and not os.path.islink(directory)
     return is_in_place and os.path.isfile(f"{directory}/{MANIFEST_PATH}")
+
+
+def record_job(directory: str, job_id: str) -> None:
+    """Record that the snapshot's own user has submitted this job to it. Anybody's job can name a directory."""
+    with open(f"{directory}/{_JOBS_PATH}", "a") as file:
+        print(job_id, file=file)
+
+
+def recorded_jobs(directory: str) -> list[str]:
+    with suppress(FileNotFoundError), open(f"{directory}/{_JOBS_PATH}", errors="replace") as file:
+        return file.read().split()
+    return []
 
 
 def remove_snapshot(directory: str) -> None:

@@ -23,6 +23,8 @@ class Manifest(NamedTuple):
     """The target of each link."""
     outputs: list[str]
     """The patterns for the names of directories of outputs."""
+    way_back: str | None = None
+    """Why the command may use the project's own code nevertheless."""
 
 
 def stamp_of(found: os.stat_result) -> str:
@@ -36,7 +38,11 @@ def read_manifest(snapshot: str) -> Manifest:
         with open(path, "rb") as file:
             content = json.load(file)
         return Manifest(
-            list(content["directories"]), dict(content["files"]), dict(content["links"]), list(content["outputs"])
+            directories=list(content["directories"]),
+            files=dict(content["files"]),
+            links=dict(content["links"]),
+            outputs=list(content["outputs"]),
+            way_back=content.get("way_back"),
         )
     except (ValueError, LookupError, TypeError):
         raise OSError(0, "the file is damaged", path) from None

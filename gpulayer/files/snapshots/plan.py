@@ -16,6 +16,7 @@ import os
 import stat
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from itertools import islice
 
 from gpulayer.files.environments import is_environment
 from gpulayer.files.git_tree import tracked_paths
@@ -30,6 +31,7 @@ from gpulayer.model.units import format_bytes
 LARGE_BYTES = 16 * 2**20
 COPIED_BYTES_MAX = 2**30
 ENTRIES_MAX = 100_000
+_PACKAGE_ENTRIES_MAX = 1000
 # Python would take the bytecode of another version of a file with the same size and second.
 _NEVER_TAKEN = frozenset(
     (
@@ -68,6 +70,16 @@ def plan_of(root: str, outputs: tuple[str, ...], named: Collection[str], checkpo
     return planner.plan
 
 
+def _is_package_of_code(directory: str) -> bool:
+    """A package such as data/ may also hold a data set, to which jobs add their caches. That one stays shared."""
+    if not os.path.exists(f"{directory}/__init__.py"):
+        return False
+    with os.scandir(directory) as listing:
+        entries = list(islice(listing, _PACKAGE_ENTRIES_MAX + 1))
+    source_count = sum(is_source(entry.name) for entry in entries)
+    return len(entries) <= _PACKAGE_ENTRIES_MAX and 2 * source_count >= sum(entry.is_file() for entry in entries)
+
+
 class _Planner:
     def __init__(self, root: str, outputs: tuple[str, ...], checkpoint: str | None) -> None:
         self.plan = Plan(outputs)
@@ -98,9 +110,9 @@ class _Planner:
                     self._leave_out(path, entry.is_dir())
                     if entry.is_dir() and not is_below_output:
                         self.plan.directories.append(path)  # a program may expect it to exist
-                elif is_directory and (is_excluded or self._must_stay(entry.path)):
+                elif is_directory and self._is_shared(entry.path, is_excluded):
                     self._share(path, is_directory)
-                elif is_excluded and not is_source(path):  # a linked script would import the project's live modules
+                elif is_excluded and not is_directory and not is_source(path):  # a linked script imports live modules
                     self._share(path, entry.is_dir())
                 elif is_directory:
                     self.plan.directories.append(path)
@@ -132,8 +144,10 @@ class _Planner:
             return False
         return is_excluded or not os.path.exists(f"{self._root}/{path}/__init__.py")
 
-    def _must_stay(self, directory: str) -> bool:
-        return is_environment(directory) or not os.access(directory, os.R_OK | os.X_OK)
+    def _is_shared(self, directory: str, is_excluded: bool) -> bool:
+        if is_environment(directory) or not os.access(directory, os.R_OK | os.X_OK):
+            return True
+        return is_excluded and not _is_package_of_code(directory)
 
     def _take_file(self, path: str, *, is_output: bool) -> None:
         whole_path = f"{self._root}/{path}"

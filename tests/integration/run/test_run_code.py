@@ -161,6 +161,16 @@ def test_a_snapshot_stays_while_a_job_that_it_has_started_is_listed(project, fir
 
 
 @pytest.mark.full
+def test_a_rerun_says_that_it_follows_a_later_training(project, first_commit):
+    train = project.queue("--name", "first", "--snapshot", "true")
+    score = project.queue("--after", train, "true")
+    ended(project, score)
+    assert "later runs" not in project.cli("job", "rerun", score)[2]
+    later = project.cli("job", "rerun", "--detach", train)[1].decode().strip()
+    assert f"the earlier job followed: {later}\n" in project.cli("job", "rerun", score)[2]
+
+
+@pytest.mark.full
 def test_a_refused_submit_leaves_no_snapshot(project, first_commit):
     assert project.run("--snapshot", "--after", "nothing", "true")[0] == 125
     assert [each for each in (project.directory / ".gpulayer/runs").iterdir() if each.is_dir()] == []

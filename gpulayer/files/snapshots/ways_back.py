@@ -1,0 +1,75 @@
+"""Notice a shell script that may lead a job from its snapshot back to the project's own code.
+
+A script is copied as it is. It may name the project by its absolute path, or replace PYTHONPATH, which loses the hook
+that redirects an editable install. That is a guess from its text, so it only ever causes a warning.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from urllib.parse import unquote
+
+from gpulayer.files.snapshots.manifest import Manifest
+from gpulayer.model.jobs.code import is_source
+
+_READ_BYTES_MAX = 256 * 1024
+_REPLACES_PYTHONPATH = re.compile(r"\bunset PYTHONPATH\b|\bPYTHONPATH=(?!\S*\$\{?PYTHONPATH)")
+_PATH_IN_PROJECT = r"""(/[^\s'":;&|<>()]*)?(?![^\s'":;&|<>()])"""
+
+
+def way_back(
+    root: str, manifest: Manifest, argv: Sequence[str], named: Sequence[str], environments: Sequence[str]
+) -> str | None:
+    """Return the first cause. `named` are the files of the command line, relative to the project."""
+    scripts = {path: _shell_commands(f"{root}/{path}") for path in named if path in manifest.files}
+    for name, text in scripts.items():
+        if _names_code(text, root, manifest):
+            return f"{name} names the project's own directory"
+    for name, text in {"the command": " ".join(argv), **scripts}.items():
+        if _REPLACES_PYTHONPATH.search(text) and _is_installed_editable(root, environments):
+            return f"{name} replaces PYTHONPATH, which makes an editable install lead to the project"
+    return None
+
+
+def environments_of(root: str, variables: Mapping[str, str]) -> list[str]:
+    """Return the Python environments that a script is likely to use."""
+    active = [variables[name] for name in ("VIRTUAL_ENV", "CONDA_PREFIX") if name in variables]
+    return [*active, f"{root}/.venv", f"{root}/venv", os.path.expanduser("~/.local")]
+
+
+def _shell_commands(path: str) -> str:
+    """Return a shell script without its comments, or nothing for any other file."""
+    try:
+        with open(path, "rb") as file:
+            lines = os.fsdecode(file.read(_READ_BYTES_MAX)).splitlines() or [""]
+    except OSError:
+        return ""
+    is_script = path.endswith((".sh", ".bash")) or re.match(r"#!.*sh\b", lines[0])
+    return "\n".join(line for line in lines if not line.lstrip().startswith("#")) if is_script else ""
+
+
+def _names_code(text: str, root: str, manifest: Manifest) -> bool:
+    """A path to the project's data or outputs is harmless."""
+    for inside in re.findall(re.escape(root) + _PATH_IN_PROJECT, text):
+        prefix = f"{inside.rstrip('/')}/"
+        if any(is_source(path) and f"/{path}/".startswith(prefix) for path in manifest.files):
+            return True
+    return False
+
+
+def _is_installed_editable(root: str, environments: Sequence[str]) -> bool:
+    return any(f"{source}/".startswith(f"{root}/") for each in environments for source in _editable_sources(each))
+
+
+def _editable_sources(environment: str) -> Iterator[str]:
+    """Installers record these in the format of PEP 610."""
+    for path in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/direct_url.json"):
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError), open(path, "rb") as file:
+            record = json.loads(file.read(_READ_BYTES_MAX))
+            if record["dir_info"]["editable"]:
+                yield os.path.realpath(unquote(record["url"].removeprefix("file://")))
