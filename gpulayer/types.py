@@ -20,6 +20,7 @@ from gpulayer.wire.api.jobs import (
     CheckStatusJson,
     DrainingInstance,
     ExitJson,
+    GotRevisionJson,
     HeldDevice,
     InterruptionJson,
     JobCode,
@@ -30,6 +31,7 @@ from gpulayer.wire.api.jobs import (
     JobJson,
     JobOrigin,
     JobStatusJson,
+    MissingUpdateJson,
     Named,
     OverlapJson,
     ReasonJson,
@@ -47,6 +49,7 @@ from gpulayer.wire.api.jobs import (
     UseJson,
     WakeJson,
     WarningJson,
+    WeightSourceJson,
 )
 from gpulayer.wire.api.limits import LimitsJson
 from gpulayer.wire.api.node_types import (
@@ -151,6 +154,7 @@ from gpulayer.wire.api.responses.inference import (
     TokenUsageJson,
 )
 from gpulayer.wire.api.responses.job_actions import (
+    AcceptedWeightsJson,
     CancelledJson,
     HeldJson,
     JobsJson,
@@ -182,6 +186,7 @@ from gpulayer.wire.backup_archive import BackupPiece, BackupSummary
 
 __all__ = [
     "AcceleratorFields",
+    "AcceptedWeightsJson",
     "AllowanceJson",
     "Alternative",
     "AppliedJson",
@@ -225,6 +230,7 @@ __all__ = [
     "ExplanationJson",
     "FitsJson",
     "GossipKey",
+    "GotRevisionJson",
     "GpuCount",
     "GpuSeries",
     "GpuUseJson",
@@ -257,6 +263,7 @@ __all__ = [
     "LogState",
     "LoggedError",
     "MissingTasks",
+    "MissingUpdateJson",
     "ModelCapacity",
     "ModelPlanJson",
     "MovedJson",
@@ -354,6 +361,7 @@ __all__ = [
     "VersionGroup",
     "WakeJson",
     "WarningJson",
+    "WeightSourceJson",
     "WeightTransfer",
     "WeightsJson",
 ]

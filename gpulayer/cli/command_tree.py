@@ -70,6 +70,7 @@ GROUPS = {
         "Manage the weights that nodes store.",
         {
             "list": ("models:model_list", "List the weights, with their nodes and jobs."),
+            "accept": ("models:model_accept", "Keep a model's old weights after a failed training."),
             "pull": ("models:model_pull", "Fetch weights to nodes ahead of time."),
             "remove": ("models:model_remove", "Delete weights from every node."),
         },

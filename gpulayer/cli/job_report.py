@@ -14,6 +14,7 @@ from gpulayer.cli.left_files import left_files_lines
 from gpulayer.cli.outlook import job_names, outlook_lines, start_by_text
 from gpulayer.cli.render import ago, exit_text, job_state, pairs, print_line, reason_code, reason_text, utc
 from gpulayer.cli.set_aside import set_aside_lines
+from gpulayer.cli.weight_sources import source_lines, used_model_lines
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.units import counted, format_bytes, format_duration
 
@@ -144,11 +145,14 @@ def _other_attempts_lines(found: JobStatusJson) -> Iterable[str]:
 def _print_serving(found: JobStatusJson, addresses: Sequence[str]) -> None:
     if gateway := found.get("gateway"):
         print_line(f"gateway: {_gateway_text(gateway)}")
-    for line in addresses:
+    for line in (*addresses, *source_lines(found)):
         print_line(line)
     if (pending := found.get("pending_weights")) and reason_text(pending) != reason_text(found["reason"]):
         print_line(f"next revision: {reason_text(pending)}")
-    if dropped := found.get("dropped_update"):
+    if missing := found.get("missing_update"):  # absent before 0.7.0
+        print_line(f"update missing: it has its old weights, because {missing['reason']['text']}")
+        print_line(f"  hint: {missing['reason']['hint']}")
+    elif dropped := found.get("dropped_update"):
         print_line(f"update dropped: {reason_text(dropped)}")
     if back := found["rolled_back"]:
         print_line(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
@@ -157,9 +161,9 @@ def _print_serving(found: JobStatusJson, addresses: Sequence[str]) -> None:
 
 
 def _print_scheduling(found: JobStatusJson) -> None:
-    if models := found.get("uses"):  # absent before 0.6.0, like the next
-        print_line("uses: " + ", ".join(f"{model['name']} (revision {model['revision']})" for model in models))
-    if users := found.get("kept_for"):
+    for line in used_model_lines(found):
+        print_line(line)
+    if users := found.get("kept_for"):  # absent before 0.6.0
         print_line(f"kept loaded for: {job_names(users)}")
     if "outlook" in found:
         print_outlook(found["outlook"], found["state"])

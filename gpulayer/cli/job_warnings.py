@@ -13,7 +13,7 @@ def warning_lines(status: JobStatusJson) -> Iterator[str]:
     has_several = bool(status.get("tasks")) or len(status["replicas"]) > 1
     noun = "tasks" if status.get("tasks") else "replicas"
     for warning in status.get("warnings", ()):  # absent before 0.7.0, like the next
-        which = f" ({noun} {warning['replicas']})" if has_several else ""
+        which = f" ({noun} {warning['replicas']})" if has_several and warning["replicas"] else ""
         yield f"warning: {warning['text']}{which}"
     for overlap in status.get("overlaps", ()):
         yield f"warning: {overlap['text']}"

@@ -24,6 +24,7 @@ from weakref import WeakSet
 import anyio
 import anyio.from_thread
 import anyio.to_thread
+from msgspec.structs import replace
 
 from gpulayer.client import (
     admin_calls,
@@ -229,7 +230,7 @@ class Client:
         With `begin`, such as "22:00" or "+2h", the job stays out of the queue until then.
         """
         if isinstance(request, ModelRequest):
-            plan = await self.plan_model(request)
+            plan = await self.plan_model(replace(request, will_submit=True))
             request = request.job(plan)
             if service := plan.get("service"):
                 job = Job(self, service["id"], service["name"])
@@ -389,6 +390,7 @@ class Job:
     logs = _stream(job_calls.logs)
     restart = _method(job_calls.restart)
     hold = _method(job_calls.hold)
+    accept_weights = _method(job_calls.accept_weights)
     move = _method(job_calls.move)
     release = _method(job_calls.release)
     keep = _method(job_calls.keep)

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.endpoints import ReadyEndpoint, UrlJson
     from gpulayer.wire.api.responses.explain import ExplanationJson
     from gpulayer.wire.api.responses.job_actions import (
+        AcceptedWeightsJson,
         CancelledJson,
         HeldJson,
         KeptJson,
@@ -346,6 +347,11 @@ def update(
     local = local_among(request.spec.requirements.weights if request else changed.get("weights") or ())
     path = f"{job_path(self.id)}/update"
     return Call(method="POST", path=path, body=body, read=document, bundle=bundle, local_weights=local)
+
+
+def accept_weights(self: Handle) -> Call[AcceptedWeightsJson]:
+    """Let a model keep its old weights after a failed training, so that jobs can use it again without a warning."""
+    return post(f"{job_path(self.id)}/accept-weights", {})
 
 
 def rollback(

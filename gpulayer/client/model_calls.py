@@ -36,6 +36,8 @@ class ModelRequest(Struct, frozen=True, kw_only=True):
     """Of POST /v1/model-plans."""
     bundle: str | None = None
     """The absolute path of the directory to ship."""
+    will_submit: bool = False
+    """The plan is carried out next, so the cluster can record that its training has failed."""
 
     def __repr__(self) -> str:
         # Omit the options, whose environment may hold secrets.
@@ -223,11 +225,13 @@ def _families(name: str) -> list[Any]:
 
 def plan_model(self: object, request: ModelRequest) -> Call[ModelPlanJson]:
     """Return the `spec` of the job that would serve a model, with an `explanation` and `notes`. Nothing is changed."""
+    from gpulayer.model.trees.job_paths import WILL_SUBMIT_HEADER
 
     def read(response: Any) -> Any:
         return document(response) | {"spec": response["spec"] | response.get("spec_additions", {})}
 
-    return Call(method="POST", path="/v1/model-plans", body=request.body, read=read)
+    headers = {WILL_SUBMIT_HEADER: "1"} if request.will_submit else {}
+    return Call(method="POST", path="/v1/model-plans", body=request.body, headers=headers, read=read)
 
 
 def job_of_model(text: str) -> Call[str]:

@@ -230,6 +230,7 @@ HISTORY = """
 0.7.0 GET /v1/jobs/*/directories
 0.7.0 GET /v1/jobs/*/new-files ?replica
 0.7.0 JOB * stateful
+0.7.0 POST /v1/jobs/*/accept-weights
 0.7.0 POST /v1/jobs/*/directories/discard attempt replica
 0.7.0 POST /v1/jobs/*/directories/restore attempt replica
 0.7.0 POST /v1/jobs/*/move empty node replica

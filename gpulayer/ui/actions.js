@@ -76,6 +76,18 @@ export const rollBack = (job, to) => ({
   result: (response) => `Rolling ${job.name} back, as revision ${response.revision}`,
 });
 
+export const acceptWeights = (job) => ({
+  label: "Keep the old weights",
+  role: "submit",
+  job,
+  title: `Keep the old weights of ${job.name}?`,
+  text: "Jobs can then use it again without a warning, and a rerun of its training no longer updates it.",
+  command: () => ["model", "accept", job.name],
+  path: jobPath(job.id, "/accept-weights"),
+  body: () => ({}),
+  result: (response) => `${job.name} keeps revision ${response.revision}`,
+});
+
 export const cancel = (job) => ({
   label: "Cancel job",
   role: "submit",

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 from contextlib import closing
 from pathlib import Path
@@ -81,6 +82,86 @@ def serve(caller, *arguments):
 
 def wait_serving(node, revision):
     node.wait_job("tuned", lambda job: (job["revision"], job["state"]) == (revision, "running"))
+
+
+def score(node):
+    """Return the job's id, and the files of the model that has answered it."""
+    url = "os.environ['OPENAI_BASE_URL'].replace('/v1', '/s/tuned/version')"
+    fetch = f"import os, urllib.request; print(urllib.request.urlopen({url}).read())"
+    done = node.cli("submit", "--name", "score", "--uses", "tuned", "--", *PYTHON, "-c", fetch)
+    assert done.returncode == 0, done.stderr
+    return node.job("score")["id"], done.stdout
+
+
+def hinted(text, command):
+    return re.search(f"gpulayer ({command} [^`]*)`", text)[1].split()
+
+
+def test_the_hints_after_a_failed_training_lead_to_a_score_of_the_new_weights(node, tmp_path):
+    training(node, tmp_path / "1", chat_model())()
+    serve(node, "train:out")
+    training(node, tmp_path / "2", chat_model() | {"vocab.txt": b"v"})(3)
+    late = node.cli("serve", "--detach", "--name", "tuned", "--public", "train:out")
+    assert (late.returncode, "stays at revision 1, because train failed" in late.stderr) == (5, True), late.stderr
+    assert "update missing: it has its old weights, because train failed" in node.cli("job", "status", "tuned").stdout
+    refused = node.cli("submit", "--uses", "tuned", "--", "true")
+    assert (refused.returncode, "gpulayer model accept tuned" in refused.stderr) == (125, True), refused.stderr
+
+    (tmp_path / "2/code").write_text("0")
+    rerun = node.cli(*hinted(refused.stderr, "job rerun"), "--detach")
+    assert "tuned gets the weights of this run" in rerun.stderr
+    job, files = score(node)
+    assert "vocab.txt" in files
+    source = f"from train:out ({rerun.stdout.strip()})"
+    assert f"uses: tuned, revision 2 {source}\n" in node.cli("job", "status", job).stdout
+    for view in (("job", "status", "tuned"), ("job", "history", "tuned"), ("model", "list")):
+        assert source in node.cli(*view).stdout
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_early", [True, False])
+def test_a_rerun_starts_a_model_that_has_never_run_and_a_namesake_does_not(node, tmp_path, is_early):
+    end = training(node, tmp_path / "1", chat_model() | {"vocab.txt": b"v"})
+    first = node.job("train")["id"]
+    if is_early:
+        serve(node, "--detach", "train:out")
+    end(3)
+    if not is_early:
+        with pytest.raises(gl.Refused, match="tuned never started, because train failed"):
+            node.client().submit(gl.model("train:out", name="tuned", public=True))
+    assert node.wait_ended("tuned")["state"] == "failed"
+    training(node, tmp_path / "2", chat_model())()
+    refused = node.cli("submit", "--uses", "tuned", "--", "true").stderr
+    assert hinted(refused, "job rerun") == ["job", "rerun", first]
+    assert node.cli("job", "rerun", first).returncode == 3
+    (tmp_path / "1/code").write_text("0")
+    assert node.cli("job", "rerun", first).returncode == 0
+    assert "vocab.txt" in score(node)[1]
+
+
+@pytest.mark.full
+def test_a_dry_run_records_nothing_and_old_weights_can_be_accepted_or_served_again(node, tmp_path):
+    training(node, tmp_path / "1", chat_model())()
+    good = node.job("train")["id"]
+    serve(node, "train:out")
+    training(node, tmp_path / "2", chat_model())(3)
+    command = ("serve", "--name", "tuned", "--public", "train:out")
+    assert (node.cli(*command, "--dry-run").returncode, node.job("tuned")["missing_update"]) == (5, None)
+    for way_on in (("model", "accept", "tuned"), (*command[:-1], f"{good}:out")):
+        assert node.cli(*command).returncode == 5
+        assert node.cli("job", "update", "tuned", "--priority", "1").returncode == 0
+        assert node.job("tuned")["missing_update"] is not None
+        assert node.cli(*way_on).returncode == 0
+        status = node.job(score(node)[0])
+        assert (status["warnings"], status["uses"][0]["got"][0]["weight_sources"][0]["job"]) == ([], good)
+
+
+@pytest.mark.full
+def test_one_good_task_of_a_failed_sweep_is_served(node, tmp_path):
+    script = f"cp -r {written(tmp_path / 'out', chat_model())} .; test $GPULAYER_INDEX = 1"
+    node.wait_ended(node.batch(sh(script), name="lr", completions=2, parallelism=2))
+    assert "weights: from lr.1:out" in serve(node, "lr.1:out")
+    assert "lr.0 failed" in node.cli("serve", "--name", "tuned", "--public", "lr.0:out").stderr
 
 
 def test_a_model_waits_for_its_training_and_is_replaced_only_by_one_that_succeeds(node, tmp_path):
@@ -355,7 +436,7 @@ def test_a_job_need_not_fit_beside_the_revision_that_is_being_replaced(node, tmp
 
 
 @pytest.mark.full
-def test_a_failed_training_ends_the_waiting_evaluation_and_warns_a_later_one(node, tmp_path):
+def test_a_failed_training_ends_the_waiting_evaluation_and_refuses_a_later_one(node, tmp_path):
     training(node, tmp_path / "1", chat_model())()
     serve(node, "train:out")
     end = training(node, tmp_path / "2", chat_model())
@@ -363,8 +444,14 @@ def test_a_failed_training_ends_the_waiting_evaluation_and_warns_a_later_one(nod
     assert "warning" not in evaluate(node, "--detach")
     end(3)
     assert "train failed" in node.wait_ended("score")["reason"]["text"]
+    assert "still has its old weights" in node.cli("job", "rerun", "score").stderr
+    training(node, tmp_path / "3", chat_model())
+    serve(node, "--detach", "train:out")
+    node.cli("job", "cancel", "train")
+    node.wait_job("tuned", lambda job: job["missing_update"])
     for options in ((), ("--detach",)):
         assert "warning: score uses the old weights of tuned" in evaluate(node, *options)
+    assert [each["code"] for each in node.wait_ended("score")["warnings"]] == ["old_weights"]
 
 
 @pytest.mark.full

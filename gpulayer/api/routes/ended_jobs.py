@@ -21,21 +21,22 @@ from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle, with_model_rights
 from gpulayer.core.cluster import resumption
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
+from gpulayer.core.cluster.renewed_updates import placeholders_to_submit, waiting_for
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
 from gpulayer.core.leader.forgetting import FORGET_BATCH
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.dependencies import spec_of_rerun
 from gpulayer.core.views.needed_files import needed_files
-from gpulayer.core.views.resolve import resolve_job
+from gpulayer.core.views.resolve import dependencies_of_rerun, resolve_job
 from gpulayer.core.views.shared_files import shared_files
 from gpulayer.core.views.snapshots import snapshots_in_use, with_earlier_snapshots
 from gpulayer.model import ranges
 from gpulayer.model.access.owners import OWNER_PATTERN
-from gpulayer.model.errors import Refused
+from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId
 from gpulayer.model.jobs.declarations import RERUN_OPTIONS
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 from gpulayer.model.trees.bundle import Digest
 from gpulayer.model.units import DURATION_MAX
@@ -131,6 +132,8 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
     spec = with_model_rights(spec, caller_of_request(request), owner, job.spec)
     spec = with_checked_models(state, spec, owner)
     command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
+    if state.feature_level >= level_of("SubmitJob.rerun_of"):
+        command = replace(command, rerun_of=job.id)
     if body.resume:
         # The name stays, so that one job at a time resumes a checkpoint, and finds it at the same path.
         command = replace(command, name_is_derived=False)
@@ -144,7 +147,31 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         # A node that has asked the leader just before the commit has released its checkpoint again.
         with suppress(Refused):  # the new job reports that itself
             await retain_checkpoints(node, job)
-    return {**document, "rerun_of": job.id, "tasks": ranges.count(indices or spec.task_indices) or None}
+    task_count = ranges.count(indices or spec.task_indices) or None
+    return {**document, "rerun_of": job.id, "tasks": task_count, "awaited_by": await _renewed(node, command.job)}
+
+
+async def _renewed(node: NodeFacade, id: JobId) -> list[str]:
+    """Submit the models again that have never started for want of an earlier run's files. Return all that wait now."""
+    job = node.cluster.state.jobs.get(id)
+    if job is None or job.first_run is None or job.stopping is not None:
+        return []
+    for placeholder, spec in placeholders_to_submit(node.cluster.state, job):
+        # The rerun stands in any case. Without its model, `--uses` is refused, so nobody gets a wrong result.
+        with suppress(GpulayerError):
+            following = _following(node, placeholder, spec)
+            await commit_job(
+                node, SubmitJob(job=new_job_id(), spec=following, owner=job.owner, rerun_of=placeholder.id)
+            )
+    return [model.name for model in waiting_for(node.cluster.state, job)]
+
+
+def _following(node: NodeFacade, placeholder: Job, spec: JobSpec) -> JobSpec:
+    """Return the specification with the latest run of each job in its `--after`."""
+    state = node.cluster.state
+    after = dependencies_of_rerun(state, placeholder, spec.after, placeholder.owner)
+    after_any = dependencies_of_rerun(state, placeholder, spec.after_any, placeholder.owner)
+    return replace(spec, after=after, after_any=after_any)
 
 
 def _with_resources(spec: JobSpec, resources: dict[str, Any]) -> JobSpec:

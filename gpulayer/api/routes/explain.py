@@ -14,6 +14,7 @@ from gpulayer.api.http.request_context import body_of, caller_of_request, node_o
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.core.cluster.applied import Rejected, error_of
+from gpulayer.core.cluster.missing_updates import refusal_of_use
 from gpulayer.core.cluster.model_access import open_models, with_used_models
 from gpulayer.core.cluster.submission import new_job, obstacle_to_wait
 from gpulayer.core.placement.allowed_nodes import sized_for_limit
@@ -73,7 +74,7 @@ def require_pinned_node(state: ClusterState, spec: JobSpec) -> None:
         raise NotFound(f"cannot pin the job to {unknown}: no node has that name", hint=hint)
 
 
-def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
+def resolved(state: ClusterState, spec: JobSpec, owner: str, *, may_have_failed: bool = False) -> JobSpec:
     """Return a new job's specification with ids in `after`. Raises an error if a node or a job is missing."""
     require_pinned_node(state, spec)
     if spec.nodes is not None and spec.nodes > len(state.nodes):
@@ -82,7 +83,7 @@ def resolved(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
         raise Refused(message, hint=f"use at most {len(state.nodes)}, or join more nodes", field="nodes")
     spec = with_gpu_models(state, spec)
     spec = sized_for_limit(state, spec, owner)
-    spec = resolve_sources(state, spec, owner)
+    spec = resolve_sources(state, spec, owner, may_have_failed=may_have_failed)
     if not spec.dependencies:
         return spec
     try:
@@ -100,6 +101,8 @@ def with_checked_models(state: ClusterState, spec: JobSpec, owner: str) -> JobSp
         return spec
     if isinstance(found := with_used_models(state, owner, spec), Rejected):
         raise error_of(found)
+    if (refusal := refusal_of_use(state, owner, found)) is not None:
+        raise error_of(refusal)
     if (obstacle := obstacle_to_use(state, _as_submitted(state, found, owner))) is not None:
         raise Refused(f"uses: {obstacle.text}", hint=obstacle.hint, field="uses")
     return found

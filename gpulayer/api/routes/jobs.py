@@ -32,6 +32,7 @@ from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.remote.weight_sets import with_pinned_weights
 from gpulayer.api.routes.explain import dry_run, resolved, with_checked_models
+from gpulayer.api.routes.missing_updates import refuse_if_failed
 from gpulayer.api.routes.queue_limit import propose_submit
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user, with_model_rights
@@ -48,6 +49,7 @@ from gpulayer.core.views.outlook import with_outlook
 from gpulayer.core.views.resolve import check_replica, newest_named, resolve_job, resolve_job_or_replica
 from gpulayer.core.views.snapshots import with_earlier_snapshots
 from gpulayer.core.views.status_types import JobView, ReplicaView
+from gpulayer.core.weights.job_sources import records_failure
 from gpulayer.model import ids
 from gpulayer.model.access.owners import OWNER_PATTERN
 from gpulayer.model.errors import InvalidRequest, Refused
@@ -196,8 +198,9 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
     if caller.job is not None:
         parent = node.cluster.state.jobs[caller.job.replica.job]
         spec = as_submitted_by(parent.spec, spec, has_account=caller.job_has_account)
+    may_have_failed = not query.dry_run and records_failure(node.cluster.state, spec)
     if query.dry_run or key not in node.cluster.state.answers:
-        spec = resolved(node.cluster.state, spec, caller.name)
+        spec = resolved(node.cluster.state, spec, caller.name, may_have_failed=may_have_failed)
         spec = with_earlier_snapshots(node.cluster.state, spec)
         spec = with_checked_models(node.cluster.state, spec, caller.name)
         check_relayed_port(spec.expose_port, node.service_ports, node.cluster.state.feature_level)
@@ -225,6 +228,8 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
         begin_utc=query.begin_utc,
     )
     document = await commit_job(node, command)
+    if may_have_failed:
+        await refuse_if_failed(node, JobId(document["id"]), spec)
     return json_response(document, 200 if document["replayed"] else 201, {"Location": f"/v1/jobs/{document['id']}"})
 
 

@@ -49,7 +49,7 @@ from gpulayer.core.serving.model_job import TRUST_OPTION, name_for
 from gpulayer.core.serving.plan import ModelOrder, ModelPlan, plan_for
 from gpulayer.core.serving.suggestions import suggestions_for
 from gpulayer.core.views.open_replicas import notes_on_open_port
-from gpulayer.core.weights.job_sources import resolve_model, resolve_source
+from gpulayer.core.weights.job_sources import require_no_failed_source, resolve_model, resolve_source
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.access_options import kept_access
@@ -69,7 +69,7 @@ from gpulayer.model.serving.plan_record import (
 )
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
-from gpulayer.model.trees.job_paths import is_job_path
+from gpulayer.model.trees.job_paths import WILL_SUBMIT_HEADER, is_job_path
 from gpulayer.model.trees.weights import parse_reference
 from gpulayer.model.units import MILLI
 from gpulayer.wire.api.description import Owner
@@ -93,6 +93,12 @@ from gpulayer.wire.api.schema import doc
 ADAPTERS_MAX = 16
 # The keys of a plan's specification that are newer than release 0.3.0.
 _ADDED_KEYS = frozenset({"software", "cache"})
+_HEADERS = {
+    WILL_SUBMIT_HEADER: {
+        "type": "string",
+        "description": "If present, a failed JOB:PATH is refused only when the plan is carried out, which records it.",
+    }
+}
 
 
 class ModelPlanRequestBody(ModelSource, frozen=True):
@@ -132,7 +138,7 @@ class ModelPlanRequestBody(ModelSource, frozen=True):
         return found + [each for each in self.options.get("weights") or () if each.startswith("file://")]
 
 
-@operation("POST", "/v1/model-plans", role="submit", users="all", errors=(404, 409))
+@operation("POST", "/v1/model-plans", role="submit", users="all", headers=_HEADERS, errors=(404, 409))
 async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJson:
     """Choose an engine and GPUs for a model, and return the job to submit. Nothing is changed."""
     node = node_of(request)
@@ -147,7 +153,12 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
     if body.unset and not body.merge:
         raise InvalidRequest("unset: only a merge can remove a setting", hint="also set merge", field="unset")
     body = _with_job_ids(node.cluster.state, caller, body)
-    if any(is_job_path(source.model) for source in (body, *body.lora)):
+    has_job_paths = any(is_job_path(source.model) for source in (body, *body.lora))
+    # The submit or the update then refuses a failed training, once the model has recorded what its owner has asked for.
+    is_refused_later = has_job_paths and WILL_SUBMIT_HEADER in request.headers
+    if not is_refused_later:
+        require_no_failed_source(node.cluster.state, _references_in(body))
+    if has_job_paths:
         plan = await _plan_for_job_paths(node, caller, body)
     else:
         plan = await plan_request(node, caller, body, must_exist=caller != caller_of_request(request))
@@ -183,11 +194,14 @@ def _with_job_ids(state: ClusterState, caller: Caller, body: ModelPlanRequestBod
     return replace(body, model=model, lora=tuple(adapters), options=options)
 
 
+def _references_in(body: ModelPlanRequestBody) -> list[str]:
+    return [body.model, *(adapter.model for adapter in body.lora), *(body.options.get("weights") or ())]
+
+
 async def _plan_for_job_paths(node: NodeFacade, caller: Caller, body: ModelPlanRequestBody) -> ModelPlanJson:
     """Check what can be checked without the files, and return a placeholder."""
     state = node.cluster.state
-    references = [body.model, *(adapter.model for adapter in body.lora), *(body.options.get("weights") or ())]
-    awaited = tuple(filter(is_job_path, references))
+    awaited = tuple(filter(is_job_path, _references_in(body)))
     require_level(node, Requirements(weights=awaited), state.feature_level)
     given = given_in(body, caller)
     require_pinned_node(state, given)

@@ -153,6 +153,8 @@ def compared(
     changes, restarts = changes_between(job.spec, allowed, ships_bundle=ships_bundle)
     if job.pending is not None and not changes:
         changes = ["weights: no longer waiting for those of another job"]
+    if job.missing_update is not None:
+        changes = [*changes, f"the missing update is given up ({job.missing_update.reason.text})"]
     return {
         "id": job.id,
         "name": job.name,

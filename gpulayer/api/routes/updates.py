@@ -15,6 +15,7 @@ from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.weight_sets import with_pinned_weights
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.jobs import GIT_HEADERS, warning_of, with_git
+from gpulayer.api.routes.missing_updates import refuse_if_failed
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
@@ -22,7 +23,7 @@ from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.submission import BATCH_UPDATES
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.views.resolve import resolve_job
-from gpulayer.core.weights.job_sources import resolve_sources
+from gpulayer.core.weights.job_sources import records_failure, resolve_sources
 from gpulayer.core.weights.wants import live_specs
 from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.jobs.job import JobSpec
@@ -31,7 +32,7 @@ from gpulayer.model.state.cluster import Job, PastRevision
 from gpulayer.model.trees.job_paths import is_job_path
 from gpulayer.wire.api.fields import Json, merged
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
-from gpulayer.wire.api.jobs import image_digest, reason_to_json
+from gpulayer.wire.api.jobs import image_digest, reason_to_json, source_to_json
 from gpulayer.wire.api.responses.job_actions import ListedRevision, UpdatedJson
 from gpulayer.wire.api.updates import Pace, RollbackBody, UpdateBody
 
@@ -144,7 +145,8 @@ async def _updated(
     require_secrets(node, job.owner, spec)
     await check_bundle(request, spec)
     checked = {each for earlier in live_specs(job) for each in earlier.requirements.weights}
-    spec = resolve_sources(node.cluster.state, spec, job.owner)
+    may_have_failed = records_failure(node.cluster.state, spec, job)
+    spec = resolve_sources(node.cluster.state, spec, job.owner, may_have_failed=may_have_failed)
     checked.update(filter(is_job_path, spec.requirements.weights))
     spec = await with_pinned_weights(node, spec, job.owner, checked)
     if spec.expose_port != job.spec.expose_port:
@@ -168,6 +170,8 @@ async def _updated(
             is_patch=is_patch,
         )
     )
+    if may_have_failed:
+        await refuse_if_failed(node, job.id, spec)
     now = node.cluster.state.jobs.get(job.id, job)
     return {
         "id": job.id,
@@ -200,6 +204,7 @@ def _revision(job: Job, each: PastRevision, before: JobSpec | None) -> ListedRev
         # Scaling creates no revision, so the replica count is not listed as a change.
         "changed": _changed(replace(before, replicas=each.spec.replicas), each.spec) if before is not None else [],
         "image_digest": image_digest(each.spec),
+        "weight_sources": [source_to_json(source) for source in job.sources_of(each.number)],
         "specification": spec_to_json(each.spec) | {"revision": each.number},
     }
 

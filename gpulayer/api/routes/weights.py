@@ -22,6 +22,8 @@ from gpulayer.api.remote.weight_sets import ask, holders_of, needed_by, pinned_r
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.jobs.requirements import Requirements
+from gpulayer.model.jobs.weight_sources import WeightSource
+from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.model.trees.weights import (
     FILES_MAX,
@@ -37,7 +39,7 @@ from gpulayer.model.trees.weights import (
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.weights.uploads import manifest_of_upload
 from gpulayer.wire.api.fields import Json
-from gpulayer.wire.api.jobs import reason_to_json
+from gpulayer.wire.api.jobs import reason_to_json, source_to_json
 from gpulayer.wire.api.responses.bundles import ChunkJson
 from gpulayer.wire.api.responses.models import (
     PulledJson,
@@ -108,6 +110,13 @@ async def weights(request: Request) -> WeightListJson:
     return {"weights": await _listed(node_of(request), caller_of_request(request))}
 
 
+def _sources_by_upload(state: ClusterState, caller: Caller) -> dict[str, WeightSource]:
+    jobs = (job for job in state.jobs.values() if job.weight_sources)
+    visible = (job for job in jobs if caller.user is None or job.owner == caller.name)
+    oldest_first = sorted(visible, key=lambda job: job.revised_at_utc or job.submitted_at_utc)
+    return {source.weights: source for job in oldest_first for source in job.weight_sources}
+
+
 async def _listed(node: NodeFacade, caller: Caller) -> list[WeightsJson]:
     directory = node.weight_directory
     state = node.cluster.state
@@ -119,6 +128,7 @@ async def _listed(node: NodeFacade, caller: Caller) -> list[WeightsJson]:
     described = await _describe_held(node, holders)
     held = {each.reference for key, each in described.items() if key in holders}
     users = directory.users_of()
+    sources = _sources_by_upload(state, caller)
     listed = list[WeightsJson]()
     for reference in sorted({*held, *users, *directory.pulls}):
         is_private = not directory.is_public(reference)
@@ -143,6 +153,7 @@ async def _listed(node: NodeFacade, caller: Caller) -> list[WeightsJson]:
                 "nodes": sorted(state.nodes[id].name for id in holders.get(key_of(reference), ())),
                 "jobs": sorted(job.name for job in jobs),
                 "transfers": _transfers_of(node, reference),
+                "source": source_to_json(sources[reference]) if reference in sources else None,
             }
         )
     return listed

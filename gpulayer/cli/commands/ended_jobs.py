@@ -97,6 +97,8 @@ def job_rerun(
     )
     verb = "resuming" if resume else "rerunning"
     note(f"{verb} {what}; the earlier job remains available as {response['rerun_of']}")
+    for model in response.get("awaited_by", ()):  # absent before 0.7.0
+        note(f"{model} gets the weights of this run")
     if detach or json:
         print_json(response) if json else print_line(response["id"])
         if response["warning"]:

@@ -1,4 +1,4 @@
-"""gpulayer model list, pull and remove."""
+"""gpulayer model list, pull, remove and accept."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.errors import Interrupted
 from gpulayer.cli.help.declaration import Help
-from gpulayer.cli.options import Json
+from gpulayer.cli.options import JobName, Json
 from gpulayer.cli.progress_bar import ProgressBar
 from gpulayer.cli.render import Row, note, print_json, print_line, print_table
 from gpulayer.cli.upload_progress import UploadPrinter
@@ -44,7 +44,8 @@ def model_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
                 ",".join(each["nodes"]) or "-",
                 ",".join(each["jobs"]) or "-",
                 _progress(each)[1] if each["transfers"] else "-",
-            )
+            ),
+            notes=(f"from {source['text']}",) if (source := each.get("source")) else (),  # absent before 0.7.0
         )
         for each in found
     ]
@@ -99,6 +100,21 @@ def model_pull(
         print_json(pulled)
     else:
         print_line(pulled["reference"])
+
+
+@Help(examples={"Evaluate the old weights after all.": "gpulayer model accept tuned"})
+def model_accept(job: JobName, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Keep a model's old weights after a failed training.
+
+    Jobs can then use the model again without a warning, and a rerun of the training no longer updates it.
+    """
+    accepted = connection.client().job(job).accept_weights()
+    if json:
+        print_json(accepted)
+        return
+    sources = " and ".join(each["text"] for each in accepted["weight_sources"])
+    outcome = "keeps" if accepted["was_missing"] else "lacks no update; it has"
+    note(f"{accepted['name']} {outcome} revision {accepted['revision']}{sources and f', from {sources}'}")
 
 
 def _reference_of_model(client: Client, name: str) -> str:

@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
+from msgspec.structs import replace
 
 from gpulayer.cli.check_options import check_keys
 from gpulayer.cli.connection import LOCAL, Connection
@@ -163,7 +164,7 @@ def serve(
     client = connection.client()
     if dry_run:
         return _print_plan(_plan_of_dry_run(client, request, wait_seconds), json=json)
-    plan = planned(client, request, wait_seconds)
+    plan = planned(client, replace(request, will_submit=True), wait_seconds)
     _note_plan(plan)
     if plan.get("service"):
         on_cluster.warn_of_dropped(plan, source, owner)

@@ -36,7 +36,7 @@ from gpulayer.model.units import parse_duration
 
 if TYPE_CHECKING:
     from gpulayer.wire.api.jobs import JobStatusJson
-    from gpulayer.wire.api.responses.job_actions import UpdatedJson
+    from gpulayer.wire.api.responses.job_actions import ListedRevision, UpdatedJson
     from gpulayer.wire.api.responses.specification import Specification
 
 _OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable and key != "env_file")
@@ -362,11 +362,16 @@ def job_history(job: JobName, /, *, json: Json = False, connection: Connection =
                 ", ".join(each["changed"]) or "-",
                 each["reason"]["code"] if each["reason"] else "",
             ),
-            notes=(reason_sentence(each["reason"]),) if each["reason"] else (),
+            notes=_notes_of_revision(each),
         )
         for each in found
     ]
     print_table(("REVISION", "STATE", "AGE", "CHANGED", "REASON"), rows, names=("REVISION",))
+
+
+def _notes_of_revision(revision: "ListedRevision") -> tuple[str, ...]:
+    sources = (f"weights from {each['text']}" for each in revision.get("weight_sources", ()))  # absent before 0.7.0
+    return (*sources, reason_sentence(revision["reason"])) if revision["reason"] else tuple(sources)
 
 
 add_job_options(job_update, is_update=True)

@@ -27,6 +27,7 @@ from gpulayer.core.cluster import (
     eviction,
     feature_levels,
     gates,
+    got_revisions,
     groups,
     holds,
     host_stops,
@@ -41,6 +42,7 @@ from gpulayer.core.cluster import (
     lost_nodes,
     maintenance,
     making_room,
+    missing_updates,
     model_routes,
     moves,
     node_blocks,
@@ -97,6 +99,7 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
         events = tuple(event.made_by(entry.by, is_named=is_named) for event in events)
     after = policy.charged(stamped, applied.state)
     after = directories.recorded(stamped, after)
+    after = got_revisions.recorded(stamped, after)
     after = interruptions.recorded(after, events)
     after = left_files.recorded(stamped, after)  # after every rule that changes a replica's directory
     after = notifications.with_notices(stamped, after, events)
@@ -167,7 +170,7 @@ HANDLERS = dict(
         _handles(cmd.InstallKey, credentials.install_key),
         _handles(cmd.UseKey, credentials.use_key),
         _handles(cmd.RetireKey, credentials.retire_key),
-        _handles(cmd.SubmitJob, submission.submit_job),
+        _handles(cmd.SubmitJob, submission.submit_by_request),
         _handles(cmd.UpdateBatch, submission.update_batch),
         _handles(cmd.RequeueAttempts, requeues.requeue),
         _handles(cmd.EndBackoff, job_control.end_backoff),
@@ -182,6 +185,7 @@ HANDLERS = dict(
         _handles(cmd.StopReplica, scaling.stop_replica),
         _handles(cmd.UpdateJob, job_weights.update_job),
         _handles(cmd.SettleWeights, job_weights.settle_weights),
+        _handles(cmd.AcceptWeights, missing_updates.accept_weights),
         _handles(cmd.ReplaceReplicas, updates.replace_replicas),
         _handles(cmd.ReplaceEngine, updates.replace_engine),
         _handles(cmd.KeepEngine, updates.keep_engine),

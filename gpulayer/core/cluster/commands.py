@@ -26,6 +26,7 @@ from gpulayer.model.jobs.schedule import Schedule, Span
 from gpulayer.model.jobs.secret import Sealed
 from gpulayer.model.jobs.used_models import ModelPin, UseStage
 from gpulayer.model.jobs.warnings import WarningCode
+from gpulayer.model.jobs.weight_sources import WeightSource
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Shutdown
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.scheduling.autoscaling import Decision, Measurements, StartFailure, Surplus, Use
@@ -141,6 +142,7 @@ class SubmitJob(Struct, frozen=True, kw_only=True):
     """An ended job of the same owner, whose checkpoints the new job starts with."""
     without_copies: Ranges = ()
     """The replicas of that job whose checkpoint no longer has a copy."""
+    rerun_of: JobId | None = None
 
 
 class UpdateBatch(Struct, frozen=True, kw_only=True):
@@ -314,6 +316,14 @@ class SettleWeights(Struct, frozen=True, kw_only=True):
     revision: int
     reason: Reason
     spec: JobSpec | None = None
+    sources: tuple[WeightSource, ...] = ()
+    """Of the uploads in `spec`."""
+
+
+class AcceptWeights(Struct, frozen=True, kw_only=True):
+    """Let a model keep its old weights, although an update is missing."""
+
+    job: JobId
 
 
 class KeepEngine(Struct, frozen=True, kw_only=True):
@@ -1091,6 +1101,7 @@ Command: TypeAlias = (
     | RestartReplicas
     | HoldReplica
     | HoldJob
+    | AcceptWeights
     | ScaleJob
     | ParkJob
     | Autoscale

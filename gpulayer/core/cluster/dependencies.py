@@ -93,7 +93,7 @@ def pending_for(state: ClusterState, spec: JobSpec, revision: int) -> PendingWei
 def with_pending(state: ClusterState, job: Job, pending: PendingWeights | None) -> Job:
     """Replace a job's pending weights. A placeholder awaits their sources until it has the files."""
     earlier = job.pending.sources if job.pending else ()
-    job = replace(job, pending=pending, dropped_update=None)
+    job = replace(job, pending=pending, dropped_update=None, missing_update=None)
     if not job.is_placeholder:
         return job
     live = {id for id in (*job.spec.after, *job.spec.after_any) if id in state.jobs and state.jobs[JobId(id)].is_live}

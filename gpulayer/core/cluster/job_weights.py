@@ -4,6 +4,7 @@
     UpdateJob ──> pending, beside what serves ────── SettleWeights ──> the next revision, or dropped
 
 A job has at most one pending specification. No node is ever assigned one with a job:// reference.
+missing_updates.py has the state after a drop.
 """
 
 from __future__ import annotations
@@ -16,16 +17,19 @@ from gpulayer.core.cluster.commands import ParkJob, SettleWeights, UpdateJob
 from gpulayer.core.cluster.dependencies import earlier_users, pending_for, renumber_users, users_of, with_pending
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.instances import with_job, withdraw_all
+from gpulayer.core.cluster.missing_updates import after_drop, with_way_on
 from gpulayer.core.cluster.scaling import changeable, park_job, resized
 from gpulayer.core.cluster.secrets import pinned
 from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.cluster.termination import finish
 from gpulayer.core.cluster.used_models import fail_user
+from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.access_options import declared_after
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
-from gpulayer.model.jobs.pending_weights import sources_of
+from gpulayer.model.jobs.pending_weights import MissingUpdate, sources_of
 from gpulayer.model.jobs.replica import Outcome, Reason
+from gpulayer.model.jobs.weight_sources import WeightSource
 from gpulayer.model.scheduling.autoscaling import within_range
 from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import ClusterState, Job, Replica
@@ -41,12 +45,14 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     if isinstance(job, Rejected) or isinstance(updated.result, Rejected):
         return updated
     needs = command.spec.requirements
-    if job.pending is not None and command.is_patch and needs.weights == job.intended_spec.requirements.weights:
+    keeps_weights = command.is_patch and needs.weights == job.intended_spec.requirements.weights
+    if job.pending is not None and keeps_weights:
         return _patch(state, job, command, updated)
     if needs.has_job_paths:
         return _postpone(state, job, command)
     if job.pending is None:
-        return updated
+        missing = _missing_after_patch(job, command) if keeps_weights else None
+        return _with_missing_update(updated, job.id, missing)
     dropped = _drop(state, job, _SUPERSEDED)
     return _after(dropped, _give_spec(dropped.state, with_pending(state, job, None), command))
 
@@ -54,8 +60,7 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
 def _patch(state: ClusterState, job: Job, command: UpdateJob, updated: Applied) -> Applied:
     """Change single options now, and keep the pending specification from undoing that."""
     assert job.pending is not None
-    before = job.intended_spec
-    changed = [name for name, option in OPTIONS.items() if option.value_in(before) != option.value_in(command.spec)]
+    changed = _changed_options(job, command)
     if any(not OPTIONS[name].in_place for name in changed):
         message = f"{job.name} waits for weights from another job, so only options that need no restart can change"
         return rejected(state, "refused", message, "repeat the command that names those weights, with this option")
@@ -65,6 +70,28 @@ def _patch(state: ClusterState, job: Job, command: UpdateJob, updated: Applied) 
     assert job.pending is not None
     pending = replace(job.pending, patched=tuple(sorted({*job.pending.patched, *changed})), asked_at_index=state.index)
     return replace(updated, state=with_job(updated.state, replace(job, pending=pending)))
+
+
+def _changed_options(job: Job, command: UpdateJob) -> list[str]:
+    before = job.intended_spec
+    return [name for name, option in OPTIONS.items() if option.value_in(before) != option.value_in(command.spec)]
+
+
+def _missing_after_patch(job: Job, command: UpdateJob) -> MissingUpdate | None:
+    """A renewed update must not undo the patch."""
+    missing = job.missing_update
+    if missing is None or missing.pending is None:
+        return missing
+    patched = tuple(sorted({*missing.pending.patched, *_changed_options(job, command)}))
+    return replace(missing, pending=replace(missing.pending, patched=patched))
+
+
+def _with_missing_update(applied: Applied, id: JobId, missing: MissingUpdate | None) -> Applied:
+    job = applied.state.jobs[id]
+    if job.missing_update == missing:
+        return applied
+    dropped = job.dropped_update if missing else None
+    return replace(applied, state=with_job(applied.state, replace(job, missing_update=missing, dropped_update=dropped)))
 
 
 def _postpone(state: ClusterState, job: Job, command: UpdateJob) -> Applied:
@@ -95,7 +122,7 @@ def settle_weights(state: ClusterState, command: SettleWeights) -> Applied:
     if (job.pending.asked_at_index, job.revision) != (command.asked_at_index, command.revision):
         return rejected(state, "refused", f"{job.name} has been updated meanwhile")
     if command.spec is not None:
-        return _arrive(state, job, command.spec)
+        return _with_sources(_arrive(state, job, command.spec), job.id, command.sources)
     if command.reason.code == "dependency_failed":
         return _fail(state, job, command.reason)
     return finish(state, replace(job, pending=replace(job.pending, reason=command.reason)), ())
@@ -132,6 +159,19 @@ def _arrive(state: ClusterState, job: Job, spec: JobSpec) -> Applied:
     return applied
 
 
+def _with_sources(applied: Applied, id: JobId, arrived: tuple[WeightSource, ...]) -> Applied:
+    """Record the sources of the current revision, and forget those that no retained revision has."""
+    job = applied.state.jobs[id]
+    if not arrived or job.dropped_update is not None:
+        return applied
+    new = (replace(source, revision=job.revision) for source in arrived)
+    job = replace(job, weight_sources=(*job.weight_sources, *new))
+    revisions = (*(past.number for past in job.past), job.revision)
+    needed = {source for revision in revisions for source in job.sources_of(revision)}
+    kept = tuple(source for source in dict.fromkeys(reversed(job.weight_sources)) if source in needed)
+    return replace(applied, state=with_job(applied.state, replace(job, weight_sources=kept[::-1])))
+
+
 def _uploads_of(spec: JobSpec) -> set[str]:
     return {reference for reference in spec.requirements.weights if reference.startswith("upload://")}
 
@@ -159,17 +199,20 @@ def _first_size(spec: JobSpec) -> int:
 
 def _fail(state: ClusterState, job: Job, why: Reason) -> Applied:
     if not job.is_placeholder:
-        return _drop(state, job, why)
-    why = replace(why, text=f"never started, because {why.text}")
+        missing = after_drop(state, job, why)
+        if missing is None:
+            return _drop(state, job, why)
+        return _with_missing_update(_drop(state, job, missing.reason, "; then run `RERUN`"), job.id, missing)
+    why = replace(with_way_on(state, job, why), text=f"never started, because {why.text}")
     return finish(state, *withdraw_all(state, job, Outcome(result="failed", reason=why), why))
 
 
-def _drop(state: ClusterState, job: Job, why: Reason) -> Applied:
+def _drop(state: ClusterState, job: Job, why: Reason, hint_for_users: str = "") -> Applied:
     """Give up a pending revision, and end the jobs that were submitted for it."""
     text = f"the update of {job.name} was dropped, because {why.text}"
     event = event_of(state, "job.update_dropped", text, job=job.id)
     applied = finish(state, replace(job, pending=None, dropped_update=why), (event,))
-    return _fail_users(applied, _waiting_users(state, job), replace(why, text=text))
+    return _fail_users(applied, _waiting_users(state, job), replace(why, text=text, hint=why.hint + hint_for_users))
 
 
 def _fail_users(applied: Applied, users: list[Job], why: Reason) -> Applied:

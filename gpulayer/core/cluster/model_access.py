@@ -10,6 +10,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.features import level_of
 
 _NAMES_SHOWN = 8
 _JOBS_SHOWN = 20
@@ -25,7 +26,7 @@ def with_used_models(state: ClusterState, owner: str, spec: JobSpec) -> JobSpec 
     for name in spec.uses:
         model = _model_named(name, owner, models)
         if model is None:
-            return _not_found(name, owner, models)
+            return _not_found(state, name, owner, models)
         used.append(UsedModel(name=name, job=model.id, revision=model.newest_revision))
     return replace(spec, used_models=tuple(used))
 
@@ -45,8 +46,10 @@ def _model_named(name: str, owner: str, models: list[Job]) -> Job | None:
     return next(iter(with_id or own or matches), None)
 
 
-def _not_found(name: str, owner: str, models: list[Job]) -> Rejected:
+def _not_found(state: ClusterState, name: str, owner: str, models: list[Job]) -> Rejected:
     """The response is the same for a model that is closed to the owner."""
+    if (why := _failure_of_placeholder(state, name, owner)) is not None:
+        return Rejected(code="not_found", message=f"uses: {name} {why.text}", hint=why.hint, field="uses")
     hint = "serve it first, or ask its owner to share it; for a route, name one of its models"
     if models:
         hint += f"; available: {', '.join(sorted(model.name for model in models)[:_NAMES_SHOWN])}"
@@ -54,13 +57,28 @@ def _not_found(name: str, owner: str, models: list[Job]) -> Rejected:
     return Rejected(code="not_found", message=message, hint=hint, field="uses")
 
 
+def _failure_of_placeholder(state: ClusterState, name: str, owner: str) -> Reason | None:
+    if state.feature_level < level_of("Job.missing_update"):  # a schedule keeps the text of a refusal
+        return None
+    named = (job for job in state.jobs.values() if job.owner == owner and name in (job.name, *job.spec.models))
+    latest = max(named, key=lambda job: job.submitted_at_index, default=None)
+    if latest is None or latest.stopping is None or not latest.is_placeholder:
+        return None
+    return latest.stopping.reason if latest.stopping.reason.code == "dependency_failed" else None
+
+
 def old_weights_warning(state: ClusterState, owner: str, spec: JobSpec) -> Reason | None:
-    """Warn a new job if its owner's training has failed already, so that the job has no update to wait for."""
+    """Warn a new job if a training has failed already, so that the job has no update to wait for."""
     for used in spec.used_models:
         model = state.jobs.get(used.job)
-        if model is not None and model.owner == owner and (why := model.dropped_update):
+        if model is None:
+            continue
+        why = model.missing_update.reason if model.missing_update else None
+        if model.owner == owner:
+            why = why or model.dropped_update  # from before feature level 6
+        if why is not None:
             text = f"{spec.name} uses the old weights of {used.name}, whose update was dropped, because {why.text}"
-            return replace(why, text=text)
+            return replace(why, text=text, hint=why.hint if model.owner == owner else f"ask {model.owner} about it")
     return None
 
 

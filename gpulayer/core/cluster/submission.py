@@ -18,8 +18,10 @@ from gpulayer.core.cluster.dependencies import (
 )
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.keys import with_keys_bound
+from gpulayer.core.cluster.missing_updates import refusal_of_use, warnings_of_use
 from gpulayer.core.cluster.model_access import with_used_models
 from gpulayer.core.cluster.owner_limits import obstacle_to_queue, within_limits
+from gpulayer.core.cluster.renewed_updates import renewed
 from gpulayer.core.cluster.resumption import resumed
 from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
 from gpulayer.core.cluster.termination import after_end_of, finish
@@ -47,6 +49,14 @@ _SAVES_LEVEL = level_of("Job.save_seconds_max")
 _OUTAGES_LEVEL = level_of("Job.outlasts_outages")
 
 
+def submit_by_request(state: ClusterState, command: cmd.SubmitJob) -> Applied:
+    """Submit a job whose owner sees the response. A schedule's run has nobody who could act on this refusal."""
+    applied = submit_job(state, command)
+    is_new = command.job in applied.state.jobs and command.job not in state.jobs
+    refusal = refusal_of_use(state, command.owner, applied.state.jobs[command.job].spec) if is_new else None
+    return applied if refusal is None else Applied(state=state, result=refusal)
+
+
 def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
     key = command.idempotency_key
     answer = state.answers.get(key) if key else None
@@ -63,7 +73,11 @@ def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
         text += f", to resume {job.resumes}"
     submitted = event_of(state, "job.submitted", text, job=job.id, data=(("name", job.name), ("revision", "1")))
     state, job, events = _with_dependencies(state, job)
-    return finish(state, job, (submitted, *events))
+    applied = finish(state, job, (submitted, *events))
+    if job.first_run is None or job.stopping is not None:
+        return applied
+    state, events = renewed(applied.state, applied.state.jobs[job.id])
+    return replace(applied, state=state, events=(*applied.events, *events))
 
 
 def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
@@ -95,10 +109,21 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
         limit = state.policy.limit(command.owner, "max_stop_grace_seconds")
         job = replace(job, save_seconds_max=save_seconds_max(spec, limit))
     if spec.used_models:
-        job = replace(job, models_wait=NOT_LOADED)
+        job = replace(job, models_wait=NOT_LOADED, warnings=warnings_of_use(state, spec))
+    if command.rerun_of is not None:
+        job = _as_rerun(job, command.rerun_of, state.jobs.get(command.rerun_of))
     if command.begin_utc > 0:
         job = replace(job, begin_utc=command.begin_utc)
     return job if command.resumes is None else resumed(state, command, job)
+
+
+def _as_rerun(job: Job, earlier_id: JobId, earlier: Job | None) -> Job:
+    if earlier is None:  # it has been pruned meanwhile
+        return replace(job, first_run=earlier_id)
+    sources = tuple(replace(source, revision=1) for source in earlier.sources_of(earlier.revision))
+    if job.pending is not None and earlier.pending is not None:
+        job = replace(job, pending=replace(job.pending, patched=earlier.pending.patched))
+    return replace(job, first_run=earlier.first_run or earlier.id, weight_sources=sources)
 
 
 def _name_of(state: ClusterState, command: cmd.SubmitJob) -> str | Rejected:

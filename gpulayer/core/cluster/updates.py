@@ -42,6 +42,7 @@ from gpulayer.core.cluster.instances import (
     withdraw_all,
     without_instance,
 )
+from gpulayer.core.cluster.missing_updates import after_rollback
 from gpulayer.core.cluster.scaling import changeable, resized
 from gpulayer.core.cluster.secrets import pinned
 from gpulayer.core.cluster.submission import admitted
@@ -352,6 +353,7 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
         job=job.id,
         data=(("revision", str(number + 1)), ("failed", str(number)), ("reason", failed.code)),
     )
+    job = replace(job, missing_update=after_rollback(state, job, spec, failed))
     return _revised(state, job, spec, rollout, failed), (event,)
 
 

@@ -173,7 +173,8 @@ def _obstacle(state: ClusterState, job: Job, now_utc: float) -> Reason | None:
     """Return why loading the job's models would be of no use now, or ever."""
     for used in job.spec.used_models:
         if why := _failure(state.jobs.get(used.job), used):
-            return Reason(code="dependency_failed", text=f"its model {used.name} {why}")
+            hint = _way_on(state.jobs.get(used.job), job)
+            return Reason(code="dependency_failed", text=f"its model {used.name} {why}", hint=hint)
         if not may_call(state, job.owner, job.spec, state.jobs[used.job]):
             return Reason(code="dependency_failed", text=f"its model {used.name} is no longer open to {job.owner}")
     if job.awaited or job.begin_utc or job.is_on_hold or not job.unplaced:
@@ -199,6 +200,16 @@ def _failure(model: Job | None, used: UsedModel) -> str:
         return ""
     has_worked = since[0].was_complete and since[0].failed is None
     return "" if has_worked else f"was rolled back: {failed.text}"
+
+
+def _way_on(model: Job | None, job: Job) -> str:
+    """Return how to get the weights that a model lacks, or nothing for the usual hint."""
+    if model is None or model.owner != job.owner:
+        return ""
+    why = model.missing_update and model.missing_update.reason
+    if model.is_placeholder and model.stopping is not None:
+        why = model.stopping.reason
+    return f"{why.hint}; then run `RERUN`" if why and why.hint else ""
 
 
 def _waiting_for(used: UsedModel, what: str) -> Reason:

@@ -103,13 +103,21 @@ def dependencies_of_rerun(state: ClusterState, job: Job, ids: tuple[str, ...], o
     awaited = dict(job.awaited)
     found = set()
     for id in map(JobId, ids):
-        if (first := state.jobs.get(id)) is not None:
+        first = state.jobs.get(id)
+        if first is not None and first.name == job.name:  # the newest job of that name may be `job` itself
+            found.add(_latest_rerun(state, first).id)
+        elif first is not None:
             found.add((newest_named(state, first.name, {first.owner, first.owner or owner}) or first).id)
         elif id in awaited:
             if (latest := newest_named(state, awaited[id], {job.owner, owner})) is None:
                 raise NotFound(f"after: job {awaited[id]} has been removed", hint="submit it again", field="after")
             found.add(latest.id)
     return tuple(sorted(found))
+
+
+def _latest_rerun(state: ClusterState, job: Job) -> Job:
+    reruns = (each for each in state.jobs.values() if each.first_run == (job.first_run or job.id))
+    return max(reruns, key=lambda each: each.submitted_at_index, default=job)
 
 
 def resolve_replica(state: ClusterState, text: str, owner: str = "", *, also_past: bool = False) -> tuple[Job, int]:

@@ -14,6 +14,7 @@ from gpulayer.core.views.batches import (
 from gpulayer.core.views.directories import DirectoryView
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.check import CheckStatus
+from gpulayer.model.jobs.pending_weights import MissingUpdate
 from gpulayer.model.jobs.replica import (
     DeviceShare,
     Endpoint,
@@ -25,6 +26,7 @@ from gpulayer.model.jobs.replica import (
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
 from gpulayer.model.jobs.warnings import JobWarning
+from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource
 from gpulayer.model.state.cluster import Interruption, Overlap, Reservation, Rollout
 
 JobState: TypeAlias = Literal[
@@ -147,6 +149,9 @@ class JobView(Struct, frozen=True, kw_only=True):
     is_on_cpu: bool = False
     pending_weights: Reason | None = None
     dropped_update: Reason | None = None
+    missing_update: MissingUpdate | None = None
+    weight_sources: tuple[WeightSource, ...] = ()
+    got_revisions: tuple[GotRevision, ...] = ()
     tasks: TasksView | None = None
     owner: str = ""
     failed_start: Reason | None = None

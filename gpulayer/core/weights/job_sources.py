@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import missing_updates
 from gpulayer.core.cluster.dependencies import earlier_users
 from gpulayer.core.cluster.instances import describe_outcome
+from gpulayer.core.cluster.source_jobs import outcome_for
 from gpulayer.core.views.resolve import newest_named, resolve_job, resolve_number
 from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
-from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.job import JobSpec, git_state_of
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.jobs.weight_sources import NOTE_LENGTH_MAX, NOTES_MAX, WeightSource
 from gpulayer.model.scheduling.pool import measured_start
 from gpulayer.model.serving.model_names import parse_model_name
+from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import ClusterState, Job
-from gpulayer.model.trees.job_paths import JobPath, has_short_form, is_job_path, parse_job_path
+from gpulayer.model.trees.job_paths import JobPath, has_short_form, is_job_path, job_paths_in, parse_job_path
 
 
 def resolve_source(state: ClusterState, reference: str, owner: str, user: str | None) -> str:
@@ -38,10 +44,24 @@ def resolve_source(state: ClusterState, reference: str, owner: str, user: str | 
         raise Refused(f"{shown}: {job.name} is an array", hint=f"name one task, as in {example}")
     if not ranges.contains(indices, path.replica or 0):
         raise NotFound(f"{shown}: {job.name} has no replica or task {path.replica}", hint=f"use {example}")
-    if job.outcome is not None and job.outcome.result != "succeeded":
-        failure = _failure_of(job)
-        raise Refused(f"{shown}: {failure.text}", hint=failure.hint)
     return path._replace(job=job.id).reference
+
+
+def require_no_failed_source(state: ClusterState, references: Iterable[str]) -> None:
+    """Raise Refused if the job of a resolved reference has ended without its files."""
+    for path in job_paths_in(references):
+        source = state.jobs[path.job]
+        if (failure := _failure_of(source, path)) is not None:
+            raise Refused(f"{path.shown(source.name)}: {failure.text}", hint=failure.hint)
+
+
+def records_failure(state: ClusterState, spec: JobSpec, model: Job | None = None) -> bool:
+    """Return whether a request for failed weights is committed before it is refused, so that its model remembers it.
+
+    `model` is the job that is updated. A refused request must not replace an update that may still succeed.
+    """
+    has_other_update = model is not None and model.pending is not None
+    return state.feature_level >= missing_updates.LEVEL and waiting_request(spec) is not None and not has_other_update
 
 
 def _names_a_job(state: ClusterState, path: JobPath, owner: str) -> bool:
@@ -49,11 +69,13 @@ def _names_a_job(state: ClusterState, path: JobPath, owner: str) -> bool:
     return bool(path.job in state.jobs or newest_named(state, path.job) or resolve_number(state, path.job, owner))
 
 
-def resolve_sources(state: ClusterState, spec: JobSpec, owner: str) -> JobSpec:
+def resolve_sources(state: ClusterState, spec: JobSpec, owner: str, *, may_have_failed: bool = False) -> JobSpec:
     needs = spec.requirements
     if not needs.has_job_paths:
         return spec
     weights = tuple(resolve_source(state, reference, owner, needs.user) for reference in needs.weights)
+    if not may_have_failed:
+        require_no_failed_source(state, weights)
     return replace(spec, requirements=replace(needs, weights=weights))
 
 
@@ -82,14 +104,14 @@ def obstacle_to_weights(state: ClusterState, job: Job) -> Reason | None:
     """Return why a job's pending weights cannot be taken now. The code dependency_failed is final."""
     assert job.pending is not None
     running = []
-    for id in job.pending.sources:
-        source = state.jobs.get(id)
+    for path in job_paths_in(job.pending.spec.requirements.weights):
+        source = state.jobs.get(path.job)
         if source is None:
-            return Reason(code="dependency_failed", text=f"the job {id} has been removed", hint="submit it again")
-        if source.outcome is None:
+            return Reason(code="dependency_failed", text=f"the job {path.job} has been removed", hint="submit it again")
+        if outcome_for(source, path) is None:
             running.append(source)
-        elif source.outcome.result != "succeeded":
-            return _failure_of(source)
+        elif (failure := _failure_of(source, path)) is not None:
+            return failure
     if running:
         return _waiting(running[0], "to succeed")
     # Other owners must not be able to hold an update back.
@@ -112,8 +134,26 @@ def _waiting(job: Job, what: str) -> Reason:
     return Reason(code="dependency", text=f"waiting for {job.name} {what}", hint=f"see `gpulayer job status {job.id}`")
 
 
-def _failure_of(source: Job) -> Reason:
-    assert source.outcome is not None
-    how = "failed" if source.outcome.result == "failed" else f"was {source.outcome.result}"
-    text = f"{source.name} {how}: {describe_outcome(source.outcome):.300}"
-    return Reason(code="dependency_failed", text=text, hint=f"see `gpulayer job logs {source.id}`")
+def _failure_of(source: Job, path: JobPath) -> Reason | None:
+    outcome = outcome_for(source, path)
+    if outcome is None or outcome.result == "succeeded":
+        return None
+    task = "" if outcome is source.outcome else f".{path.replica}"
+    how = "failed" if outcome.result == "failed" else f"was {outcome.result}"
+    text = f"{source.name}{task} {how}: {describe_outcome(outcome):.300}"
+    return Reason(code="dependency_failed", text=text, hint=f"see `gpulayer job logs {source.id}{task}`")
+
+
+def source_of(job: Job, path: JobPath, upload: str, notes: Sequence[str]) -> WeightSource:
+    """Return the record of an upload that was made from a path of this job."""
+    commit, is_dirty = git_state_of(job.spec) or (None, False)
+    return WeightSource(
+        weights=upload,
+        job=job.id,
+        name=job.name,
+        task=path.replica,
+        path=path.path,
+        commit=commit,
+        is_dirty=is_dirty,
+        notes=tuple(note[:NOTE_LENGTH_MAX] for note in notes[:NOTES_MAX]),
+    )

@@ -13,6 +13,7 @@ from gpulayer.model.ids import JobId, checked_name
 from gpulayer.model.jobs.batch import PARALLELISM_MAX, indices_of
 from gpulayer.model.jobs.code import Code, Snapshot
 from gpulayer.model.jobs.declarations import LOST_AFTER_SILENT_SECONDS, OPTIONS, JobFields
+from gpulayer.model.jobs.git import DIRTY
 from gpulayer.model.jobs.image import WantedImage
 from gpulayer.model.jobs.inputs import WantedInputs
 from gpulayer.model.jobs.requirements import Requirements as Requirements
@@ -174,3 +175,12 @@ class JobSpec(JobFields, frozen=True, kw_only=True):
 def _is_among(name: str, ordered: tuple[str, ...]) -> bool:
     at = bisect_left(ordered, name)
     return ordered[at : at + 1] == (name,)
+
+
+def git_state_of(spec: JobSpec) -> tuple[str, bool] | None:
+    """Return the commit of a job's project or bundle, and whether it had uncommitted changes."""
+    if spec.code is not None and spec.code.basis == "git" and spec.code.commit is not None:
+        return spec.code.commit, spec.code.changes is not None
+    if spec.git is not None:
+        return spec.git.removesuffix(DIRTY), DIRTY in spec.git
+    return None

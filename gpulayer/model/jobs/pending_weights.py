@@ -30,5 +30,15 @@ class PendingWeights(Struct, frozen=True, kw_only=True):
         return sources_of(self.spec)
 
 
+class MissingUpdate(Struct, frozen=True, kw_only=True):
+    """The weights that a model's owner has asked for have not come (core/cluster/missing_updates.py)."""
+
+    reason: Reason
+    refuses_until_utc: float | None
+    """Until then, the owner's new jobs cannot use the model. None if the owner has cancelled the training."""
+    pending: PendingWeights | None = None
+    """What a rerun of the training renews. None if the weights have arrived, and the engine has failed with them."""
+
+
 def sources_of(spec: JobSpec) -> tuple[JobId, ...]:
     return tuple(sorted({path.job for path in job_paths_in(spec.requirements.weights)}))

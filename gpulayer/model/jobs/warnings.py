@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from gpulayer.model.ranges import Ranges
 
-WarningCode = Literal["code_changed", "code_unknown", "input_changed"]
+WarningCode = Literal["code_changed", "code_unknown", "input_changed", "old_weights", "weights_changed"]
 TEXT_LENGTH_MAX = 500
 
 
@@ -16,4 +16,4 @@ class JobWarning(Struct, frozen=True, kw_only=True):
     code: WarningCode
     text: str
     replicas: Ranges
-    """The replicas, or the tasks of an array, that have started in this condition."""
+    """The replicas, or the tasks of an array, that have started in this condition. Empty for the whole job."""

@@ -25,7 +25,7 @@ from gpulayer.model.jobs.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.left_files import LeftFiles
 from gpulayer.model.jobs.limits import TOGETHER_MAX
-from gpulayer.model.jobs.pending_weights import PendingWeights
+from gpulayer.model.jobs.pending_weights import MissingUpdate, PendingWeights
 from gpulayer.model.jobs.replica import Assignment, DeviceShare, Outcome, Reason, Saved, SetAside
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
@@ -33,6 +33,7 @@ from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.jobs.secret import Secret
 from gpulayer.model.jobs.used_models import ModelPin, UseStage
 from gpulayer.model.jobs.warnings import JobWarning
+from gpulayer.model.jobs.weight_sources import GotRevision, WeightSource, sources_at
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.scheduling.autoscaling import Autoscaling, StartFailure
 from gpulayer.model.scheduling.policy import ClusterPolicy, PastUse
@@ -416,6 +417,13 @@ class Job(Struct, frozen=True, kw_only=True):
     """Why its last pending revision was given up. The next revision clears it."""
     is_on_hold: bool = False
     """A user has held it before it was placed. It stays out of the queue until its release."""
+    missing_update: MissingUpdate | None = None
+    weight_sources: tuple[WeightSource, ...] = ()
+    """Those of its retained revisions, oldest first."""
+    got_revisions: tuple[GotRevision, ...] = ()
+    """Of the models that it uses (core/cluster/got_revisions.py)."""
+    first_run: JobId | None = None
+    """For a rerun: the job that was submitted first, also after several reruns."""
 
     @property
     def is_placeholder(self) -> bool:
@@ -550,6 +558,10 @@ class Job(Struct, frozen=True, kw_only=True):
         if revision == self.revision:
             return self.spec
         return next((past.spec for past in self.past if past.number == revision), self.spec)
+
+    def sources_of(self, revision: int) -> tuple[WeightSource, ...]:
+        """Return the jobs that have produced the weights of a revision."""
+        return sources_at(self.weight_sources, self.spec_of(revision).requirements.weights, revision)
 
     def next_image(self, instance: Assignment) -> WantedImage | None:
         """Return the image that an instance's node pulls before an update may stop the instance.

@@ -410,6 +410,14 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=6, name="a record of the code", formats=("Origin.code",)),
     Feature(level=6, name="warnings that stay with a job", formats=("WarnJob", "Job.warnings")),
     Feature(level=6, name="holding a queued job", formats=("HoldJob", "Job.is_on_hold")),
+    Feature(
+        level=6,
+        name="a record of where weights have come from",
+        formats=(
+            *("Job.weight_sources", "SettleWeights.sources", "Job.got_revisions", "Job.missing_update"),
+            *("AcceptWeights", "Job.first_run", "SubmitJob.rerun_of"),
+        ),
+    ),
     # Add new features above this line.
 )
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from gpulayer.model.ids import JobId
 from gpulayer.model.trees.weights import JOB_PATTERN, JOB_PREFIX, Reference, parse_reference
 
+WILL_SUBMIT_HEADER = "Gpulayer-Will-Submit"
 _SHORT_FORM = rf"({JOB_PATTERN}):([^/#][^#]*)(#.*)?"
 
 

@@ -19,14 +19,16 @@ from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.api.routes.waiting_models import default_name
 from gpulayer.core.cluster.commands import SettleWeights, WarnJob
 from gpulayer.core.results import plan_of
-from gpulayer.core.weights.job_sources import obstacle_to_weights
+from gpulayer.core.weights.job_sources import obstacle_to_weights, source_of
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.jobs.weight_sources import WeightSource
 from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import Job
+from gpulayer.model.state.features import level_of
 from gpulayer.model.trees.job_paths import JobPath, is_job_path, parse_job_path
 from gpulayer.node.leader.waiting_models import WaitingModel
 from gpulayer.runtime.weights.hub import OUTAGES
@@ -95,6 +97,8 @@ class _Settlement:
         self._turns = turns
         self._reason = job.pending.reason
         self._imported: dict[ImportOrder, ImportReport] = {}
+        self._source_jobs: dict[JobId, Job] = {}
+        self._notes_of_plan: list[str] = []
 
     async def run(self, obstacle: Reason | None) -> None:
         await self._propose(obstacle or _TAKING)
@@ -116,8 +120,20 @@ class _Settlement:
         if reason != self._reason or spec is not None:
             index, revision = _version_of(self._job)
             command = SettleWeights(job=self._job.id, asked_at_index=index, revision=revision, reason=reason, spec=spec)
+            if spec is not None and self._node.cluster.state.feature_level >= level_of("SettleWeights.sources"):
+                command = replace(command, sources=self._sources())
             await self._node.cluster.propose(command)
             self._reason = reason
+
+    def _sources(self) -> tuple[WeightSource, ...]:
+        """The notes of the plan stand with the first."""
+        sources: list[WeightSource] = []
+        for order, report in self._imported.items():
+            path = parse_job_path(order.reference)
+            notes = [*report.notes, *([] if sources else self._notes_of_plan)]
+            job = self._source_jobs[path.job]
+            sources.append(source_of(job, path._replace(path=report.path or path.path), report.upload, notes))
+        return tuple(sources)
 
     async def _try(self) -> JobSpec | Reason:
         try:
@@ -157,9 +173,8 @@ class _Settlement:
         current = self._job.spec
         placeholder = self._pending.spec
         del changes["kind"]
-        document = await WaitingModel(self._node, self._job, partial(self._import, is_model=True)).plan(
-            request, changes
-        )
+        model = WaitingModel(self._node, self._job, partial(self._import, is_model=True))
+        document, self._notes_of_plan = await model.plan(request, changes)
         spec = for_user(spec_from_json(document), current.requirements.user)
         # The caller's rights were checked for the placeholder, and not for the request in its variable.
         if spec.expose_port not in (None, placeholder.expose_port, current.expose_port):
@@ -175,6 +190,7 @@ class _Settlement:
         source = node.cluster.state.jobs.get(path.job)
         if source is None:
             raise Refused(f"the job {path.job} has been removed", hint="submit it again")
+        self._source_jobs[source.id] = source
         order = ImportOrder(
             reference=reference,
             name=default_name(node.cluster.state, reference),

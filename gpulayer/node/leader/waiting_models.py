@@ -41,8 +41,11 @@ class WaitingModel:
         self._uploads: dict[str, str] = {}
         """By the references that the plan has in their place."""
 
-    async def plan(self, request: Json, changes: Json) -> Json:
-        """Return the model's specification. `changes` override the request's options. Raises GpulayerError."""
+    async def plan(self, request: Json, changes: Json) -> tuple[Json, list[str]]:
+        """Return the model's specification, and the plan's notes. Raises GpulayerError.
+
+        `changes` override the request's options.
+        """
         job = self._job
         body = from_document(ModelPlanRequestBody, request)
         uploaded = [reference for reference in self._placeholder.requirements.weights if not is_job_path(reference)]
@@ -79,7 +82,7 @@ class WaitingModel:
         if not body.merge and (record := record_in(spec["env"])) is not None:
             # The same command then finds its plan, even when the other job's files have expired.
             spec["env"][VARIABLE] = replace(record, request=request_digest(request)).encoded()
-        return spec
+        return spec, plan["notes"]
 
     async def _facts_of(self, source: ModelSource, *, with_code: bool = False) -> Json | None:
         if not is_job_path(source.model):

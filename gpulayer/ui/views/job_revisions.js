@@ -6,6 +6,7 @@ import { h } from "../dom.js";
 import { NONE, commandLine } from "../format.js";
 import { hasRole, session } from "../session.js";
 import { ago, badge, loaded, reason, table } from "../widgets.js";
+import { weightSource } from "./weight_sources.js";
 
 const POLL_SECONDS = 30;
 
@@ -24,7 +25,7 @@ export function revisionsTab({ id }, signal) {
       ["Revision", (each) => h("b", each.revision)],
       ["State", (each) => badge(each.state)],
       ["Created", (each) => ago(each.since_utc), "number"],
-      ["Changed", (each) => each.changed.join(", ") || NONE],
+      ["Changed", (each) => [each.changed.join(", ") || NONE, each.weight_sources?.map(weightSource)]],
       [
         "Command",
         ({ specification: spec, reason: why }) => [

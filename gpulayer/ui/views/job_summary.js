@@ -13,6 +13,7 @@ import { otherJobs, outlookCard } from "./job_outlook.js";
 import { openButton } from "./keys.js";
 import { routesCard } from "./routes.js";
 import { taskGrid } from "./task_grid.js";
+import { updateNotice, usedModel, weightSource } from "./weight_sources.js";
 
 const SERIES_SECONDS = 10;
 const URL_SECONDS = 30;
@@ -32,7 +33,7 @@ export function summaryTab({ id }, signal) {
     return [
       job.rollout && rollout(job),
       job.pending_weights && job.state !== "waiting" && h("div.notice", "Next revision: ", reason(job.pending_weights)),
-      job.dropped_update && h("div.notice.warn", "The update was dropped: ", reason(job.dropped_update)),
+      updateNotice(job),
       job.rolled_back &&
         h(
           "div.notice.warn",
@@ -132,7 +133,8 @@ function summary(job, address) {
       "Kept warm": scaling?.spare_replicas > 0 && `${scaling.spare_replicas} unneeded, until the room is needed`,
       "Expected wait": wait === null ? "unknown" : wait > 0 && duration(Math.ceil(wait)),
       "Last wake": scaling?.last_wake && wakePhases(scaling.last_wake),
-      Uses: job.uses?.length > 0 && otherJobs(job.uses),
+      Uses: job.uses?.length > 0 && job.uses.map(usedModel),
+      "Weights from": job.weight_sources?.length > 0 && job.weight_sources.map(weightSource),
       "Kept loaded for": job.kept_for?.length > 0 && otherJobs(job.kept_for),
       "Waiting for its GPUs": job.reserved_for?.length > 0 && otherJobs(job.reserved_for),
       "Last scaling": scaling?.last_decision && [

@@ -15,12 +15,13 @@ import { serveForm } from "./serve_form.js";
 import { accessBadge, sharingButton } from "./sharing.js";
 import { usageTab } from "./token_usage.js";
 import { transfer } from "./transfers.js";
+import { weightSource } from "./weight_sources.js";
 
 const POLL_SECONDS = 1;
 const ROUTES_SECONDS = 10;
 const MIB = 2 ** 20;
 const COLUMNS = [
-  ["Name", (each) => h("b", { title: each.reference }, each.name)],
+  ["Name", (each) => [h("b", { title: each.reference }, each.name), each.source && weightSource(each.source)]],
   ["Size", (each) => size(each.size_bytes / MIB), "number"],
   ["Nodes", (each) => (each.nodes.length ? each.nodes.map((name) => [nodeLink(name), " "]) : NONE)],
   ["Jobs", (each) => each.jobs.map((name) => [h("a.name", { href: pageUrl("jobs", name) }, name), " "])],

@@ -13,6 +13,7 @@ import { chatCard } from "./chat.js";
 import { clientSettings } from "./client_settings.js";
 import { accessBadge, sharingButton } from "./sharing.js";
 import { transfer } from "./transfers.js";
+import { updateNotice } from "./weight_sources.js";
 
 const POLL_SECONDS = 5;
 const TRANSFER_SECONDS = 1;
@@ -103,7 +104,7 @@ export function servedModelView(id, signal) {
     return [
       h("div.heading", h("h1", job.gateway.models[0]), jobBadge(job), accessBadge(job), h("div.buttons", buttons)),
       job.pending_weights && job.state !== "waiting" && h("div.notice", "Next revision: ", reason(job.pending_weights)),
-      job.dropped_update && h("div.notice.warn", "The update was dropped: ", reason(job.dropped_update)),
+      updateNotice(job),
       job.rolled_back && h("div.notice.warn", "The change failed and was undone: ", reason(job.rolled_back.reason)),
       isStopped && h("div.notice", reason(job.reason) || "The model is stopped."),
       !isStopped && (isUsable ? access(job) : progress(job, weights.data?.weights ?? [])),

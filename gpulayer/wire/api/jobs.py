@@ -11,12 +11,14 @@ from gpulayer.core.views.status_types import JOB_STATES, JobView, ReplicaView, S
 from gpulayer.model import ranges
 from gpulayer.model.jobs.check import CheckStage, status_to_json
 from gpulayer.model.jobs.code import Basis, Code
-from gpulayer.model.jobs.git import DIRTY
-from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.job import JobSpec, git_state_of
+from gpulayer.model.jobs.pending_weights import MissingUpdate
 from gpulayer.model.jobs.replica import DeviceShare, Exit, Reason, ReplicaState, SandboxState
 from gpulayer.model.jobs.resource_use import ResourceUse
 from gpulayer.model.jobs.retention import Retention
+from gpulayer.model.jobs.used_models import UsedModel
 from gpulayer.model.jobs.warnings import WarningCode
+from gpulayer.model.jobs.weight_sources import WeightSource
 from gpulayer.model.scheduling.autoscaling import (
     Autoscaling,
     Cause,
@@ -329,7 +331,7 @@ class OverlapJson(TypedDict):
 class WarningJson(TypedDict):
     code: WarningCode
     text: str
-    replicas: Annotated[str, doc("The replicas or tasks that it concerns, such as `0-3,7`.")]
+    replicas: Annotated[str, doc("The replicas or tasks that it concerns, such as `0-3,7`. Empty for all.")]
 
 
 class SetAsideJson(TypedDict):
@@ -337,10 +339,31 @@ class SetAsideJson(TypedDict):
     command: Annotated[str, doc("Fetches them.")]
 
 
+class WeightSourceJson(TypedDict):
+    job: Annotated[str, doc("The id of the job that has written the weights.")]
+    name: str
+    task: Annotated[Count | None, doc("Its task or replica, if the reference has named one.")]
+    path: Annotated[str, doc("Empty for another owner's model, like the commit.")]
+    git: JobGit | None
+    text: Annotated[str, doc("All of that in one phrase.")]
+    notes: Annotated[list[str], doc("What the cluster has decided when the files arrived.")]
+
+
+class GotRevisionJson(TypedDict):
+    revision: Positive
+    weight_sources: list[WeightSourceJson]
+
+
+class MissingUpdateJson(TypedDict):
+    reason: ReasonJson
+    refuses_until_utc: Annotated[Utc | None, doc("Until then, the owner's new jobs cannot use the model.")]
+
+
 class UsedModelJson(TypedDict):
     name: str
     job: Annotated[str, doc("The id of its service.")]
     revision: Annotated[int, doc("The newest one at the submit.")]
+    got: Annotated[list[GotRevisionJson], doc("The first revision that ran while the job did, and the latest three.")]
 
 
 class JobStatusJson(JobFields):
@@ -375,6 +398,8 @@ class JobStatusJson(JobFields):
     rolled_back: Annotated[RolledBack | None, doc("The failed revision, after an automatic rollback.")]
     pending_weights: Annotated[ReasonJson | None, doc("Set while it, or its next revision, waits for JOB:PATH.")]
     dropped_update: Annotated[ReasonJson | None, doc("Why a revision that waited for JOB:PATH was given up.")]
+    missing_update: Annotated[MissingUpdateJson | None, doc("Set while it lacks the weights that were asked for.")]
+    weight_sources: Annotated[list[WeightSourceJson], doc("The jobs that have produced its current weights.")]
     on_cpu: Annotated[bool, doc("It is a model that answers on a CPU until a GPU is free.")]
     task_indices: Annotated[TaskIndicesJson | None, doc("An array's indices in each state, such as 0-4,7.")]
     replicas: Annotated[list[ReplicaJson], doc("For an array: the tasks in progress, and the latest that failed.")]
@@ -596,7 +621,7 @@ def full_status(
         "expected_start_utc": None if outlook is None or view.state == "idle" else outlook["start_by_utc"],
         "outlook": outlook,
         "reserved_for": list(reserved_for),
-        "uses": [{"name": used.name, "job": used.job, "revision": used.revision} for used in spec.used_models],
+        "uses": [_used_model_to_json(used, view) for used in spec.used_models],
         "kept_for": list(kept_for),
         "gateway": gateway_to_json(spec),
         "command": list(spec.argv),
@@ -616,6 +641,8 @@ def full_status(
         "rolled_back": None if back is None else {"revision": back.revision, "reason": reason_to_json(back.reason)},
         "pending_weights": reason_to_json(view.pending_weights),
         "dropped_update": reason_to_json(view.dropped_update),
+        "missing_update": _missing_update_to_json(view.missing_update),
+        "weight_sources": [source_to_json(each) for each in view.weight_sources],
         "on_cpu": view.is_on_cpu,
         "task_indices": None if view.tasks is None else _task_indices(view.tasks),
         "replicas": [
@@ -628,6 +655,37 @@ def full_status(
             for replica in view.replicas
         ],
     }
+
+
+def source_to_json(source: WeightSource) -> WeightSourceJson:
+    commit = "" if source.commit is None else f", commit {source.commit[:12]}"
+    changes = " with uncommitted changes" if source.is_dirty else ""
+    return {
+        "job": source.job,
+        "name": source.name,
+        "task": source.task,
+        "path": source.path,
+        "git": None if source.commit is None else {"commit": source.commit, "dirty": source.is_dirty},
+        "text": f"{source.shown} ({source.job}{commit}{changes})",
+        "notes": list(source.notes),
+    }
+
+
+def _used_model_to_json(used: UsedModel, view: JobView) -> UsedModelJson:
+    got: list[GotRevisionJson] = [
+        {"revision": each.revision, "weight_sources": list(map(source_to_json, each.sources))}
+        for each in view.got_revisions
+        if each.model == used.job
+    ]
+    return {"name": used.name, "job": used.job, "revision": used.revision, "got": got}
+
+
+def _missing_update_to_json(missing: MissingUpdate | None) -> MissingUpdateJson | None:
+    if missing is None:
+        return None
+    reason = reason_to_json(missing.reason)
+    assert reason is not None
+    return {"reason": reason, "refuses_until_utc": missing.refuses_until_utc}
 
 
 def with_check_output(status: JobStatusJson) -> JobStatusJson:
@@ -652,6 +710,8 @@ def without_private(status: JobStatusJson) -> JobStatusJson:
         "git": None,
         "origin": None,
         "warnings": [],
+        "weight_sources": [],
+        "uses": [{**each, "got": []} for each in status["uses"]],
         "replicas": [_without_output(each) for each in status["replicas"]],
     }
 
@@ -686,11 +746,8 @@ def _code_to_json(code: Code) -> JobCode:
 
 
 def _git_to_json(spec: JobSpec) -> JobGit | None:
-    if spec.code is not None and spec.code.basis == "git" and spec.code.commit is not None:
-        return {"commit": spec.code.commit, "dirty": spec.code.changes is not None}
-    if spec.git is not None:
-        return {"commit": spec.git.removesuffix(DIRTY), "dirty": DIRTY in spec.git}
-    return None
+    state = git_state_of(spec)
+    return None if state is None else {"commit": state[0], "dirty": state[1]}
 
 
 def image_digest(spec: JobSpec) -> str | None:

@@ -67,3 +67,7 @@ class ImportReport(Struct, frozen=True, kw_only=True):
     """Another try may not have the failure."""
     warnings: tuple[str, ...] = ()
     """About the files that have changed since their job has ended."""
+    path: str = ""
+    """The path that was taken, if it is not the one that the order names."""
+    notes: tuple[str, ...] = ()
+    """For the model's status."""

@@ -162,7 +162,7 @@ def test_a_snapshot_stays_while_a_job_that_it_has_started_is_listed(project, fir
 
 @pytest.mark.full
 def test_a_rerun_says_that_it_follows_a_later_training(project, first_commit):
-    train = project.queue("--name", "first", "--snapshot", "true")
+    train = project.queue("--snapshot", "true")  # both jobs get the same name
     score = project.queue("--after", train, "true")
     ended(project, score)
     assert "later runs" not in project.cli("job", "rerun", score)[2]

@@ -5,7 +5,7 @@ from typing import Annotated, NotRequired, TypeAlias, TypedDict
 from msgspec import Meta
 
 from gpulayer.wire.api.fields import Json
-from gpulayer.wire.api.jobs import JobJson, JobNumber, JobState, Named, ReasonJson, ResultsJson
+from gpulayer.wire.api.jobs import JobJson, JobNumber, JobState, Named, ReasonJson, ResultsJson, WeightSourceJson
 from gpulayer.wire.api.schema import Count, Positive, Utc, doc, one_of
 from gpulayer.wire.api.schema_parts import ref
 
@@ -57,6 +57,13 @@ class StoppedJson(Named):
 class RerunJobJson(SubmittedJson):
     rerun_of: Annotated[str, doc("The id of the ended job.")]
     tasks: Annotated[Count | None, doc("The number of tasks; null unless the job is an array.")]
+    awaited_by: Annotated[list[str], doc("The models whose update the rerun has renewed.")]
+
+
+class AcceptedWeightsJson(Named):
+    revision: Positive
+    was_missing: Annotated[bool, doc("Whether an update was missing.")]
+    weight_sources: list[WeightSourceJson]
 
 
 class PrunedFilesJson(TypedDict):
@@ -115,4 +122,5 @@ class ListedRevision(TypedDict):
     reason: Annotated[ReasonJson | None, doc("Why it failed.")]
     changed: Annotated[list[str], doc("The keys that differ from the previous revision.")]
     image_digest: Annotated[str | None, doc("What its image resolved to.")]
+    weight_sources: Annotated[list[WeightSourceJson], doc("The jobs that have produced its weights.")]
     specification: SpecificationInForce

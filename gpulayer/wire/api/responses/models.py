@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, TypedDict
 
-from gpulayer.wire.api.jobs import ReasonJson
+from gpulayer.wire.api.jobs import ReasonJson, WeightSourceJson
 from gpulayer.wire.api.schema import doc
 
 
@@ -23,6 +23,7 @@ class WeightsJson(TypedDict):
     nodes: list[str]
     jobs: list[str]
     transfers: list[WeightTransfer]
+    source: Annotated[WeightSourceJson | None, doc("The job that has produced them, while a listed job records it.")]
 
 
 class WeightListJson(TypedDict):

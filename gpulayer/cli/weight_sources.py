@@ -1,0 +1,26 @@
+"""Say where a job's weights have come from, and which weights a job with `--uses` has got."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import GotRevisionJson, JobStatusJson
+
+
+def source_lines(status: JobStatusJson) -> Iterator[str]:
+    for source in status.get("weight_sources", ()):  # absent before 0.7.0
+        yield f"weights: from {source['text']}"
+        yield from (f"  note: {text}" for text in source["notes"])
+
+
+def used_model_lines(status: JobStatusJson) -> Iterator[str]:
+    for model in status.get("uses", ()):  # absent before 0.6.0
+        got = ", and then ".join(map(_revision_text, model.get("got", ())))  # absent before 0.7.0
+        yield f"uses: {model['name']}, {got}" if got else f"uses: {model['name']} (revision {model['revision']})"
+
+
+def _revision_text(got: GotRevisionJson) -> str:
+    sources = " and ".join(source["text"] for source in got["weight_sources"])
+    return f"revision {got['revision']}{sources and f' from {sources}'}"

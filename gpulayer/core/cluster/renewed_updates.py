@@ -1,0 +1,99 @@
+"""Let the rerun of a training renew the update that has waited for that training.
+
+Only the record of `job rerun` counts. A new job with the same name may be another experiment.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import event_of
+from gpulayer.core.cluster.dependencies import pending_for, with_pending
+from gpulayer.core.cluster.instances import with_job
+from gpulayer.core.cluster.source_jobs import outcome_for
+from gpulayer.model.ids import JobId
+from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.pending_weights import PendingWeights
+from gpulayer.model.serving.plan_record import VARIABLE
+from gpulayer.model.state.cluster import ClusterState, Job
+from gpulayer.model.state.event import Event
+from gpulayer.model.trees.job_paths import JobPath, job_paths_in
+from gpulayer.model.trees.weights import JOB_PREFIX
+
+
+def renewed(state: ClusterState, rerun: Job) -> tuple[ClusterState, tuple[Event, ...]]:
+    """Make the models that lack the files of an earlier run wait for those of `rerun`, which is in the state."""
+    events = []
+    for model in _services_of(state, rerun.owner):
+        # A quick rerun may arrive before the leader has given the update up.
+        earlier = model.pending if model.missing_update is None else model.missing_update.pending
+        if model.stopping is not None or earlier is None:
+            continue
+        spec = _with_rerun(state, earlier.spec, rerun, may_have_succeeded=model.pending is None)
+        if spec is not None:
+            model = _waiting_again(state, model, earlier, spec)
+            text = f"revision {model.newest_revision} of {model.name} waits for the rerun of {rerun.name}"
+            events.append(event_of(state, "job.update_pending", text, job=model.id))
+            state = with_job(state, model)
+    return state, tuple(events)
+
+
+def placeholders_to_submit(state: ClusterState, rerun: Job) -> list[tuple[Job, JobSpec]]:
+    """Return the models that have failed for want of an earlier run's files, each with its new specification."""
+    latest = {model.name: model for model in _services_of(state, rerun.owner)}
+    found = []
+    for model in latest.values():
+        has_never_started = model.outcome is not None and model.outcome.reason.code == "dependency_failed"
+        if has_never_started and model.is_placeholder:
+            spec = _with_rerun(state, model.spec, rerun, may_have_succeeded=True)
+            found += [] if spec is None else [(model, spec)]
+    return found
+
+
+def waiting_for(state: ClusterState, source: Job) -> list[Job]:
+    services = _services_of(state, source.owner)
+    return [model for model in services if model.is_live and model.pending and source.id in model.pending.sources]
+
+
+def _services_of(state: ClusterState, owner: str) -> list[Job]:
+    """Oldest first."""
+    services = (job for job in state.jobs.values() if job.spec.kind == "service" and job.owner == owner)
+    return sorted(services, key=lambda job: (job.submitted_at_index, job.id))
+
+
+def _with_rerun(state: ClusterState, spec: JobSpec, rerun: Job, *, may_have_succeeded: bool) -> JobSpec | None:
+    """Return the specification with the rerun in place of the earlier runs, or None if it names none."""
+    paths = job_paths_in(spec.requirements.weights)
+    replaced = [path for path in paths if _is_replaced(state, path, rerun, may_have_succeeded)]
+    for path in replaced:
+        spec = _with_reference(spec, path, rerun.id)
+    return spec if replaced else None
+
+
+def _is_replaced(state: ClusterState, path: JobPath, rerun: Job, may_have_succeeded: bool) -> bool:
+    source = state.jobs.get(path.job)
+    if path.job == rerun.id or rerun.first_run not in (path.job, source and source.first_run):
+        return False
+    if path.replica is not None and rerun.find_replica(path.replica) is None:
+        return False  # it repeats only other tasks
+    if source is None:
+        return True
+    outcome = outcome_for(source, path)
+    return outcome is not None and (may_have_succeeded or outcome.result != "succeeded")
+
+
+def _with_reference(spec: JobSpec, path: JobPath, job: JobId) -> JobSpec:
+    """The request that a placeholder has recorded names the job too."""
+    task = "" if path.replica is None else f".{path.replica}"
+    old, new = (f"{JOB_PREFIX}{id}{task}/" for id in (path.job, job))
+    weights = tuple(reference.replace(old, new) for reference in spec.requirements.weights)
+    env = tuple((name, value.replace(old, new) if name == VARIABLE else value) for name, value in spec.env)
+    return replace(spec, requirements=replace(spec.requirements, weights=weights), env=env)
+
+
+def _waiting_again(state: ClusterState, model: Job, earlier: PendingWeights, spec: JobSpec) -> Job:
+    asked = pending_for(state, spec, model.revision if model.is_placeholder else model.revision + 1)
+    pending = replace(earlier, spec=spec, revision=asked.revision, asked_at_index=state.index, reason=asked.reason)
+    if model.is_placeholder:
+        model = replace(model, spec=replace(model.spec, requirements=spec.requirements, env=spec.env))
+    return with_pending(state, model, pending)

@@ -1,0 +1,52 @@
+"""Where a job's weights have come from, and which weights a job with `--uses` has got.
+
+For example, `serve train:out` stores the directory as an upload, and the model's revisions name only that upload. A
+WeightSource ties the upload to the training, also after the training has been pruned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from msgspec import Struct
+
+from gpulayer.model.ids import JobId
+
+NOTES_MAX = 8
+NOTE_LENGTH_MAX = 500
+
+
+class WeightSource(Struct, frozen=True, kw_only=True):
+    weights: str
+    """The reference of the upload."""
+    job: JobId
+    name: str
+    task: int | None = None
+    path: str = ""
+    commit: str | None = None
+    is_dirty: bool = False
+    revision: int = 1
+    """The first revision that has this source. A later training may produce the same upload."""
+    notes: tuple[str, ...] = ()
+    """What was decided after `serve` had returned, such as which checkpoint was taken."""
+
+    @property
+    def shown(self) -> str:
+        job = self.name if self.task is None else f"{self.name}.{self.task}"
+        return f"{job}:{self.path}" if self.path else job
+
+
+class GotRevision(Struct, frozen=True, kw_only=True):
+    """A revision of a model that had an instance while a job with `--uses` was running."""
+
+    model: JobId
+    revision: int
+    weights_key: str
+    """Equal for two revisions with the same weights."""
+    sources: tuple[WeightSource, ...] = ()
+
+
+def sources_at(sources: Iterable[WeightSource], weights: Sequence[str], revision: int) -> tuple[WeightSource, ...]:
+    """Return the sources of a revision's weights, in their order. `sources` are a job's, oldest first."""
+    latest = {source.weights: source for source in sources if source.revision <= revision}
+    return tuple(latest[reference] for reference in weights if reference in latest)
