@@ -247,3 +247,27 @@ def test_a_job_waits_for_a_pause_of_a_busy_model_for_up_to_an_hour(busy_minutes,
     assert world.running() == ["chat"]
     world.run(180)
     assert world.running() == ["train"]
+
+
+@pytest.mark.parametrize("is_asked", [True, False])
+def test_the_room_of_a_loaded_model_stays_on_its_node(is_asked):
+    world = World(2, 2, tick_seconds=60)
+    for name, gpus in (("large", 2), ("chat", 1)):
+        world.submit(model(name, gpus, keep_warm=True), 10, "ann")
+        world.run(30)
+        assert not is_asked or answers(world, name)
+    world.submit(batch("train", gpus=1), DAY, "bob")
+    world.run(10)
+    assert world.running() == ["chat", "large", "train"]
+
+
+def test_a_busy_node_that_is_away_briefly_costs_no_model_its_room():
+    world = lab(1, 1, chat=1)
+    for name in ("first", "second"):
+        world.submit(batch(name, gpus=1), DAY, "bob")
+    world.run(HOUR)
+    assert world.running() == ["chat", "first"]
+    world.close(world.job("first").replicas[0].assignment.node)
+    world.run(20)
+    world.close()
+    assert (answers(world, "chat"), world.running()) == (True, ["chat", "first"])

@@ -131,6 +131,8 @@ class ModelRooms:
             if _size(model)[0] <= left_milli:
                 left_milli -= _size(model)[0]
                 within_share.append(model)
+        if len(within_share) < 2:
+            return
         beside: list[Assignment] = []
         for model in sorted(within_share, key=lambda model: (_size(model), model.id), reverse=True):
             if ranks := self._choose(model, spares_reserved=True, beside=beside):
@@ -161,7 +163,14 @@ class ModelRooms:
     def _choose(self, model: Job, *, spares_reserved: bool, beside: Sequence[Assignment] = ()) -> list[ModelRoom]:
         """Return a room for each rank, or none."""
         nodes = [node for node in self._by_merit if self._is_open(model, node)]
-        nodes.sort(key=lambda node: (not has_weights(self._state.nodes[node], model.spec), node not in self.nodes))
+        # There, the room keeps no free GPU from a job.
+        loaded_on_full = {each.node for each in _instances(model) if not self._index.idle_milli[each.node]}
+
+        def cost(node: NodeId) -> tuple[bool, bool, bool]:
+            lacks_weights = not has_weights(self._state.nodes[node], model.spec)
+            return lacks_weights, node not in self.nodes, node not in loaded_on_full
+
+        nodes.sort(key=cost)
         for domain in domains(self._state, model.spec, nodes):
             large_enough = (each for each in domain if self._unpinned_milli(each) >= model.spec.requirements.gpus_milli)
             rooms = (
@@ -251,10 +260,10 @@ class ModelRooms:
         return frozenset(map(self._kind_of, self._models)) - needed
 
     def _could_run_beside(self, job: Job, rooms: Sequence[ModelRoom]) -> bool:
-        """Return whether the job would fit beside these rooms, on the nodes that are up, once batch work has ended."""
+        """Return whether the job would fit beside these rooms, on the usable nodes, once batch work has ended."""
         needs = without_weights(job.spec).requirements
         ranks = ranks_needed(job)
-        nodes = (node for node in self._state.nodes if self._is_open(job, node))
+        nodes = (node for node in self._state.nodes if self._is_open(job, node) or self._is_expected_back(job, node))
         for domain in domains(self._state, job.spec, nodes):
             lacking = ranks
             for node in domain:
@@ -276,6 +285,14 @@ class ModelRooms:
 
     def _is_open(self, job: Job, node: NodeId) -> bool:
         return node not in self._closed and is_allowed(self._state, job.spec, job.owner, self._state.nodes[node])
+
+    def _is_expected_back(self, job: Job, node: NodeId) -> bool:
+        """A daemon's restart must not cost a model its room. The wait ends with the node's batch work."""
+        is_given_up = node in self._index.lost or node in self._index.marked
+        running = (self._state.jobs[each.replica.job] for each in self._index.held_on(node) if not each.withdrawn)
+        has_batch_work = any(each.spec.kind == "batch" for each in running)
+        is_permitted = is_allowed(self._state, job.spec, job.owner, self._state.nodes[node])
+        return has_batch_work and is_permitted and not is_given_up
 
     def _kind_of(self, job: Job) -> Hashable:
         spec = without_weights(job.spec)
