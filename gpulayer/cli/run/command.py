@@ -147,6 +147,13 @@ def _run(
     has_gpus = any(node["has_gpus"] for node in nodes if node["lacks"] is None)
     if wants_any_gpu and not has_gpus and not wanted.request.spec.requirements.selects_gpus:
         wanted = _run_from(keys)
+    elif wants_any_gpu and wanted.request.spec.uses and not wanted.request.spec.requirements.selects_gpus:
+        from gpulayer.cli.run.default_gpu import models_need_the_gpu
+
+        if models_need_the_gpu(client, wanted, _run_from(keys), nodes):
+            note("note: the job gets no GPU, because none would be left beside its models")
+            wanted = _run_from(keys)
+            wants_any_gpu = False
     spec = wanted.request.spec
     noted = _with_forced_gpus(wanted)
     for text in (*gpu_notes(noted, nodes, wants_any_gpu=wants_any_gpu), *run_notes(noted)):
