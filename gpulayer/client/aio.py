@@ -229,6 +229,7 @@ class Client:
 
         With `begin`, such as "22:00" or "+2h", the job stays out of the queue until then.
         """
+        given = request
         if isinstance(request, ModelRequest):
             plan = await self.plan_model(replace(request, will_submit=True))
             request = request.job(plan)
@@ -237,7 +238,8 @@ class Client:
                 if (arguments := model_calls.update_for(service, request)) is not None:
                     await job.update(**arguments)
                 return job
-        response = await self.submit_document(request, idempotency_key, begin=begin)
+        with model_calls.hinting_at_update(given):
+            response = await self.submit_document(request, idempotency_key, begin=begin)
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
 

@@ -6,13 +6,14 @@ Every client imports this module, so it loads the job model only when that is ne
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, to_builtins
 
 from gpulayer.client.calls import Call, document, local_among, post
-from gpulayer.model.errors import InvalidRequest, NotFound
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.system.files import is_rooted
 
 if TYPE_CHECKING:
@@ -51,6 +52,18 @@ class ModelRequest(Struct, frozen=True, kw_only=True):
 
         bundle = None if self.bundle is None else bundle_source(self.bundle)
         return JobRequest(spec=spec_from_json(plan["spec"]), is_named=True, bundle=bundle)
+
+
+@contextmanager
+def hinting_at_update(request: JobRequest | ModelRequest) -> Iterator[None]:
+    """The daemon's hint for a name that is in use is meant for `gpulayer submit`."""
+    try:
+        yield
+    except Refused as error:
+        is_new_model = isinstance(request, ModelRequest) and not request.body.get("update")
+        if is_new_model and ("is already used" in error.message or "is already served" in error.message):
+            error.hint = "to update your model, pass update=True to gl.model; for a second one, give it another name"
+        raise
 
 
 def update_for(service: ServedModelJson, request: JobRequest) -> dict[str, Any] | None:

@@ -78,7 +78,7 @@ def leader(hub):
 
 @pytest.mark.parametrize("has_caller", [False, True])
 def test_each_score_is_of_the_weights_that_were_trained_for_it(leader, tmp_path, has_caller):
-    training, evaluation, three_commands, result, more_facts = (
+    training, evaluation, three_commands, result, more_facts, _ = (
         block.code.replace("gpulayer serve", f"gpulayer serve {ENGINE}")
         for block in blocks_of(DOCS / "guides/fine-tune.md")
     )
@@ -122,3 +122,38 @@ def test_each_score_is_of_the_weights_that_were_trained_for_it(leader, tmp_path,
         assert leader.job("tuned")["revision"] == revision
         assert leader.job("tuned")["state"] not in ENDED  # the sweep may have its GPU again
         assert leader.job(sweep)["state"] == "running"
+
+
+def test_the_hints_after_a_failure_in_each_round_lead_to_the_score_of_the_new_weights(leader, tmp_path):
+    training, evaluation, three_commands, result, _, reruns = (
+        block.code.replace("gpulayer serve", f"gpulayer serve {ENGINE}")
+        for block in blocks_of(DOCS / "guides/fine-tune.md")
+    )
+    alice = UserOf(leader, "alice")
+    with Walk(tmp_path) as walk:
+        laptop = environment_of(Daemon(tmp_path / "laptop"), walk.home)
+        laptop |= {"GPULAYER_URL": alice.url, "GPULAYER_TOKEN": alice.token, "BASE": BASE}
+
+        def run(script):
+            walk.run(f"set -eu\n{script}", laptop, cwd=walk.home / "tune")
+
+        def state_of_score():
+            wait_for(lambda: leader.job("score")["state"] in ENDED, ROUND_SECONDS_MAX, lambda: walk.output)
+            return leader.job("score")["state"]
+
+        walk.run(f"set -eu\n{training}{evaluation}", laptop)
+        for fact_count in (2, 4):
+            run(f"echo broken > train.jsonl\n{three_commands}")
+            assert state_of_score() == "failed"
+            printed = alice.cli("job", "status", "score").stdout
+            train, score = re.findall(r"gpulayer job rerun [\w-]+", printed)[:2]
+            assert "--bundle ." in printed
+            # The evaluation alone must not score the weights of the first round.
+            assert alice.cli(*score.split()[1:], "--detach").returncode != 0
+            hinted = f"{train} --bundle . --detach\n{score} --detach"
+            run(f"head -n {fact_count} facts.jsonl > train.jsonl\n{hinted if fact_count == 4 else reruns}")
+            assert state_of_score() == "succeeded"
+            run(result)
+            (got,) = leader.job("score")["uses"][0]["got"]
+            assert got["weight_sources"][0]["job"] == leader.job("train")["id"]
+        assert re.findall(r"^score: (.*)", walk.output, re.M) == ["0.5", "1.0"]

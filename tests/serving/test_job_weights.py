@@ -19,6 +19,7 @@ from tests.integration.local_cluster import SLEEP
 from tests.integration.programs import PYTHON, sh
 from tests.integration.traffic import gateway_port
 from tests.serving.weight_jobs import GPU
+from tests.suite import gate_runs_only
 
 LEFT_OUT = {"optimizer.pt": b"o", "training_args.bin": b"t", "checkpoint-5/model.safetensors": b"c"}
 SHOW = 'cd "$GPULAYER_WEIGHTS" && grep -r . | sort'
@@ -154,6 +155,43 @@ def test_a_dry_run_records_nothing_and_old_weights_can_be_accepted_or_served_aga
         assert node.cli(*way_on).returncode == 0
         status = node.job(score(node)[0])
         assert (status["warnings"], status["uses"][0]["got"][0]["weight_sources"][0]["job"]) == ([], good)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_second_update_is_added_to_the_one_that_waits(node, tmp_path, has_run):
+    if has_run:
+        training(node, tmp_path / "1", chat_model())()
+        serve(node, "train:out", "--env", "OLD=1", "--env", "GONE=1")
+    end = training(node, tmp_path / "2", chat_model() | {"vocab.txt": b"v"})
+    bundle = str(written(tmp_path / "code", {"a": b"a"}))
+    serve(node, "--detach", "--update", "train:out", "--env", "A=1", "--env", "GONE=2", "--bundle", bundle)
+    serve(node, "--detach", "--update", "train:out", "--env", "B=1", "--", "--seed", "7")
+    last = node.cli("serve", "--detach", "--update", "tuned", "--unset", "env.GONE", "--priority", "7")
+    assert "added to the update" in last.stderr
+    assert "no setting" in node.cli("serve", "--detach", "--update", "tuned", "--unset", "env.NONE").stderr
+    with pytest.raises(gl.Refused) as refusal:
+        node.client().submit(gl.model("train:out", name="tuned"))
+    assert "update=True" in refusal.value.hint
+    end()
+    assert "vocab.txt" in score(node)[1]
+    spec = node.client().job("tuned").spec()
+    assert {"A", "B", "GONE", "OLD"} & spec["env"].keys() == {"A", "B", *["OLD"] * has_run}
+    assert (spec["priority"], spec["command"][-2:], bool(spec["bundle"])) == (7, ["--seed", "7"], True)
+
+
+@pytest.mark.parametrize("has_weights", gate_runs_only([False, True], True))
+def test_run_does_without_its_default_gpu_if_its_model_needs_that(node, tmp_path, has_weights):
+    end = training(node, tmp_path, chat_model())
+    serve(node, "--detach", "train:out")
+    if has_weights:
+        end()
+        wait_serving(node, 1)
+    done = node.cli("run", "--detach", "--uses", "tuned", "true", env={"XDG_CONFIG_HOME": str(tmp_path)})
+    assert "the job gets no GPU, because" in done.stderr
+    if not has_weights:
+        end()
+    assert node.wait_ended(done.stdout.strip())["state"] == "succeeded"
 
 
 @pytest.mark.full

@@ -38,6 +38,7 @@ from gpulayer.api.routes.model_services import (
     service_for,
 )
 from gpulayer.api.routes.user_jobs import for_user
+from gpulayer.api.routes.waiting_merges import combined_request, waiting_model
 from gpulayer.api.routes.waiting_models import default_name, placeholder_plan
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.serving import llama_releases
@@ -153,6 +154,9 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
     if body.unset and not body.merge:
         raise InvalidRequest("unset: only a merge can remove a setting", hint="also set merge", field="unset")
     body = _with_job_ids(node.cluster.state, caller, body)
+    waiting = _waiting_model_of(node.cluster.state, caller, body)
+    if waiting is not None:
+        body = _as_body(combined_request(waiting, _as_json(body)))
     has_job_paths = any(is_job_path(source.model) for source in (body, *body.lora))
     # The submit or the update then refuses a failed training, once the model has recorded what its owner has asked for.
     is_refused_later = has_job_paths and WILL_SUBMIT_HEADER in request.headers
@@ -162,9 +166,26 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
         plan = await _plan_for_job_paths(node, caller, body)
     else:
         plan = await plan_request(node, caller, body, must_exist=caller != caller_of_request(request))
-    if body.merge and (service := plan["service"]):
+    if waiting is not None and waiting.pending is not None:
+        plan["notes"] = [f"this is added to the update for which {waiting.name} is waiting"]
+        if waiting.pending.spec.bundle is not None:
+            plan["spec"]["bundle"] = waiting.pending.spec.bundle  # unless the client ships another
+    elif body.merge and (service := plan["service"]):
         _check_no_other_update_waits(node.cluster.state.jobs.get(JobId(service["id"])), body)
     return plan
+
+
+def _waiting_model_of(state: ClusterState, caller: Caller, body: ModelPlanRequestBody) -> Job | None:
+    if not body.merge:
+        return None
+    usual_name = default_name(state, body.model) if is_job_path(body.model) else ""
+    return waiting_model(own_models(state, caller), _as_json(body), usual_name)
+
+
+def _as_json(body: ModelPlanRequestBody) -> Json:
+    """Unlike `to_builtins`, this turns tuples into lists, as in a recorded request."""
+    document: Json = msgspec.json.decode(msgspec.json.encode(body))
+    return document
 
 
 def _check_no_other_update_waits(job: Job | None, body: ModelPlanRequestBody) -> None:
@@ -172,8 +193,7 @@ def _check_no_other_update_waits(job: Job | None, body: ModelPlanRequestBody) ->
     if job is None or job.pending is None:
         return
     waiting = waiting_request(job.pending.spec) or {}
-    request = msgspec.json.decode(msgspec.json.encode(body))
-    if waiting | {"name": body.name} != request:
+    if waiting | {"name": body.name} != _as_json(body):
         hint = f"give all options without --update, or use gpulayer job update {job.name}"
         raise Refused(f"{job.name} still waits for weights from another job", hint=hint)
 
