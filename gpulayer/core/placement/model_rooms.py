@@ -163,12 +163,12 @@ class ModelRooms:
     def _choose(self, model: Job, *, spares_reserved: bool, beside: Sequence[Assignment] = ()) -> list[ModelRoom]:
         """Return a room for each rank, or none."""
         nodes = [node for node in self._by_merit if self._is_open(model, node)]
-        # There, the room keeps no free GPU from a job.
-        loaded_on_full = {each.node for each in _instances(model) if not self._index.idle_milli[each.node]}
+        # On a node that the model fills, its room keeps no GPU from a job, and no other node would be a tighter fit.
+        filled = {each.node for each in _instances(model) if self._unpinned_milli(each.node) <= _milli_of(each)}
 
         def cost(node: NodeId) -> tuple[bool, bool, bool]:
             lacks_weights = not has_weights(self._state.nodes[node], model.spec)
-            return lacks_weights, node not in self.nodes, node not in loaded_on_full
+            return lacks_weights, node not in self.nodes, node not in filled
 
         nodes.sort(key=cost)
         for domain in domains(self._state, model.spec, nodes):
@@ -330,6 +330,10 @@ def _is_within_limits(index: Index, model: Job) -> bool:
 
 def _size(job: Job) -> tuple[int, int]:
     return job.spec.requirements.gpus_milli * job.spec.ranks, job.spec.requirements.gpu_memory_mib or 0
+
+
+def _milli_of(instance: Assignment) -> int:
+    return sum(share.milli for share in instance.devices)
 
 
 def _instances(job: Job) -> Iterator[Assignment]:
