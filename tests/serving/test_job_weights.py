@@ -117,6 +117,7 @@ def test_the_hints_after_a_failed_training_lead_to_a_score_of_the_new_weights(no
     assert f"uses: tuned, revision 2 {source}\n" in node.cli("job", "status", job).stdout
     for view in (("job", "status", "tuned"), ("job", "history", "tuned"), ("model", "list")):
         assert source in node.cli(*view).stdout
+    assert "tuned keeps the weights of an earlier run" in node.cli("job", "rerun", "train").stderr
 
 
 @pytest.mark.full

@@ -21,7 +21,7 @@ from gpulayer.api.routes.resumption import retain_checkpoints
 from gpulayer.api.routes.user_jobs import check_bundle, with_model_rights
 from gpulayer.core.cluster import resumption
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
-from gpulayer.core.cluster.renewed_updates import placeholders_to_submit, waiting_for
+from gpulayer.core.cluster.renewed_updates import left_behind, placeholders_to_submit, waiting_for
 from gpulayer.core.disk.pruning import EndedJob, FilesQuery, JobFiles, ended_job, may_have_run_on
 from gpulayer.core.leader.forgetting import FORGET_BATCH
 from gpulayer.core.placement.gpu_models import with_gpu_models
@@ -148,13 +148,20 @@ async def rerun(request: Request, body: RerunBody) -> RerunJobJson:
         with suppress(Refused):  # the new job reports that itself
             await retain_checkpoints(node, job)
     task_count = ranges.count(indices or spec.task_indices) or None
-    return {**document, "rerun_of": job.id, "tasks": task_count, "awaited_by": await _renewed(node, command.job)}
+    # It may have been pruned already.
+    again = node.cluster.state.jobs.get(command.job)
+    return {
+        **document,
+        "rerun_of": job.id,
+        "tasks": task_count,
+        "awaited_by": [] if again is None else await _renewed(node, again),
+        "not_updated": [] if again is None else [model.name for model in left_behind(node.cluster.state, again)],
+    }
 
 
-async def _renewed(node: NodeFacade, id: JobId) -> list[str]:
+async def _renewed(node: NodeFacade, job: Job) -> list[str]:
     """Submit the models again that have never started for want of an earlier run's files. Return all that wait now."""
-    job = node.cluster.state.jobs.get(id)
-    if job is None or job.first_run is None or job.stopping is not None:
+    if job.first_run is None or job.stopping is not None:
         return []
     for placeholder, spec in placeholders_to_submit(node.cluster.state, job):
         # The rerun stands in any case. Without its model, `--uses` is refused, so nobody gets a wrong result.

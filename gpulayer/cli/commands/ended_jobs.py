@@ -99,6 +99,8 @@ def job_rerun(
     note(f"{verb} {what}; the earlier job remains available as {response['rerun_of']}")
     for model in response.get("awaited_by", ()):  # absent before 0.7.0
         note(f"{model} gets the weights of this run")
+    for model in response.get("not_updated", ()):
+        note(f"note: {model} keeps the weights of an earlier run; for these, repeat your gpulayer serve command")
     if detach or json:
         print_json(response) if json else print_line(response["id"])
         if response["warning"]:

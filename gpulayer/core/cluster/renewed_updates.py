@@ -55,6 +55,20 @@ def waiting_for(state: ClusterState, source: Job) -> list[Job]:
     return [model for model in services if model.is_live and model.pending and source.id in model.pending.sources]
 
 
+def left_behind(state: ClusterState, rerun: Job) -> list[Job]:
+    """Return the models that serve the files of an earlier run, and do not wait for newer ones."""
+    settled = (model for model in _services_of(state, rerun.owner) if model.stopping is None and not model.pending)
+    return [
+        model for model in settled if any(_repeats(state, rerun, each.job) for each in model.sources_of(model.revision))
+    ]
+
+
+def _repeats(state: ClusterState, rerun: Job, id: JobId) -> bool:
+    earlier = state.jobs.get(id)
+    first_run = id if earlier is None else earlier.first_run or id
+    return id != rerun.id and first_run == rerun.first_run
+
+
 def _services_of(state: ClusterState, owner: str) -> list[Job]:
     """Oldest first."""
     services = (job for job in state.jobs.values() if job.spec.kind == "service" and job.owner == owner)
@@ -71,12 +85,11 @@ def _with_rerun(state: ClusterState, spec: JobSpec, rerun: Job, *, may_have_succ
 
 
 def _is_replaced(state: ClusterState, path: JobPath, rerun: Job, may_have_succeeded: bool) -> bool:
-    source = state.jobs.get(path.job)
-    if path.job == rerun.id or rerun.first_run not in (path.job, source and source.first_run):
+    if not _repeats(state, rerun, path.job):
         return False
     if path.replica is not None and rerun.find_replica(path.replica) is None:
         return False  # it repeats only other tasks
-    if source is None:
+    if (source := state.jobs.get(path.job)) is None:
         return True
     outcome = outcome_for(source, path)
     return outcome is not None and (may_have_succeeded or outcome.result != "succeeded")

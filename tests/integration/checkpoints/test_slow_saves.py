@@ -15,7 +15,8 @@ pytestmark = pytest.mark.full
 
 
 def test_a_save_outlasts_the_grace_period_and_a_daemon_restart(daemon):
-    job = daemon.batch(sh(SLOW_SAVER), name="train", checkpoint="ckpt")
+    # On a busy machine, the restart can take longer than the rest of a short save.
+    job = daemon.batch(sh(SLOW_SAVER.replace("14", "30")), name="train", checkpoint="ckpt")
     hurried = daemon.batch(sh(SLOW_SAVER), checkpoint="ckpt", stop_grace_seconds=2)
     wait_up(daemon, job, hurried)
     daemon.call("POST", "/v1/nodes/n1/drain", {})
@@ -25,7 +26,7 @@ def test_a_save_outlasts_the_grace_period_and_a_daemon_restart(daemon):
     daemon.call("POST", "/v1/nodes/n1/uncordon")
     daemon.wait_ended(job)
     daemon.wait_ended(hurried)
-    assert "restored 14" in daemon.output(job)
+    assert "restored 30" in daemon.output(job)
     assert "restored 14" not in daemon.output(hurried)
 
 

@@ -58,6 +58,7 @@ class RerunJobJson(SubmittedJson):
     rerun_of: Annotated[str, doc("The id of the ended job.")]
     tasks: Annotated[Count | None, doc("The number of tasks; null unless the job is an array.")]
     awaited_by: Annotated[list[str], doc("The models whose update the rerun has renewed.")]
+    not_updated: Annotated[list[str], doc("The models that keep the weights of an earlier run.")]
 
 
 class AcceptedWeightsJson(Named):
