@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 PIECE = 2**16
 PAGE = 200
+XET_FILE_INFO = "application/vnd.xet-fileinfo+json"
 LLAMA = {
     "architectures": ["LlamaForCausalLM"],
     "num_hidden_layers": 4,
@@ -88,7 +89,9 @@ class FakeHub(ThreadingHTTPServer):
         self.has_ranges = True
         self.seconds_per_page = 0
         self.storage = None
-        """Another hub, to which files are redirected."""
+        """Another hub, to which files are redirected, as those in Xet's storage are."""
+        self.signature_uses, self.signatures = None, {}
+        """A storage refuses a signed address after this many requests, as if it had expired."""
         self.tokens_seen = set()
         self.lock = threading.Lock()
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
@@ -109,7 +112,8 @@ class FakeHub(ThreadingHTTPServer):
         return sum(count for (of, _), count in self.sent.items() if of == name)
 
     def env(self, home):
-        return {"HF_ENDPOINT": self.url, "HF_HOME": str(home), "HF_TOKEN": "", "no_proxy": "*"}
+        # The library asks other questions without Xet, and users have it.
+        return {"HF_ENDPOINT": self.url, "HF_HOME": str(home), "HF_TOKEN": "", "HF_HUB_DISABLE_XET": "", "no_proxy": "*"}
 
     def close(self):
         self.resumed.set()
@@ -120,7 +124,8 @@ class FakeHub(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         hub, path = self.server, unquote(urlsplit(self.path).path)
-        hub.requests += 1
+        with hub.lock:
+            hub.requests += 1
         hub.tokens_seen.add(self.headers.get("Authorization"))
         # A data set is added under the name datasets/OWNER/NAME.
         route = r"(?:/api(?:/models)?)?/((?:datasets/)?[^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)(?:/(.*))?)?"
@@ -141,7 +146,9 @@ class _Handler(BaseHTTPRequestHandler):
             return self._json({}, 401, "GatedRepo")
         content = memoryview(repository.files[file])
         if hub.storage:
-            return self._json({}, 302, headers={"Location": hub.storage.url + self.path})
+            return self._xet_file(repository, file)
+        if self._has_expired():
+            return self._json({}, 403)
         part = hub.has_ranges and re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
         start, end = (int(part[1]), min(len(content), int(part[2]) + 1)) if part else (0, len(content))
         self.send_response(206 if part else 200)
@@ -161,6 +168,26 @@ class _Handler(BaseHTTPRequestHandler):
                     hub.sent[name, file] = hub.sent.get((name, file), 0) + len(piece)
 
     do_HEAD = do_GET
+
+    def _xet_file(self, repository, file):
+        """Answer as `get_hf_file_metadata` of huggingface_hub 2.9 describes: a request for file info is not redirected."""
+        digest = next(each.get("lfs", each)["oid"] for each in repository.entries if each["path"] == file)
+        headers = {
+            "X-Repo-Commit": repository.commit,
+            "X-Linked-Etag": f'"{digest}"',
+            "X-Linked-Size": str(len(repository.files[file])),
+            "X-Xet-Hash": digest,
+        }
+        if XET_FILE_INFO in self.headers.get("Accept", ""):
+            return self._json({"hash": digest}, headers=headers)
+        location = f"{self.server.storage.url}{self.path}?Signature={os.urandom(8).hex()}"
+        return self._json({}, 302, headers=headers | {"Location": location})
+
+    def _has_expired(self):
+        hub, signature = self.server, urlsplit(self.path).query
+        with hub.lock:
+            uses = hub.signatures[signature] = hub.signatures.get(signature, 0) + 1
+        return hub.signature_uses is not None and uses > hub.signature_uses
 
     def _tree(self, repository, directory):
         """List a directory in pages, as huggingface_hub's list_repo_tree and utils/_pagination.py expect."""

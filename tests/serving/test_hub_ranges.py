@@ -4,6 +4,7 @@ import hashlib
 import os
 import random
 from contextlib import closing
+from functools import partial
 
 import pytest
 import trio
@@ -12,7 +13,7 @@ import trio.lowlevel
 from gpulayer.model.trees.weights import File, parse_reference
 from gpulayer.runtime.weights.hub import Hub
 from gpulayer.runtime.weights.hub_ranges import CONNECTIONS, WINDOW_BYTES
-from tests.fakes.hub import FakeHub
+from tests.fakes.hub import FakeHub, chat_model
 
 
 async def download(hub, target):
@@ -36,9 +37,33 @@ def test_a_download_resumes_in_ranges_and_keeps_the_token_from_the_storage(tmp_p
         hub.storage, storage.has_ranges = storage, has_ranges
         trio.run(download, hub, target)
     is_intact = target.read_bytes() == content
-    assert (is_intact, storage.tokens_seen, hub.requests < CONNECTIONS) == (True, {None}, True)
+    assert (is_intact, storage.tokens_seen, hub.requests <= 5) == (True, {None}, True)
     if has_ranges:
-        assert (storage.requests, storage.bytes_of("org/m")) == (CONNECTIONS + 1, len(content) - 1234)
+        assert (storage.requests, storage.bytes_of("org/m")) == (CONNECTIONS + 2, len(content) - 1234)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("uses", [1, CONNECTIONS + 4])
+def test_a_download_outlasts_its_signed_addresses(tmp_path, uses):
+    content = random.Random(1).randbytes(3 * WINDOW_BYTES)
+    with closing(FakeHub()) as hub, closing(FakeHub("127.0.0.2")) as storage:
+        hub.add("org/m", {"weights.bin": content}, token="secret")
+        storage.add("org/m", {"weights.bin": content})
+        hub.storage, storage.signature_uses = storage, uses
+        trio.run(download, hub, tmp_path / "part")
+    is_intact = (tmp_path / "part").read_bytes() == content
+    assert (is_intact, storage.tokens_seen) == (True, {None})
+    assert 2 <= len(storage.signatures) <= 4
+
+
+@pytest.mark.full
+def test_the_hub_is_asked_once_for_all_reads_of_a_header(tmp_path):
+    with closing(FakeHub()) as hub, closing(FakeHub("127.0.0.2")) as storage:
+        storage.add("org/m", hub.add("org/m", chat_model()).files)
+        hub.storage = storage
+        client = Hub(os.environ | hub.env(tmp_path))
+        trio.run(partial(client.list, parse_reference("hf://org/m@main"), "secret", describe=""))
+    assert (len(storage.signatures), storage.requests, storage.tokens_seen) == (3, 4, {None})
 
 
 @pytest.mark.full

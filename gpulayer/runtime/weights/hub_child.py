@@ -15,9 +15,9 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
 import huggingface_hub as hub
 import msgspec
@@ -35,7 +35,7 @@ from gpulayer.model.trees.weights import (
     parse_reference,
     validate_files,
 )
-from gpulayer.runtime.weights.hub_ranges import WINDOW_BYTES, ReadRange, in_parallel
+from gpulayer.runtime.weights.hub_ranges import WINDOW_BYTES, in_parallel
 from gpulayer.runtime.weights.pack_files import hasher_of
 
 FILES_AT_ONCE = 4
@@ -136,16 +136,33 @@ def _selected(reference: Reference, files: Iterable[File]) -> list[File]:
     return [file for file in files if reference.selects(file.path)]
 
 
-def _content(reference: Reference, token: _Token, path: str, start: int, end: int) -> Iterator[bytes]:
-    url = _url_of(reference, path)
-    headers = build_hf_headers(token=token) | {"Accept-Encoding": "identity", "Range": f"bytes={start}-{end - 1}"}
-    with hub.get_session().stream("GET", url, headers=headers, timeout=SILENCE_SECONDS_MAX) as response:
-        hf_raise_for_status(response)
-        at = start if response.status_code == 206 else 0  # a mirror may ignore the range
-        for piece in response.iter_bytes():
-            yield piece[max(0, start - at) : end - at]
-            if (at := at + len(piece)) >= end:
-                return
+class _RemoteFile:
+    """Reads parts of one file. Only the first read asks the hub, which counts requests; the others go where it led.
+
+    `get_hf_file_metadata` cannot tell that location: since release 2.8 it returns the hub's own for a file in Xet.
+    """
+
+    def __init__(self, reference: Reference, token: _Token, path: str) -> None:
+        headers = build_hf_headers(token=token) | {"Accept-Encoding": "identity"}
+        self._location = _url_of(reference, path), {name.lower(): value for name, value in headers.items()}
+
+    def read(self, start: int, end: int, *, needs_ranges: bool = False) -> Iterator[bytes]:
+        url, headers = self._location
+        wanted = headers | {"range": f"bytes={start}-{end - 1}"}
+        with hub.get_session().stream("GET", url, headers=wanted, timeout=SILENCE_SECONDS_MAX) as response:
+            hf_raise_for_status(response)
+            # A redirect to another host has removed the token from these headers.
+            self._location = str(response.url), dict(response.request.headers)
+            is_range = response.status_code == 206  # a mirror may ignore the range
+            if needs_ranges and not is_range:
+                raise ConnectionError(f"status {response.status_code}")
+            at = start if is_range else 0
+            for piece in response.iter_bytes():
+                yield piece[max(0, start - at) : max(0, end - at)]
+                at += len(piece)
+                # A response that is read to its end leaves its connection open for the next.
+                if at > end:
+                    return
 
 
 def _fast_content(reference: Reference, token: _Token, path: str, start: int, end: int) -> Iterator[bytes]:
@@ -155,28 +172,19 @@ def _fast_content(reference: Reference, token: _Token, path: str, start: int, en
         before = start
         # A mirror may refuse ranges or a second connection, and a signed location expires.
         with suppress(Exception):
-            for piece in in_parallel(_ranges_of(_url_of(reference, path), token), start, end):
+            for piece in _in_ranges(_RemoteFile(reference, token, path), start, end):
                 start += len(piece)
                 yield piece
         is_worthwhile = start - before > WINDOW_BYTES
     if start < end:
-        yield from _content(reference, token, path, start, end)
+        yield from _RemoteFile(reference, token, path).read(start, end)
 
 
-def _ranges_of(url: str, token: _Token) -> ReadRange:
-    """Ask the hub only once where a file is, because it counts those requests."""
-    location = hub.get_hf_file_metadata(url, token=token, timeout=SILENCE_SECONDS_MAX).location
-    is_on_hub = urlsplit(location)[:2] == urlsplit(url)[:2]
-    headers = build_hf_headers(token=token if is_on_hub else False) | {"Accept-Encoding": "identity"}
-
-    def read(start: int, end: int) -> Iterator[bytes]:
-        wanted = headers | {"Range": f"bytes={start}-{end - 1}"}
-        with hub.get_session().stream("GET", location, headers=wanted, timeout=SILENCE_SECONDS_MAX) as response:
-            if response.status_code != 206:
-                raise ConnectionError(f"status {response.status_code}")
-            yield from response.iter_bytes()
-
-    return read
+def _in_ranges(file: _RemoteFile, start: int, end: int) -> Iterator[bytes]:
+    read = partial(file.read, needs_ranges=True)
+    # The first byte comes alone, so that only one connection asks the hub.
+    yield from in_parallel(read, start, start + 1)
+    yield from in_parallel(read, start + 1, end)
 
 
 def download(reference: Reference, token: _Token, file: File, target: str) -> str | None:
@@ -326,11 +334,11 @@ def _serve(request: dict[str, Any]) -> None:
             found["files"], packs = packed(selected)
             found["packs"] = list(packs)
     else:
-        content = partial(_content, reference._replace(revision=found["commit"]), token)
+        file_at = cache(partial(_RemoteFile, reference._replace(revision=found["commit"]), token))
         sizes = {file.path: file.size for file in selected}
         facts = describe(
             sizes,
-            lambda *part: _joined_with_progress(content(*part)),
+            lambda path, start, end: _joined_with_progress(file_at(path).read(start, end)),
             request["describe"],
             is_filtered=bool(reference.patterns),
         )
