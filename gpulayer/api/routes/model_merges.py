@@ -13,7 +13,8 @@ from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.model.errors import Refused
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.serving.engine_arguments import names_in, without_options
-from gpulayer.model.serving.model_names import parse_model_name
+from gpulayer.model.serving.model_names import ModelName, parse_model_name
+from gpulayer.model.serving.ollama_names import former_repository
 from gpulayer.model.serving.plan_record import Given, PlanRecord, record_in
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.trees.weights import parse_reference
@@ -82,7 +83,7 @@ def serves(spec: JobSpec, source: ModelSource) -> bool:
     stored = parse_reference(spec.requirements.weights[0])
     file = main_file_of(spec)
     if not source.is_local:
-        name = parse_model_name(source.model)
+        name = _name_in(spec, source)
         quantization = rf"(?<![a-z0-9]){re.escape(_SPLIT.sub('', name.quantization))}(?!\w)"
         has_file = not name.quantization or re.search(quantization, _SPLIT.sub("", file), re.IGNORECASE) is not None
         return (stored.scheme, stored.name) == ("hf", name.repository) and has_file
@@ -95,11 +96,20 @@ def serves(spec: JobSpec, source: ModelSource) -> bool:
     return bool(file) or stored.name.rpartition("/")[2] == part.name
 
 
+def _name_in(spec: JobSpec, source: ModelSource) -> ModelName:
+    """A tag that Ollama has moved means the model that the job has, so that a change of options swaps no weights."""
+    name = parse_model_name(source.model)
+    stored = parse_reference(spec.requirements.weights[0])
+    if stored.scheme == "hf" and stored.name == former_repository(name.alias):
+        return name._replace(repository=stored.name, quantization="")
+    return name
+
+
 def completed_source(spec: JobSpec, record: PlanRecord, source: ModelSource) -> str:
     """Return the model with the job's revision and quantization, unless the request names them."""
     if source.is_local or not record.sources:
         return source.model
-    name = parse_model_name(source.model)
+    name = _name_in(spec, source)
     revision = name.revision or record.sources[0].partition("@")[2]
     quantization = name.quantization or _SPLIT.sub("", main_file_of(spec))
     return str(name._replace(revision=revision, quantization=quantization, alias=""))

@@ -35,8 +35,22 @@ _GGUF: Mapping[str, _Family] = {
     "qwen3-coder": _Family("ggml-org/Qwen3-Coder-{}-Instruct-GGUF", "30B-A3B"),
     "qwen3-embedding": _Family("Qwen/Qwen3-Embedding-{}-GGUF", "8B 0.6B 4B"),
     "qwen3.6": _Family("ggml-org/Qwen3.6-{}-GGUF", "35B-A3B 27B"),
+    "qwen3.8": _Family("ggml-org/Qwen3.8-{}-GGUF", "27B"),
     "qwq": _Family("Qwen/QwQ-{}-GGUF", "32B"),
     "smollm2": _Family("HuggingFaceTB/SmolLM2-{}-Instruct-GGUF", "1.7B 360M"),
+}
+# Ollama has moved some short tags to newer models. With a quantization, as in 4b-q4_K_M, they still mean the first.
+_MOVED: Mapping[str, str] = {
+    "qwen3:4b": "qwen3:4b-thinking",
+    "qwen3:30b": "qwen3:30b-thinking",
+    "qwen3:30b-a3b": "qwen3:30b-thinking",
+}
+# The models of a family that a tag names with one of the words.
+_VARIANT_WORDS = frozenset({"instruct", "thinking"})
+_VARIANTS: Mapping[str, _Family] = {
+    "qwen3": _Family(
+        "ggml-org/Qwen3-{}-2507-Q8_0-GGUF", "4B-Thinking 4B-Instruct 30B-A3B-Thinking 30B-A3B-Instruct", "Q8_0"
+    ),
 }
 # Only third parties are known to publish these as GGUF, so the user must choose one.
 _OTHERS = ("deepseek-r1", "gemma2", "llama3", "llama3.2", "llama3.3", "mistral", "phi3", "phi4", "qwen3.5")
@@ -49,10 +63,21 @@ def is_family(name: str) -> bool:
 
 def find_gguf(name: str, field: str) -> tuple[str, str]:
     """Return the repository, and the quantization if the name has one. Raises InvalidRequest."""
+    return _find(_MOVED.get(name.lower(), name), field)
+
+
+def former_repository(name: str) -> str:
+    """Return the repository that a moved tag meant up to release 0.6.0, or else the empty string."""
+    return _find(name, "model")[0] if name.lower() in _MOVED else ""
+
+
+def _find(name: str, field: str) -> tuple[str, str]:
     family_name, _, tag = name.lower().partition(":")
     if (family := _GGUF.get(family_name)) is None:
         raise _not_listed(name, field)
     words = [] if tag in ("", "latest") else tag.split("-")
+    if not _VARIANT_WORDS.isdisjoint(words):
+        family = _VARIANTS.get(family_name, family)
     quantization = family.quantization
     if words and _QUANTIZATION.fullmatch(words[-1]):
         quantization = words.pop().upper().replace("FP16", "F16")
