@@ -1,10 +1,12 @@
-"""gpulayer on conda-forge's Pythons and on RHEL 8's SQLite, and installed from git and with uv."""
+"""gpulayer on conda-forge's Pythons, RHEL 8's SQLite and its oldest dependencies, and installed from git or by uv."""
 
 from __future__ import annotations
 
 import ast
 import json
+import re
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -22,6 +24,8 @@ CORE_TESTS = [
     "tests/integration/devices/test_gpu_locks.py",
     "tests/cli/test_local_run.py",
 ]
+# They start daemons, and use the CLI, the gateway and the hub.
+DEPENDENCY_TESTS = ["tests/serving/test_serve.py", "tests/serving/test_hub_ranges.py", "tests/cli/test_local_run.py"]
 
 
 def system_names_used():
@@ -51,6 +55,18 @@ def test_the_core_integration_tests_pass_on_conda_python(tmp_path):
     run(python, "-m", "pip", "install", "-q", "-e", REPOSITORY, "pytest", "pytest-trio", "pytest-xdist", "hypothesis")
     assert run(python, "-c", "import os; print(hasattr(os, 'pidfd_open'))").stdout == "False\n"
     assert passed_in_pytest(*CORE_TESTS, python=python) > 30
+
+
+def test_the_lowest_versions_of_the_dependencies_work(tmp_path):
+    uv, python = Path(sys.executable).with_name("uv"), tmp_path / "venv/bin/python"
+    run(uv, "venv", "--python", sys.executable, tmp_path / "venv")
+    install = (uv, "pip", "install", "--python", python)
+    run(*install, "--resolution", "lowest-direct", "--editable", REPOSITORY)
+    # They leave the installed packages as they are.
+    run(*install, "pytest", "pytest-trio", "pytest-xdist", "hypothesis")
+    hub_floor = re.search(r"huggingface-hub>=([0-9.]+)", (REPOSITORY / "pyproject.toml").read_text())[1]
+    assert f"huggingface-hub=={hub_floor}" in run(uv, "pip", "freeze", "--python", python).stdout
+    assert passed_in_pytest(*DEPENDENCY_TESTS, python=python) > 10
 
 
 def test_storage_works_with_sqlite_3_26(tmp_path):
