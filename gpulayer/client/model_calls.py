@@ -39,6 +39,8 @@ class ModelRequest(Struct, frozen=True, kw_only=True):
     """The absolute path of the directory to ship."""
     will_submit: bool = False
     """The plan is carried out next, so the cluster can record that its training has failed."""
+    notes: tuple[str, ...] = ()
+    """About the local files. They precede the notes of the plan."""
 
     def __repr__(self) -> str:
         # Omit the options, whose environment may hold secrets.
@@ -141,10 +143,11 @@ def model_request(
     from gpulayer.client.validation import bundle_source, path
     from gpulayer.wire.options.arguments import texts
 
+    notes: list[str] = []
     body = {
-        **_source("model", source),
+        **_source("model", source, notes),
         **({} if engine is None else _engine(path("engine", engine))),
-        "lora": [_source("lora", each) | {"name": name} for name, each in adapters],
+        "lora": [_adapter(name, each, notes) for name, each in adapters],
         "arguments": list(texts("arguments", arguments, "an argument", '["--dtype", "half"]')),
         "options": changes_of(options, surface),
     }
@@ -159,7 +162,8 @@ def model_request(
         body["unset"] = list(texts("unset", unset, "a setting", '["engine.temp"]'))
     if owner is not None:
         body["owner"] = owner
-    return ModelRequest(body=body, bundle=bundle_source(options["bundle"]).directory if options.get("bundle") else None)
+    bundle = bundle_source(options["bundle"]).directory if options.get("bundle") else None
+    return ModelRequest(body=body, bundle=bundle, notes=tuple(notes))
 
 
 def _is_path(source: _Path) -> bool:
@@ -168,40 +172,30 @@ def _is_path(source: _Path) -> bool:
     return is_rooted(source) or source.startswith((".", "~", "file://")) or os.path.exists(source)
 
 
-def _source(key: str, source: _Path) -> dict[str, Any]:
-    """Describe a local model here, because the cluster cannot read it."""
+def _adapter(name: str | None, source: _Path, notes: list[str]) -> dict[str, Any]:
+    described = _source("lora", source, notes)
+    return described | {"name": name or described.get("name")}
+
+
+def _source(key: str, source: _Path, notes: list[str]) -> dict[str, Any]:
+    """Describe a local model here, because the cluster cannot read it. Append to `notes`."""
     from gpulayer.client.validation import path
-    from gpulayer.model.trees.weights import parse_reference
     from gpulayer.wire.options.arguments import text
 
     if not _is_path(source):
         return {"model": _remote_model(key, text(key, source))}
-    from gpulayer.files.model_files import describe
-    from gpulayer.files.weight_scan import opened, reference_of, sizes_in
+    from gpulayer.files.local_models import describe_local
 
     given = path(key, source)
-    directory = given
-    quantization = ""
-    if not os.path.exists(given) and "://" not in given:
-        drive, rest = os.path.splitdrive(given)
-        below, _, quantization = rest.partition(":")
-        directory = drive + below
-    reference = parse_reference(reference_of(directory))
-    if os.path.isfile(directory) and "-00001-of-" in directory:
-        reference = reference._replace(patterns=(reference.patterns[0].replace("-00001-of-", "-?????-of-"),))
-
-    def read(name: str, start: int, end: int) -> bytes:
-        with opened(reference, name, start) as file:
-            return file.read(end - start)
-
     try:
-        sizes = sizes_in(reference)
-        facts = describe(sizes, read, quantization, is_filtered=bool(reference.patterns))
+        found = describe_local(given)
     except InvalidRequest as error:
         raise InvalidRequest(
             f"{given}: {error.message.removeprefix('weights: ')}", hint=error.hint, field=key
         ) from None
-    return {"model": str(reference), "facts": to_builtins(facts)}
+    if found.note:
+        notes.append(found.note)
+    return {"model": found.reference, "facts": to_builtins(found.facts)} | ({"name": found.name} if found.name else {})
 
 
 def _remote_model(key: str, text: str) -> str:
@@ -241,7 +235,8 @@ def plan_model(self: object, request: ModelRequest) -> Call[ModelPlanJson]:
     from gpulayer.model.trees.job_paths import WILL_SUBMIT_HEADER
 
     def read(response: Any) -> Any:
-        return document(response) | {"spec": response["spec"] | response.get("spec_additions", {})}
+        spec = response["spec"] | response.get("spec_additions", {})
+        return document(response) | {"spec": spec, "notes": [*request.notes, *response["notes"]]}
 
     headers = {WILL_SUBMIT_HEADER: "1"} if request.will_submit else {}
     return Call(method="POST", path="/v1/model-plans", body=request.body, headers=headers, read=read)

@@ -6,8 +6,11 @@ import glob
 import json
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from gpulayer.files import model_traits
 from gpulayer.files.gguf_choice import PART, choose_model, choose_projector, gguf_files, is_projector
@@ -15,7 +18,13 @@ from gpulayer.files.gguf_header import HEADER_BYTES_MAX, MAGIC, read_metadata
 from gpulayer.files.model_shapes import shape_of_config, shape_of_gguf
 from gpulayer.files.text import decode_text
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.serving.model_facts import CODE_REPOSITORIES_MAX, TEMPLATE_CHARS_MAX, Format, ModelFacts
+from gpulayer.model.serving.model_facts import (
+    CODE_REPOSITORIES_MAX,
+    TEMPLATE_CHARS_MAX,
+    Format,
+    ModelFacts,
+    TemplateFile,
+)
 
 Read = Callable[[str, int, int], bytes]
 
@@ -45,7 +54,7 @@ def describe(sizes: Mapping[str, int], read: Read, quantization: str = "", *, is
     if any(map(_OLLAMA_BLOB.search, sizes)) and not files.weights()[1]:
         hint = "name the file that `ollama show --modelfile NAME` prints after FROM"
         raise InvalidRequest("it is part of Ollama's store, but not a model's GGUF file", hint=hint)
-    if "adapter_config.json" in sizes and "config.json" not in sizes:
+    if files.is_adapter():
         return files.adapter()
     if "model_index.json" in sizes:
         hint = "run your own server for it with gpulayer submit --weights"
@@ -121,6 +130,12 @@ class _Files:
         metadata = self._metadata(projector)
         return bool(metadata.get("clip.has_vision_encoder", not metadata.get("clip.has_audio_encoder")))
 
+    def is_adapter(self) -> bool:
+        """Some trainers save the base model's config.json beside an adapter."""
+        if "adapter_config.json" not in self._sizes:
+            return False
+        return "config.json" not in self._sizes or all(path.startswith("adapter_model") for path in self.weights()[1])
+
     def adapter(self) -> ModelFacts:
         config = self._document("adapter_config.json")
         (format, weights) = self.weights("adapter_model")
@@ -129,13 +144,31 @@ class _Files:
             raise InvalidRequest(
                 "it is not a LoRA adapter with weights and a rank", hint="merge it into its base model"
             )
-        return ModelFacts(
+        self._check_weights(format, weights)
+        # Single modules may have a higher rank.
+        by_module = config.get("rank_pattern")
+        ranks = by_module.values() if isinstance(by_module, dict) else ()
+        facts = ModelFacts(
             format=format,
+            traits=model_traits.adapter_traits(config),
             weight_bytes=sum(self._sizes[each] for each in weights),
             patterns=self._patterns(["adapter_config.json", *weights]),
             adapter_of=str(config.get("base_model_name_or_path") or "")[:200],
-            adapter_rank=rank,
+            adapter_rank=max([rank, *(each for each in ranks if isinstance(each, int) and each < 2**16)]),
         )
+        # The base model's tokenizer is the one that runs, so a broken one here is no reason to refuse the adapter.
+        with suppress(InvalidRequest):
+            if (file := self._template_file()) is not None:
+                template = self._template() or model_traits.template_of(self._document(file))
+                patterns = self._patterns(["adapter_config.json", file, *weights])
+                return replace(facts, template=_shortened(template), template_file=file, patterns=patterns)
+        return facts
+
+    def _template_file(self) -> TemplateFile | None:
+        if self._sizes.get("chat_template.jinja"):
+            return "chat_template.jinja"
+        documents: tuple[TemplateFile, ...] = ("chat_template.json", "tokenizer_config.json")
+        return next((path for path in documents if model_traits.has_default_template(self._document(path))), None)
 
     def checkpoint(self) -> ModelFacts:
         config = self._document("config.json")

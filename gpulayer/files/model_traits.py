@@ -10,11 +10,14 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from gpulayer.files.gguf_header import TOKENS
-from gpulayer.model.serving.model_facts import Task, Trait
+from gpulayer.model.serving.model_facts import AdapterTrait, Task, Trait
 
 _GGUF_POOLING_OF_RERANKERS = 4
 _TOKENIZER_FILE = re.compile(r"token|vocab|tekken|\.model$")
 _STANDARD_TOKENIZER_FILES = frozenset({"tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt"})
+# These leave the base model's weights as they are.
+_PLAIN_INITIALIZATIONS = ("gaussian", "eva", "orthogonal", "mica", "lora_ga")
+_CLASSIFICATION_HEADS = ("classifier", "pre_classifier", "score")
 _REPOSITORY = re.compile(r"([A-Za-z0-9][\w.-]{0,95}/[\w.-]{1,96})--[\w.]+", re.ASCII)
 _RELEVANCE_LABEL = re.compile(r"label_?0|relevan|score|similar|yes|^[01]$", re.IGNORECASE)
 
@@ -61,6 +64,35 @@ def template_of(tokenizer: Mapping[str, Any]) -> str:
     return "".join(each for each in templates if isinstance(each, str))
 
 
+def has_default_template(tokenizer: Mapping[str, Any]) -> bool:
+    found = tokenizer.get("chat_template")
+    if isinstance(found, list):
+        named = (each for each in found if isinstance(each, dict) and each.get("name") == "default")
+        found = next(named, {}).get("template")
+    return isinstance(found, str) and bool(found)
+
+
+def is_of_tokenizer(path: str) -> bool:
+    return "/" not in path and _TOKENIZER_FILE.search(path) is not None
+
+
+def adapter_traits(config: Mapping[str, Any]) -> tuple[AdapterTrait, ...]:
+    saved = config.get("modules_to_save")
+    initialization = config.get("init_lora_weights")
+    found: dict[AdapterTrait, object] = {
+        "modules_to_save": isinstance(saved, list) and any(each not in _CLASSIFICATION_HEADS for each in saved),
+        "use_dora": config.get("use_dora"),
+        "bias": config.get("bias") in ("all", "lora_only"),
+        "lora_bias": config.get("lora_bias"),
+        "init_lora_weights": isinstance(initialization, str) and initialization.lower() not in _PLAIN_INITIALIZATIONS,
+        "alora_invocation_tokens": config.get("alora_invocation_tokens"),
+        "layer_replication": config.get("layer_replication"),
+        "use_bdlora": config.get("use_bdlora"),
+        "use_qalora": config.get("use_qalora"),
+    }
+    return tuple(trait for trait, is_present in found.items() if is_present)
+
+
 def task_of(documents: Documents) -> Task:
     architecture = documents.architecture
     if architecture.endswith("ForSequenceClassification") or documents.is_cross_encoder:
@@ -79,12 +111,17 @@ def traits_of(documents: Documents) -> tuple[Trait, ...]:
     reads_media = has_vision(config) or "sampling_rate" in config or "preprocessor_config.json" in paths
     has_vocabulary = any("vocab_size" in each for each in _sections(config))
     has_token_vectors = documents.encoder.get("model_type") in ("ColBERT", "MultiVectorEncoder", "SparseEncoder")
+    # A tokenizer of bytes needs only its class, and a model's own code may get one anywhere.
+    needs_tokenizer_files = (
+        is_plain and has_vocabulary and not (config.get("tokenizer_class") or config.get("auto_map"))
+    )
     found: dict[Trait, bool] = {
         "classifier": documents.architecture.endswith("ForSequenceClassification") and not _scores_relevance(documents),
         "cross-encoder": documents.is_cross_encoder,
         "encoder-decoder": is_plain and bool(config.get("is_encoder_decoder")),
         "media-encoder": is_plain and task == "embedding" and reads_media,
         "no-tokenizer": not has_vocabulary and not any(map(_TOKENIZER_FILE.search, paths)),
+        "no-tokenizer-files": needs_tokenizer_files and not any(map(is_of_tokenizer, paths)),
         "token-vectors": has_token_vectors,
         "tokenizer-code": bool(documents.tokenizer.get("auto_map")) and _STANDARD_TOKENIZER_FILES.isdisjoint(paths),
     }

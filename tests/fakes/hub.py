@@ -113,7 +113,13 @@ class FakeHub(ThreadingHTTPServer):
 
     def env(self, home):
         # The library asks other questions without Xet, and users have it.
-        return {"HF_ENDPOINT": self.url, "HF_HOME": str(home), "HF_TOKEN": "", "HF_HUB_DISABLE_XET": "", "no_proxy": "*"}
+        return {
+            "HF_ENDPOINT": self.url,
+            "HF_HOME": str(home),
+            "HF_TOKEN": "",
+            "HF_HUB_DISABLE_XET": "",
+            "no_proxy": "*",
+        }
 
     def close(self):
         self.resumed.set()
@@ -170,7 +176,7 @@ class _Handler(BaseHTTPRequestHandler):
     do_HEAD = do_GET
 
     def _xet_file(self, repository, file):
-        """Answer as `get_hf_file_metadata` of huggingface_hub 2.9 describes: a request for file info is not redirected."""
+        """A request for file info is not redirected. See `get_hf_file_metadata` in huggingface_hub 2.9."""
         digest = next(each.get("lfs", each)["oid"] for each in repository.entries if each["path"] == file)
         headers = {
             "X-Repo-Commit": repository.commit,

@@ -88,13 +88,43 @@ def backends(words):
 
 def chat_prompt(words):
     """Return the prompt that the model's tokenizer writes for a request with a tool."""
+    options = parsed(words)
+    _, tokenizer = model_and_tokenizer(options)
+    parser_class(options, tokenizer)
+    return tokenizer.decode(tokenizer.apply_chat_template(QUESTION, tools=[TOOL]), skip_special_tokens=False)
+
+
+def model_and_tokenizer(options):
     from vllm.engine.arg_utils import AsyncEngineArgs
     from vllm.tokenizers import cached_tokenizer_from_config
 
+    model = AsyncEngineArgs.from_cli_args(options).create_model_config()
+    return model, cached_tokenizer_from_config(model)
+
+
+def tokens_of(words, text):
+    return model_and_tokenizer(parsed(words))[1].encode(text)
+
+
+def templated_prompt(words):
+    """Return the prompt of a chat, with the template that the server loads at its start."""
+    from vllm.renderers.hf import load_chat_template, safe_apply_chat_template
+
     options = parsed(words)
-    tokenizer = cached_tokenizer_from_config(AsyncEngineArgs.from_cli_args(options).create_model_config())
-    parser_class(options, tokenizer)
-    return tokenizer.decode(tokenizer.apply_chat_template(QUESTION, tools=[TOOL]), skip_special_tokens=False)
+    template = load_chat_template(options.chat_template)
+    return safe_apply_chat_template(*model_and_tokenizer(options), QUESTION, chat_template=template, tokenize=False)
+
+
+def check_adapter(words, directory):
+    """Validate an adapter's configuration, as lora/worker_manager.py does before it reads the weights."""
+    from vllm.config.lora import LoRAConfig
+    from vllm.lora.peft_helper import PEFTHelper
+
+    PEFTHelper.from_local_dir(directory, 4096).validate_legal(LoRAConfig(max_lora_rank=parsed(words).max_lora_rank))
+
+
+def save_tokenizer(directory):
+    tokenizer_with([]).backend_tokenizer.save(f"{directory}/tokenizer.json")
 
 
 def tokenizer_with(tokens):

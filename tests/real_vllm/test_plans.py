@@ -1,9 +1,7 @@
 """Each pinned vLLM accepts the command line that `serve` plans, or has the reason for which `serve` refuses."""
 
 import json
-import os
 import re
-import subprocess
 
 import msgspec
 import pytest
@@ -16,21 +14,15 @@ from gpulayer.core.serving.family_table import built_in
 from gpulayer.core.serving.plan import ModelOrder, plan_for
 from gpulayer.core.serving.vllm_releases import Release, releases
 from gpulayer.model.errors import InvalidRequest, Refused
-from gpulayer.model.nodes.node import Accelerator, Capabilities, Node
-from gpulayer.model.nodes.software import COMPILER, GLIBC, PYTHON_HEADERS, UV
 from gpulayer.wire.api.job_spec import spec_from_json
 from tests.core.serving import corpus
 from tests.core.serving.corpus import facts_of, needs_data, repository
 from tests.fakes.hub import LLAMA
+from tests.real_vllm.plans import cluster, stored, words_of
 from tests.real_vllm.process import Rejected, python_of
 
 pytestmark = pytest.mark.full
 
-DRIVERS = {
-    "0.36.0": (("cuda", "13.0"), ("nvidia", "580.65")),
-    "0.32.0": (("cuda", "12.4"), ("nvidia", "550.54")),
-}
-SOFTWARE = ((COMPILER, "12"), (GLIBC, "2.36"), (PYTHON_HEADERS, "3.11"), (UV, "0.13"))
 # A part of each refusal, and what vLLM says for the same cause.
 CAUSES = {
     "does not know the model type": "does not recognize this architecture",
@@ -38,31 +30,6 @@ CAUSES = {
     "the model's own code": "contains custom code",
     "quantized with": "Unknown quantization method",
 }
-
-
-def cluster(version):
-    def node(name):
-        gpus = tuple(
-            Accelerator(
-                uuid=f"{name}{n}",
-                kind="cuda",
-                vendor="NVIDIA",
-                model="H200",
-                memory_mib=143771,
-                compute_capability="9.0",
-            )
-            for n in range(8)
-        )
-        has = Capabilities(
-            accelerators=gpus,
-            cpus_milli=128_000,
-            memory_mib=2**21,
-            drivers=DRIVERS[version],
-            software=SOFTWARE,
-        )
-        return Node(id=name, name=name, capabilities=has, advertise="", admitted_at_utc=0)
-
-    return [node(name) for name in "abcd"]
 
 
 def weight_bytes(name):
@@ -74,33 +41,6 @@ def planned(version, name, facts):
     given = spec_from_json({"kind": "service", "name": "m", "command": ["true"]})
     order = ModelOrder(Part(name, "hf://org/m", facts), (), BUILT_IN["vllm"], (), given, is_sized=False)
     return plan_for(order, cluster(version))
-
-
-def stored(files, directory):
-    directory.mkdir()
-    for name, content in files.items():
-        if not name.endswith(".safetensors") or name.startswith("consolidated"):
-            (directory / name).write_bytes(content)
-    return str(directory)
-
-
-def words_of(plan, weights, directory):
-    """Run the job's shell script, and return the arguments that it gives the program `vllm`."""
-    (directory / "vllm").write_text('#!/bin/sh\nprintf "%s\\0" "$@"\n')
-    (directory / "vllm").chmod(0o755)
-    environment = {
-        "PATH": f"{directory}:{os.defpath}",
-        "GPULAYER_WEIGHTS": weights,
-        "GPULAYER_HOST": "127.0.0.1",
-        "GPULAYER_PORT": "8000",
-        "NODE_RANK": "0",
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": "8001",
-    }
-    ran = subprocess.run(
-        plan.job["command"], env=environment, cwd=directory, capture_output=True, check=True, text=True
-    )
-    return ran.stdout.split("\0")[:-1]
 
 
 def started(vllm, name, files, directory, size=2**30):

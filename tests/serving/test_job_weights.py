@@ -11,6 +11,7 @@ import pytest
 
 import gpulayer as gl
 from tests.accounts import Accounts, UserOf, open_directory
+from tests.core.serving.adapters import adapter
 from tests.fakes.hub import FakeHub, chat_model, gguf, safetensors
 from tests.gateway.harness import request
 from tests.integration.conftest import cancel_live_jobs
@@ -276,7 +277,7 @@ def test_an_adapter_from_a_job_joins_a_local_model(node, tmp_path):
     ("source", "expected"),
     [
         ("train:none", "'none' does not exist"),
-        ("train:out", "train:out/checkpoint-5"),
+        ("train:out", "no final model, and checkpoint-5 is unusable"),
         ("trian:out", "no job is named trian"),
         ("qwen3:8b", "qwen3:./8b"),
         ("train.1:out", "no replica or task 1"),
@@ -507,3 +508,54 @@ def test_an_adapter_without_vllm_gets_a_next_step(node, tmp_path, options, hint)
     config = b'{"r": 8, "base_model_name_or_path": "org/other"}'
     training(node, tmp_path, {"adapter_model.safetensors": safetensors(), "adapter_config.json": config})()
     assert hint in node.cli("serve", "--name", "tuned", "train:out", *options.split()).stderr
+
+
+def checkpoint(step, files, **state):
+    whole = files | {"optimizer.pt": b"o", "trainer_state.json": json.dumps({"global_step": step} | state).encode()}
+    return {f"checkpoint-{step}/{name}": content for name, content in whole.items()}
+
+
+def test_the_last_whole_checkpoint_of_an_adapter_is_served_with_its_template(node, tmp_path):
+    def trained(template):
+        tokenizer = {"tokenizer_config.json": json.dumps({"chat_template": template}).encode()}
+        return adapter(tokenizer, base_model_name_or_path="org/other")
+
+    cut_off = {"checkpoint-45/adapter_model.safetensors": b""}
+    training(node, tmp_path, checkpoint(5, trained("early")) | checkpoint(30, trained("own")) | cut_off)()
+    printed = serve(node, "train:out")
+    arguments = start_of(node, "tuned")["arguments"]
+    assert Path(arguments[arguments.index("--chat-template") + 1]).read_text() == "own"
+    status = node.cli("job", "status", "tuned").stdout
+    for note in ("its last complete checkpoint is served: checkpoint-30", "so tuned-base will use it too"):
+        assert (note in printed, note in status) == (True, True), printed + status
+    assert "from train:out/checkpoint-30" in status
+
+
+@pytest.mark.full
+def test_the_best_of_many_checkpoints_gets_the_tokenizer_beside_it(node, tmp_path):
+    model = chat_model()
+    files = {"tokenizer_config.json": model.pop("tokenizer_config.json")}
+    for step in range(1, 111):
+        files |= checkpoint(step, model, best_model_checkpoint=f"out/checkpoint-{min(step, 99)}")
+    training(node, tmp_path, files)()
+    assert "its best checkpoint is served: checkpoint-99" in serve(node, "train:out")
+    assert start_of(node, "tuned")["files"] == [*sorted(chat_model()), "trainer_state.json"]
+
+
+@pytest.mark.full
+def test_a_checkpoint_without_any_tokenizer_is_refused(node, tmp_path):
+    model = {name: content for name, content in chat_model().items() if "tokenizer" not in name}
+    training(node, tmp_path, checkpoint(5, model))()
+    done = node.cli("serve", "train:out")
+    assert (done.returncode != 0, "save the tokenizer" in done.stderr) == (True, True), done.stderr
+
+
+@pytest.mark.full
+def test_local_checkpoints_are_served_and_an_update_keeps_the_adapters_template(node, tmp_path):
+    out = written(tmp_path / "out", checkpoint(30, adapter({"chat_template.jinja": b"own"})))
+    assert "checkpoint is served: checkpoint-30" in serve(node, "org/other", "--lora", str(out))
+    assert node.job("tuned")["gateway"]["models"] == ["org/other", "out"]
+    serve(node, "org/other", "--update", "--", "--seed", "1")
+    wait_serving(node, 2)
+    arguments = wait_for(lambda: "--seed" in (found := start_of(node, "tuned")["arguments"]) and found)
+    assert Path(arguments[arguments.index("--chat-template") + 1]).read_text() == "own"

@@ -355,9 +355,9 @@ async def _merged_plan(node: NodeFacade, caller: Caller, job: Job, body: ModelPl
             wanted = merge_settings(settings, request)
         whole = _as_body(source | wanted)
         plan = await _plan_again(node, caller, job, whole)
-        if not body.lora:  # the cluster has these adapters, and this client may not
-            adapters = slice(1, 1 + len(whole.lora))
-            plan["spec"]["weights"][adapters] = job.spec.requirements.weights[adapters]
+        for position, adapter in enumerate(() if body.lora else whole.lora, start=1):
+            if adapter.is_local:  # the cluster has its files, and this client may not
+                plan["spec"]["weights"][position] = job.spec.requirements.weights[position]
     if "bundle" in wanted["options"]:
         plan["spec"]["bundle"] = wanted["options"]["bundle"]
     spec = for_user(spec_from_json(plan["spec"]), caller.user)

@@ -19,6 +19,15 @@ from gpulayer.model.units import MILLI
 _ADDRESS_OF_RANK = "${GPULAYER_ADDRESS:-$GPULAYER_HOST}"
 _LORA_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
 _FRACTION_OF_TOTAL = "--gpu-memory-utilization {fraction}"
+# SGLang takes a template only from a file with this suffix.
+_EXTRACTED_TEMPLATE = '"$GPULAYER_SANDBOX/work/.chat_template.jinja"'
+# Print the default template of a tokenizer's configuration. The engines that need it are Python programs themselves.
+_PRINT_TEMPLATE = (
+    "import json, sys; "
+    'found = json.load(open(sys.argv[1], "rb"))["chat_template"]; '
+    'text = found if isinstance(found, str) else next(e["template"] for e in found if e.get("name") == "default"); '
+    "sys.stdout.buffer.write(text.encode())"
+)
 
 
 class Part(NamedTuple):
@@ -27,6 +36,15 @@ class Part(NamedTuple):
     name: str
     reference: str
     facts: ModelFacts
+    gives_template: bool = False
+    """The engine uses this adapter's chat template instead of the model's."""
+
+
+class _ChatTemplate(NamedTuple):
+    """Both are shell text."""
+
+    path: str = ""
+    preparation: str = ""
 
 
 def concurrency_of(engine: Engine, size: Size) -> int:
@@ -44,7 +62,9 @@ def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size:
     in_group = size.nodes > 1
     # An engine refuses a step that is shorter than the context, unless it may divide a prompt among steps.
     divides_prompts = facts.task in ("chat", "completion") and divides_prompts_with(arguments)
+    chat_template = _chat_template_of(parts)
     pieces = (
+        (True, chat_template.preparation),
         (in_group and engine.address_variable, f'export {engine.address_variable}="{_ADDRESS_OF_RANK}";'),
         (in_group and engine.worker_arguments, f'[ "$NODE_RANK" = 0 ] || set -- {engine.worker_arguments} "$@";'),
         (True, engine.command),
@@ -60,10 +80,23 @@ def script_of(parts: Sequence[Part], names: Sequence[str], engine: Engine, size:
         (not sets_context(arguments, engine), _context_arguments(facts, engine, size)),
         (facts.projector_file, engine.projector_arguments),
         (len(parts) > 1, engine.lora_arguments),
+        (chat_template.path, engine.template_arguments),
         (True, '"$@"'),
     )
     template = " ".join(text for applies, text in pieces if applies and text)
     return filled(_with_variables(template, engine), _placeholders(parts, names, engine, size))
+
+
+def _chat_template_of(parts: Sequence[Part]) -> _ChatTemplate:
+    for index, part in enumerate(parts):
+        if not part.gives_template:
+            continue
+        source = f'"$GPULAYER_WEIGHTS_{index}"/{part.facts.template_file}'
+        if source.endswith(".jinja"):
+            return _ChatTemplate(source)
+        extraction = f"python3 -I -c {shlex.quote(_PRINT_TEMPLATE)} {source} >{_EXTRACTED_TEMPLATE} || exit;"
+        return _ChatTemplate(_EXTRACTED_TEMPLATE, extraction)
+    return _ChatTemplate()
 
 
 def _fraction_of_what_is_left(size: Size) -> str:
@@ -121,6 +154,7 @@ def _placeholders(parts: Sequence[Part], names: Sequence[str], engine: Engine, s
         "checkpoints": CHECKPOINTS,
         "rank": next((each for each in _LORA_RANKS if each >= rank), rank),
         "adapters": " ".join(f"{shlex.quote(each.name)}={directories[at]}" for at, each in enumerate(parts) if at),
+        "template": _chat_template_of(parts).path,
         "adapter_file": directories[1] + shlex.quote(f"/{parts[1].facts.main_file}") if parts[1:] else "",
     }
 

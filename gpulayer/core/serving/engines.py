@@ -68,6 +68,8 @@ class Engine(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     tight_arguments: str = ""
     """They save memory at the cost of speed."""
     lora_arguments: str = ""
+    template_arguments: str = ""
+    """For an adapter whose chat template differs from its base model's."""
     lora_model: str = "{adapter}"
     """The model name with which a request selects an adapter. `{model}` if the adapter applies to every request."""
     group_arguments: str = ""
@@ -132,6 +134,7 @@ _IN_ORDER_OF_PREFERENCE = (
         cpu_arguments="--kv-cache-memory-bytes {cache_bytes} --max-num-seqs {sequences}",
         tight_arguments="--enforce-eager",
         lora_arguments="--enable-lora --max-lora-rank {rank} --lora-modules {adapters}",
+        template_arguments="--chat-template {template}",
         group_arguments='--pipeline-parallel-size {nodes} --nnodes {nodes} --node-rank "$NODE_RANK" '
         '--master-addr "$MASTER_ADDR" --master-port "$MASTER_PORT"',
         worker_arguments="--headless",
@@ -153,6 +156,7 @@ _IN_ORDER_OF_PREFERENCE = (
         context_option="--context-length",
         gpu_arguments="--tp-size {gpus} --mem-fraction-static {static_fraction} --max-running-requests {sequences}",
         lora_arguments="--lora-paths {adapters}",
+        template_arguments="--chat-template {template}",
         lora_model="{model}:{adapter}",
         # It refuses an IPv6 address without brackets.
         group_arguments='--nnodes {nodes} --node-rank "$NODE_RANK" '

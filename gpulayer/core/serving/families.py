@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, get_args
 
 from msgspec.structs import replace
 
 from gpulayer.core.serving.family_table import Family, families_for, families_of
 from gpulayer.core.serving.vllm_releases import Release, release_of, releases
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.serving.model_facts import ModelFacts
+from gpulayer.model.serving.model_facts import AdapterTrait, ModelFacts
 
-__all__ = ["Family", "Support", "families_of", "support_of", "with_family"]
+__all__ = ["Family", "Support", "families_of", "has_prompt_in_code", "support_of", "with_family"]
 
 _TOOLS = "--tool-call-parser"
 _REASONING = "--reasoning-parser"
@@ -25,6 +25,13 @@ _TRUST = "--trust-remote-code"
 _OVERRIDES = frozenset({"--hf-overrides", "--hf-config-path", "--model-impl", "--config-format", "--config"})
 # `override_quantization_method` of vLLM's quantizations takes these for one of its own.
 _QUANTIZATION_ALIASES = {"auto-round": "inc"}
+# With one of these, vLLM or SGLang may get a tokenizer elsewhere, or do without.
+_TOKENIZER_OPTIONS = ("--tokenizer", "--tokenizer-path", "--tokenizer-mode", "--skip-tokenizer-init", "--tokens-only")
+# From vLLM's lora/peft_helper.py and SGLang's lora/lora_manager.py, for the releases that we pin.
+_REJECTED_BY_VLLM = frozenset(get_args(AdapterTrait))
+_REJECTED_BY_SGLANG = frozenset({"use_dora"})
+_SGLANG_READ = "1.0.1"
+_MERGE = "merge it: save PEFT's model.merge_and_unload() and the tokenizer in one directory, and serve that"
 _OPTION = re.compile(r"--?[A-Za-z][\w-]*")
 
 _Options = dict[str, list[str]]
@@ -88,11 +95,13 @@ def support_of(
     if facts.task == "chat":
         options = options | _without(_parser_options(engine, version, matching, options), options)
 
-    gaps = list(_gaps_in_table(engine, matching, given))
+    gaps = [*_gaps_of_tokenizer(facts, options), *_gaps_of_adapters(facts, engine, version)]
+    gaps += _gaps_in_table(engine, matching, given)
     if engine == "vllm":
         gaps += _gaps_of_vllm(facts, release_of(version), options, given)
     capability, reason = _capability(matching, given) if engine == "vllm" else ("", "")
     notes = list(_notes_on_tools(facts, engine, options)) if facts.task == "chat" else []
+    notes += _notes_on_adapters(facts, engine)
     if families and not any(each.includes(facts) for each in families):
         notes.append(f"none of your families includes this model, whose architecture is {facts.architecture}")
     return Support(
@@ -157,11 +166,41 @@ def _notes_on_tools(facts: ModelFacts, engine: str, options: _Options) -> Iterat
             "or add its family with --families FILE.toml"
         )
         return
-    # These parsers come with code that writes the prompt instead of the template.
-    engine_writes_prompt = "mistral-format" in facts.traits or facts.architecture.startswith(("GptOss", "DeepseekV32"))
     hides_tools = bool(facts.template) and not re.search(r"\btools\b", facts.template)
-    if hides_tools and not engine_writes_prompt and "--chat-template" not in options:
+    if hides_tools and not has_prompt_in_code(facts) and "--chat-template" not in options:
         yield "the model's chat template does not show it a request's tools; for tools, add -- --chat-template FILE"
+
+
+def has_prompt_in_code(facts: ModelFacts) -> bool:
+    """These models' parsers come with code that writes the prompt instead of the template."""
+    return "mistral-format" in facts.traits or facts.architecture.startswith(("GptOss", "DeepseekV32"))
+
+
+def _gaps_of_tokenizer(facts: ModelFacts, options: _Options) -> Iterator[_Gap]:
+    """Every engine loads it with transformers, which fails, or makes one that turns any text into no tokens."""
+    if "no-tokenizer-files" in facts.traits and options.keys().isdisjoint({*_TOKENIZER_OPTIONS, *_OVERRIDES}):
+        remedy = (
+            "save the tokenizer beside the weights, with tokenizer.save_pretrained(DIRECTORY); "
+            "for a checkpoint, give Trainer processing_class=tokenizer"
+        )
+        yield _Gap("cannot load a model that was saved without its tokenizer", remedy)
+
+
+def _gaps_of_adapters(facts: ModelFacts, engine: str, version: str) -> Iterator[_Gap]:
+    rejected = frozenset[str]()
+    if engine == "vllm" and release_of(version) is not None:
+        rejected = _REJECTED_BY_VLLM
+    elif engine == "sglang" and version == _SGLANG_READ:
+        rejected = _REJECTED_BY_SGLANG
+    if keys := [each for each in facts.traits if each in rejected]:
+        yield _Gap(f"rejects the adapter's {' and '.join(keys)}", _MERGE)
+
+
+def _notes_on_adapters(facts: ModelFacts, engine: str) -> Iterator[str]:
+    """For a version that we have not read. SGLang also skips the weights that it does not expect."""
+    keys = [each for each in facts.traits if each in _REJECTED_BY_VLLM]
+    if keys and engine in ("vllm", "sglang"):
+        yield f"{engine} may reject or ignore the adapter's {' and '.join(keys)}; to be safe, {_MERGE}"
 
 
 def _gaps_in_table(engine: str, matching: Sequence[Family], given: _Options) -> Iterator[_Gap]:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 from msgspec.structs import replace
 
+from gpulayer.core.serving.adapter_templates import choose_template
 from gpulayer.core.serving.addressing import names_and_rest, notes_on_address, refuse_key_variables
 from gpulayer.core.serving.backends import lacks_default_backend, lacks_quantized_kernels, portable_backend
 from gpulayer.core.serving.builds import Source, is_built_in
@@ -16,6 +17,7 @@ from gpulayer.core.serving.choice import Chosen, choose
 from gpulayer.core.serving.command import Part
 from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.families import Family, with_family
+from gpulayer.core.serving.family_table import families_for
 from gpulayer.core.serving.model_job import explanation_of, job_for, notes_on
 from gpulayer.core.serving.offers import Asked
 from gpulayer.core.serving.on_cpu import plan_on_cpu
@@ -27,7 +29,7 @@ from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.nodes.disk import DiskUse
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.serving.fallback import builds_in, has_portable_backend
-from gpulayer.model.serving.model_facts import ModelFacts, Task
+from gpulayer.model.serving.model_facts import AdapterTrait, ModelFacts, Task
 from gpulayer.model.serving.plan_record import Builds
 
 # A name is also a relative path and an argument for some engines.
@@ -96,8 +98,8 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
     for name in (*names, *(each.name for each in order.adapters)):
         if not _NAME.fullmatch(name):
             raise InvalidRequest(f"{name!r:.120} is unusable as a model's name", hint="choose one with --model")
-    facts = with_family(order.model.facts, order.families, name=order.model.name, is_declared=is_declared)
-    parts = [order.model._replace(facts=facts), *order.adapters]
+    parts, template_notes = _parts_of(order, names[0], is_declared=is_declared)
+    facts = parts[0].facts
     asked = _asked(order, names[0], parts, arguments)
     pinned = [each for each in nodes if given.node in (None, each.name)]
     candidates, chosen = _chosen_among(asked, pinned)
@@ -143,11 +145,36 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         task=facts.task,
         job=first.job,
         explanation=explanation_of(asked, chosen),
-        notes=[*notes_on(asked, chosen, arguments, candidates), *notes_on_address(arguments)],
+        notes=[*template_notes, *notes_on(asked, chosen, arguments, candidates), *notes_on_address(arguments)],
         size=chosen.size,
         builds=builds if may_fall_back else None,
         others=[planned(each) for each in others if may_fall_back],
     )
+
+
+def _parts_of(order: ModelOrder, name: str, *, is_declared: bool) -> tuple[list[Part], list[str]]:
+    """Return the model as the engine will see it, and its adapters, with the notes on their chat templates."""
+    model = order.model
+    adapters = list(order.adapters)
+    facts = with_family(model.facts, order.families, name=model.name, is_declared=is_declared)
+    of_families = [
+        word
+        for family in families_for(facts, order.families)
+        for engine, words in family.arguments.items()
+        if order.engine is None or engine == order.engine.name
+        for word in words
+    ]
+    served = model._replace(name=name, facts=facts)
+    choice = choose_template(served, adapters, order.engine, [*of_families, *order.arguments])
+    if choice.adapter is not None:
+        adapters[choice.adapter] = adapters[choice.adapter]._replace(gives_template=True)
+        # The template also decides the parsers, and lets a base model chat that has none.
+        facts = replace(facts, task="chat", template=adapters[choice.adapter].facts.template)
+    of_adapters = [trait for each in adapters for trait in each.facts.traits if trait in get_args(AdapterTrait)]
+    traits = dict.fromkeys([*facts.traits, *of_adapters])
+    if is_declared or order.given.image or order.given.setup:  # the user's own program may bring a tokenizer
+        traits.pop("no-tokenizer-files", None)
+    return [model._replace(facts=replace(facts, traits=tuple(traits))), *adapters], choice.notes
 
 
 class _Tried(NamedTuple):

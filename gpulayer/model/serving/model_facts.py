@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, Literal, TypeAlias
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from gpulayer.model.serving.model_shape import Shape
 
 Format: TypeAlias = Literal["safetensors", "pytorch", "gguf"]
 Task: TypeAlias = Literal["chat", "completion", "embedding", "rerank", "transcription"]
+TemplateFile: TypeAlias = Literal["chat_template.jinja", "chat_template.json", "tokenizer_config.json"]
 Trait: TypeAlias = Literal[
     "classifier",
     "cross-encoder",
@@ -17,10 +18,23 @@ Trait: TypeAlias = Literal[
     "media-encoder",
     "mistral-format",
     "no-tokenizer",
+    "no-tokenizer-files",
     "token-vectors",
     "tokenizer-code",
 ]
 """What the files show besides the architecture. docs/reference/models.md explains each."""
+AdapterTrait: TypeAlias = Literal[
+    "alora_invocation_tokens",
+    "bias",
+    "init_lora_weights",
+    "layer_replication",
+    "lora_bias",
+    "modules_to_save",
+    "use_bdlora",
+    "use_dora",
+    "use_qalora",
+]
+"""The keys of adapter_config.json by which an adapter is more than a plain LoRA."""
 
 TEMPLATE_CHARS_MAX = 2**16
 CODE_REPOSITORIES_MAX = 4
@@ -37,7 +51,7 @@ class ModelFacts(Struct, frozen=True, kw_only=True):
     model_type: _Text = ""
     """The key by which transformers finds the class of the configuration."""
     traits: Annotated[tuple[_Text, ...], Meta(max_length=64)] = ()
-    """Values of `Trait`. Those of a newer client are ignored."""
+    """Values of `Trait` or `AdapterTrait`. Those of a newer client are ignored."""
     template: Annotated[str, Meta(max_length=TEMPLATE_CHARS_MAX)] = ""
     """The chat template. It is not read from GGUF, where llama.cpp interprets it."""
     name: _Text = ""
@@ -61,3 +75,6 @@ class ModelFacts(Struct, frozen=True, kw_only=True):
     adapter_of: _Text | None = None
     """For a LoRA adapter, its base model."""
     adapter_rank: _Count = 0
+    # A repeated `serve` keeps its plan only if a local model's facts are the same, so a new field is usually absent.
+    template_file: TemplateFile | UnsetType = UNSET
+    """For an adapter, the file that has its chat template."""

@@ -106,7 +106,7 @@ class WeightImports:
 
 
 def _select(order: ImportOrder, directory: Path) -> tuple[Sequence[File], ModelFacts | None]:
-    _remove_stray_links(directory)
+    remove_stray_links(directory)
     reference = Reference("file", quote(os.fsencode(directory)), "", parse_job_path(order.reference).patterns)
     sizes = sizes_in(reference)
 
@@ -122,7 +122,7 @@ def _select(order: ImportOrder, directory: Path) -> tuple[Sequence[File], ModelF
     return hashed(reference, filter(reference.selects, sizes), {}, lambda _: _check()), facts
 
 
-def _remove_stray_links(directory: Path) -> None:
+def remove_stray_links(directory: Path) -> None:
     """Keep only links to files of the copy. The daemon follows them, and links to directories could multiply it."""
     root = directory.resolve()
     for parent, directories, names in os.walk(directory):
