@@ -83,6 +83,17 @@ def test_a_name_of_ollama_is_planned_pulled_and_removed(node, hub):
     assert node.client().remove_weights("qwen3:32b")["removed"] == [pulled]
 
 
+@pytest.mark.full
+def test_an_update_keeps_the_model_of_a_tag_that_ollama_has_moved(node, hub):
+    hub.add("Qwen/Qwen3-4B-GGUF", {"Qwen3-4B-Q4_K_M.gguf": gguf()})
+    hub.add("ggml-org/Qwen3-4B-Thinking-2507-Q8_0-GGUF", {"qwen3-4b-thinking-2507-q8_0.gguf": gguf()})
+    assert "Thinking-2507" in plan(node, "qwen3:4b")["spec"]["weights"][0]
+    node.client().submit(gl.model("Qwen/Qwen3-4B-GGUF", model="qwen3:4b"))
+    updated = plan(node, "qwen3:4b", merge=True, env={"A": "1"})
+    assert updated["spec"]["weights"][0].startswith("hf://Qwen/Qwen3-4B-GGUF@")
+    assert updated["service"]["changes"] == ["env.A: added"]
+
+
 def test_a_model_with_a_gguf_adapter_has_only_the_adapters_name(node):
     spec = plan(node, "org/base", lora="org/sql")["spec"]
     assert (spec["name"], spec["model"]) == ("sql", ["org/sql"])

@@ -34,6 +34,7 @@ def shared_node(tmp_path_factory):
     (home / "vllm").chmod(0o755)
     with closing(FakeHub()) as hub:
         hub.add("org/other", chat_model())
+        hub.add("org/templated", adapter({"chat_template.jinja": b"own"}))
         env = {"PATH": f"{home}:{os.environ['PATH']}", "UV_OFFLINE": "1"}
         daemon = Daemon(home, config=GPU, env=hub.env(home / "hf") | env)
         try:
@@ -551,10 +552,12 @@ def test_a_checkpoint_without_any_tokenizer_is_refused(node, tmp_path):
 
 
 @pytest.mark.full
-def test_local_checkpoints_are_served_and_an_update_keeps_the_adapters_template(node, tmp_path):
+@pytest.mark.parametrize("is_local", [True, False], ids=["local checkpoints", "hub"])
+def test_an_update_keeps_an_adapters_template(node, tmp_path, is_local):
     out = written(tmp_path / "out", checkpoint(30, adapter({"chat_template.jinja": b"own"})))
-    assert "checkpoint is served: checkpoint-30" in serve(node, "org/other", "--lora", str(out))
-    assert node.job("tuned")["gateway"]["models"] == ["org/other", "out"]
+    printed = serve(node, "org/other", "--lora", str(out) if is_local else "org/templated")
+    assert ("checkpoint is served: checkpoint-30" in printed, "own chat template" in printed) == (is_local, True)
+    assert node.job("tuned")["gateway"]["models"] == ["org/other", "out" if is_local else "org/templated"]
     serve(node, "org/other", "--update", "--", "--seed", "1")
     wait_serving(node, 2)
     arguments = wait_for(lambda: "--seed" in (found := start_of(node, "tuned")["arguments"]) and found)
