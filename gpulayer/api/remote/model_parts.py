@@ -16,6 +16,7 @@ from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.serving.model_facts import ModelFacts
 from gpulayer.model.serving.model_names import ModelName, parse_model_name
+from gpulayer.model.serving.ollama_names import note_on_newer_model
 from gpulayer.model.trees.weights import REFERENCE_CHARS_MAX, Reference, parse_reference
 from gpulayer.runtime.weights.hub import OUTAGES
 from gpulayer.wire.api.schema import doc
@@ -70,7 +71,8 @@ async def part_of(
     served = name.repository + (quantization and f":{quantization}")
     if name.alias:
         served = name.alias
-        note = f"{name.alias} is {name.repository}:{facts.quantization} on the hub" + (note and f"; {note}")
+        meaning = f"{name.alias} is {name.repository}:{facts.quantization} on the hub"
+        note = "; ".join(filter(None, (meaning, note_on_newer_model(name.alias), note)))
     return Found(Part(source.name or re.sub(r"\s", "-", served), reference, facts), note)
 
 

@@ -40,11 +40,9 @@ _GGUF: Mapping[str, _Family] = {
     "smollm2": _Family("HuggingFaceTB/SmolLM2-{}-Instruct-GGUF", "1.7B 360M"),
 }
 # Ollama has moved some short tags to newer models. With a quantization, as in 4b-q4_K_M, they still mean the first.
-_MOVED: Mapping[str, str] = {
-    "qwen3:4b": "qwen3:4b-thinking",
-    "qwen3:30b": "qwen3:30b-thinking",
-    "qwen3:30b-a3b": "qwen3:30b-thinking",
-}
+_MOVED: Mapping[str, str] = {"qwen3:4b": "qwen3:4b-thinking"}
+# These have moved too. But the only official file of the newer model would not fit a GPU of 24 GB, as the first does.
+_MOVED_TO_LARGER = dict.fromkeys(("qwen3:30b", "qwen3:30b-a3b"), "qwen3:30b-thinking (32.5 GB)")
 # The models of a family that a tag names with one of the words.
 _VARIANT_WORDS = frozenset({"instruct", "thinking"})
 _VARIANTS: Mapping[str, _Family] = {
@@ -69,6 +67,12 @@ def find_gguf(name: str, field: str) -> tuple[str, str]:
 def former_repository(name: str) -> str:
     """Return the repository that a moved tag meant up to release 0.6.0, or else the empty string."""
     return _find(name, "model")[0] if name.lower() in _MOVED else ""
+
+
+def note_on_newer_model(name: str) -> str:
+    """Return how to get the model that Ollama now means by a tag, if that is another one."""
+    newer = _MOVED_TO_LARGER.get(name.lower())
+    return "" if newer is None else f"in Ollama it now means a newer model, which is {newer} here"
 
 
 def _find(name: str, field: str) -> tuple[str, str]:
