@@ -162,6 +162,16 @@ provide_prometheus() {
   PATH=$PATH:$prefix/usr/bin
 }
 
+# Download the wheels with which a node installs from conda-forge, where tests/serving/conda_mirror.py finds them.
+provide_conda_installer() {
+  local wheels=$CACHE/conda-installer tools
+  read -ra tools < <(sed -n 's/^TOOLS = (\(.*\))$/\1/p' gpulayer/runtime/weights/conda_builds.py | sed 's/", "/ /g; s/"//g')
+  local download=("$PYTHON" -m pip download -q --disable-pip-version-check --only-binary :all: -d "$wheels" "${tools[@]}")
+  "${download[@]}" --no-index --find-links "$wheels" 2>/dev/null && return
+  announce "${tools[*]}" "$wheels"
+  "${download[@]}" || warn "cannot download py-rattler; tests that need it are skipped"
+}
+
 provide_for_gate() {
   # Network namespaces and packet capture; the fake NVIDIA driver; the commands in the documentation; the web page.
   local programs=(ip:iproute2 nft:nftables tcpdump:tcpdump gcc:gcc gcc:libc6-dev curl:curl git:git chromium:chromium)
@@ -175,6 +185,7 @@ provide_for_gate() {
   has chromium-headless-shell || apt_install chromium-headless-shell || true
   provide_sshd
   provide_oidc_provider
+  provide_conda_installer
 }
 
 # These go into an environment of their own, so that the gate never finds them.

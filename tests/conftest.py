@@ -41,8 +41,9 @@ gc.set_threshold(100_000, 20, 20)
 
 # The machine's own container engine is left alone. tests/containers sets up a private one.
 os.environ["GPULAYER_CONTAINER_ENGINE"] = "off"
-# No daemon downloads llama.cpp from GitHub.
+# No daemon downloads llama.cpp from GitHub or conda-forge.
 os.environ["LLAMA_CPP_MIRROR"] = "http://127.0.0.1:1"
+os.environ["CONDA_CHANNEL_ALIAS"] = "http://127.0.0.1:1"
 host_devices.hide()
 
 LEFT_TO_FULL = pytest.StashKey[int]()

@@ -216,3 +216,16 @@ int hipMemsetD32(int *words, int value, size_t count)
         words[count] = value;
     return SUCCESS;
 }
+
+/* llama.cpp's CUDA backend does not load without these. */
+#define UNSUPPORTED(name) int name(void) { return CUDA_ERROR_UNKNOWN; }
+UNSUPPORTED(cuDeviceGetAttribute)
+UNSUPPORTED(cuGetErrorString)
+UNSUPPORTED(cuMemAddressFree)
+UNSUPPORTED(cuMemAddressReserve)
+UNSUPPORTED(cuMemCreate)
+UNSUPPORTED(cuMemGetAllocationGranularity)
+UNSUPPORTED(cuMemMap)
+UNSUPPORTED(cuMemRelease)
+UNSUPPORTED(cuMemSetAccess)
+UNSUPPORTED(cuMemUnmap)

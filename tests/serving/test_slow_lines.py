@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from gpulayer.model.errors import Refused
-from gpulayer.runtime.weights import environments
+from gpulayer.runtime.weights import environments, installers
 from tests.fakes.hub import PAGE, FakeHub
 
 pytestmark = pytest.mark.full
@@ -25,7 +25,7 @@ def test_an_installation_ends_when_it_stalls_and_its_retry_keeps_the_downloads(t
     (uv := tmp_path / "uv").write_text(UV)
     uv.chmod(0o755)
     monkeypatch.setattr(environments, "find_uv", lambda env: str(uv))
-    monkeypatch.setattr(environments, "STALL_SECONDS", 1)
+    monkeypatch.setattr(installers, "STALL_SECONDS", 1)
     monkeypatch.setattr(os, "sync", lambda: None)
     cache = environments.cache_of(tmp_path / "set")
     arguments = ("engine==1", tmp_path / "set", {"PATH": os.defpath}, lambda: len(list(cache.glob("*"))))

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.to_leader import ask_leader, ask_node
+from gpulayer.core.serving import llama_conda
 from gpulayer.core.serving.environments import ENVIRONMENTS
 from gpulayer.core.serving.llama_releases import FEATURE_LEVEL, PINS, pinned_manifest, release_in
 from gpulayer.core.weights.eviction import Needed
@@ -58,8 +59,9 @@ def holders_of(node: NodeFacade, reference: str) -> list[NodeId]:
 
 
 def awaits_release(node: NodeFacade, spec: JobSpec) -> bool:
-    """Return whether a job needs a release of llama.cpp that no node has."""
-    return any(release_in(reference) and not holders_of(node, reference) for reference in spec.requirements.weights)
+    """Return whether a job needs a published build of llama.cpp that no node has."""
+    builds = (each for each in spec.requirements.weights if release_in(each) or llama_conda.conda_build_in(each))
+    return any(not holders_of(node, each) for each in builds)
 
 
 async def needed_by(node: NodeFacade, asker: NodeId) -> Needed:
@@ -140,7 +142,7 @@ async def _pinned(node: NodeFacade, text: str, owner: str, *, is_user: bool) -> 
             raise InvalidRequest(f"weights: {text:.200} is a client's directory", hint=hint, field="weights")
         case "job":
             raise cannot_wait()
-        case "env" if is_user and reference.name not in ENVIRONMENTS and release_in(text) not in PINS:
+        case "env" if is_user and not _is_standard_environment(reference):
             text = f"weights: the role user cannot install {reference.name:.200} on the nodes"
             raise PermissionDenied(text, hint="install it with --setup, or use an image", field="weights")
         case "env" if release_in(text):
@@ -148,6 +150,9 @@ async def _pinned(node: NodeFacade, text: str, owner: str, *, is_user: bool) -> 
                 hint = "upgrade the older nodes; gpulayer node list shows their versions"
                 raise Refused(f"weights: {reference.name} needs gpulayer 0.6.0 on every node", hint=hint)
             await manifest_of(node, text, "")
+        case "env" if llama_conda.conda_build_in(text) and node.cluster.state.feature_level < llama_conda.FEATURE_LEVEL:
+            hint = "upgrade the older nodes; gpulayer node list shows their versions"
+            raise Refused(f"weights: {reference.name} needs gpulayer 0.7.0 on every node", hint=hint)
         case "upload" if is_user and unquote(reference.name.partition("/")[0]) != owner:
             raise NotFound(f"weights: {owner} has no upload {reference.name}", hint="upload the directory yourself")
         case "upload":
@@ -167,6 +172,12 @@ async def _pinned(node: NodeFacade, text: str, owner: str, *, is_user: bool) -> 
                     raise
                 return node.weight_directory.remember(listing.manifest(reference)).reference
     return text
+
+
+def _is_standard_environment(reference: Reference) -> bool:
+    """Return whether `serve` may choose it by itself."""
+    is_of_conda = llama_conda.conda_build_in(str(reference)) in llama_conda.STANDARD
+    return reference.name in ENVIRONMENTS or release_in(str(reference)) in PINS or is_of_conda
 
 
 def may_use_unchecked(node: NodeFacade, stored: Manifest, owner: str, *, is_user: bool) -> bool:

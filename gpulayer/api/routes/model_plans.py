@@ -41,7 +41,6 @@ from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.api.routes.waiting_merges import combined_request, waiting_model
 from gpulayer.api.routes.waiting_models import default_name, placeholder_plan
 from gpulayer.core.placement.gpu_models import with_gpu_models
-from gpulayer.core.serving import llama_releases
 from gpulayer.core.serving.addressing import names_and_rest
 from gpulayer.core.serving.builds import NamedEngine, parse_engine
 from gpulayer.core.serving.engines import BUILT_IN, Engine
@@ -474,9 +473,8 @@ async def new_plan(
     code = [await code_of(node, caller, each, earlier) for each in repositories]
     is_sized = options.get("gpus") is not None or options.get("accelerator") == "cpu"
     order = ModelOrder(model, adapters, engine, body.arguments, given, is_sized, families, code, origin, earlier)
-    has_older_nodes = node.cluster.state.feature_level < llama_releases.FEATURE_LEVEL
     disks = {peer.name: peer.load.disks for peer in node.peers.table().nodes.values() if peer.load is not None}
-    order = order._replace(version=version, has_older_nodes=has_older_nodes, disks=disks)
+    order = order._replace(version=version, feature_level=node.cluster.state.feature_level, disks=disks)
     plan = plan_for(order, list(node.cluster.state.nodes.values()))
     if adapters and plan.job["model"][:2] == [adapters[0].name + BASE_SUFFIX, adapters[0].name]:
         # Clients take a job's first name for its model.

@@ -106,7 +106,7 @@ def serve(
         Further arguments of the engine, after --.
     engine
         vllm, sglang, llama.cpp, transformers, sentence-transformers, or a .toml file that declares an engine.
-        NAME==VERSION chooses its version, and NAME:installed, :image, :wheels or :release its source.
+        NAME==VERSION chooses its version, and NAME:installed, :image, :wheels, :release or :conda its source.
     families
         A .toml file that describes further families of models, such as their tool parsers.
     lora

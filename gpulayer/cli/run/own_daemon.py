@@ -22,6 +22,7 @@ from gpulayer.cli.run.own_scope import in_own_scope
 from gpulayer.client.address import UnixSocket, is_loopback
 from gpulayer.client.sync import Client, connect, transport_of
 from gpulayer.client.system_daemon import no_access
+from gpulayer.core.serving import conda_settings
 from gpulayer.files.environments import is_environment
 from gpulayer.files.own_daemon_record import is_own_daemon
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
@@ -55,6 +56,7 @@ _KEPT = frozenset(
         *("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "all_proxy", "no_proxy"),
         *("UV_DEFAULT_INDEX", "UV_INDEX", "UV_INDEX_URL", "UV_EXTRA_INDEX_URL", "UV_FIND_LINKS", "UV_NATIVE_TLS"),
         *("UV_PYTHON_INSTALL_MIRROR", "UV_TORCH_BACKEND", "LLAMA_CPP_MIRROR"),
+        *conda_settings.VARIABLES,
     )
 )
 _KEPT_PREFIXES = ("LC_", "GPULAYER_", "HF_HUB_", "PIP_")

@@ -37,6 +37,19 @@ class Cause(NamedTuple):
         return self.step if is_model or self.job_step is None else self.job_step
 
 
+_UNKNOWN_OPTION = "error: invalid argument:"
+_UNKNOWN_TO_LLAMA_CPP = r"unknown (?:model architecture|pre-tokenizer type|projector type)|invalid ggml type"
+
+
+def of_older_build(title: str) -> tuple[Cause, ...]:
+    """Return the causes that come first for a build of llama.cpp that may be far older than the pinned one."""
+    newer = "for a newer one, use Ubuntu 24.04 with driver 570, or put llama-server on the PATH of the node's daemon"
+    return (
+        Cause(_UNKNOWN_TO_LLAMA_CPP, f"the model is too new for {title}; {newer}", is_of_request=True),
+        Cause(_UNKNOWN_OPTION, f"{title}, lacks that option; correct the arguments after --", is_of_request=True),
+    )
+
+
 # Another build of an engine would fail in the same way.
 OF_ANY_BUILD = (
     # The request.

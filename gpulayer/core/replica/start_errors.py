@@ -11,9 +11,10 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from gpulayer.core.replica.causes import CAUSES, DRIVER_ERROR, NO_GPU, OF_ANY_BUILD, Cause
+from gpulayer.core.replica.causes import CAUSES, DRIVER_ERROR, NO_GPU, OF_ANY_BUILD, Cause, of_older_build
 from gpulayer.model.jobs.image import IMAGE_FAILURES
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.serving.conda_title import title_in
 from gpulayer.model.serving.fallback import BuildFault
 
 # Eight workers may each print a traceback after the error.
@@ -68,7 +69,8 @@ class StartError(NamedTuple):
 def start_error(output: Sequence[str]) -> StartError:
     """`output` has the last lines of the failed run."""
     errors = _errors_in(output)
-    for cause in CAUSES:
+    title = title_in(output)
+    for cause in (*of_older_build(title), *CAUSES) if title else CAUSES:
         if matching := [each for each in errors if re.search(cause.pattern, each, re.IGNORECASE)]:
             # The first error may say more than the known one.
             return StartError(list(dict.fromkeys([errors[0], *matching]))[:LINES_MAX], cause)
@@ -79,7 +81,8 @@ def start_error(output: Sequence[str]) -> StartError:
 
 def build_fault(cause: Cause | None, end: Reason) -> BuildFault | None:
     """Return why a model should try its next build after a failed first start, or None if that would not help."""
-    if cause in OF_ANY_BUILD or end.code in ("disk_full", "sandbox_full", "out_of_memory"):
+    is_of_request = cause is not None and cause.is_of_request
+    if is_of_request or cause in OF_ANY_BUILD or end.code in ("disk_full", "sandbox_full", "out_of_memory"):
         return None
     if end.code in IMAGE_FAILURES:
         is_disk_full = any(re.search(known.pattern, end.text, re.IGNORECASE) for known in OF_ANY_BUILD)

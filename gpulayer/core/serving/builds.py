@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from typing import Literal, NamedTuple, TypeAlias, cast
 
-from gpulayer.core.serving import environments
+from gpulayer.core.serving import environments, llama_conda
 from gpulayer.core.serving.engines import BUILT_IN, INSTALLED, Engine
 from gpulayer.core.serving.llama_releases import PINNED_TAG, Release
 from gpulayer.model.errors import InvalidRequest
@@ -33,9 +33,9 @@ from gpulayer.model.nodes.software import (
 )
 from gpulayer.model.versions import accepts
 
-Source: TypeAlias = Literal["given", "installed", "image", "wheels", "release"]
+Source: TypeAlias = Literal["given", "installed", "image", "wheels", "release", "conda"]
 """`given`: the job's own options provide the engine."""
-SELECTABLE: tuple[Source, ...] = ("installed", "image", "wheels", "release")
+SELECTABLE: tuple[Source, ...] = ("installed", "image", "wheels", "release", "conda")
 _VERSION = re.compile(r"[0-9]{1,4}(\.[0-9]{1,4}){1,3}(rc[0-9]{1,3}|\.post[0-9]{1,3})?")
 _BUILD_NUMBER = re.compile(r"b?[1-9][0-9]{3,8}")
 
@@ -61,11 +61,17 @@ class Build(NamedTuple):
     """Of a release: `CUDA`, `Vulkan` or `CPU`."""
     architecture: str = ""
     """Empty if the node takes the files for its own."""
+    capability_below: str = ""
+    """The first compute capability that is too new, if there is one."""
+    model_architectures: frozenset[str] | None = None
+    """All that it knows. None if that is not recorded here."""
+    can_spill: bool = True
+    """It can divide a model between its GPUs and host memory by itself."""
 
     @property
     def environment(self) -> str:
         """The reference that the job has among its weights, or an empty string."""
-        return f"env://{self.origin}" if self.source in ("wheels", "release") else ""
+        return f"env://{self.origin}" if self.source in ("wheels", "release", "conda") else ""
 
 
 class NamedEngine(NamedTuple):
@@ -126,6 +132,33 @@ def _llama_releases(tag: str) -> tuple[Build, ...]:
     )
 
 
+def _llama_from_conda(served_cuda: str, tag: str) -> list[Build]:
+    """They follow the makers' releases, which are newer and far smaller. `tag` is empty unless the user names one."""
+    software = (Software(UV), Software(GLIBC, "2.17"), Software(X64))
+    base = Build("conda", "cuda", software=software, backend="CUDA", architecture=X64)
+    old = llama_conda.FOR_ALL_CARDS
+    # A driver runs the machine code of every CUDA version that has its own major version.
+    for_all_cards = base._replace(
+        version=f"b{old.number}",
+        origin=old.name,
+        cuda="12.0",
+        capability="5.0",
+        model_architectures=None if tag else llama_conda.ARCHITECTURES_FOR_ALL_CARDS,
+        can_spill=False,
+    )
+    if tag == for_all_cards.version:
+        return [for_all_cards]
+    wanted = llama_conda.newest_for(served_cuda)._replace(number=tag.removeprefix("b"))
+    as_ptx = base._replace(version=tag, origin=wanted.name, cuda=wanted.cuda, capability="8.0")
+    as_machine_code = as_ptx._replace(cuda=wanted.cuda.partition(".")[0] + ".0")
+    return [
+        as_ptx,
+        as_machine_code._replace(capability="8.6", capability_below="9.0"),
+        as_machine_code._replace(capability="12.0", capability_below="13.0"),
+        *([] if tag else [for_all_cards]),
+    ]
+
+
 # The newest version first, and then the source that starts soonest.
 _PUBLISHED: Mapping[str, tuple[Build, ...]] = {
     "vllm": (
@@ -165,6 +198,8 @@ def builds_of(
     if version:
         installed = [build for build in installed if build.version == version]
         published = _of_version(engine.name, version)
+    if engine is BUILT_IN["llama.cpp"]:
+        published = [*published, *_llama_from_conda(dict(has.drivers).get("cuda", ""), version)]
     architectures = ("", *dict(has.software or ()))
     return [*installed, *(build for build in published if build.kind == kind and build.architecture in architectures)]
 
@@ -227,6 +262,8 @@ def parse_engine(text: str) -> NamedEngine:
         raise InvalidRequest(f"engine: {name!r:.80} is unknown", hint=hint, field="engine")
     engine = BUILT_IN[name]
     sources = {each.source for each in _PUBLISHED.get(name, ())} | ({"installed"} if engine.program else set())
+    if name == "llama.cpp":
+        sources.add("conda")
     if colon and source not in sources:
         hint = "use " + " or ".join(f"{name}:{each}" for each in SELECTABLE if each in sources)
         raise InvalidRequest(f"engine: {name} has no source {source!r:.80}", hint=hint, field="engine")

@@ -69,6 +69,7 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
         raise blocked
     if asked.facts.weight_bytes > CPU_FALLBACK_BYTES_MAX:
         raise Refused(blocked.message, hint=f"{blocked.hint}; or run it slowly with --gpus 0", code=blocked.code)
+    blocked = _no_build(asked, on_gpus, has_one_step=True)
     advice = f"{blocked.message}. To change that: {blocked.hint}. Then cancel this job, and serve the model again"
     return _best_of(asked, on_cpus)._replace(unused_gpus=advice)
 
@@ -101,6 +102,7 @@ def _best_of(asked: Asked, offers: Sequence[EngineOffer]) -> Chosen:
         for group in groups.values():
             first = group[0]
             sizes = find(asked, group[0].engine, [each.hardware for each in group])
+            sizes = (each for each in sizes if _can_run(first.build, each))
             if size := min(sizes, key=cost_of, default=None):
                 found.append(Chosen(first.engine, first.build, size, first.support, first.needs))
         if found:
@@ -110,12 +112,16 @@ def _best_of(asked: Asked, offers: Sequence[EngineOffer]) -> Chosen:
     raise _too_large(asked, offers, list(groups.values()))
 
 
+def _can_run(build: Build, size: Size) -> bool:
+    return build.can_spill or size.rank != Rank.SPILLED
+
+
 def _with_others(chosen: Chosen, offers: Sequence[EngineOffer]) -> Chosen:
     alike = [each for each in offers if each.engine is chosen.engine and each.hardware == chosen.size.hardware]
     node = next((each.node for each in alike if each.build == chosen.build), "")
     by_origin: dict[str, EngineOffer] = {}
     for each in alike:
-        if each.node == node and each.build.origin != chosen.build.origin:
+        if each.node == node and each.build.origin != chosen.build.origin and _can_run(each.build, chosen.size):
             by_origin.setdefault(each.build.origin, each)
     return chosen._replace(node=node, others=tuple(by_origin.values()))
 
@@ -133,6 +139,9 @@ def _too_large(asked: Asked, offers: Sequence[EngineOffer], groups: Sequence[Seq
     largest, group = max(((each, group) for group in groups for each in group), key=lambda pair: _memory_of(pair[0]))
     refusal = too_large(asked, largest.engine, largest.hardware, [each.hardware for each in group])
     larger = [each for each in offers if _memory_of(each) > _memory_of(largest)]
+    if not larger and not largest.build.can_spill:
+        # A newer build would keep the rest in host memory.
+        larger = [each for each in offers if each.obstacles and each.hardware == largest.hardware]
     if not larger:
         return refusal
     blocked = _no_build(asked, larger)
@@ -141,20 +150,28 @@ def _too_large(asked: Asked, offers: Sequence[EngineOffer], groups: Sequence[Seq
     )
 
 
-def _no_build(asked: Asked, offers: Sequence[EngineOffer]) -> Refused:
-    """Explain the obstacles on the one device where a change is most worthwhile."""
+def _no_build(asked: Asked, offers: Sequence[EngineOffer], *, has_one_step: bool = False) -> Refused:
+    """Explain the obstacles on the one device where a change is most worthwhile.
+
+    The hint lists the alternatives, or with `has_one_step` only the easiest.
+    """
     target = max(offers, key=lambda each: (all(obstacle.remedy for obstacle in each.obstacles), _memory_of(each)))
     there = [each for each in offers if (each.node, each.hardware) == (target.node, target.hardware)]
-    builds = nearest([Blocked(each.engine, each.build, each.obstacles) for each in there])
+    blocked = [Blocked(each.engine, each.build, each.obstacles) for each in there]
+    builds = nearest(blocked)
+    if has_one_step:
+        builds = [min(builds, key=lambda each: each.effort)]
     if remedy := remedy_of(builds):
         # A build that runs on the node, but not this model, explains why the node must change at all.
         unable = [each for each in there if each.obstacles == [Obstacle(each.support.lacks)]]
         builds += [Blocked(each.engine, each.build, each.obstacles) for each in unable[:1]]
         hint = f"on {target.node}, {remedy}"
-        if target.engine.name == "llama.cpp":
+        if target.engine.name == "llama.cpp" and not has_one_step:
             hint += "; or put llama-server on the PATH of its daemon"
     elif remedy := next((each.support.remedy for each in there if each.support.lacks), ""):
         hint = remedy
+    elif engine := next((each.engine for each in blocked if each.suits_another_kind_of_host), None):
+        hint = f"on {target.node}, put {engine.program or engine.name} on the PATH of its daemon"
     elif "llama.cpp" in (each.engine.name for each in there) or asked.facts.task not in BUILT_IN["llama.cpp"].tasks:
         hint = "add a node with a newer GPU"
     else:

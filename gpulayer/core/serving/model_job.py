@@ -134,7 +134,7 @@ def _requirements_of(chosen: Chosen) -> Requirements:
         gpu_memory_mib=_gpu_memory_mib(size),
         # An engine cannot divide a model among unequal GPUs.
         gpu_models=(glob.escape(size.hardware.model),) if size.nodes > 1 else (),
-        compute_capability=chosen.needs.capability and f">={chosen.needs.capability}",
+        compute_capability=chosen.needs.capability_range,
         cuda=chosen.needs.cuda and f">={chosen.needs.cuda}",
         memory_mib=size.host_memory_mib,
     )
@@ -181,6 +181,8 @@ def notes_on(asked: Asked, chosen: Chosen, arguments: Sequence[str], nodes: Sequ
     is_installed = any(key_of(f"env://{chosen.build.origin}") in each.capabilities.weights for each in nodes)
     if chosen.build.source == "wheels" and not is_installed:
         notes += [f"a node installs {chosen.engine.name} at its first use, which takes minutes and several GiB of disk"]
+    if chosen.build.source == "conda" and not is_installed:
+        notes += ["a node installs llama.cpp from conda-forge at its first use: about 700 MiB, and 1.6 GiB of disk"]
     if asked.facts.has_code and TRUST_OPTION not in arguments:
         notes += [f"the model's own code is not run; if the engine needs it, and you trust it, add -- {TRUST_OPTION}"]
     return notes

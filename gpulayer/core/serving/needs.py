@@ -7,12 +7,22 @@ kind of fact. A declared GPU may have no compute capability, and a node of an ea
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from enum import IntEnum
 from typing import NamedTuple
 
 from gpulayer.core.serving.builds import Build
 from gpulayer.core.serving.families import Support
 from gpulayer.model.nodes.node import Accelerator, Capabilities
-from gpulayer.model.nodes.software import CONTAINER_GPUS, CUDA_COMPAT, GLIBC, Software
+from gpulayer.model.nodes.software import (
+    CONTAINER_GPUS,
+    CUDA_COMPAT,
+    GLIBC,
+    IN_CONTAINER,
+    IN_WSL,
+    VULKAN_AMD,
+    VULKAN_NVIDIA,
+    Software,
+)
 from gpulayer.model.versions import accepts
 
 # The first driver that serves each CUDA version.
@@ -37,6 +47,24 @@ class Needs(NamedTuple):
     cuda: str = ""
     capability: str = ""
     software: tuple[Software, ...] = ()
+    capability_below: str = ""
+
+    @property
+    def capability_range(self) -> str:
+        lowest = self.capability and f">={self.capability}"
+        return f"{lowest},<{self.capability_below}" if self.capability_below else lowest
+
+
+class Effort(IntEnum):
+    """How much a change to a node asks of its owner."""
+
+    GPULAYER = 1
+    PACKAGE = 2
+    CONTAINERS = 3
+    DRIVER = 4
+    DISTRIBUTION = 5
+    # A container or WSL cannot have it.
+    ANOTHER_KIND_OF_HOST = 6
 
 
 class Obstacle(NamedTuple):
@@ -44,6 +72,7 @@ class Obstacle(NamedTuple):
     """Completes "the build …", such as `needs CUDA 13.0, and the driver serves 12.4`."""
     remedy: str = ""
     """What can be changed on the node. Empty if nothing can."""
+    effort: Effort = Effort.PACKAGE
 
 
 def needs_on(build: Build, support: Support, has: Capabilities, device: Accelerator | None) -> Needs:
@@ -53,7 +82,7 @@ def needs_on(build: Build, support: Support, has: Capabilities, device: Accelera
         return Needs(software=software)
     cuda = build.cuda if "cuda" in dict(has.drivers) else ""
     capability = _highest((build.capability, support.capability)) if device.compute_capability else ""
-    return Needs(cuda, capability, software)
+    return Needs(cuda, capability, software, capability and build.capability_below)
 
 
 def obstacles_on(build: Build, support: Support, has: Capabilities, device: Accelerator | None) -> list[Obstacle]:
@@ -84,6 +113,8 @@ def _gpu_obstacles(
         yield Obstacle(
             f"needs compute capability {needs.capability}{cause}, and the GPU has {device.compute_capability}"
         )
+    if needs.capability_below and _reaches(device.compute_capability, needs.capability_below):
+        yield Obstacle(f"has no machine code for compute capability {device.compute_capability}")
     if not needs.cuda:
         return
     is_blackwell = _reaches(device.compute_capability, _BLACKWELL_CAPABILITY)
@@ -91,27 +122,51 @@ def _gpu_obstacles(
     served = dict(has.drivers)["cuda"]
     if not _reaches(served, wanted):
         driver = f"{_DRIVERS[wanted]} or newer" if wanted in _DRIVERS else f"one that serves CUDA {wanted}"
-        yield Obstacle(f"needs CUDA {wanted}, and the driver serves {served}", f"upgrade the NVIDIA driver to {driver}")
+        problem = f"needs CUDA {wanted}, and the driver serves {served}"
+        yield Obstacle(problem, _driver_remedy(driver, dict(has.software or ())), Effort.DRIVER)
+
+
+def _driver_remedy(driver: str, reported: Mapping[str, str]) -> str:
+    if IN_WSL in reported:
+        return f"upgrade Windows's NVIDIA driver to {driver}"
+    if IN_CONTAINER in reported:
+        return f"upgrade the NVIDIA driver to {driver} outside the container, or rent a host that has it"
+    return f"upgrade the NVIDIA driver to {driver}"
+
+
+def _glibc_obstacle(needed: Software, reported: Mapping[str, str]) -> Obstacle:
+    problem = f"needs glibc {needed.least}, and the host has {reported.get(GLIBC, 'none')}"
+    if IN_WSL in reported:
+        return Obstacle(problem, "use a newer distribution (wsl --install Ubuntu-24.04)", Effort.CONTAINERS)
+    if IN_CONTAINER in reported:
+        return Obstacle(problem, "start the container from an image with Ubuntu 24.04", Effort.CONTAINERS)
+    return Obstacle(problem, needed.remedy, Effort.DISTRIBUTION)
 
 
 def _software_obstacles(needs: Needs, build: Build, has: Capabilities) -> Iterator[Obstacle]:
+    reported = dict(has.software or ())
     if build.needs_report and has.software is None:
         yield Obstacle("needs gpulayer 0.4.0 on every node", "upgrade gpulayer, there and on all other nodes")
-    if build.source == "image" and has.containers is None:
-        yield Obstacle("needs a container engine", _NO_CONTAINERS)
+    if build.source == "image" and has.containers is None and IN_CONTAINER in reported:
+        yield Obstacle("needs a container engine, and the node is a container", effort=Effort.ANOTHER_KIND_OF_HOST)
+    elif build.source == "image" and has.containers is None:
+        yield Obstacle("needs a container engine", _NO_CONTAINERS, Effort.CONTAINERS)
     elif build.source == "image" and has.containers is not None and has.containers.error:
         engine = has.containers.engine
         yield Obstacle(f"needs {engine}, which is unusable: {has.containers.error}", f"repair {engine}")
-    reported = dict(has.software or ())
+    # NVIDIA's library must match the driver, which is outside. WSL has a driver for neither vendor.
+    unobtainable = {IN_CONTAINER: (VULKAN_NVIDIA,), IN_WSL: (VULKAN_NVIDIA, VULKAN_AMD)}
     for each in needs.software:
         if each.is_in(reported):
             continue
         if each.name == CUDA_COMPAT:  # the same image without this need is a build of its own
             yield Obstacle("needs a data-centre or workstation GPU")
         elif each.name == CONTAINER_GPUS:
-            yield Obstacle("needs GPUs in containers", each.remedy)
+            yield Obstacle("needs GPUs in containers", each.remedy, Effort.CONTAINERS)
         elif each.name == GLIBC:
-            yield Obstacle(f"needs glibc {each.least}, and the host has {reported.get(GLIBC, 'none')}", each.remedy)
+            yield _glibc_obstacle(each, reported)
+        elif any(each.name in names for kind, names in unobtainable.items() if kind in reported):
+            yield Obstacle(f"needs {each}, which this kind of host lacks", effort=Effort.ANOTHER_KIND_OF_HOST)
         else:
             yield Obstacle(f"needs {each}", each.remedy)
 

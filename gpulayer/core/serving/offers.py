@@ -9,16 +9,18 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from gpulayer.core.placement.fit import Choice, fit, gpus_of, left_of
+from gpulayer.core.serving import llama_conda, llama_releases
 from gpulayer.core.serving.builds import Build, Source, builds_of
 from gpulayer.core.serving.engines import Engine
 from gpulayer.core.serving.environments import EXPECTED_BYTES, LEAST_BYTES
 from gpulayer.core.serving.families import Family, Support, support_of
-from gpulayer.core.serving.needs import Needs, Obstacle, needs_on, obstacles_on
+from gpulayer.core.serving.needs import Effort, Needs, Obstacle, needs_on, obstacles_on
 from gpulayer.core.serving.sizing import Hardware, Wishes
 from gpulayer.model.jobs.requirements import Requirements
 from gpulayer.model.nodes.disk import DiskUse
 from gpulayer.model.nodes.node import Accelerator, Node
 from gpulayer.model.serving.model_facts import ModelFacts
+from gpulayer.model.state.features import SUPPORTED_LEVEL
 from gpulayer.model.trees.weights import key_of
 from gpulayer.model.units import MILLI, format_bytes
 
@@ -41,8 +43,8 @@ class Asked(NamedTuple):
     """The user's additions to the table of families."""
     version: str = ""
     """The user's choice."""
-    has_older_nodes: bool = False
-    """Some node may not know the reference of a release."""
+    feature_level: int = SUPPORTED_LEVEL
+    """The cluster's. An older node may not know the reference of a build."""
     disks: Mapping[str, Sequence[DiskUse]] = {}
     reference: str = ""
     """Of the model's weights."""
@@ -79,8 +81,8 @@ def offers_for(asked: Asked, engines: Sequence[Engine], nodes: Sequence[Node]) -
                 published = [each for each in builds if each.source != "installed"]
                 # The first engine's reasons against a model are known best. Another is never fetched to evade them.
                 allowed = builds if engine is suitable[0] else [each for each in builds if each not in published]
-                for build in (each for each in allowed if asked.source in (None, each.source)):
-                    support = support_in(engine.name, build.version)
+                for build in (each for each in allowed if _is_wanted(each, asked)):
+                    support = _with_architectures_of(build, support_in(engine.name, build.version), asked.facts)
                     place = published.index(build) if build in published else -1
                     if asked.source == "installed":  # its owner knows more about it than the node could detect
                         build = Build("installed", build.kind, build.version)
@@ -89,6 +91,20 @@ def offers_for(asked: Asked, engines: Sequence[Engine], nodes: Sequence[Node]) -
                     needs = needs_on(build, support, has, device)
                     offers.append(EngineOffer(node.name, hardware, engine, build, place, support, needs, obstacles))
     return offers
+
+
+def _is_wanted(build: Build, asked: Asked) -> bool:
+    # conda-forge has only some versions, so a named one is taken from there only on request.
+    if build.source == "conda" and asked.version:
+        return asked.source == "conda"
+    return asked.source in (None, build.source)
+
+
+def _with_architectures_of(build: Build, support: Support, facts: ModelFacts) -> Support:
+    if build.model_architectures is None or facts.architecture in build.model_architectures or support.lacks:
+        return support
+    remedy = "use an older model, or put a newer llama-server on the PATH of the node's daemon"
+    return support._replace(lacks=f"is too old for the architecture {facts.architecture}", remedy=remedy)
 
 
 def hardware_of(node: Node, asked: Asked) -> Iterator[tuple[Hardware, Accelerator | None]]:
@@ -137,8 +153,11 @@ def _can_stand_in(other: Accelerator, device: Accelerator) -> bool:
 
 
 def _cluster_obstacles(asked: Asked, build: Build, node: Node) -> list[Obstacle]:
-    if build.source == "release" and asked.has_older_nodes:
-        return [Obstacle("needs gpulayer 0.6.0 on every node", "upgrade gpulayer, there and on all other nodes")]
+    since = {"release": (llama_releases.FEATURE_LEVEL, "0.6.0"), "conda": (llama_conda.FEATURE_LEVEL, "0.7.0")}
+    level, release = since.get(build.source, (0, ""))
+    if asked.feature_level < level:
+        remedy = "upgrade gpulayer, there and on all other nodes"
+        return [Obstacle(f"needs gpulayer {release} on every node", remedy, Effort.GPULAYER)]
     has = node.capabilities
     if build.source != "image" or asked.needs.user is None or has.accounts is None or not has.accounts.image_error:
         return []

@@ -31,6 +31,7 @@ from gpulayer.model.nodes.node import Node
 from gpulayer.model.serving.fallback import builds_in, has_portable_backend
 from gpulayer.model.serving.model_facts import AdapterTrait, ModelFacts, Task
 from gpulayer.model.serving.plan_record import Builds
+from gpulayer.model.state.features import SUPPORTED_LEVEL
 
 # A name is also a relative path and an argument for some engines.
 _NAME = re.compile(r"[^\s/.-][^\s/]*(/[^\s/.][^\s/]*)*")
@@ -57,7 +58,7 @@ class ModelOrder(NamedTuple):
     """The job that the plan will update."""
     version: str = ""
     """The engine's, if the user has named it."""
-    has_older_nodes: bool = False
+    feature_level: int = SUPPORTED_LEVEL
     disks: Mapping[str, Sequence[DiskUse]] = {}
     """By the node's name."""
 
@@ -278,5 +279,5 @@ def _asked(order: ModelOrder, name: str, parts: Sequence[Part], arguments: Seque
         version=order.version,
         disks=order.disks,
         reference=order.model.reference,
-        has_older_nodes=order.has_older_nodes,
+        feature_level=order.feature_level,
     )

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from gpulayer.model.ranges import Ranges
 
-WarningCode = Literal["code_changed", "code_unknown", "input_changed", "old_weights", "weights_changed"]
+WarningCode = Literal["code_changed", "code_unknown", "conda_build", "input_changed", "old_weights", "weights_changed"]
 TEXT_LENGTH_MAX = 500
 
 

@@ -29,6 +29,9 @@ VULKAN = "vulkan"
 """The loader. Each vendor has its own driver."""
 VULKAN_NVIDIA = "vulkan-nvidia"
 VULKAN_AMD = "vulkan-amd"
+IN_CONTAINER = "in-container"
+IN_WSL = "in-wsl"
+"""These two tell which changes to the node are possible, and so which advice."""
 
 _CONSUMER_CARD = re.compile(r"geforce|titan|\b[gr]tx ?[1-9]0[5-9]0", re.IGNORECASE)
 _TERM = r"[a-z][a-z0-9.-]{0,39}(?:>=[0-9]{1,9}(?:\.[0-9]{1,9}){0,3})?"

@@ -7,6 +7,7 @@
     job://JOB[.N][/PATH][#PATTERN,…]        a job's result, which becomes an upload once that job has succeeded
     env://PACKAGE==VERSION,…                a Python environment, which each node installs by itself
     env://llama.cpp-VARIANT==BUILD          a release of llama.cpp (core/serving/llama_releases.py)
+    env://llama.cpp-conda-forge-cuda==CUDA  conda-forge's build of it (core/serving/llama_conda.py)
 
 A pinned reference always means the same bytes, so its hash, the *key*, identifies a set of files on the nodes.
 """

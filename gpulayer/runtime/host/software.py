@@ -16,6 +16,8 @@ from gpulayer.model.nodes.software import (
     ARM64,
     COMPILER,
     GLIBC,
+    IN_CONTAINER,
+    IN_WSL,
     OPENMP,
     OPENSSL,
     PYTHON_HEADERS,
@@ -25,6 +27,7 @@ from gpulayer.model.nodes.software import (
     VULKAN_NVIDIA,
     X64,
 )
+from gpulayer.runtime.host.environments import is_plain_container, is_wsl
 from gpulayer.runtime.host.pythons import VERSIONS, choose_python
 from gpulayer.shim import tree
 
@@ -44,9 +47,12 @@ def detect_software(env: Mapping[str, str]) -> dict[str, str]:
     """Return each name with its version, or "". `env` is the daemon's environment, with the node's [env] table."""
     path = env.get("PATH", os.defpath)
     found = {}
-    with suppress(ValueError, OSError):  # another C library
-        if version := re.search(_VERSION, os.confstr("CS_GNU_LIBC_VERSION") or ""):
-            found[GLIBC] = version[0]
+    if glibc := glibc_version():
+        found[GLIBC] = glibc
+    if is_wsl():
+        found[IN_WSL] = ""
+    elif is_plain_container():
+        found[IN_CONTAINER] = ""
     if _has_compiler(env.get("CC", ""), path):
         found[COMPILER] = ""
     if find_uv(env):
@@ -58,6 +64,14 @@ def detect_software(env: Mapping[str, str]) -> dict[str, str]:
     if ARCHITECTURE:
         found[ARCHITECTURE] = ""
     return found | dict.fromkeys(_libraries(env), "") | dict(_engine_versions(path))
+
+
+def glibc_version() -> str:
+    """Return an empty string for another C library."""
+    with suppress(ValueError, OSError):
+        if version := re.search(_VERSION, os.confstr("CS_GNU_LIBC_VERSION") or ""):
+            return version[0]
+    return ""
 
 
 def _libraries(env: Mapping[str, str]) -> Iterator[str]:

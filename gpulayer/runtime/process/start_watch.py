@@ -11,11 +11,17 @@ from gpulayer.core.replica import causes
 from gpulayer.core.replica.messages import RunWarning
 from gpulayer.core.replica.start_errors import SEARCHED_LINES
 from gpulayer.core.serving.cpu_builds import slow_build
+from gpulayer.core.serving.llama_conda import conda_build_in
+from gpulayer.core.serving.llama_releases import PINNED_TAG
+from gpulayer.core.serving.remedies import step_to_next_build
 from gpulayer.model.jobs.replica import Reason
+from gpulayer.model.trees.weights import key_of
 from gpulayer.model.units import format_duration
 from gpulayer.runtime.host.software import cpuinfo
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.replica_logs import LogLine, last_lines
+from gpulayer.runtime.process.run_warnings import record_warning
+from gpulayer.runtime.weights.conda_builds import installed_title
 
 SILENT_SECONDS = 300.0
 # The pause grows, because the warning of a missing GPU is among an engine's first lines.
@@ -32,6 +38,7 @@ async def output_of(context: AttemptContext, run: int) -> list[LogLine]:
 
 
 async def watch_start(context: AttemptContext, run: int, start_ended: trio.Event) -> None:
+    context.start_soon(_record_conda_build, context)
     began_utc = time.time()
     pause, pause_max = POLL_SECONDS
     shown = None
@@ -45,7 +52,7 @@ async def watch_start(context: AttemptContext, run: int, start_ended: trio.Event
         last_output_utc = lines[-1].at_utc if lines else began_utc
         warning = None
         if context.shares and any(line.text.startswith(causes.LLAMA_CPP_WITHOUT_GPU) for line in lines):
-            warning = Reason(code="gpu_unused", text="llama.cpp has found no usable GPU, and runs on the CPU")
+            warning = _gpu_unused(context)
         elif is_starting and time.time() - last_output_utc >= SILENT_SECONDS:
             warning = _silence(context)
         elif not context.shares:
@@ -53,6 +60,24 @@ async def watch_start(context: AttemptContext, run: int, start_ended: trio.Event
         if warning != shown:
             shown = warning
             context.emit(RunWarning(run=run, warning=warning))
+
+
+async def _record_conda_build(context: AttemptContext) -> None:
+    """Keep in the job's status which build its node has taken, because the plan has left that open."""
+    order = context.services.order(context.id)
+    weights = context.services.weights
+    if order is None or weights is None:
+        return
+    for reference in filter(conda_build_in, order.spec.requirements.weights):
+        if title := await trio.to_thread.run_sync(installed_title, weights.store.directory(key_of(reference))):
+            text = f"it was started with {title}, which may differ from the pinned {PINNED_TAG} in models and options"
+            await record_warning(context, "conda_build", text, notes=[])
+
+
+def _gpu_unused(context: AttemptContext) -> Reason:
+    order = context.services.order(context.id)
+    hint = "" if order is None else step_to_next_build(order.spec)
+    return Reason(code="gpu_unused", text="llama.cpp has found no usable GPU, and runs on the CPU", hint=hint)
 
 
 def _silence(context: AttemptContext) -> Reason:

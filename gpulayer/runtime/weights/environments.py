@@ -5,9 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import re
-import subprocess
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib.resources import files
 from importlib.resources.abc import Traversable
@@ -22,8 +21,8 @@ from gpulayer.runtime.accelerators.host_root import host_root
 from gpulayer.runtime.host.pythons import PRIVATE_PYTHON_HINT, VERSIONS, choose_python
 from gpulayer.runtime.host.software import find_uv
 from gpulayer.runtime.storage.removal import remove_tree
-from gpulayer.shim.tree import printable
-from gpulayer.system.outbound import child_environment, outbound
+from gpulayer.runtime.weights.installers import InstallerFailed, run_installer
+from gpulayer.system.outbound import outbound
 
 log = structlog.get_logger()
 
@@ -37,8 +36,6 @@ INDEX_SECONDS_MAX = 5.0
 _CHOOSES_SOURCE = re.compile(r"(UV|PIP)_(.*INDEX(_URL)?|FIND_LINKS|OFFLINE|TORCH_BACKEND)")
 # Of NVIDIA's driver, on Linux and in WSL.
 _DRIVER_FILES = ("proc/driver/nvidia", "dev/nvidiactl", "dev/dxg")
-# An installation fails when it has written nothing for one to two of these periods.
-STALL_SECONDS = 600.0
 _NO_PYTHON_HINT = (
     "let the node reach uv's Python downloads or a mirror (UV_PYTHON_INSTALL_MIRROR under [env]), "
     "or install Python 3.12 with its headers under /usr or /usr/local"
@@ -78,15 +75,9 @@ def _remove_unfinished_downloads(cache: Path) -> None:
 async def install(name: str, directory: Path, env: Mapping[str, str], written_bytes: Callable[[], int]) -> None:
     """Raises Refused or OSError. `name` is that of an env:// reference. `written_bytes` may block."""
     await trio.to_thread.run_sync(remove_tree, directory)
-    if (program := find_uv(env)) is None:
-        hint = "install uv on the node, or the engine itself, or podman or Docker"
-        raise Refused("the node has no uv with which to install it", hint=hint, code="install_failed")
     # The cache is on the same disk, so that files are linked instead of copied.
     cache = cache_of(directory)
-    await trio.to_thread.run_sync(_remove_unfinished_downloads, cache)
-    of_pip = {ours: env[its] for its, ours in _PIP_SETTINGS.items() if env.get(its)}
-    own = {"UV_CACHE_DIR": str(cache), "UV_PYTHON_INSTALL_DIR": f"{directory}/python", "NO_COLOR": "1"}
-    uv = partial(_run_uv, program, {**of_pip, **env, **own}, written_bytes)
+    uv = await _prepare_uv(directory, cache, env, written_bytes)
     environment = ENVIRONMENTS.get(name, Environment())
     try:
         await _create(uv, directory, is_built_in=name in ENVIRONMENTS)
@@ -99,6 +90,34 @@ async def install(name: str, directory: Path, env: Mapping[str, str], written_by
     for server in _SERVERS:
         await _copy(files(__package__) / server, directory / server)
     await trio.to_thread.run_sync(os.sync)
+
+
+async def install_tools(
+    packages: Sequence[str], cache: Path, env: Mapping[str, str], written_bytes: Callable[[], int]
+) -> Path:
+    """Install what another installation needs into its cache, and return the interpreter. Raises Refused or OSError."""
+    directory = cache / "tools"
+    await trio.to_thread.run_sync(remove_tree, directory)
+    uv = await _prepare_uv(directory, cache / "uv", env, written_bytes)
+    python = await trio.to_thread.run_sync(choose_python)
+    # Ubuntu 22.04's Python is too old for an engine, but not for these tools. Without any, uv downloads one.
+    wanted = python.path if python is not None and python.has_wheels else ">=3.10"
+    await uv("venv", "--allow-existing", "--no-project", str(directory), "--python", wanted)
+    await uv("pip", "install", "--python", f"{directory}/bin/python", "--only-binary", ":all:", "--", *packages)
+    return directory / "bin/python"
+
+
+async def _prepare_uv(
+    directory: Path, cache: Path, env: Mapping[str, str], written_bytes: Callable[[], int]
+) -> Callable[..., Awaitable[None]]:
+    """Return a function that runs uv for the environment in `directory`."""
+    if (program := find_uv(env)) is None:
+        hint = "install uv on the node, or the engine itself, or podman or Docker"
+        raise Refused("the node has no uv with which to install it", hint=hint, code="install_failed")
+    await trio.to_thread.run_sync(_remove_unfinished_downloads, cache)
+    of_pip = {ours: env[its] for its, ours in _PIP_SETTINGS.items() if env.get(its)}
+    own = {"UV_CACHE_DIR": str(cache), "UV_PYTHON_INSTALL_DIR": f"{directory}/python", "NO_COLOR": "1"}
+    return partial(_run_uv, program, {**of_pip, **env, **own}, written_bytes)
 
 
 async def _create(uv: Callable[..., Awaitable[None]], directory: Path, *, is_built_in: bool) -> None:
@@ -141,34 +160,11 @@ async def _copy(source: Traversable, target: Path) -> None:
     await trio.Path(target).chmod(0o644)
 
 
-async def _cancel_at_stall(scope: trio.CancelScope, written_bytes: Callable[[], int]) -> None:
-    before = None
-    while (written := await trio.to_thread.run_sync(written_bytes)) != before:
-        before = written
-        await trio.sleep(STALL_SECONDS)
-    scope.cancel()
-
-
 async def _run_uv(program: str, env: Mapping[str, str], written_bytes: Callable[[], int], *arguments: str) -> None:
-    problem = f"it has made no progress for {STALL_SECONDS:g}s"
     settings = " ".join(value for name, value in env.items() if name.startswith("UV_"))
     mirrors = re.findall(r"https?://[^\s,]+", settings)
-    command = ["sh", "-c", 'umask 022; exec "$@"', "sh", program, "--quiet", *arguments]
-    done = None
-    with ExitStack() as cleanup:
-        env = await trio.to_thread.run_sync(child_environment, env, mirrors, cleanup)
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_cancel_at_stall, nursery.cancel_scope, written_bytes)
-                done = await trio.run_process(
-                    command, env=env, cwd="/", capture_stdout=True, stderr=subprocess.STDOUT, check=False
-                )
-                nursery.cancel_scope.cancel()
-        except* OSError as errors:
-            problem = str(errors.exceptions[0])
-    if done is not None:
-        if not done.returncode:
-            return
-        problem = printable(" ".join(done.stdout[:2000].decode(errors="replace").split())[:400])
-    hint = "check that the node reaches a package index (UV_DEFAULT_INDEX under [env]), or install the engine"
-    raise Refused(f"uv cannot install it: {problem}", hint=hint, code="install_failed")
+    try:
+        await run_installer([program, "--quiet", *arguments], env, written_bytes, urls=mirrors)
+    except InstallerFailed as failure:
+        hint = "check that the node reaches a package index (UV_DEFAULT_INDEX under [env]), or install the engine"
+        raise Refused(f"uv cannot install it: {failure.summary}", hint=hint, code="install_failed") from None

@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.disk.items import Cost
+from gpulayer.core.serving import llama_conda
 from gpulayer.core.serving.environments import EXPECTED_BYTES
 from gpulayer.core.serving.llama_releases import Release, release_in
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed, Unreachable
@@ -25,7 +26,7 @@ from gpulayer.model.trees.weights import File, Manifest, Pack, key_of, parse_ref
 from gpulayer.runtime.net.blob_links import BlobLink, BlobLinks, LinkBroken
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.runtime.storage.room import MakeRoom
-from gpulayer.runtime.weights import environments, release_files
+from gpulayer.runtime.weights import conda_builds, environments, release_files
 from gpulayer.runtime.weights.hub import Hub
 from gpulayer.runtime.weights.listings import Listings
 from gpulayer.runtime.weights.neighbours import clone_environment
@@ -234,22 +235,28 @@ class WeightFetcher:
             await self.in_thread(remove_tree, environments.cache_of(self.store.directory(fetch.manifest.key)))
             return
         self.start_soon(self._measure, fetch)
-        if await environments.suits_cpu_torch(parse_reference(fetch.manifest.reference).name, self._env):
+        if build := llama_conda.conda_build_in(fetch.manifest.reference):
+            await self._install_with(fetch, partial(conda_builds.install, build), {}, llama_conda.EXPECTED_BYTES)
+            return
+        packages = parse_reference(fetch.manifest.reference).name
+        install = partial(environments.install, packages)
+        if await environments.suits_cpu_torch(packages, self._env):
             # A firewall may allow the index, but not the host of its files.
             with suppress(Refused):
-                await self._install_with(fetch, environments.CPU_TORCH, environments.EXPECTED_BYTES_WITH_CPU_TORCH)
+                await self._install_with(
+                    fetch, install, environments.CPU_TORCH, environments.EXPECTED_BYTES_WITH_CPU_TORCH
+                )
                 return
-        await self._install_with(fetch, {}, EXPECTED_BYTES)
+        await self._install_with(fetch, install, {}, EXPECTED_BYTES)
 
-    async def _install_with(self, fetch: _Fetch, settings: Mapping[str, str], expected_bytes: int) -> None:
+    async def _install_with(
+        self, fetch: _Fetch, install: Callable[..., Awaitable[None]], settings: Mapping[str, str], expected_bytes: int
+    ) -> None:
         written_bytes = partial(self.store.installed_bytes, fetch.manifest.key)
         expected_bytes = max(0, expected_bytes - await self.in_thread(written_bytes))  # by an earlier try
         await self.make_room(fetch.manifest, is_required=fetch.order.is_required, extra_bytes=expected_bytes)
         with _storage_errors():
-            packages = parse_reference(fetch.manifest.reference).name
-            await environments.install(
-                packages, self.store.directory(fetch.manifest.key), {**self._env, **settings}, written_bytes
-            )
+            await install(self.store.directory(fetch.manifest.key), {**self._env, **settings}, written_bytes)
 
     async def _measure(self, fetch: _Fetch) -> None:
         """Keep the size of an installation current, for its progress."""

@@ -31,7 +31,6 @@ _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.+-]{0,200}")
 
 # A backend that does not load leaves llama-server on the CPU without an error. Vulkan ignores CUDA_VISIBLE_DEVICES.
 _LAUNCHER = r"""
-server="${0%/*}/../lib/llama-server"
 export GGML_VK_VISIBLE_DEVICES=
 if [ "$backend" = CPU ] || [ -z "$GPULAYER_GPU_UUIDS" ]; then
     exec "$server" "$@"
@@ -41,7 +40,8 @@ if [ "$backend" = Vulkan ]; then
     [ -x "$python" ] || python=python3
     GGML_VK_VISIBLE_DEVICES=$(timeout 60 "$python" -I "${0%/*}/vulkan_devices.py") || exit
 fi
-devices=$(timeout 120 "$server" --list-devices) || exit
+# With this variable, a server without a GPU would announce that it runs on the CPU.
+devices=$(unset LLAMA_ARG_N_GPU_LAYERS; timeout 120 "$server" --list-devices) || exit
 seen=$(echo "$devices" | grep -c "^ *$backend[0-9]*: ")
 assigned=$(echo "$GPULAYER_GPU_UUIDS" | tr , '\n' | grep -c .)
 if [ "$seen" = 0 ]; then
@@ -68,7 +68,6 @@ def unpack(archives: Sequence[Path], backend: str, target: Path, check_cancelled
     """Raises Refused or OSError."""
     remove_tree(target)
     (target / "lib").mkdir(parents=True)
-    (target / "bin").mkdir()
     try:
         for archive in archives:
             _extract(archive, target / "lib", check_cancelled)
@@ -78,9 +77,16 @@ def unpack(archives: Sequence[Path], backend: str, target: Path, check_cancelled
         remove_tree(target)
         hint = f"name another version, or check the files at {MIRROR_VARIABLE}"
         raise Refused(f"the archive is unusable: {error}", hint=hint, code="install_failed") from error
-    _write(io.BytesIO(f"#!/bin/sh\nbackend={backend}{_LAUNCHER}".encode()), target / "bin/llama-server")
+    write_launcher(target, "lib/llama-server", backend)
     with (files(__package__) / "vulkan_devices.py").open("rb") as script:
         _write(script, target / "bin/vulkan_devices.py")
+
+
+def write_launcher(target: Path, server: str, backend: str, preamble: str = "") -> None:
+    """Write bin/llama-server for the real `server`, which is a path below `target`. `preamble` is shell text."""
+    (target / "bin").mkdir()
+    script = f'#!/bin/sh\n{preamble}server="${{0%/*}}/../{server}"\nbackend={backend}{_LAUNCHER}'
+    _write(io.BytesIO(script.encode()), target / "bin/llama-server")
 
 
 def _extract(archive: Path, target: Path, check_cancelled: Callable[[], None]) -> None:

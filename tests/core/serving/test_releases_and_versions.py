@@ -41,7 +41,7 @@ def test_a_host_gets_its_fastest_build(host, options, origin):
 @pytest.mark.parametrize(("missing", "package"), [("libgomp", "libgomp1"), ("vulkan-nvidia", "libnvidia-gl")])
 def test_a_missing_library_names_its_package(missing, package):
     with pytest.raises(Refused) as raised:
-        gguf_on(Host(), USUAL.replace(missing, ""))
+        gguf_on(Host(), USUAL.replace(missing, ""), engine="llama.cpp:release")
     assert package in raised.value.hint
 
 
