@@ -63,8 +63,8 @@ def hinting_at_update(request: JobRequest | ModelRequest) -> Iterator[None]:
         yield
     except Refused as error:
         is_new_model = isinstance(request, ModelRequest) and not request.body.get("update")
-        if is_new_model and ("is already used" in error.message or "is already served" in error.message):
-            error.hint = "to update your model, pass update=True to gl.model; for a second one, give it another name"
+        if is_new_model and error.field in ("name", "model"):
+            error.hint = "if that model is yours, pass update=True to gl.model; otherwise choose another name"
         raise
 
 

@@ -19,6 +19,7 @@ from tests.integration.daemon import Daemon, wait_for
 from tests.integration.local_cluster import SLEEP
 from tests.integration.programs import PYTHON, sh
 from tests.integration.traffic import gateway_port
+from tests.serving.trainings import training, written
 from tests.serving.weight_jobs import GPU
 from tests.suite import gate_runs_only
 
@@ -53,28 +54,6 @@ def start_of(node, job):
     """Return the engine's arguments and files."""
     port = gateway_port(node)
     return wait_for(lambda: (found := request(port, "GET", f"/s/{job}/version")).status == 200 and found).json
-
-
-def written(directory, files):
-    for name, content in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_bytes(content)
-    return directory
-
-
-def training(node, directory, files):
-    """Start the job `train`, and return the function that ends it."""
-    written(directory / "out", files)
-    script = (
-        f"until [ -s {directory}/code ]; do sleep 0.05; done; cp -r {directory}/out .; exit $(cat {directory}/code)"
-    )
-    job = node.batch(sh(script), name="train")
-
-    def end(code=0):
-        (directory / "code").write_text(str(code))
-        node.wait_ended(job)
-
-    return end
 
 
 def serve(caller, *arguments):
@@ -183,6 +162,41 @@ def test_a_second_update_is_added_to_the_one_that_waits(node, tmp_path, has_run)
     assert (spec["priority"], spec["command"][-2:], bool(spec["bundle"])) == (7, ["--seed", "7"], True)
 
 
+def after_a_failed_update(node, tmp_path, *options):
+    training(node, tmp_path / "1", chat_model())()
+    serve(node, "train:out")
+    training(node, tmp_path / "2", chat_model() | {"vocab.txt": b"v"})(3)
+    assert node.cli("serve", "--name", "tuned", "--public", "train:out", *options).returncode == 5
+    (tmp_path / "2/code").write_text("0")
+
+
+@pytest.mark.full
+def test_a_missing_update_refuses_a_dry_run_and_not_a_new_schedule(node, tmp_path):
+    after_a_failed_update(node, tmp_path)
+    assert "still has its old weights" in node.cli("submit", "--dry-run", "--uses", "tuned", "--", "true").stderr
+    made = node.client().schedule(gl.batch(["true"], name="nightly", uses=["tuned"]), "0 0 1 1 *")
+    node.client().remove_schedule(made["name"])
+
+
+@pytest.mark.full
+def test_a_rerun_renews_no_update_after_a_change_that_needs_a_restart(node, tmp_path):
+    after_a_failed_update(node, tmp_path, "--env", "ASKED=1")
+    assert node.cli("job", "update", "tuned", "--env", "LATER=1").returncode == 0
+    rerun = node.cli("job", "rerun", "train")
+    assert "gets the weights of this run" not in rerun.stderr
+    refused = node.cli("submit", "--uses", "tuned", "--", "true").stderr
+    assert ("repeat your `gpulayer serve`" in refused, "job rerun" in refused) == (True, False), refused
+    serve(node, "--update", "train:out")
+    assert "vocab.txt" in score(node)[1]
+
+
+@pytest.mark.full
+def test_a_merge_finds_a_waiting_model_that_was_submitted_without_update(node, tmp_path):
+    training(node, tmp_path, chat_model())
+    first = node.client().submit(gl.model("train:out", name="tuned"))
+    assert node.client().submit(gl.model("train:out", name="tuned", merge=True, priority=7)).id == first.id
+
+
 @pytest.mark.parametrize("has_weights", gate_runs_only([False, True], True))
 def test_run_does_without_its_default_gpu_if_its_model_needs_that(node, tmp_path, has_weights):
     end = training(node, tmp_path, chat_model())
@@ -200,8 +214,13 @@ def test_run_does_without_its_default_gpu_if_its_model_needs_that(node, tmp_path
 @pytest.mark.full
 def test_one_good_task_of_a_failed_sweep_is_served(node, tmp_path):
     script = f"cp -r {written(tmp_path / 'out', chat_model())} .; test $GPULAYER_INDEX = 1"
-    node.wait_ended(node.batch(sh(script), name="lr", completions=2, parallelism=2))
+    first = node.batch(sh(script), name="lr", completions=2, parallelism=2)
+    node.wait_ended(first)
     assert "weights: from lr.1:out" in serve(node, "lr.1:out")
+    rerun = node.cli("job", "rerun", "lr", "--failed")
+    assert (rerun.returncode != 0, "tuned" in rerun.stderr) == (True, False), rerun.stderr
+    serve(node, "lr.1:out")
+    assert node.job("tuned")["weight_sources"][0]["job"] == first
     assert "lr.0 failed" in node.cli("serve", "--name", "tuned", "--public", "lr.0:out").stderr
 
 

@@ -3,12 +3,14 @@
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Rejected
+from gpulayer.core.cluster.renewed_updates import placeholders_to_submit
 from gpulayer.model.jobs.schedule import Schedule
-from tests.core.cluster.states import batch, submit
-from tests.sim.fine_tuning import DAY, OWNER, Study
+from tests.core.cluster.states import CANCELLED, batch, submit
+from tests.sim.fine_tuning import DAY, OWNER, Study, placeholder
 from tests.suite import simulator_seeds
 
 SCORE = batch("score", uses=("tuned",), may_use_unshared=True)
@@ -58,3 +60,21 @@ def test_the_run_of_a_schedule_gets_the_old_weights_with_a_warning():
     study.do(cmd.SetSchedule(schedule=SCHEDULE))
     job = study.do(cmd.RunSchedule(key=SCHEDULE.key, job=study._new_id(1))).job
     assert [each.code for each in study.state.jobs[job].warnings] == ["old_weights"]
+
+
+@pytest.mark.parametrize(("account", "is_submitted"), [(OWNER, True), (None, False)])
+def test_a_users_rerun_submits_no_model_that_runs_as_the_daemon(account, is_submitted):
+    """Its owner may have lost the role with which they have served it."""
+
+    def submitted(spec, user, **options):
+        spec = replace(spec, requirements=replace(spec.requirements, user=user))
+        return study.do(submit(spec, study._new_id(5), owner=OWNER, **options)).job
+
+    study = Study(1)
+    training = submitted(batch("train"), OWNER)
+    model = submitted(placeholder(training), account)
+    study.do(cmd.StopJob(job=training, reason=CANCELLED))
+    study.run(100)
+    assert ("job rerun" in study.state.jobs[model].outcome.reason.hint) == is_submitted
+    rerun = submitted(batch("train"), OWNER, rerun_of=training)
+    assert bool(placeholders_to_submit(study.state, study.state.jobs[rerun])) == is_submitted

@@ -14,7 +14,6 @@ from gpulayer.api.http.request_context import body_of, caller_of_request, node_o
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.core.cluster.applied import Rejected, error_of
-from gpulayer.core.cluster.missing_updates import refusal_of_use
 from gpulayer.core.cluster.model_access import open_models, with_used_models
 from gpulayer.core.cluster.submission import new_job, obstacle_to_wait
 from gpulayer.core.placement.allowed_nodes import sized_for_limit
@@ -101,8 +100,6 @@ def with_checked_models(state: ClusterState, spec: JobSpec, owner: str) -> JobSp
         return spec
     if isinstance(found := with_used_models(state, owner, spec), Rejected):
         raise error_of(found)
-    if (refusal := refusal_of_use(state, owner, found)) is not None:
-        raise error_of(refusal)
     if (obstacle := obstacle_to_use(state, _as_submitted(state, found, owner))) is not None:
         raise Refused(f"uses: {obstacle.text}", hint=obstacle.hint, field="uses")
     return found

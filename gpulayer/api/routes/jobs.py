@@ -40,6 +40,7 @@ from gpulayer.core.cluster.applied import Rejected, error_of, name_in_use
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
 from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.job_control import obstacle_to_restart
+from gpulayer.core.cluster.missing_updates import refusal_of_use
 from gpulayer.core.cluster.model_access import jobs_keeping, old_weights_warning
 from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.job_rights import as_submitted_by
@@ -207,7 +208,10 @@ async def submit_job(request: Request, query: SubmitQuery, asked: SubmitRequest)
     if query.dry_run:
         in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec, caller.name)
         if in_use is not None:
-            raise Refused(in_use.message, hint=in_use.hint, code=in_use.code)
+            raise error_of(in_use)
+        # The state's own time stands still while nothing is committed.
+        if (refusal := refusal_of_use(node.cluster.state, caller.name, spec, node.cluster.time_utc())) is not None:
+            raise error_of(refusal)
         require_level(node, spec, node.cluster.state.feature_level)
         require_secrets(node, caller.name, spec)
         if isinstance(allowed := admitted(node.cluster.state, caller.name, spec), Rejected):

@@ -52,6 +52,7 @@ def combined_request(job: Job, request: Json) -> Json:
 
     combined = merge_settings(waiting, request | {"unset": of_waiting})
     combined["options"] = combined["options"] | {"name": job.name}
+    combined["update"] = True  # the waiting request may have created the job
     combined["unset"] = list(dict.fromkeys((*waiting["unset"], *of_serving)))
     if is_job_path(request["model"]):
         combined["model"] = request["model"]

@@ -109,9 +109,11 @@ def name_in_use(state: ClusterState, spec: JobSpec, owner: str) -> Rejected | No
     user = namesake.spec.requirements.user
     if user is not None or not has_rights_over(spec, namesake.spec):
         message = f"name {namesake.name} is already used by job {namesake.id} of {user or namesake.owner or 'nobody'}"
-        return Rejected(code="refused", message=message, hint="choose another --name, or wait until that job has ended")
+        hint = "choose another --name, or wait until that job has ended"
+        return Rejected(code="refused", message=message, hint=hint, field="name")
     return Rejected(
         code="refused",
+        field="name",
         message=f"name {namesake.name} is already used by job {namesake.id}",
         hint=f"choose another --name, or cancel that job first: gpulayer job cancel --wait 1m {namesake.id}"
         if namesake.stopping is None

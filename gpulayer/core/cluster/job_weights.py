@@ -17,7 +17,7 @@ from gpulayer.core.cluster.commands import ParkJob, SettleWeights, UpdateJob
 from gpulayer.core.cluster.dependencies import earlier_users, pending_for, renumber_users, users_of, with_pending
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.instances import with_job, withdraw_all
-from gpulayer.core.cluster.missing_updates import after_drop, with_way_on
+from gpulayer.core.cluster.missing_updates import after_drop, after_patch, with_way_on
 from gpulayer.core.cluster.scaling import changeable, park_job, resized
 from gpulayer.core.cluster.secrets import pinned
 from gpulayer.core.cluster.submission import admitted
@@ -51,7 +51,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     if needs.has_job_paths:
         return _postpone(state, job, command)
     if job.pending is None:
-        missing = _missing_after_patch(job, command) if keeps_weights else None
+        stays_missing = keeps_weights and job.missing_update is not None
+        missing = after_patch(job, _changed_options(job, command)) if stays_missing else None
         return _with_missing_update(updated, job.id, missing)
     dropped = _drop(state, job, _SUPERSEDED)
     return _after(dropped, _give_spec(dropped.state, with_pending(state, job, None), command))
@@ -75,15 +76,6 @@ def _patch(state: ClusterState, job: Job, command: UpdateJob, updated: Applied) 
 def _changed_options(job: Job, command: UpdateJob) -> list[str]:
     before = job.intended_spec
     return [name for name, option in OPTIONS.items() if option.value_in(before) != option.value_in(command.spec)]
-
-
-def _missing_after_patch(job: Job, command: UpdateJob) -> MissingUpdate | None:
-    """A renewed update must not undo the patch."""
-    missing = job.missing_update
-    if missing is None or missing.pending is None:
-        return missing
-    patched = tuple(sorted({*missing.pending.patched, *_changed_options(job, command)}))
-    return replace(missing, pending=replace(missing.pending, patched=patched))
 
 
 def _with_missing_update(applied: Applied, id: JobId, missing: MissingUpdate | None) -> Applied:

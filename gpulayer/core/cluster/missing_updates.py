@@ -10,13 +10,16 @@ The old revision keeps answering all the while.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import AcceptWeights
 from gpulayer.core.cluster.scaling import changeable
-from gpulayer.core.cluster.source_jobs import failed_sources
+from gpulayer.core.cluster.source_jobs import failed_sources, may_renew
 from gpulayer.core.cluster.termination import finish
+from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.pending_weights import MissingUpdate
 from gpulayer.model.jobs.replica import Reason
@@ -52,6 +55,20 @@ def after_rollback(state: ClusterState, model: Job, restored: JobSpec, why: Reas
     return MissingUpdate(reason=reason, refuses_until_utc=state.time_utc + REFUSAL_SECONDS)
 
 
+def after_patch(model: Job, changed_options: Sequence[str]) -> MissingUpdate | None:
+    """Return the state of a model after a change of single options, which a renewed update must not undo."""
+    missing = model.missing_update
+    if missing is None or missing.pending is None:
+        return missing
+    if all(OPTIONS[name].in_place for name in changed_options):
+        patched = tuple(sorted({*missing.pending.patched, *changed_options}))
+        return replace(missing, pending=replace(missing.pending, patched=patched))
+    # Options such as `env` and `command` hold the plan for the old weights, so they cannot be carried over.
+    again = "for new weights, train again and repeat your `gpulayer serve` command, because its options have changed"
+    reason = replace(missing.reason, hint=f"{again}; {_way_to_old_weights(model)}")
+    return replace(missing, reason=reason, pending=None)
+
+
 def with_way_on(state: ClusterState, placeholder: Job, why: Reason) -> Reason:
     """Add a hint to the failure of a model that has never run."""
     if state.feature_level < LEVEL or placeholder.spec.kind != "service":
@@ -61,7 +78,7 @@ def with_way_on(state: ClusterState, placeholder: Job, why: Reason) -> Reason:
 
 def _way_to_new_weights(state: ClusterState, model: Job) -> str:
     assert model.pending is not None
-    failed = [job for job, _ in failed_sources(state, model.pending.spec) if job.owner == model.owner]
+    failed = [job for job, _ in failed_sources(state, model.pending.spec) if may_renew(job, model)]
     if not failed:
         return "for new weights, correct that, and repeat your `gpulayer serve` command"
     source = failed[0]
@@ -91,10 +108,10 @@ def accept_weights(state: ClusterState, command: AcceptWeights) -> Applied:
     return finish(state, replace(model, missing_update=None, dropped_update=None), (event,))
 
 
-def refusal_of_use(state: ClusterState, owner: str, spec: JobSpec) -> Rejected | None:
+def refusal_of_use(state: ClusterState, owner: str, spec: JobSpec, now_utc: float) -> Rejected | None:
     """Refuse a job that would report on other weights than its owner has just asked for."""
     for model, missing in _missing_updates(state, spec):
-        if model.owner == owner and state.time_utc < (missing.refuses_until_utc or 0.0):
+        if model.owner == owner and now_utc < (missing.refuses_until_utc or 0.0):
             message = f"uses: {model.name} still has its old weights, because {missing.reason.text}"
             return Rejected(code="refused", message=message, hint=missing.reason.hint, field="uses")
     return None

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import event_of
 from gpulayer.core.cluster.dependencies import pending_for, with_pending
 from gpulayer.core.cluster.instances import with_job
-from gpulayer.core.cluster.source_jobs import outcome_for
+from gpulayer.core.cluster.source_jobs import may_renew, outcome_for
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.pending_weights import PendingWeights
@@ -27,7 +27,7 @@ def renewed(state: ClusterState, rerun: Job) -> tuple[ClusterState, tuple[Event,
     for model in _services_of(state, rerun.owner):
         # A quick rerun may arrive before the leader has given the update up.
         earlier = model.pending if model.missing_update is None else model.missing_update.pending
-        if model.stopping is not None or earlier is None:
+        if model.stopping is not None or earlier is None or not may_renew(rerun, model):
             continue
         spec = _with_rerun(state, earlier.spec, rerun, may_have_succeeded=model.pending is None)
         if spec is not None:
@@ -44,13 +44,15 @@ def placeholders_to_submit(state: ClusterState, rerun: Job) -> list[tuple[Job, J
     found = []
     for model in latest.values():
         has_never_started = model.outcome is not None and model.outcome.reason.code == "dependency_failed"
-        if has_never_started and model.is_placeholder:
-            spec = _with_rerun(state, model.spec, rerun, may_have_succeeded=True)
-            found += [] if spec is None else [(model, spec)]
+        if not (has_never_started and model.is_placeholder and may_renew(rerun, model)):
+            continue
+        if (spec := _with_rerun(state, model.spec, rerun, may_have_succeeded=True)) is not None:
+            found.append((model, spec))
     return found
 
 
 def waiting_for(state: ClusterState, source: Job) -> list[Job]:
+    """Return the models of a job's owner that wait for its files."""
     services = _services_of(state, source.owner)
     return [model for model in services if model.is_live and model.pending and source.id in model.pending.sources]
 
@@ -59,11 +61,16 @@ def left_behind(state: ClusterState, rerun: Job) -> list[Job]:
     """Return the models that serve the files of an earlier run, and do not wait for newer ones."""
     settled = (model for model in _services_of(state, rerun.owner) if model.stopping is None and not model.pending)
     return [
-        model for model in settled if any(_repeats(state, rerun, each.job) for each in model.sources_of(model.revision))
+        model
+        for model in settled
+        if any(_repeats(state, rerun, each.job, each.task) for each in model.sources_of(model.revision))
     ]
 
 
-def _repeats(state: ClusterState, rerun: Job, id: JobId) -> bool:
+def _repeats(state: ClusterState, rerun: Job, id: JobId, task: int | None) -> bool:
+    """Return whether `rerun` does the work of an earlier job, or of that one of its tasks, again."""
+    if task is not None and rerun.find_replica(task) is None:
+        return False
     earlier = state.jobs.get(id)
     first_run = id if earlier is None else earlier.first_run or id
     return id != rerun.id and first_run == rerun.first_run
@@ -76,7 +83,10 @@ def _services_of(state: ClusterState, owner: str) -> list[Job]:
 
 
 def _with_rerun(state: ClusterState, spec: JobSpec, rerun: Job, *, may_have_succeeded: bool) -> JobSpec | None:
-    """Return the specification with the rerun in place of the earlier runs, or None if it names none."""
+    """Return the specification with the rerun in place of the earlier runs, or None if it names none.
+
+    `may_have_succeeded` also replaces a run that has succeeded, because its files could not be served.
+    """
     paths = job_paths_in(spec.requirements.weights)
     replaced = [path for path in paths if _is_replaced(state, path, rerun, may_have_succeeded)]
     for path in replaced:
@@ -85,10 +95,8 @@ def _with_rerun(state: ClusterState, spec: JobSpec, rerun: Job, *, may_have_succ
 
 
 def _is_replaced(state: ClusterState, path: JobPath, rerun: Job, may_have_succeeded: bool) -> bool:
-    if not _repeats(state, rerun, path.job):
+    if not _repeats(state, rerun, path.job, path.replica):
         return False
-    if path.replica is not None and rerun.find_replica(path.replica) is None:
-        return False  # it repeats only other tasks
     if (source := state.jobs.get(path.job)) is None:
         return True
     outcome = outcome_for(source, path)

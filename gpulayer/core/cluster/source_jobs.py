@@ -29,3 +29,12 @@ def failed_sources(state: ClusterState, spec: JobSpec) -> list[tuple[Job, Outcom
         if source is not None and outcome is not None and outcome.result != "succeeded":
             failed.append((source, outcome))
     return failed
+
+
+def may_renew(training: Job, model: Job) -> bool:
+    """Return whether a rerun of the training may give the model its weights, or submit that model again.
+
+    Whoever can rerun a job of the role user must not gain control of a model that runs under the daemon's account.
+    """
+    has_rights = training.spec.requirements.user in (None, model.spec.requirements.user)
+    return training.owner == model.owner and has_rights

@@ -53,7 +53,9 @@ def submit_by_request(state: ClusterState, command: cmd.SubmitJob) -> Applied:
     """Submit a job whose owner sees the response. A schedule's run has nobody who could act on this refusal."""
     applied = submit_job(state, command)
     is_new = command.job in applied.state.jobs and command.job not in state.jobs
-    refusal = refusal_of_use(state, command.owner, applied.state.jobs[command.job].spec) if is_new else None
+    if not is_new:
+        return applied
+    refusal = refusal_of_use(state, command.owner, applied.state.jobs[command.job].spec, state.time_utc)
     return applied if refusal is None else Applied(state=state, result=refusal)
 
 

@@ -10,9 +10,11 @@ from gpulayer.core.cluster import missing_updates
 from gpulayer.core.cluster.dependencies import earlier_users
 from gpulayer.core.cluster.instances import describe_outcome
 from gpulayer.core.cluster.source_jobs import outcome_for
+from gpulayer.core.results import plan_of
 from gpulayer.core.views.resolve import newest_named, resolve_job, resolve_number
 from gpulayer.model import ranges
 from gpulayer.model.errors import InvalidRequest, NotFound, PermissionDenied, Refused
+from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec, git_state_of
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.jobs.weight_sources import NOTE_LENGTH_MAX, NOTES_MAX, WeightSource
@@ -44,7 +46,15 @@ def resolve_source(state: ClusterState, reference: str, owner: str, user: str | 
         raise Refused(f"{shown}: {job.name} is an array", hint=f"name one task, as in {example}")
     if not ranges.contains(indices, path.replica or 0):
         raise NotFound(f"{shown}: {job.name} has no replica or task {path.replica}", hint=f"use {example}")
-    return path._replace(job=job.id).reference
+    return path._replace(job=_run_with_task(state, job, path.replica)).reference
+
+
+def _run_with_task(state: ClusterState, job: Job, task: int | None) -> JobId:
+    """After `job rerun --failed`, a task that had succeeded belongs to an earlier run of the sweep."""
+    if task is None or job.find_replica(task) is not None:
+        return job.id
+    runs = plan_of(state, job).runs
+    return next((run.job for run in runs if ranges.contains(run.succeeded, task)), job.id)
 
 
 def require_no_failed_source(state: ClusterState, references: Iterable[str]) -> None:

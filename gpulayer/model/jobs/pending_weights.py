@@ -37,7 +37,7 @@ class MissingUpdate(Struct, frozen=True, kw_only=True):
     refuses_until_utc: float | None
     """Until then, the owner's new jobs cannot use the model. None if the owner has cancelled the training."""
     pending: PendingWeights | None = None
-    """What a rerun of the training renews. None if the weights have arrived, and the engine has failed with them."""
+    """What a rerun renews. None if the engine has failed with the weights, or the options have changed."""
 
 
 def sources_of(spec: JobSpec) -> tuple[JobId, ...]:

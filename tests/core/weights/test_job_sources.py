@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.dependencies import pending_for
-from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model, resolve_source, resolve_sources
+from gpulayer.core.weights.job_sources import obstacle_to_weights, resolve_model, resolve_sources
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.scheduling.autoscaling import Autoscaling, Measurements, StartFailure
@@ -42,7 +42,7 @@ def test_a_job_is_found_by_its_name_id_or_number(name, id):
 )
 def test_a_refusal_names_the_cause(name, error):
     with pytest.raises(GpulayerError) as raised:
-        resolve_source(CLUSTER, f"job://{name}/out", "ann", "ann")
+        resolve_sources(CLUSTER, service(weights=(f"job://{name}/out",), user="ann"), "ann")
     assert error in f"{raised.value.message} {raised.value.hint}"
 
 
