@@ -20,6 +20,8 @@ STATE_FILE = "trainer_state.json"
 CANDIDATES_MAX = 3
 # The state has a line for each logged step.
 _STATE_BYTES_MAX = 64 * 2**20
+# A copy of the directory may write its checkpoints in any order, within about this time.
+_COPY_SECONDS_MAX = 60.0
 _CHECKPOINT = re.compile(r"checkpoint-[0-9]{1,18}")
 _FINAL_WEIGHTS = re.compile(r".*\.(safetensors|gguf)|(pytorch|adapter)_model.*\.bin")
 
@@ -28,11 +30,14 @@ class Candidate(NamedTuple):
     name: str
     description: str
     """Such as `its last checkpoint`."""
+    doubt: str = ""
+    """Why another checkpoint may be the one that the user means."""
 
     def note(self, source: str, problems: Sequence[str]) -> str:
         """`problems` say why the earlier candidates cannot be served."""
         description = "an earlier checkpoint" if problems else self.description
-        return "; ".join([f"{source} has no final model, so {description} is served: {self.name}", *problems])
+        choice = f"{source} has no final model, so {description} is served: {self.name}"
+        return "; ".join(filter(None, [choice, *problems, self.doubt]))
 
 
 def lacks_final_model(directory: Path) -> bool:
@@ -55,31 +60,39 @@ def candidates_in(directory: Path) -> list[Candidate]:
         return [Candidate(each.name, "its last checkpoint") for each in found[:CANDIDATES_MAX]]
 
     complete = [each for each in found[found.index(highest) :] if (each / STATE_FILE).is_file()]
-    last = _last_of(complete)
-    if last != highest:
-        description = "the last checkpoint of its latest training"
+    latest = max(complete, key=lambda each: (each / STATE_FILE).stat().st_mtime_ns)
+    doubt = ""
+    if _is_of_another_training(latest, highest):
+        last = latest
+        description = "the checkpoint that was written last"
+        doubt = f"{highest.name} seems to be left from an earlier training; if you mean that one, name it"
     else:
-        description = "its last checkpoint" if last == found[0] else "its last complete checkpoint"
-    candidates = [Candidate(each.name, description) for each in complete[complete.index(last) :]]
+        last = highest
+        description = "its last checkpoint" if highest == found[0] else "its last complete checkpoint"
+        if latest != highest and _seconds_between(highest, latest) > _COPY_SECONDS_MAX:
+            doubt = f"{latest.name} was written later; if it is from a newer training, name it"
+    candidates = [Candidate(each.name, description, doubt) for each in complete[complete.index(last) :]]
 
     # The state has the path that the training used.
     best = Path(str(_state_of(last).get("best_model_checkpoint"))).name
     if any(each.name == best for each in candidates):
         others = [each for each in candidates if each.name != best]
-        candidates = [Candidate(best, "its best checkpoint"), *others]
+        candidates = [Candidate(best, "its best checkpoint", doubt), *others]
     return candidates[:CANDIDATES_MAX]
 
 
-def _last_of(complete: Sequence[Path]) -> Path:
+def _seconds_between(earlier: Path, later: Path) -> float:
+    return (later / STATE_FILE).stat().st_mtime - (earlier / STATE_FILE).stat().st_mtime
+
+
+def _is_of_another_training(latest: Path, highest: Path) -> bool:
     """The highest number may be left from a longer training in the same directory.
 
     Times alone do not show that, because a copy changes their order.
     """
-    highest = complete[0]
-    latest = max(complete, key=lambda each: (each / STATE_FILE).stat().st_mtime_ns)
     steps = _state_of(latest).get("max_steps")
-    is_another_training = steps is not None and steps != _state_of(highest).get("max_steps")
-    return latest if is_another_training and not _is_resumed_from(highest, latest) else highest
+    has_other_length = steps is not None and steps != _state_of(highest).get("max_steps")
+    return has_other_length and not _is_resumed_from(highest, latest)
 
 
 def _is_resumed_from(later: Path, earlier: Path) -> bool:

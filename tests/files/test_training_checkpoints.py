@@ -64,7 +64,11 @@ def test_the_best_checkpoint_wins_if_it_is_still_there(tmp_path, best, expected)
 def test_a_higher_number_that_an_earlier_training_has_left_is_skipped(tmp_path, later, expected):
     save(tmp_path, 500, max_steps=500, log_history=[1, 1])
     save(tmp_path, 30, at=1000, **later)
-    assert served(tmp_path).endswith(expected)
+    choice, doubt = served(tmp_path).split("; ", 1)
+    assert choice.endswith(expected)
+    assert doubt.startswith(
+        "checkpoint-500 seems" if expected == "checkpoint-30" else "checkpoint-30 was written later"
+    )
 
 
 def test_a_final_model_wins_even_if_it_is_broken(tmp_path):
