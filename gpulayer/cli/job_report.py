@@ -147,6 +147,8 @@ def _print_serving(found: JobStatusJson, addresses: Sequence[str]) -> None:
         print_line(f"gateway: {_gateway_text(gateway)}")
     for line in (*addresses, *source_lines(found)):
         print_line(line)
+    for build in found.get("engine_builds", ()):  # absent before 0.7.0
+        print_line(f"started with: {build}")
     if (pending := found.get("pending_weights")) and reason_text(pending) != reason_text(found["reason"]):
         print_line(f"next revision: {reason_text(pending)}")
     if missing := found.get("missing_update"):  # absent before 0.7.0

@@ -62,14 +62,15 @@ class CondaMirror:
         self.url = f"http://me:{PASSWORD}@{self.address}"
         threading.Thread(target=self._server.serve_forever, args=(0.01,), daemon=True).start()
 
-    def add(self, number, cuda, glibc="2.17"):
-        """Publish a build of llama.cpp, for a CPU if `cuda` is empty."""
+    def add(self, number, cuda, glibc="2.17", error=""):
+        """Publish a build of llama.cpp, for a CPU if `cuda` is empty. With `error`, it fails to start."""
+        server = _SERVER.replace("\nexec ", f"\necho {shlex.quote(error)}; exit 1\nexec ") if error else _SERVER
         build = f"cuda{cuda.replace('.', '')}_0" if cuda else "cpu_0"
         needs = [f"__glibc >={glibc}"]
         if cuda:
             needs += ["__cuda", f"cuda-version {cuda}.*"]
             self._publish("cuda-version", cuda, "0", [], {})
-        self._publish("llama.cpp", str(number), build, needs, {"bin/llama-server": _SERVER})
+        self._publish("llama.cpp", str(number), build, needs, {"bin/llama-server": server})
 
     def _publish(self, name, version, build, depends, files):
         index = {"name": name, "version": version, "build": build, "build_number": 0, "depends": depends}

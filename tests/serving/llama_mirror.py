@@ -65,9 +65,12 @@ class Mirror:
             path.with_name(f"{name}.sha256").write_text(f"{digest}  {name}\n")
             pins.append((path.stat().st_size, digest))
 
+    def pinning(self):
+        """Return the code that pins these archives instead of the makers'. No setting can do that."""
+        return f"from gpulayer.core.serving.llama_releases import PINS; PINS.update({self._pins})"
+
     def command(self):
-        """Return a gpulayer that pins these archives instead of the makers'. No setting can do that."""
-        pin = f"from gpulayer.core.serving.llama_releases import PINS; PINS.update({self._pins})"
+        pin = self.pinning()
         return [sys.executable, "-c", f"{pin}; import runpy; runpy.run_module('gpulayer', run_name='__main__')"]
 
     def close(self):

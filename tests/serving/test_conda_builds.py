@@ -15,6 +15,8 @@ from tests.fakes.nvml import FakeNvml
 from tests.forking.process import with_constants
 from tests.integration.daemon import Daemon, wait_for
 from tests.serving.conda_mirror import PASSWORD, CondaMirror, offline_installer
+from tests.serving.llama_mirror import FOR_CPU, Mirror, fake_build
+from tests.serving.serve_command import offline_index
 
 pytestmark = pytest.mark.skipif(ARCHITECTURE != "x64", reason="needs x86-64")
 # Any host then lacks what the releases need, as Debian 12 without Vulkan does.
@@ -51,9 +53,9 @@ def host_env(home, condarc):
     return nvml.env() | offline_installer() | own
 
 
-def started(node):
+def started(node, *constants):
     command = node.command
-    node.command = with_constants(AS_DEBIAN_12)
+    node.command = with_constants("; ".join([AS_DEBIAN_12, *constants]))
     node.start()
     node.command = command
     wait_for(lambda: node.call("GET", "/v1/nodes")[0]["devices"])
@@ -70,19 +72,86 @@ def test_serve_takes_the_newest_build_for_the_driver_from_the_users_mirror(make_
     served = node.cli("serve", model)
     assert served.returncode == 0, served.stderr
     assert "llama.cpp (from conda-forge)" in served.stderr
-    status = node.wait_job("x", lambda status: status["warnings"])
-    assert "llama.cpp b7880 for CUDA 12.9" in status["warnings"][0]["text"]
+    status = node.wait_job("x", lambda status: status["engine_builds"])
+    assert status["engine_builds"] == ["llama.cpp b7880 for CUDA 12.9, from conda-forge"]
+    assert (status["warnings"], status["warning_codes"]) == ([], [])
     assert [each["size_bytes"] > 0 for each in node.client().weights()] == [True, True]
     assert not list(node.data_dir.glob("weights/sets/*.cache"))
     with node.files_at_rest():
         assert files_with(PASSWORD, node.home) == []
 
 
+@pytest.fixture
+def releases(tmp_path):
+    with closing(Mirror(tmp_path / "releases")) as releases:
+        releases.add(FOR_CPU, fake_build(tmp_path / "build"))
+        yield releases
+
+
+def served_on_cpu(node, model):
+    served = node.cli("serve", model)
+    assert served.returncode == 0, served.stderr
+    assert "(its CPU release) on the CPU" in served.stderr
+    assert node.job("x")["gpus"] == 0
+    return served.stderr
+
+
+def test_a_small_model_runs_on_the_cpu_without_a_package_index(make_daemon, releases, model, tmp_path):
+    (tmp_path / "no-wheels").mkdir()
+    env = host_env(tmp_path, "channel_alias: http://127.0.0.1:1\n") | offline_index(tmp_path / "no-wheels")
+    node = started(make_daemon(env=env | releases.env), releases.pinning())
+    assert "hint: to use the GPU: let the node reach PyPI and conda-forge" in served_on_cpu(node, model)
+
+
+@pytest.mark.full
+def test_a_model_stays_on_the_cpu_after_conda_forge_was_out_of_reach(make_daemon, releases, model, tmp_path):
+    env = host_env(tmp_path, f"channel_alias: http://me:{PASSWORD}@127.0.0.1:1\n")
+    node = started(make_daemon(env=env | releases.env), releases.pinning())
+    assert PASSWORD not in served_on_cpu(node, model) + node.cli("job", "status", "x").stdout
+    assert node.cli("serve", model).returncode == 0
+    assert node.job("x")["revision"] == 2
+    for options in (["--update", "--env", "A=1"], ["--env", "A=2"]):
+        updated = node.cli("serve", model, *options)
+        assert (updated.returncode, "the model stays on the CPU" in updated.stderr) == (0, True), updated.stderr
+        assert ("gpus" in updated.stderr, "max_replicas" in updated.stderr) == (False, False), updated.stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("error", "problem", "revision"),
+    [
+        ("error loading model: unknown model architecture: 'qwen35'", "too new for llama.cpp b7880", 2),
+        ("CUDA error: unknown error", "b6800 (from conda-forge) failed", 3),
+    ],
+)
+def test_a_small_model_runs_on_the_cpu_if_no_build_starts(
+    make_daemon, mirror, releases, model, tmp_path, error, problem, revision
+):
+    mirror.add(6800, "12.6", error=error)
+    mirror.add(7880, "12.9", error=error)
+    env = host_env(tmp_path, f"channel_alias: {mirror.url}\n")
+    node = started(make_daemon(env=env | releases.env), releases.pinning())
+    printed = served_on_cpu(node, model)
+    assert (problem in printed, "hint: to use the GPU: on " in printed) == (True, True), printed
+    assert (node.job("x")["revision"], node.job("x")["engine_builds"]) == (revision, [])
+
+
+@pytest.mark.full
+def test_a_model_that_is_too_new_does_not_wait_for_a_busy_gpu(make_daemon, mirror, releases, model, tmp_path):
+    mirror.add(7880, "12.9", error="error loading model: unknown model architecture: 'qwen35'")
+    env = host_env(tmp_path, f"channel_alias: {mirror.url}\n")
+    node = started(make_daemon(env=env | releases.env), releases.pinning())
+    node.wait_job(node.batch(["sleep", "600"], gpus=1), lambda status: status["state"] == "running")
+    assert node.cli("serve", model, "--detach").returncode == 0
+    wait_for(lambda: "France" in node.cli("chat", "x", "What is the capital of France?").stdout)
+    assert "too new for llama.cpp b7880" in node.cli("job", "status", "x").stdout
+
+
 @pytest.mark.full
 def test_an_unreachable_mirror_names_the_next_steps_without_its_password(make_daemon, model, tmp_path):
     condarc = f"channel_alias: http://me:{PASSWORD}@127.0.0.1:1/t/{PASSWORD}\n"
     node = started(make_daemon(env=host_env(tmp_path, condarc)))
-    served = node.cli("serve", model)
+    served = node.cli("serve", model, "--gpus", "1")
     assert (served.returncode, "CONDA_CHANNEL_ALIAS" in served.stderr, "127.0.0.1:1" in served.stderr) == (
         1,
         True,
@@ -122,6 +191,8 @@ def test_an_installation_ends_with_its_daemon_and_is_repeated_and_can_be_removed
     wait_for(lambda: any(each.endswith(".tar.bz2") for each in mirror.requests))
     (command,) = installers_of(node).values()
     assert PASSWORD not in command
+    (unfinished,) = (each.with_suffix("") for each in node.data_dir.glob("weights/sets/*.cache"))
+    assert unfinished.stat().st_mode & 0o077 == 0
     node.kill9()
     wait_for(lambda: not installers_of(node))
     mirror.is_open.set()

@@ -63,7 +63,7 @@ def test_an_ordinary_account_without_docker_or_vulkan_gets_the_real_build():
         try:
             node.start()
             wait_for(lambda: node.call("GET", "/v1/nodes")[0]["devices"])
-            command = [*node.command, "serve", home / "x.gguf"]
+            command = [*node.command, "serve", home / "x.gguf", "--gpus", "1"]
             env = node.env | {"GPULAYER_DATA_DIR": str(node.data_dir)}
             served = subprocess.run(command, env=env, capture_output=True, text=True, timeout=INSTALL_SECONDS_MAX)
             # NVIDIA's real runtime refuses the fake driver. So the server lists no GPU, and the launcher stops there.
@@ -71,7 +71,7 @@ def test_an_ordinary_account_without_docker_or_vulkan_gets_the_real_build():
             assert (served.returncode, "No devices were found" in served.stderr) == (1, True), served.stderr
             assert "runs on the CPU" not in served.stderr
             status = node.cli("job", "status", "x").stdout
-            assert re.search(r"started with llama\.cpp b\d+ for CUDA 12", status)
+            assert re.search(r"started with: llama\.cpp b\d+ for CUDA 12", status)
         finally:
             node.end()
 

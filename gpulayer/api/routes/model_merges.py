@@ -38,7 +38,7 @@ def given_record(request: Json, planned: Json, spec: JobSpec, adapters: Sequence
         named["model"] = present["model"]
     return Given(
         inputs=inputs if len(msgspec.json.encode(inputs)) <= _INPUT_BYTES_MAX else None,
-        chosen={key: present[key] for key in CHOSEN_KEYS if present[key] is not None},
+        chosen=chosen_in(spec),
         named=named,
         adapters=tuple(adapters),
         planned_arguments=tuple(without_options(planned["command"][4:], of_user)),
@@ -48,6 +48,12 @@ def given_record(request: Json, planned: Json, spec: JobSpec, adapters: Sequence
         facts=_digest(request["facts"]),
         script=_digest(script_of(spec)),
     )
+
+
+def chosen_in(spec: JobSpec) -> Json:
+    """Return a job's values of the options that a plan chooses."""
+    present = spec_to_json(spec)
+    return {key: present[key] for key in CHOSEN_KEYS if present[key] is not None}
 
 
 def _digest(value: object) -> str:

@@ -19,6 +19,7 @@ from gpulayer.api.remote.model_parts import Found, ModelSource, code_of, local_p
 from gpulayer.api.remote.weight_sets import awaits_release
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.model_merges import (
+    chosen_in,
     completed_source,
     given_record,
     is_same_version,
@@ -46,7 +47,7 @@ from gpulayer.core.serving.builds import NamedEngine, parse_engine
 from gpulayer.core.serving.engines import BUILT_IN, Engine
 from gpulayer.core.serving.families import families_of
 from gpulayer.core.serving.model_job import TRUST_OPTION, name_for
-from gpulayer.core.serving.plan import ModelOrder, ModelPlan, plan_for
+from gpulayer.core.serving.plan import ModelOrder, ModelPlan, PlannedBuild, plan_for
 from gpulayer.core.serving.suggestions import suggestions_for
 from gpulayer.core.views.open_replicas import notes_on_open_port
 from gpulayer.core.weights.job_sources import require_no_failed_source, resolve_model, resolve_source
@@ -63,6 +64,7 @@ from gpulayer.model.serving.plan_record import (
     VARIABLE,
     Builds,
     PlanRecord,
+    WithoutGpus,
     engine_of,
     record_in,
     waiting_request,
@@ -475,6 +477,9 @@ async def new_plan(
     order = ModelOrder(model, adapters, engine, body.arguments, given, is_sized, families, code, origin, earlier)
     disks = {peer.name: peer.load.disks for peer in node.peers.table().nodes.values() if peer.load is not None}
     order = order._replace(version=version, feature_level=node.cluster.state.feature_level, disks=disks)
+    if earlier is not None:
+        updated = (job for job in own_models(node.cluster.state, caller) if job.name == earlier.name)
+        order = order._replace(has_earlier_worked=any(job.keeps_engine or measured_start(job) for job in updated))
     plan = plan_for(order, list(node.cluster.state.nodes.values()))
     if adapters and plan.job["model"][:2] == [adapters[0].name + BASE_SUFFIX, adapters[0].name]:
         # Clients take a job's first name for its model.
@@ -488,7 +493,7 @@ async def new_plan(
         engine=plan.engine,
         task=plan.task,
         sources=tuple(source_of(parse_model_name(each.model)) for each in (body, *body.lora) if not each.is_local),
-        scaling={key: plan.job[key] for key in SCALING_KEYS if key in plan.job},
+        scaling=_scaling_of(plan.job),
         builds=_builds_of(plan, options) if node.cluster.state.feature_level >= level_of("ReplaceEngine") else None,
         given=given_record(msgspec.to_builtins(body), plan.job, ungrouped, [each.name for each in adapters]),
     )
@@ -522,9 +527,26 @@ def _builds_of(plan: ModelPlan, options: dict[str, Any]) -> Builds | None:
         # An option such as --pull suits only some builds.
         with suppress(InvalidRequest):
             spec = spec_from_json(overridden(each.job, options))
-            others.append(other_build(spec, each.title, each.environment, plan.builds.user_arguments))
+            without_gpus = _without_gpus(each, spec) if each.step_to_gpu else None
+            others.append(other_build(spec, each.title, each.environment, plan.builds.user_arguments, without_gpus))
     digest = digest_of(spec_from_json(overridden(plan.job, options)))
     return replace(plan.builds, digest=digest, others=tuple(others))
+
+
+def _without_gpus(build: PlannedBuild, spec: JobSpec) -> WithoutGpus:
+    """`spec` is the build's job with the user's options."""
+    return WithoutGpus(
+        step=build.step_to_gpu,
+        memory_mib=spec.requirements.memory_mib,
+        max_replicas=spec.max_replicas,
+        target_concurrency=spec.target_concurrency,
+        scaling=_scaling_of(build.job),
+        chosen=chosen_in(spec),
+    )
+
+
+def _scaling_of(planned: Json) -> Json:
+    return {key: planned[key] for key in SCALING_KEYS if key in planned}
 
 
 def _engine_of(body: ModelPlanRequestBody) -> NamedEngine:

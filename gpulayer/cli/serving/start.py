@@ -15,10 +15,11 @@ from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
 from gpulayer.core.replica.start_errors import build_fault, start_error
+from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.model.errors import GpulayerError, JobEnded, WaitTimeout
 from gpulayer.model.jobs.image import IMAGE_FAILURES
 from gpulayer.model.jobs.replica import Reason
-from gpulayer.model.serving.fallback import BUILD_REPLACED, fallback_for
+from gpulayer.model.serving.fallback import BUILD_REPLACED, BuildFault, fallback_for, install_fault
 from gpulayer.model.units import format_duration
 from gpulayer.wire.api.job_spec import spec_from_json
 
@@ -141,34 +142,37 @@ class ModelStart:
             return
         pending = pending_instance(status)
         if pending and reason_code(pending[1]["reason"]) == "weights_unavailable":
-            self._check_transfers()
+            self._check_transfers(status["revision"])
         # During an update, a failure of the new revision is a rollback, and one of the old revision does not matter.
         if rollout is None or rollout["back_to"] is None:
             try:
                 for replica in status["replicas"]:
                     self._check_replica(replica, status)
             except StartFailed as failure:
-                if not self._is_replaced(failure, status["revision"]):
+                if not self._is_replaced(failure.fault, status["revision"]):
                     raise
                 self._replaced_errors = failure.error_lines
 
-    def _is_replaced(self, failure: StartFailed, revision: int) -> bool:
+    def _is_replaced(self, fault: BuildFault | None, revision: int) -> bool:
         """Return whether the cluster tries another build or backend, and wait for that if it is about to."""
         deadline = time.monotonic() + _FALLBACK_SECONDS_MAX
-        while failure.fault is not None and time.monotonic() < deadline:
+        while fault is not None and time.monotonic() < deadline:
             document = dict(self._job.spec())
             if document.pop("revision") != revision:
                 return True
-            if fallback_for(spec_from_json(document), failure.fault) is None:
+            if fallback_for(spec_from_json(document), fault) is None:
                 break
             time.sleep(_POLL_SECONDS)
         return False
 
-    def _check_transfers(self) -> None:
+    def _check_transfers(self, revision: int) -> None:
         for weights in transfers_of(self._client, self._references):
             failures = [each["failure"] for each in weights["transfers"]]
             lasting = [each for each in failures if each and each["code"] not in _PASSING_TRANSFER_FAILURES]
             if len(lasting) == len(failures):
+                fault = install_fault(lasting[0]["code"], lasting[0]["text"])
+                if conda_build_in(weights["reference"]) and self._is_replaced(fault, revision):
+                    return
                 action = "install" if weights["reference"].startswith("env://") else "fetch"
                 message = (
                     f"cannot {action} {weights['name']} on {weights['transfers'][0]['node']}: {lasting[0]['text']}"

@@ -25,7 +25,7 @@ from gpulayer.model.jobs.retention import Removal
 from gpulayer.model.jobs.schedule import Schedule, Span
 from gpulayer.model.jobs.secret import Sealed
 from gpulayer.model.jobs.used_models import ModelPin, UseStage
-from gpulayer.model.jobs.warnings import WarningCode
+from gpulayer.model.jobs.warnings import KeptCode
 from gpulayer.model.jobs.weight_sources import WeightSource
 from gpulayer.model.nodes.node import Accelerator, Capabilities, Shutdown
 from gpulayer.model.ranges import Ranges
@@ -657,7 +657,7 @@ class WarnJob(Struct, frozen=True, kw_only=True):
     job: JobId
     replica: int
     attempt: int
-    code: WarningCode
+    code: KeptCode
     text: str
 
 

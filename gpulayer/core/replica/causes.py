@@ -39,14 +39,24 @@ class Cause(NamedTuple):
 
 _UNKNOWN_OPTION = "error: invalid argument:"
 _UNKNOWN_TO_LLAMA_CPP = r"unknown (?:model architecture|pre-tokenizer type|projector type)|invalid ggml type"
+_GPU_IS_FULL = r"cudaMalloc failed|CUDA error: out of memory|failed to allocate CUDA"
+_NEEDS_LESS_MEMORY = "give the model more --gpus, or pass the engine a shorter context after --"
 
 
 def of_older_build(title: str) -> tuple[Cause, ...]:
     """Return the causes that come first for a build of llama.cpp that may be far older than the pinned one."""
     newer = "for a newer one, use Ubuntu 24.04 with driver 570, or put llama-server on the PATH of the node's daemon"
+    too_new = f"the model is too new for {title}"
+    lacks_option = f"{title}, lacks that option"
+
+    def cause(pattern: str, problem: str, step: str) -> Cause:
+        fault = BuildFault(problem, is_of_conda_forge=True)
+        return Cause(pattern, f"{problem}; {step}", is_of_request=True, fault=fault)
+
     return (
-        Cause(_UNKNOWN_TO_LLAMA_CPP, f"the model is too new for {title}; {newer}", is_of_request=True),
-        Cause(_UNKNOWN_OPTION, f"{title}, lacks that option; correct the arguments after --", is_of_request=True),
+        cause(_UNKNOWN_TO_LLAMA_CPP, too_new, newer),
+        cause(_UNKNOWN_OPTION, lacks_option, "correct the arguments after --"),
+        cause(_GPU_IS_FULL, "the model does not fit into the GPU's free memory", _NEEDS_LESS_MEMORY),
     )
 
 
@@ -93,7 +103,7 @@ OF_ANY_BUILD = (
     Cause(
         r"out of memory|OutOfMemoryError|No available memory for the cache|KV cache is needed|Not enough memory"
         r"|failed to allocate|can be stored in KV cache|STATUS_ALLOC_FAILED",
-        "give the model more --gpus, or pass the engine a shorter context after --",
+        _NEEDS_LESS_MEMORY,
         is_of_request=True,
         job_step="use smaller batches, or request a larger GPU with --gpu-memory",
     ),

@@ -81,8 +81,7 @@ def start_error(output: Sequence[str]) -> StartError:
 
 def build_fault(cause: Cause | None, end: Reason) -> BuildFault | None:
     """Return why a model should try its next build after a failed first start, or None if that would not help."""
-    is_of_request = cause is not None and cause.is_of_request
-    if is_of_request or cause in OF_ANY_BUILD or end.code in ("disk_full", "sandbox_full", "out_of_memory"):
+    if cause in OF_ANY_BUILD or end.code in ("disk_full", "sandbox_full", "out_of_memory"):
         return None
     if end.code in IMAGE_FAILURES:
         is_disk_full = any(re.search(known.pattern, end.text, re.IGNORECASE) for known in OF_ANY_BUILD)

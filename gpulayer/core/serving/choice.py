@@ -3,11 +3,13 @@
 1. offers.py lists each build of each suitable engine on each kind of device, with its obstacles there.
 2. The offers without obstacles are sized: on one node, else on several, else beyond the estimate.
 3. GPUs are preferred. A model is left to the CPUs only if there are no GPUs, or if it is small.
+4. conda-forge may be out of reach, or its build too old. A small model that depends on it also gets a choice for a CPU.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -45,6 +47,15 @@ class Chosen(NamedTuple):
     """One that has the hardware."""
     others: tuple[EngineOffer, ...] = ()
     """The engine's other builds that suit this hardware, in the order of preference."""
+    last_resort: LastResort | None = None
+
+
+class LastResort(NamedTuple):
+    """How a model runs if conda-forge's builds fail."""
+
+    on_cpu: Chosen
+    step: str
+    """The change to the node that would give the model another build for its GPU."""
 
 
 def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
@@ -58,8 +69,9 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
     offers.sort(key=lambda each: (each.build.source != "installed", engines.index(each.engine), each.place))
     on_gpus = [each for each in offers if each.hardware.kind != "cpu"]
     on_cpus = [each for each in offers if each.hardware.kind == "cpu"]
+    may_use_cpu = bool(_usable(on_cpus)) and asked.facts.weight_bytes <= CPU_FALLBACK_BYTES_MAX
     if _usable(on_gpus):
-        return _best_of(asked, on_gpus)
+        return _with_last_resort(asked, on_gpus, on_cpus) if may_use_cpu else _best_of(asked, on_gpus)
     if not on_gpus and _usable(on_cpus):
         return _best_of(asked, on_cpus)._replace(unused_gpus=_broken_gpus(asked, nodes))
     if not offers:
@@ -67,11 +79,34 @@ def choose(asked: Asked, nodes: Sequence[Node]) -> Chosen:
     blocked = _no_build(asked, on_gpus or on_cpus)
     if not _usable(on_cpus):
         raise blocked
-    if asked.facts.weight_bytes > CPU_FALLBACK_BYTES_MAX:
+    if not may_use_cpu:
         raise Refused(blocked.message, hint=f"{blocked.hint}; or run it slowly with --gpus 0", code=blocked.code)
     blocked = _no_build(asked, on_gpus, has_one_step=True)
-    advice = f"{blocked.message}. To change that: {blocked.hint}. Then cancel this job, and serve the model again"
-    return _best_of(asked, on_cpus)._replace(unused_gpus=advice)
+    return _best_of(asked, on_cpus)._replace(unused_gpus=_advice(blocked.message, blocked.hint))
+
+
+def _advice(problem: str, step: str) -> str:
+    return f"{problem}. To change that: {step}. Then cancel this job, and serve the model again"
+
+
+def _with_last_resort(asked: Asked, on_gpus: Sequence[EngineOffer], on_cpus: Sequence[EngineOffer]) -> Chosen:
+    """Choose for a model that is small enough for a CPU. Raises Refused."""
+    own_builds = [each for each in on_gpus if each.build.source != "conda"]
+    blocked = [each for each in own_builds if each.obstacles]
+    try:
+        chosen = _best_of(asked, on_gpus)
+    except Refused as refusal:
+        if _usable(own_builds) or not blocked:
+            raise
+        # A newer build would keep the rest in host memory.
+        step = _no_build(asked, blocked, has_one_step=True).hint
+        return _best_of(asked, on_cpus)._replace(unused_gpus=_advice(refusal.message, step))
+    there = [each for each in blocked if each.node == chosen.node]
+    if chosen.build.source == "conda" and there:
+        with suppress(Refused):  # the hosts may lack the memory
+            step = _no_build(asked, there, has_one_step=True).hint
+            return chosen._replace(last_resort=LastResort(_best_of(asked, on_cpus), step))
+    return chosen
 
 
 def _broken_gpus(asked: Asked, nodes: Sequence[Node]) -> str:

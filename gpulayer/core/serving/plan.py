@@ -30,11 +30,14 @@ from gpulayer.model.nodes.disk import DiskUse
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.serving.fallback import builds_in, has_portable_backend
 from gpulayer.model.serving.model_facts import AdapterTrait, ModelFacts, Task
-from gpulayer.model.serving.plan_record import Builds
+from gpulayer.model.serving.plan_record import Builds, record_in
 from gpulayer.model.state.features import SUPPORTED_LEVEL
 
 # A name is also a relative path and an argument for some engines.
 _NAME = re.compile(r"[^\s/.-][^\s/]*(/[^\s/.][^\s/]*)*")
+_STAYS_ON_CPU = (
+    "the model stays on the CPU. To try conda-forge's build on the GPU, cancel this job, and serve the model again"
+)
 
 
 class ModelOrder(NamedTuple):
@@ -61,12 +64,15 @@ class ModelOrder(NamedTuple):
     feature_level: int = SUPPORTED_LEVEL
     disks: Mapping[str, Sequence[DiskUse]] = {}
     """By the node's name."""
+    has_earlier_worked: bool = False
 
 
 class PlannedBuild(NamedTuple):
     title: str
     environment: str
     job: dict[str, Any]
+    step_to_gpu: str = ""
+    """Set for a build that takes the model from its GPUs to a CPU."""
 
 
 class ModelPlan(NamedTuple):
@@ -109,6 +115,8 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         arguments = respelled
         asked = _asked(order, names[0], parts, arguments)
         chosen = choose(asked, candidates)
+    if chosen.last_resort is not None and _has_worked_on_cpu(order):
+        chosen = chosen.last_resort.on_cpu._replace(unused_gpus=_STAYS_ON_CPU)
     served_cuda = next((dict(each.capabilities.drivers).get("cuda") for each in nodes if each.name == chosen.node), "")
     backend = portable_backend(chosen.engine, chosen.build, facts, arguments)
     # An update goes on with the result of earlier fallbacks.
@@ -126,6 +134,9 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         return PlannedBuild(title, environment, job_for(parts, names, choice, words, candidates, order.code))
 
     first = planned(chosen)
+    replacements = [planned(each) for each in others]
+    if (last := chosen.last_resort) is not None:
+        replacements += [planned(each)._replace(step_to_gpu=last.step) for each in _with_each_build(last.on_cpu)]
     builds = Builds(
         title=first.title,
         environment=first.environment,
@@ -149,7 +160,7 @@ def plan_for(order: ModelOrder, nodes: Sequence[Node]) -> ModelPlan:
         notes=[*template_notes, *notes_on(asked, chosen, arguments, candidates), *notes_on_address(arguments)],
         size=chosen.size,
         builds=builds if may_fall_back else None,
-        others=[planned(each) for each in others if may_fall_back],
+        others=replacements if may_fall_back else [],
     )
 
 
@@ -190,13 +201,30 @@ def _after_fallback(spec: JobSpec | None) -> _Tried:
     return _Tried(builds.title, has_portable_backend(spec, builds))
 
 
+def _has_worked_on_cpu(order: ModelOrder) -> bool:
+    """A failed update is rolled back instead of trying other builds, so it must not depend on conda-forge."""
+    earlier = order.earlier
+    if earlier is None or not order.has_earlier_worked or earlier.requirements.gpus_milli:
+        return False
+    record = record_in(dict(earlier.env))
+    if record is None or record.engine != "llama.cpp":
+        return False
+    named = {} if record.given is None else record.given.named
+    is_users_choice = named.get("gpus") == 0 or named.get("accelerator") == "cpu"
+    return not is_users_choice
+
+
+def _with_each_build(chosen: Chosen) -> list[Chosen]:
+    others = [chosen._replace(build=each.build, support=each.support, needs=each.needs) for each in chosen.others]
+    return [chosen, *others]
+
+
 def _in_order_of_trial(chosen: Chosen, facts: ModelFacts, served_cuda: str, *, first: str) -> list[Chosen]:
     def rank(choice: Chosen) -> tuple[bool, bool]:
         will_fail = lacks_quantized_kernels(choice.build, facts, choice.size.hardware.compute_capability, served_cuda)
         return title_of(choice.engine, choice.build) != first, will_fail
 
-    others = [chosen._replace(build=each.build, support=each.support, needs=each.needs) for each in chosen.others]
-    return sorted([chosen, *others], key=rank)
+    return sorted(_with_each_build(chosen), key=rank)
 
 
 def _chosen_among(asked: Asked, nodes: Sequence[Node]) -> tuple[Sequence[Node], Chosen]:

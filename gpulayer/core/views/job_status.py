@@ -13,6 +13,7 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.shared_directory import overlaps_with_retries
+from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.core.views.batches import (
     shown_replicas,
     tasks_view,
@@ -46,6 +47,7 @@ from gpulayer.model.jobs.replica import (
 from gpulayer.model.nodes.node import Node
 from gpulayer.model.nodes.node_view import NodeView
 from gpulayer.model.scheduling.pool import measured_start
+from gpulayer.model.serving.conda_title import title_in
 from gpulayer.model.serving.fallback import BUILD_REPLACED
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.units import format_duration
@@ -122,6 +124,7 @@ def job_view(
         interruptions=job.interruptions,
         overlaps=tuple(overlaps_with_retries(job)),
         warnings=job.warnings,
+        engine_builds=_engine_builds(job),
         left_files=left_behind(job, node_names),
         use=job.use,
         reservation=job.reservation if job.reservation is not None and job.waiting_replicas() else None,
@@ -318,3 +321,10 @@ def _ready_of(job: Job, replicas: tuple[ReplicaView, ...]) -> str:
     if job.spec.kind == "batch":
         return f"{sum(map(has_started, replicas))} of {len(replicas)} replicas started"
     return f"{sum(view.state == 'ready' for view in replicas)} of {len(replicas)} replicas ready"
+
+
+def _engine_builds(job: Job) -> tuple[str, ...]:
+    """Return the builds from conda-forge that the job has started, unless it has another engine by now."""
+    if not job.warnings or not any(map(conda_build_in, job.spec.requirements.weights)):
+        return ()
+    return tuple(each.text for each in job.warnings if each.code == "conda_build" and title_in([each.text]))

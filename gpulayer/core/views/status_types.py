@@ -161,6 +161,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     interruptions: tuple[Interruption, ...] = ()
     overlaps: tuple[Overlap, ...] = ()
     warnings: tuple[JobWarning, ...] = ()
+    engine_builds: tuple[str, ...] = ()
     left_files: tuple[DirectoryView, ...] = ()
     use: ResourceUse | None = None
     reservation: Reservation | None = None

@@ -8,12 +8,14 @@ from msgspec import Struct
 
 from gpulayer.model.ranges import Ranges
 
-WarningCode = Literal["code_changed", "code_unknown", "conda_build", "input_changed", "old_weights", "weights_changed"]
+WarningCode = Literal["code_changed", "code_unknown", "input_changed", "old_weights", "weights_changed"]
+KeptCode = Literal[WarningCode, "conda_build"]
+"""The build that a node has taken from conda-forge is kept like a warning, but a status shows it as a plain fact."""
 TEXT_LENGTH_MAX = 500
 
 
 class JobWarning(Struct, frozen=True, kw_only=True):
-    code: WarningCode
+    code: KeptCode
     text: str
     replicas: Ranges
     """The replicas, or the tasks of an array, that have started in this condition. Empty for the whole job."""

@@ -19,6 +19,20 @@ VARIABLE = "SERVE_PLAN"
 BASE_SUFFIX = "-base"
 
 
+class WithoutGpus(Struct, frozen=True, kw_only=True):
+    """What else changes if a model falls back from its GPUs to a CPU."""
+
+    step: str
+    """The change to the node that would give the model another build for its GPU."""
+    memory_mib: int
+    max_replicas: int | None
+    target_concurrency: int | None
+    scaling: dict[str, Any]
+    """Replaces `PlanRecord.scaling`."""
+    chosen: dict[str, Any] = {}
+    """Replaces `Given.chosen`, so that an update does not mistake the CPU for the user's choice."""
+
+
 class OtherBuild(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The parts of a job that depend on the build of its engine."""
 
@@ -32,6 +46,7 @@ class OtherBuild(Struct, frozen=True, kw_only=True, omit_defaults=True):
     cuda: str = ""
     capability: str = ""
     software: str | None = None
+    without_gpus: WithoutGpus | None = None
 
 
 class CpuSize(Struct, frozen=True, kw_only=True):

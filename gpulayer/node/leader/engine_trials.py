@@ -14,18 +14,26 @@ import trio
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import ViewFactory
-from gpulayer.api.remote.weight_sets import with_pinned_weights
+from gpulayer.api.remote.weight_sets import holders_of, with_pinned_weights
 from gpulayer.api.routes.jobs import new_job_id
 from gpulayer.core.cluster.commands import KeepEngine, ReplaceEngine, StopJob, SubmitJob
 from gpulayer.core.replica.reasons import describe_exit
 from gpulayer.core.replica.start_errors import StartError, build_fault, start_error
+from gpulayer.core.serving.llama_conda import conda_build_in
 from gpulayer.core.serving.probe import Probe, probe_for, probes_like
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.image import IMAGE_FAILURES
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.scheduling.pool import measured_start
-from gpulayer.model.serving.fallback import BUILD_FAILED, BUILD_REPLACED, BuildFault, builds_in, fallback_for
+from gpulayer.model.serving.fallback import (
+    BUILD_FAILED,
+    BUILD_REPLACED,
+    BuildFault,
+    builds_in,
+    fallback_for,
+    install_fault,
+)
 from gpulayer.model.serving.plan_record import Builds
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.state.features import level_of
@@ -49,6 +57,11 @@ class _Trial:
     builds: Builds
     is_busy: bool = False
     has_been_ready: bool = False
+    install_failure: Reason | None = None
+    """The last one that was acted on."""
+    stand_in: JobId | None = None
+    """The model's latest job on a CPU. The model forgets it when it fails."""
+    examined_stand_in: JobId | None = None
     read: dict[int, tuple[int, int]] = field(default_factory=dict)
     """By replica, the attempt and the run whose output was last read."""
 
@@ -74,6 +87,10 @@ class EngineTrials:
                 continue
             if not trial.has_been_ready:
                 self._check_runs(nursery, trial, job)
+            if not trial.has_been_ready and not trial.is_busy:
+                self._check_installation(nursery, trial)
+            if not trial.has_been_ready and not trial.is_busy:
+                self._check_stand_in(nursery, trial, job)
             if trial.has_been_ready and self._records_readiness:
                 self._start(nursery, trial, partial(self._keep, job))
 
@@ -126,7 +143,44 @@ class EngineTrials:
                 self._start(nursery, trial, partial(self._examine, trial, attempt, node, run, end))
                 return
 
-    def _start(self, nursery: trio.Nursery, trial: _Trial, step: Callable[[], Awaitable[None]]) -> None:
+    def _check_installation(self, nursery: trio.Nursery, trial: _Trial) -> None:
+        """Give up conda-forge's build if every node that has tried to install it has failed."""
+        reference = trial.builds.environment
+        if not conda_build_in(reference) or holders_of(self._node, reference):
+            return
+        transfers = self._directory.transfers.progress.items()
+        tries = [(node, progress.failure) for (each, node), progress in transfers if each == reference]
+        if not tries or any(failure is None for _, failure in tries):
+            return
+        node, failure = tries[0]
+        if failure is None or failure is trial.install_failure:
+            return
+        trial.install_failure = failure
+        if fault := install_fault(failure.code, failure.text):
+            node_name = self._views.now().node_names.get(node, node)
+            self._start(nursery, trial, partial(self._fall_back, trial, node_name, fault))
+
+    def _check_stand_in(self, nursery: trio.Nursery, trial: _Trial, job: Job) -> None:
+        """While other work has the GPUs, only a stand-in can show that the model is too new for conda-forge's build."""
+        if job.stand_in is not None and job.stand_in.revision == job.revision:
+            trial.stand_in = job.stand_in.job or trial.stand_in
+        if trial.stand_in is None or trial.stand_in == trial.examined_stand_in:
+            return
+        stand_in = self._node.cluster.state.jobs.get(trial.stand_in)
+        has_failed = stand_in is not None and stand_in.outcome is not None and stand_in.outcome.result == "failed"
+        if stand_in is not None and has_failed and conda_build_in(trial.builds.environment):
+            trial.examined_stand_in = stand_in.id
+            self._start(nursery, trial, partial(self._examine_stand_in, trial, stand_in))
+
+    async def _examine_stand_in(self, trial: _Trial, stand_in: Job) -> None:
+        replica = stand_in.replicas[0]
+        if (node := replica.last_node) is None:
+            return
+        cause = (await self._error_of(AttemptId(ReplicaId(stand_in.id, 0), replica.attempts), node, 0)).cause
+        if cause is not None and cause.fault is not None and cause.fault.is_of_conda_forge:
+            await self._fall_back(trial, self._views.now().node_names.get(node, node), cause.fault)
+
+    def _start(self, nursery: trio.Nursery, trial: _Trial, step: Callable[[], Awaitable[object]]) -> None:
         async def run() -> None:
             try:
                 await step()
@@ -225,7 +279,7 @@ class EngineTrials:
         # An owner can edit the record, so new weights are checked like those of an update.
         spec = await with_pinned_weights(self._node, fallback.spec, job.owner, job.spec.requirements.weights)
         text = f"{trial.builds.title} failed on {node_name}: {fault.text}; switched to {fallback.title}"
-        reason = Reason(code=BUILD_REPLACED, text=text)
+        reason = Reason(code=BUILD_REPLACED, text=text, hint=fallback.hint)
         await self._node.cluster.propose(ReplaceEngine(job=job.id, revision=job.revision, reason=reason, spec=spec))
         return True
 

@@ -6,7 +6,7 @@ import trio
 
 from gpulayer.core.cluster.commands import WarnJob
 from gpulayer.model.errors import GpulayerError, Refused
-from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX, WarningCode
+from gpulayer.model.jobs.warnings import TEXT_LENGTH_MAX, KeptCode
 from gpulayer.runtime.process.attempt_context import AttemptContext
 
 # This outlasts an election. Without a leader, the warning is only in the replica's log.
@@ -14,7 +14,7 @@ COMMIT_SECONDS_MAX = 30.0
 RETRY_SECONDS = 0.5
 
 
-async def record_warning(context: AttemptContext, code: WarningCode, text: str, notes: list[str]) -> None:
+async def record_warning(context: AttemptContext, code: KeptCode, text: str, notes: list[str]) -> None:
     """Wait for the commit, so that the job cannot succeed without the warning. Adds a line to `notes`."""
     notes.append(f"warning: {text}")
     id = context.id

@@ -12,7 +12,6 @@ from gpulayer.core.replica.messages import RunWarning
 from gpulayer.core.replica.start_errors import SEARCHED_LINES
 from gpulayer.core.serving.cpu_builds import slow_build
 from gpulayer.core.serving.llama_conda import conda_build_in
-from gpulayer.core.serving.llama_releases import PINNED_TAG
 from gpulayer.core.serving.remedies import step_to_next_build
 from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.trees.weights import key_of
@@ -70,8 +69,7 @@ async def _record_conda_build(context: AttemptContext) -> None:
         return
     for reference in filter(conda_build_in, order.spec.requirements.weights):
         if title := await trio.to_thread.run_sync(installed_title, weights.store.directory(key_of(reference))):
-            text = f"it was started with {title}, which may differ from the pinned {PINNED_TAG} in models and options"
-            await record_warning(context, "conda_build", text, notes=[])
+            await record_warning(context, "conda_build", title, notes=[])
 
 
 def _gpu_unused(context: AttemptContext) -> Reason:

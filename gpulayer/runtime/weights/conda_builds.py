@@ -69,6 +69,8 @@ async def install(build: CondaBuild, directory: Path, env: Mapping[str, str], wr
             "prefix": str(directory / "conda"),
             "cache": str(cache),
         }
+        # Until _finish has removed conda's records, the directory has the mirror's password.
+        await trio.Path(directory).mkdir(mode=0o700)
         versions = await ask(request, _beside_own_settings(settings.network, env))
     except InstallerFailed as failure:
         await trio.to_thread.run_sync(remove_tree, directory)
@@ -99,6 +101,7 @@ def _finish(directory: Path, title: str) -> None:
     # Build 6800 needs the variable for tool calls. It is the default of later builds.
     preamble = f'echo "{title}" >&2\nexport LLAMA_ARG_JINJA="${{LLAMA_ARG_JINJA-1}}"\n'
     write_launcher(directory, _SERVER, "CUDA", preamble)
+    directory.chmod(0o755)
     remove_tree(cache_of(directory))
     os.sync()
 

@@ -109,6 +109,7 @@ function summary(job, address) {
       Owner: job.owner,
       Commit: code?.commit && [h("code", code.commit.slice(0, 12)), code.changes && " with uncommitted changes"],
       Snapshot: code?.snapshot && h("code", code.snapshot),
+      "Started with": job.engine_builds?.length > 0 && job.engine_builds.map((each) => h("div", each)),
       Submitted: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
       Duration: durationOf(job),

@@ -375,6 +375,7 @@ class JobStatusJson(JobFields):
         list[OverlapJson], doc("The latest 10 attempts that may still have run when a retry started in their workdir.")
     ]
     warnings: Annotated[list[WarningJson], doc("Why its result may not be what its owner meant. They stay.")]
+    engine_builds: Annotated[list[str], doc("The builds of llama.cpp from conda-forge that its nodes have started.")]
     left_files: Annotated[list[DirectoryJson], doc("The directories of a service in which no instance works.")]
     gateway: Annotated[JobGateway | None, doc("How the service is exposed; null if it is not.")]
     autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
@@ -496,7 +497,7 @@ def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
         "state": view.state,
         "reason": reason_to_json(view.reason),
         "warning": reason_to_json(view.warning),
-        "warning_codes": sorted({each.code for each in view.warnings}),
+        "warning_codes": sorted({each.code for each in view.warnings if each.code != "conda_build"}),
         "crash_looping": view.crash_loop is not None,
         "revision": view.revision,
         "ready": view.ready,
@@ -615,7 +616,9 @@ def full_status(
         "warnings": [
             {"code": each.code, "text": each.text, "replicas": ranges.formatted(each.replicas)}
             for each in view.warnings
+            if each.code != "conda_build"
         ],
+        "engine_builds": list(view.engine_builds),
         "left_files": [directory_to_json(each) for each in view.left_files],
         "autoscaling": autoscaling,
         "expected_start_utc": None if outlook is None or view.state == "idle" else outlook["start_by_utc"],

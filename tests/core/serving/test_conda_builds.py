@@ -127,7 +127,24 @@ def test_a_model_that_is_too_new_is_not_tried_with_an_even_older_build():
     error = "llama_model_load: error loading model: error loading model vocabulary: unknown pre-tokenizer type: 'x'"
     cause = start_error([title_of_installed("7880", "12.9"), error]).cause
     assert cause.step.startswith("the model is too new for llama.cpp b7880")
-    assert build_fault(cause, Reason(code="exit_nonzero")) is None
+    assert build_fault(cause, Reason(code="exit_nonzero")).is_of_conda_forge
+
+
+def test_only_a_small_model_without_named_gpus_has_the_cpu_as_its_last_build():
+    def steps(node, **options):
+        return [each.step_to_gpu for each in gguf_on(node, **options).others if each.step_to_gpu]
+
+    node = node_of("4090", 570, "in-container")
+    assert steps(node, gib=1) == ["on n, start the container from an image with Ubuntu 24.04"]
+    assert steps(node, gib=5) == steps(node, gib=1, gpus=1) == steps(node, gib=1, engine="llama.cpp:conda") == []
+    assert steps(node_of("4090", 570, glibc="2.39"), gib=1) == []
+
+
+def test_a_small_model_that_exceeds_an_old_gpu_runs_on_the_cpu():
+    node = node_of("T4", 580)
+    small = replace(node.capabilities.accelerators[0], memory_mib=2048)
+    planned = gguf_on(replace(node, capabilities=replace(node.capabilities, accelerators=(small,))), gib=1.9)
+    assert (planned.size.gpus_milli, "To change that: on n, " in planned.notes[0]) == (0, True)
 
 
 @pytest.mark.parametrize(

@@ -46,10 +46,10 @@ def test_each_alternative_is_tried_once_and_keeps_the_users_arguments():
         ("--backend triton", ("--backend", "triton", "-x", "--mine"), (WEIGHTS, NEW, ADAPTER), ()),
         ("installed", ("-a", "--mine"), (WEIGHTS, ADAPTER), INSTALLED),
     ]:
-        spec, title = fallback_for(spec, KERNEL)
+        spec, title, _ = fallback_for(spec, KERNEL)
         assert (title, spec.argv[4:], spec.requirements.weights, spec.requirements.labels) == expected
     assert other_build(spec, "installed", "", 1) == OTHERS[0]
-    spec, title = fallback_for(spec, BuildFault("no driver"))
+    spec, title, _ = fallback_for(spec, BuildFault("no driver"))
     assert (title, spec.requirements.weights, spec.requirements.labels) == ("old", (WEIGHTS, OLD, ADAPTER), ())
     assert builds_in(spec).has_fallen_back
     assert fallback_for(spec, BuildFault("no driver")) is None
