@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from gpulayer.cli.job_warnings import doubt_lines
 from gpulayer.cli.render import note
 from gpulayer.cli.weight_sources import source_lines
 from gpulayer.client.sync import Job
@@ -23,7 +24,7 @@ def wait_for_weights(job: Job, wait_seconds: float | None) -> float | None:
                 message = f"{job.name} stays at revision {status['revision']}, because {dropped['text']}"
                 raise JobEnded(message, hint=dropped["hint"], state=status["state"])
             if (pending := status["pending_weights"]) is None:
-                for line in source_lines(status):
+                for line in (*source_lines(status), *doubt_lines(status)):
                     note(line)
                 break
             if pending["text"] != shown:

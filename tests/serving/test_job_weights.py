@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -211,6 +212,52 @@ def test_run_does_without_its_default_gpu_if_its_model_needs_that(node, tmp_path
     assert node.wait_ended(done.stdout.strip())["state"] == "succeeded"
 
 
+def test_weights_that_are_older_than_their_training_are_in_doubt(node, tmp_path):
+    for file in written(tmp_path / "out", chat_model()).iterdir():
+        os.utime(file, (time.time() - 3600,) * 2)
+    node.wait_ended(node.batch(["touch", "out/tokenizer_config.json"], name="train", workdir=str(tmp_path)))
+    assert "before that job was submitted" in serve(node, "train:out")
+    assert "before that job was submitted" in evaluate(node)
+    assert "; in doubt)" in node.cli("job", "history", "tuned").stdout
+
+
+@pytest.mark.full
+def test_the_weights_of_a_training_whose_code_has_changed_are_in_doubt(node, tmp_path):
+    (script := tmp_path / "train.sh").write_text("exit 1")
+    options = ("--detach", "--gpus", "0", "--name", "train", "--workdir", str(tmp_path), "--begin", "+3s")
+    node.cli("run", *options, "sh", "train.sh", env={"XDG_CONFIG_HOME": str(tmp_path)})
+    script.write_text(f"cp -r {written(tmp_path / 'made', chat_model())} out")
+    serve(node, "train:out")
+    assert "in train, the code has changed since the submit: train.sh" in evaluate(node)
+
+
+@pytest.mark.full
+def test_a_job_that_misses_a_later_training_is_warned(node, tmp_path):
+    training(node, tmp_path / "1", chat_model())()
+    serve(node, "train:out")
+    reader = node.batch(["true"], weights=["job://train/out"])
+    node.wait_ended(reader)
+    assert "warning" not in evaluate(node, "--after", "train") + node.cli("job", "rerun", reader).stderr
+    training(node, tmp_path / "2", chat_model())()
+    assert "tuned has the weights of another train" in evaluate(node, "--after", "train")
+    assert "not those of a later train" in node.cli("job", "rerun", reader).stderr
+    assert "tuned keeps the weights" in node.cli("job", "rerun", "train").stderr
+    assert "serve train:out --update" in node.cli("serve", "--update", "tuned", "--env", "A=1").stderr
+
+
+@pytest.mark.full
+def test_an_update_keeps_the_options_of_the_missing_one(node, tmp_path):
+    training(node, tmp_path / "1", chat_model())()
+    serve(node, "train:out")
+    end = training(node, tmp_path / "2", chat_model())
+    serve(node, "--detach", "--update", "train:out", "--env", "A=1")
+    end(3)
+    node.wait_job("tuned", lambda job: job["missing_update"])
+    training(node, tmp_path / "3", chat_model())()
+    serve(node, "--update", "train:out", "--env", "B=1")
+    assert {"A", "B"} <= node.client().job("tuned").spec()["env"].keys()
+
+
 @pytest.mark.full
 def test_one_good_task_of_a_failed_sweep_is_served(node, tmp_path):
     script = f"cp -r {written(tmp_path / 'out', chat_model())} .; test $GPULAYER_INDEX = 1"
@@ -315,7 +362,7 @@ def test_a_wait_can_be_corrected_replaced_and_undone(node, tmp_path):
     end = training(node, tmp_path, chat_model())
     for source in ("train:typo", "train:out"):
         serve(node, "--detach", source)
-    assert "without --update" in node.cli("serve", "train:out", "--name", "tuned", "--update").stderr
+    assert "without --update" in node.cli("serve", "org/other", "--name", "tuned", "--update").stderr
     serve(node, "org/other")
     serve(node, "--detach", "train:out")
     assert "next revision: " in node.cli("job", "status", "tuned").stdout

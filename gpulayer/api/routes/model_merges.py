@@ -65,6 +65,9 @@ def job_called(own: Sequence[Job], word: str) -> Job | None:
     if "/" in word or ":" in word:
         return None
     job = next((job for job in own if word in (job.name, *job.spec.models)), None)
+    if job is not None and (sources := job.sources_of(job.revision)):
+        hint = f"run gpulayer serve {sources[0].shown} --update --name {job.name}, or gpulayer job update {job.name}"
+        raise Refused(f"{word} is served from the files of a job, so serve needs their path", hint=hint)
     if job is not None and parse_reference(job.spec.requirements.weights[0]).scheme != "hf":
         hint = f"run gpulayer serve PATH --update --name {job.name}, or gpulayer job update {job.name}"
         raise Refused(f"{word} is served from local files, so serve needs their path", hint=hint)

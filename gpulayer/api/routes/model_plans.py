@@ -39,7 +39,7 @@ from gpulayer.api.routes.model_services import (
     service_for,
 )
 from gpulayer.api.routes.user_jobs import for_user
-from gpulayer.api.routes.waiting_merges import combined_request, waiting_model
+from gpulayer.api.routes.waiting_merges import combined_request, unfulfilled, waiting_model
 from gpulayer.api.routes.waiting_models import default_name, placeholder_plan
 from gpulayer.core.placement.gpu_models import with_gpu_models
 from gpulayer.core.serving.addressing import names_and_rest
@@ -167,10 +167,11 @@ async def plan_model(request: Request, body: ModelPlanRequestBody) -> ModelPlanJ
         plan = await _plan_for_job_paths(node, caller, body)
     else:
         plan = await plan_request(node, caller, body, must_exist=caller != caller_of_request(request))
-    if waiting is not None and waiting.pending is not None:
-        plan["notes"] = [f"this is added to the update for which {waiting.name} is waiting"]
-        if waiting.pending.spec.bundle is not None:
-            plan["spec"]["bundle"] = waiting.pending.spec.bundle  # unless the client ships another
+    if waiting is not None and (earlier := unfulfilled(waiting)) is not None:
+        plan["notes"] = [f"this is added to the update that {waiting.name} does not have yet"]
+        # The bundle of a missing update may have been removed since.
+        if earlier is waiting.pending and earlier.spec.bundle is not None:
+            plan["spec"]["bundle"] = earlier.spec.bundle  # unless the client ships another
     elif body.merge and (service := plan["service"]):
         _check_no_other_update_waits(node.cluster.state.jobs.get(JobId(service["id"])), body)
     return plan

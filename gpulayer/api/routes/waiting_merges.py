@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs.declarations import OPTIONS
+from gpulayer.model.jobs.pending_weights import PendingWeights
 from gpulayer.model.serving.plan_record import record_in, waiting_request
 from gpulayer.model.state.cluster import Job
 from gpulayer.model.trees.job_paths import is_job_path
@@ -20,13 +21,20 @@ def waiting_model(own: Sequence[Job], request: Json, usual_name: str) -> Job | N
     """Return the model that a merge means, if the request can be added to its waiting update."""
     name = request["options"].get("name")
     for job in own:
-        waiting = None if job.pending is None else waiting_request(job.pending.spec)
+        pending = unfulfilled(job)
+        waiting = None if pending is None else waiting_request(pending.spec)
         if waiting is None or _has_local_files(waiting):  # this client may not have those
             continue
         names_only_the_job = request["model"] in (job.name, *job.spec.models) and name in (None, job.name)
-        if names_only_the_job or (is_job_path(request["model"]) and job.name == (name or usual_name)):
+        names_new_weights = is_job_path(request["model"]) and job.name == (name or usual_name)
+        if names_new_weights or (names_only_the_job and job.pending is not None):
             return job
     return None
+
+
+def unfulfilled(job: Job) -> PendingWeights | None:
+    """Return the update that waits, or the one whose training has failed."""
+    return job.pending if job.missing_update is None else job.missing_update.pending
 
 
 def _has_local_files(request: Json) -> bool:
@@ -37,10 +45,11 @@ def _has_local_files(request: Json) -> bool:
 
 def combined_request(job: Job, request: Json) -> Json:
     """Return one request with the effect of the waiting one, followed by this one. Raises InvalidRequest."""
-    assert job.pending is not None
-    waiting = waiting_request(job.pending.spec)
+    pending = unfulfilled(job)
+    assert pending is not None
+    waiting = waiting_request(pending.spec)
     assert waiting is not None
-    patches = spec_to_json(job.spec, [OPTIONS[name] for name in job.pending.patched])
+    patches = spec_to_json(job.spec, [OPTIONS[name] for name in pending.patched])
     del patches["kind"]
     waiting = merge_settings(waiting, _NO_CHANGE | {"options": patches, "unset": ()})
 

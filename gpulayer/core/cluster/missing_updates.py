@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import AcceptWeights
-from gpulayer.core.cluster.scaling import changeable
 from gpulayer.core.cluster.source_jobs import failed_sources, may_renew
 from gpulayer.core.cluster.termination import finish
 from gpulayer.model.jobs.declarations import OPTIONS
@@ -82,13 +81,16 @@ def _way_to_new_weights(state: ClusterState, model: Job) -> str:
     if not failed:
         return "for new weights, correct that, and repeat your `gpulayer serve` command"
     source = failed[0]
-    only_failed = " --failed" if source.tasks is not None else ""
-    rerun = f"for new weights, run `gpulayer job rerun {source.id}{only_failed}`"
+    option = " --failed" if source.tasks is not None else ""
+    if source.spec.can_resume and source.outcome is not None and source.outcome.reason.code == "timeout":
+        option = " --resume"
+    rerun = f"for new weights, run `gpulayer job rerun {source.id}{option}`"
     if source.spec.bundle is not None:
-        return f"{rerun}, with `--bundle .` if you have corrected its code or data"
-    if source.spec.snapshot is not None:
-        return f"{rerun}, with `--current-code` if you have corrected its code"
-    return rerun
+        rerun += ", with `--bundle .` if you have corrected its code or data"
+    elif source.spec.snapshot is not None:
+        rerun += ", with `--current-code` if you have corrected its code"
+    # The failed job may be pruned by the time that this is read.
+    return f"{rerun}; if you submit a new training instead, repeat your `gpulayer serve` command"
 
 
 def _way_to_old_weights(model: Job) -> str:
@@ -96,9 +98,10 @@ def _way_to_old_weights(model: Job) -> str:
 
 
 def accept_weights(state: ClusterState, command: AcceptWeights) -> Applied:
-    model = changeable(state, command.job)
-    if isinstance(model, Rejected):
-        return Applied(state=state, result=model)
+    model = state.jobs.get(command.job)
+    if model is None or model.stopping is not None or model.spec.kind != "service":
+        name = command.job if model is None else model.name
+        return rejected(state, "refused", f"{name} is not a live model", "see gpulayer job list")
     if model.pending is not None:
         hint = f"to give that update up, run gpulayer job rollback {model.name}"
         return rejected(state, "refused", f"{model.name} is waiting for new weights", hint)

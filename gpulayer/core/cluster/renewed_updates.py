@@ -14,11 +14,34 @@ from gpulayer.core.cluster.source_jobs import may_renew, outcome_for
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.pending_weights import PendingWeights
+from gpulayer.model.jobs.warnings import JobWarning
+from gpulayer.model.jobs.weight_sources import WeightSource
 from gpulayer.model.serving.plan_record import VARIABLE
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.event import Event
 from gpulayer.model.trees.job_paths import JobPath, job_paths_in
 from gpulayer.model.trees.weights import JOB_PREFIX
+
+
+def as_rerun(state: ClusterState, job: Job, earlier_id: JobId) -> Job:
+    """Return a new job with what it inherits from the job that it repeats."""
+    if (earlier := state.jobs.get(earlier_id)) is None:  # it has been pruned meanwhile
+        return replace(job, first_run=earlier_id)
+    sources = tuple(replace(source, revision=1) for source in earlier.sources_of(earlier.revision))
+    if job.pending is not None and earlier.pending is not None:
+        job = replace(job, pending=replace(job.pending, patched=earlier.pending.patched))
+    outdated = [source for source in sources if _has_later_namesake(state, source, earlier)]
+    texts = [
+        f"it has the earlier job's weights, from {each.job}, and not those of a later {each.name}" for each in outdated
+    ]
+    warnings = (*job.warnings, *(JobWarning(code="old_weights", text=text, replicas=()) for text in texts))
+    return replace(job, first_run=earlier.first_run or earlier.id, weight_sources=sources, warnings=warnings)
+
+
+def _has_later_namesake(state: ClusterState, source: WeightSource, user: Job) -> bool:
+    since_index = state.jobs.get(source.job, user).submitted_at_index
+    later = (job for job in state.jobs.values() if job.submitted_at_index > since_index)
+    return any((job.name, job.owner) == (source.name, user.owner) and job.id != user.id for job in later)
 
 
 def renewed(state: ClusterState, rerun: Job) -> tuple[ClusterState, tuple[Event, ...]]:
@@ -63,8 +86,14 @@ def left_behind(state: ClusterState, rerun: Job) -> list[Job]:
     return [
         model
         for model in settled
-        if any(_repeats(state, rerun, each.job, each.task) for each in model.sources_of(model.revision))
+        if any(_is_outdated_by(state, rerun, each) for each in model.sources_of(model.revision))
     ]
+
+
+def _is_outdated_by(state: ClusterState, rerun: Job, source: WeightSource) -> bool:
+    """This causes only a note, so the name is evidence enough."""
+    has_task = source.task is None or rerun.find_replica(source.task) is not None
+    return _repeats(state, rerun, source.job, source.task) or (source.name == rerun.name and has_task)
 
 
 def _repeats(state: ClusterState, rerun: Job, id: JobId, task: int | None) -> bool:

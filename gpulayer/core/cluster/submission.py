@@ -21,7 +21,7 @@ from gpulayer.core.cluster.keys import with_keys_bound
 from gpulayer.core.cluster.missing_updates import refusal_of_use, warnings_of_use
 from gpulayer.core.cluster.model_access import with_used_models
 from gpulayer.core.cluster.owner_limits import obstacle_to_queue, within_limits
-from gpulayer.core.cluster.renewed_updates import renewed
+from gpulayer.core.cluster.renewed_updates import as_rerun, renewed
 from gpulayer.core.cluster.resumption import resumed
 from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
 from gpulayer.core.cluster.termination import after_end_of, finish
@@ -113,19 +113,10 @@ def _job_of(state: ClusterState, command: cmd.SubmitJob) -> Job | Rejected:
     if spec.used_models:
         job = replace(job, models_wait=NOT_LOADED, warnings=warnings_of_use(state, spec))
     if command.rerun_of is not None:
-        job = _as_rerun(job, command.rerun_of, state.jobs.get(command.rerun_of))
+        job = as_rerun(state, job, command.rerun_of)
     if command.begin_utc > 0:
         job = replace(job, begin_utc=command.begin_utc)
     return job if command.resumes is None else resumed(state, command, job)
-
-
-def _as_rerun(job: Job, earlier_id: JobId, earlier: Job | None) -> Job:
-    if earlier is None:  # it has been pruned meanwhile
-        return replace(job, first_run=earlier_id)
-    sources = tuple(replace(source, revision=1) for source in earlier.sources_of(earlier.revision))
-    if job.pending is not None and earlier.pending is not None:
-        job = replace(job, pending=replace(job.pending, patched=earlier.pending.patched))
-    return replace(job, first_run=earlier.first_run or earlier.id, weight_sources=sources)
 
 
 def _name_of(state: ClusterState, command: cmd.SubmitJob) -> str | Rejected:

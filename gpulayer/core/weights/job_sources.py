@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -23,6 +23,10 @@ from gpulayer.model.serving.model_names import parse_model_name
 from gpulayer.model.serving.plan_record import waiting_request
 from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.trees.job_paths import JobPath, has_short_form, is_job_path, job_paths_in, parse_job_path
+from gpulayer.model.units import format_duration
+
+# Between the leader's clock and that of the node or the file server.
+_CLOCK_SLACK_SECONDS = 2.0
 
 
 def resolve_source(state: ClusterState, reference: str, owner: str, user: str | None) -> str:
@@ -99,9 +103,8 @@ def resolve_model(state: ClusterState, text: str, owner: str, user: str | None, 
     except InvalidRequest as error:
         if _names_a_job(state, path, owner):
             return resolve_source(state, path.reference, owner, user)
-        raise InvalidRequest(
-            f"{error.message}, and no job is named {path.job}", hint=error.hint, field="model"
-        ) from None
+        hint = f"for a job's files, see gpulayer job list --all; for a model, {error.hint}"
+        raise InvalidRequest(f"{error.message}, and no job is named {path.job}", hint=hint, field="model") from None
     # Neither another owner's job nor a service takes a model's name away.
     own = newest_named(state, text.partition(":")[0], {owner})
     if own is not None and own.spec.kind == "batch" and not may_clash:
@@ -154,7 +157,9 @@ def _failure_of(source: Job, path: JobPath) -> Reason | None:
     return Reason(code="dependency_failed", text=text, hint=f"see `gpulayer job logs {source.id}{task}`")
 
 
-def source_of(job: Job, path: JobPath, upload: str, notes: Sequence[str]) -> WeightSource:
+def source_of(
+    job: Job, path: JobPath, upload: str, notes: Sequence[str], written_at_utc: float | None = None
+) -> WeightSource:
     """Return the record of an upload that was made from a path of this job."""
     commit, is_dirty = git_state_of(job.spec) or (None, False)
     return WeightSource(
@@ -166,4 +171,16 @@ def source_of(job: Job, path: JobPath, upload: str, notes: Sequence[str]) -> Wei
         commit=commit,
         is_dirty=is_dirty,
         notes=tuple(note[:NOTE_LENGTH_MAX] for note in notes[:NOTES_MAX]),
+        doubts=tuple(doubt[:NOTE_LENGTH_MAX] for doubt in _doubts(job, path, written_at_utc))[:NOTES_MAX],
     )
+
+
+def _doubts(job: Job, path: JobPath, written_at_utc: float | None) -> Iterator[str]:
+    """Old files are no reason to refuse, because a job may keep a download or a conversion that it finds."""
+    if written_at_utc is not None and written_at_utc < job.submitted_at_utc - _CLOCK_SLACK_SECONDS:
+        age = format_duration(round(job.submitted_at_utc - written_at_utc))
+        yield f"{path.shown(job.name)} was written {age} before that job was submitted, so it may be an earlier job's"
+    for warning in job.warnings:
+        is_of_task = not warning.replicas or ranges.contains(warning.replicas, path.replica or 0)
+        if warning.code in ("code_changed", "code_unknown") and is_of_task:
+            yield f"in {job.name}, {warning.text}"

@@ -29,6 +29,8 @@ class WeightSource(Struct, frozen=True, kw_only=True):
     """The first revision that has this source. A later training may produce the same upload."""
     notes: tuple[str, ...] = ()
     """What was decided after `serve` had returned, such as which checkpoint was taken."""
+    doubts: tuple[str, ...] = ()
+    """Why the weights may not be the work of that job, or of that commit."""
 
     @property
     def shown(self) -> str:

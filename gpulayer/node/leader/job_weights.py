@@ -132,7 +132,8 @@ class _Settlement:
             path = parse_job_path(order.reference)
             notes = [*report.notes, *([] if sources else self._notes_of_plan)]
             job = self._source_jobs[path.job]
-            sources.append(source_of(job, path._replace(path=report.path or path.path), report.upload, notes))
+            taken = path._replace(path=report.path or path.path)
+            sources.append(source_of(job, taken, report.upload, notes, report.written_at_utc))
         return tuple(sources)
 
     async def _try(self) -> JobSpec | Reason:

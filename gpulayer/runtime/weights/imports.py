@@ -89,6 +89,7 @@ class WeightImports:
         except InvalidRequest as error:
             problem = error.message.removeprefix("weights: ").replace(f"{directory}/", "").replace(str(directory), "it")
             raise InvalidRequest(problem, hint=error.hint) from None
+        written_at_utc = await fetcher.in_thread(_written_at_utc, order, directory, files)
         packs: Mapping[Pack, Sequence[File]] = {}
         if is_worth_packing(files):
             files, packs = await fetcher.in_thread(packed, files)
@@ -102,7 +103,7 @@ class WeightImports:
                     await fetcher.make_room(manifest, is_required=True)
                     await fetcher.in_thread(_copy, fetcher.store, manifest, directory, unlinked, packs)
                     await fetcher.commit(manifest)
-        return ImportReport(upload=manifest.reference, facts=facts)
+        return ImportReport(upload=manifest.reference, facts=facts, written_at_utc=written_at_utc)
 
 
 def _select(order: ImportOrder, directory: Path) -> tuple[Sequence[File], ModelFacts | None]:
@@ -120,6 +121,12 @@ def _select(order: ImportOrder, directory: Path) -> tuple[Sequence[File], ModelF
         code = ("*.py",) if order.with_code and facts.has_code else ()
         reference = reference._replace(patterns=(*facts.patterns, *code))
     return hashed(reference, filter(reference.selects, sizes), {}, lambda _: _check()), facts
+
+
+def _written_at_utc(order: ImportOrder, directory: Path, files: Sequence[File]) -> float | None:
+    """A training may save a new tokenizer or an adapter beside the weights of an earlier one."""
+    telling = sorted(files, key=lambda file: file.size)[-1:] if order.is_model else files
+    return max(((directory / file.path).stat().st_mtime for file in telling), default=None)
 
 
 def remove_stray_links(directory: Path) -> None:

@@ -5,12 +5,13 @@ import { h } from "../dom.js";
 import { visibleText } from "../format.js";
 import { jobLink, muted, reason } from "../widgets.js";
 
-export function weightSource({ job, name, task, path, git, notes }) {
+export function weightSource({ job, name, task, path, git, notes, doubts }) {
   return h(
     "div",
     jobLink(job, task === null ? name : `${name}.${task}`),
     path && `:${visibleText(path)}`,
     git && muted(` commit ${git.commit.slice(0, 12)}${git.dirty ? " with uncommitted changes" : ""}`),
+    doubts.map((text) => h("div", `Warning: ${visibleText(text)}`)),
     notes.map((text) => h("div", muted(visibleText(text)))),
   );
 }

@@ -347,6 +347,7 @@ class WeightSourceJson(TypedDict):
     git: JobGit | None
     text: Annotated[str, doc("All of that in one phrase.")]
     notes: Annotated[list[str], doc("What the cluster has decided when the files arrived.")]
+    doubts: Annotated[list[str], doc("Why the weights may not be the work of that job, or of that commit.")]
 
 
 class GotRevisionJson(TypedDict):
@@ -663,14 +664,16 @@ def full_status(
 def source_to_json(source: WeightSource) -> WeightSourceJson:
     commit = "" if source.commit is None else f", commit {source.commit[:12]}"
     changes = " with uncommitted changes" if source.is_dirty else ""
+    doubt = "; in doubt" if source.doubts else ""
     return {
         "job": source.job,
         "name": source.name,
         "task": source.task,
         "path": source.path,
         "git": None if source.commit is None else {"commit": source.commit, "dirty": source.is_dirty},
-        "text": f"{source.shown} ({source.job}{commit}{changes})",
+        "text": f"{source.shown} ({source.job}{commit}{changes}{doubt})",
         "notes": list(source.notes),
+        "doubts": list(source.doubts),
     }
 
 

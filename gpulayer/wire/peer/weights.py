@@ -67,6 +67,8 @@ class ImportReport(Struct, frozen=True, kw_only=True):
     """Another try may not have the failure."""
     warnings: tuple[str, ...] = ()
     """About the files that have changed since their job has ended."""
+    written_at_utc: float | None = None
+    """Of a model's largest file, or else of the newest file."""
     path: str = ""
     """The path that was taken, if it is not the one that the order names."""
     notes: tuple[str, ...] = ()
