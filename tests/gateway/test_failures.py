@@ -1,5 +1,6 @@
 """Replicas that fail, hang, disappear or are not there yet: retries, ejection, holding and the counts."""
 
+import resource
 import socket
 import struct
 from concurrent.futures import ThreadPoolExecutor
@@ -184,6 +185,10 @@ def test_a_request_that_cannot_be_held_is_told_when_to_retry(gateway, options, c
 def test_a_full_queue_refuses_and_a_removed_service_empties_it(gateway):
     gateway.set_routes(route("web", is_autoscaled=True))
     with ExitStack() as stack:
+        # An ordinary account starts with 1,024 files, of which earlier tests in this process may hold some.
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
         held = [stack.enter_context(send(gateway, head("GET", "/s/web/"))) for _ in range(HELD_MAX)]
         wait_for(lambda: gateway.load("web").held == HELD_MAX)
         response = gateway.get("/s/web/")
