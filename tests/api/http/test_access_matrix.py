@@ -84,7 +84,7 @@ EXPECTED = {
     "stop": change(OWNERS, 202, {"replica": 1, "shrink": True}),
     "update": change(OWNERS, 202, {"changes": {"env": {"A": "1"}}}),
     "rollback": change(OWNERS, 202, {"to": 1}, before="update"),
-    "accept_weights": change(OWNERS, 200, {}),
+    "accept_weights": Row(OWNERS, 200, {}),  # no update is missing, so nothing changes
     "rerun": change(OWNERS, 201, before="cancel"),
     "keep": change(OWNERS, 200, {}),
     "prune": change(OWNERS, 200, {"jobs": ["{job}"]}, before="cancel"),
