@@ -178,7 +178,16 @@ from gpulayer.wire.api.responses.models import (
     WeightsJson,
     WeightTransfer,
 )
-from gpulayer.wire.api.responses.people import PersonJson, RemovedPersonJson, SignInSettingsJson
+from gpulayer.wire.api.responses.people import (
+    BelongingsJson,
+    ExtendedPersonJson,
+    ListedOwner,
+    LoginJson,
+    PersonJson,
+    PersonStatusJson,
+    RemovedPersonJson,
+    SignInSettingsJson,
+)
 from gpulayer.wire.api.responses.specification import CheckSpecification, Specification
 from gpulayer.wire.api.responses.usage import GpuSeries, JobSeriesJson, NodeSeriesJson, UsageGap, UsageJson, UsageRow
 from gpulayer.wire.backup import BackupJson
@@ -199,6 +208,7 @@ __all__ = [
     "BackupJson",
     "BackupPiece",
     "BackupSummary",
+    "BelongingsJson",
     "Block",
     "CaRotationJson",
     "CallerJson",
@@ -228,6 +238,7 @@ __all__ = [
     "ExitJson",
     "ExplainedReplica",
     "ExplanationJson",
+    "ExtendedPersonJson",
     "FitsJson",
     "GossipKey",
     "GotRevisionJson",
@@ -256,12 +267,14 @@ __all__ = [
     "KeysJson",
     "LeaveProgress",
     "LimitsJson",
+    "ListedOwner",
     "ListedRevision",
     "ListedToken",
     "LoadPercent",
     "LogMemberState",
     "LogState",
     "LoggedError",
+    "LoginJson",
     "MissingTasks",
     "MissingUpdateJson",
     "ModelCapacity",
@@ -296,6 +309,7 @@ __all__ = [
     "PastPlacement",
     "PeerPaths",
     "PersonJson",
+    "PersonStatusJson",
     "PolicyJson",
     "PrunedFilesJson",
     "PrunedJobJson",

@@ -87,6 +87,7 @@ class Connection:
     def client(self, *, meanwhile: str = "the job keeps running; Ctrl-C stops waiting") -> Client:
         """Connect to the daemon. `meanwhile` is added to the note that reports an outage."""
         from gpulayer.cli.render import note
+        from gpulayer.client.credential_notices import NOTICES
         from gpulayer.client.stream import OutageReporter
         from gpulayer.client.sync import connect
 
@@ -99,6 +100,7 @@ class Connection:
         if not gc.isenabled():
             gc.freeze()  # otherwise the first collection would traverse everything that was imported
             gc.enable()
+        NOTICES.report = lambda text: note(f"warning: {text}")
         self.finds_a_daemon()
         client = connect(self.url, self.token, self.data_dir)
         client.absence = OutageReporter(report_outage)

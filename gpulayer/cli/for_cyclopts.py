@@ -26,7 +26,7 @@ class _ConnectionOptions(Connection):
             help="https://HOST:7450, http://127.0.0.1:7450 or unix:///path/gpulayer.sock ($GPULAYER_URL)."
         ),
     ] = None
-    token: Annotated[str | None, cyclopts.Parameter(help="API token, for http and https ($GPULAYER_TOKEN).")] = None
+    token: Annotated[str | None, cyclopts.Parameter(help="API token ($GPULAYER_TOKEN).")] = None
     data_dir: Annotated[
         str | None, cyclopts.Parameter(help="Data directory of the daemon on this host ($GPULAYER_DATA_DIR).")
     ] = None

@@ -19,7 +19,7 @@ from typing import Any
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import note
 from gpulayer.client.stream import OutageReporter
-from gpulayer.client.sync import Client, connect
+from gpulayer.client.sync import Client, connect_as_account
 from gpulayer.model.errors import BY_CODE, GpulayerError, Unreachable
 from gpulayer.model.locations import LOCAL_RESULTS_NAME
 from gpulayer.runtime.process.child_env import without_users_modules
@@ -127,7 +127,8 @@ class _Node:
                 self._directory = Path(message["directory"])
             if "ready" in message:
                 self._is_ready = True
-                client = connect(data_dir=self._directory)
+                assert self._directory is not None
+                client = connect_as_account(self._directory)
                 client.absence = _NodeLiveness(self)
                 return client
         self._process.wait()

@@ -41,7 +41,7 @@ from gpulayer.client.aio_transport import AsyncTransport
 from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
-from gpulayer.client.http_common import READY_SECONDS_MAX
+from gpulayer.client.http_common import READY_SECONDS_MAX, given_or_variable
 from gpulayer.client.model_calls import ModelRequest
 from gpulayer.client.session import Session
 from gpulayer.client.stream import OutageReporter
@@ -74,11 +74,12 @@ def connect(url: str | None = None, token: str | None = None, data_dir: str | os
 
     `url` is `unix:///path`, `http://127.0.0.1:7450`, or `https://HOST:7450` of a cluster that `gpulayer login` knows or
     whose CA is in $GPULAYER_CA_FILE. http and https need a `token` (default: $GPULAYER_TOKEN, or the login's).
+    At a unix socket, a token takes the place of the account's rights.
 
     Raises InvalidRequest for an invalid URL or for http to another host, and PermissionDenied for an unknown cluster.
     """
     address = find_address(url, data_dir, os.environ)
-    return Client(AsyncTransport(address, token or os.environ.get("GPULAYER_TOKEN")))
+    return Client(AsyncTransport(address, given_or_variable(token)))
 
 
 def _method(build: Callable[Concatenate[Any, P], Call[T]]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
@@ -194,6 +195,13 @@ class Client:
     set_sign_in = _method(people_calls.set_sign_in)
     remove_sign_in = _method(people_calls.remove_sign_in)
     people = _method(people_calls.people)
+    everyone = _method(people_calls.everyone)
+    person = _method(people_calls.person)
+    extend_person = _method(people_calls.extend_person)
+    set_end_date = _method(people_calls.set_end_date)
+    suspend_person = _method(people_calls.suspend_person)
+    suspend_key = _method(people_calls.suspend_key)
+    restore_key = _method(people_calls.restore_key)
     remove_person = _method(people_calls.remove_person)
     restore_person = _method(people_calls.restore_person)
     link_person = _method(people_calls.link_person)

@@ -20,6 +20,7 @@ from anyio.abc import SocketAttribute
 from gpulayer.client.address import Address, UnixSocket
 from gpulayer.client.calls import Call, Feed
 from gpulayer.client.connection_routes import Route, Routes, wrong_authority
+from gpulayer.client.credential_notices import NOTICES
 from gpulayer.client.http_common import (
     CONNECT_SECONDS_MAX,
     LISTING_REPEATS_MAX,
@@ -102,6 +103,7 @@ class AsyncTransport:
         """Send a request and yield its successful response, whose connection is closed with the block."""
         async with AsyncExitStack() as stack:
             response = await self._sent(call, path, seconds, stack)
+            NOTICES.take(response.headers)
             if response.status_code >= 400:
                 with self._awaiting_response():
                     failed = await _whole(response, seconds)

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
+from gpulayer.model.access.headers import REQUIRED, TOKEN_HEADER
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Unreachable
 from gpulayer.model.locations import API_PORT, HAD_OPTIONS_NAME, OWN_LOG_NAME, PEER_PORT, SOCKET_NAME
 from gpulayer.system.host import IS_LINUX, reason_of
@@ -31,13 +32,27 @@ class NoResponse(Unreachable):
     """The daemon accepted the connection but did not respond, so the request may or may not have taken effect."""
 
 
+class VariableToken(str):
+    """A token from $GPULAYER_TOKEN. It may be meant for another cluster, so a unix socket does not insist on it."""
+
+    __slots__ = ()
+
+
+def given_or_variable(token: str | None) -> str:
+    return token or VariableToken(os.environ.get("GPULAYER_TOKEN", ""))
+
+
 def request_headers(address: Address, token: str | None) -> dict[str, str]:
     """Return the headers for every request to this address."""
     headers = {"Accept": "application/json", "Host": host_header(address)}
-    if token and not isinstance(address, UnixSocket):
-        # The unix socket needs no token.
-        headers["Authorization"] = f"Bearer {_checked_token(token)}"
-    return headers
+    if not token:
+        return headers
+    if isinstance(address, UnixSocket):
+        if not isinstance(token, VariableToken):
+            headers[TOKEN_HEADER] = REQUIRED
+        elif not _is_one_word(token.strip()):
+            token = "malformed"  # which gets the same warning as any other that the daemon does not know
+    return headers | {"Authorization": f"Bearer {_checked_token(token)}"}
 
 
 def host_header(address: Address) -> str:
@@ -87,7 +102,7 @@ def error_in(content: bytes, status: int) -> GpulayerError:
         # The daemon's hint is about HTTP headers, which users of this client do not write.
         error.hint = (
             "pass --token, set GPULAYER_TOKEN, or run gpulayer login URL again; gpulayer token create on a "
-            "cluster host issues a token"
+            "cluster host issues a token, and gpulayer cluster extend-person renews an expired one"
         )
     return error
 
@@ -168,8 +183,12 @@ def connectable(path: str) -> Iterator[str]:
         os.close(directory)
 
 
+def _is_one_word(text: str) -> bool:
+    return bool(text) and text.isascii() and text.isprintable() and " " not in text
+
+
 def _checked_token(token: str) -> str:
     cleaned = token.strip() if isinstance(token, str) else ""
-    if not cleaned or not cleaned.isascii() or not cleaned.isprintable() or " " in cleaned:
+    if not _is_one_word(cleaned):
         raise InvalidRequest("token: it is malformed", hint="a token is one word that starts with gpl_", field="token")
     return cleaned

@@ -37,6 +37,7 @@ class ResponseReader:
         self.status = 0
         self.daemon_version = ""
         self.resume_source = ""
+        self.notices: dict[str, str] = {}
         self.parts: list[bytes] = []
         self.is_complete = False
         self.keeps_alive = False
@@ -71,6 +72,8 @@ class ResponseReader:
             self.daemon_version = value.decode("latin-1")
         elif name.lower() == b"gpulayer-resume":
             self.resume_source = value.decode("latin-1")
+        elif name.lower().startswith(b"gpulayer-"):
+            self.notices[name.lower().decode("latin-1")] = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
         if not self.status and (status := self._parser.get_status_code()) >= 200:
@@ -101,6 +104,11 @@ class HttpConnection:
     def daemon_version(self) -> str:
         """The version of the node that has refused the last request. Releases before 0.4.0 send none."""
         return self._response.daemon_version
+
+    @property
+    def notices(self) -> Mapping[str, str]:
+        """The last response's headers about the caller's credential."""
+        return self._response.notices
 
     def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes | None = None) -> int:
         """Send a request, and return the status once the response's header has arrived."""

@@ -8,8 +8,14 @@ from typing import TYPE_CHECKING
 from gpulayer.client.calls import Call, array, document, get, post, segment
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
+    from gpulayer.wire.api.responses.access import ListedToken
     from gpulayer.wire.api.responses.people import (
+        ExtendedPersonJson,
+        ListedOwner,
         PersonJson,
+        PersonStatusJson,
         RemovedPersonJson,
         SignedInJson,
         SignInOfferJson,
@@ -68,13 +74,60 @@ def people(self: object) -> Call[list[PersonJson]]:
     return Call(path="/v1/people", read=lambda response: array(response["people"]))
 
 
-def remove_person(self: object, name: str) -> Call[RemovedPersonJson]:
-    """End the tokens, keys and schedules of a person or of a token's user, and refuse their sign-ins."""
-    return Call(method="DELETE", path=_person_path(name), read=document)
+def everyone(self: object) -> Call[list[ListedOwner]]:
+    """Return everybody who has access or owns something: `name`, `state`, `role`, `last_active_at_utc` and more."""
+    return Call(path="/v1/people", read=lambda response: array(response.get("owners", [])))
+
+
+def person(self: object, name: str) -> Call[PersonStatusJson]:
+    """Return one person as `everyone()` does, with their `belongings`: jobs, shared models, files and secrets."""
+    return get(_person_path(name))
+
+
+def extend_person(
+    self: object, name: str, until: datetime | str, *, logins: str | Iterable[str] | None = None
+) -> Call[ExtendedPersonJson]:
+    """Extend a person's end date, their login and its keys to a time such as "2027-06-30" or "+90d".
+
+    `logins` are the ids of the tokens to extend. The default is their last one with the role user or consumer.
+    """
+    from gpulayer.client.times import end_utc_of
+
+    return post(f"{_person_path(name)}/extend", {"until_utc": end_utc_of(until, "until"), "logins": _listed(logins)})
+
+
+def set_end_date(self: object, name: str, end: datetime | str | None) -> Call[PersonStatusJson]:
+    """End all of a person's access at a time such as "2027-06-30". None removes the end date."""
+    from gpulayer.client.times import end_utc_of
+
+    return post(f"{_person_path(name)}/end-date", {"end_date_utc": None if end is None else end_utc_of(end, "date")})
+
+
+def suspend_person(self: object, name: str) -> Call[PersonStatusJson]:
+    """Refuse all of a person's credentials, and hold their queued jobs and schedules, until `restore_person`."""
+    return post(f"{_person_path(name)}/suspend")
+
+
+def suspend_key(self: object, token_id: str) -> Call[ListedToken]:
+    """Refuse a gateway key until `restore_key`."""
+    return post(f"/v1/tokens/{segment(token_id, 'token')}/suspend")
+
+
+def restore_key(self: object, token_id: str) -> Call[ListedToken]:
+    """Accept a suspended gateway key again."""
+    return post(f"/v1/tokens/{segment(token_id, 'token')}/restore")
+
+
+def remove_person(self: object, name: str, *, cancel_jobs: bool = False) -> Call[RemovedPersonJson]:
+    """End a person's tokens, keys and schedules, and close every other way in.
+
+    `cancel_jobs` also cancels their jobs, except shared and public services.
+    """
+    return Call(method="DELETE", path=_person_path(name) + ("?cancel_jobs=1" if cancel_jobs else ""), read=document)
 
 
 def restore_person(self: object, name: str) -> Call[None]:
-    """Let a removed person sign in again."""
+    """Let a suspended or removed person in again."""
     return Call(method="POST", path=f"{_person_path(name)}/restore", body={}, read=lambda response: None)
 
 

@@ -227,8 +227,10 @@ HISTORY = """
 0.6.0 POST /v1/runs origin.streams.stdout=pipe origin.streams.stdout=terminal spec
 0.6.0 POST /v1/tokens scope scope=own_models scope=shared_models
 0.6.0 POST /v1/weight-uploads/*/*/copy offset secret
+0.7.0 DELETE /v1/people/* ?cancel_jobs
 0.7.0 GET /v1/jobs/*/directories
 0.7.0 GET /v1/jobs/*/new-files ?replica
+0.7.0 GET /v1/people/*
 0.7.0 JOB * stateful
 0.7.0 POST /v1/jobs/*/accept-weights
 0.7.0 POST /v1/jobs/*/directories/discard attempt replica
@@ -240,11 +242,16 @@ HISTORY = """
 0.7.0 POST /v1/jobs/*/rerun origin.code.snapshot.has_environment origin.code.variables
 0.7.0 POST /v1/leave abandon_files
 0.7.0 POST /v1/nodes/*/remove abandon_files
-0.7.0 POST /v1/notifications/* events=node.cannot_free_space events=node.disk_low
+0.7.0 POST /v1/notifications/* events=node.cannot_free_space events=node.disk_low events=person.ending
 0.7.0 POST /v1/origins fingerprints
+0.7.0 POST /v1/people/*/end-date end_date_utc
+0.7.0 POST /v1/people/*/extend logins until_utc
+0.7.0 POST /v1/people/*/suspend
 0.7.0 POST /v1/resources/fits stateful
 0.7.0 POST /v1/runs origin.code origin.code.basis origin.code.basis=files origin.code.basis=git
 0.7.0 POST /v1/runs origin.code.basis=unknown origin.code.changes origin.code.commit origin.code.program
 0.7.0 POST /v1/runs origin.code.project origin.code.snapshot origin.code.snapshot.directory
 0.7.0 POST /v1/runs origin.code.snapshot.has_environment origin.code.variables
+0.7.0 POST /v1/tokens/*/restore
+0.7.0 POST /v1/tokens/*/suspend
 """

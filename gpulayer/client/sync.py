@@ -34,7 +34,7 @@ from gpulayer.client import (
 from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
-from gpulayer.client.http_common import READY_SECONDS_MAX
+from gpulayer.client.http_common import READY_SECONDS_MAX, given_or_variable
 from gpulayer.client.model_calls import ModelRequest
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.transport import Transport
@@ -67,11 +67,12 @@ def connect(url: str | None = None, token: str | None = None, data_dir: str | os
 
     `url` is `unix:///path`, `http://127.0.0.1:7450`, or `https://HOST:7450` of a cluster that `gpulayer login` knows or
     whose CA is in $GPULAYER_CA_FILE. http and https need a `token` (default: $GPULAYER_TOKEN, or the login's).
+    At a unix socket, a token takes the place of the account's rights.
 
     Raises InvalidRequest for an invalid URL or for http to another host, and PermissionDenied for an unknown cluster.
     """
     address = find_address(url, data_dir, os.environ)
-    return Client(Transport(address, token or os.environ.get("GPULAYER_TOKEN")))
+    return Client(Transport(address, given_or_variable(token)))
 
 
 def _method(build: Callable[Concatenate[Any, P], Call[T]]) -> Callable[Concatenate[Any, P], T]:
@@ -181,6 +182,13 @@ class Client:
     set_sign_in = _method(people_calls.set_sign_in)
     remove_sign_in = _method(people_calls.remove_sign_in)
     people = _method(people_calls.people)
+    everyone = _method(people_calls.everyone)
+    person = _method(people_calls.person)
+    extend_person = _method(people_calls.extend_person)
+    set_end_date = _method(people_calls.set_end_date)
+    suspend_person = _method(people_calls.suspend_person)
+    suspend_key = _method(people_calls.suspend_key)
+    restore_key = _method(people_calls.restore_key)
     remove_person = _method(people_calls.remove_person)
     restore_person = _method(people_calls.restore_person)
     link_person = _method(people_calls.link_person)
@@ -571,6 +579,11 @@ class Job:
 
     def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:
         return self._client._follow(feed)
+
+
+def connect_as_account(data_dir: str | os.PathLike[str]) -> Client:
+    """Return a client of a daemon that this command starts or inspects. $GPULAYER_TOKEN is not meant for that."""
+    return Client(Transport(find_address(None, data_dir, os.environ), None))
 
 
 def transport_of(client: Client) -> Transport:

@@ -17,6 +17,7 @@ from typing import Any, TypeAlias, TypeVar, assert_never
 from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.client.calls import Call, Feed
 from gpulayer.client.connection_routes import Route, Routes, wrong_authority
+from gpulayer.client.credential_notices import NOTICES
 from gpulayer.client.http_common import (
     LISTING_REPEATS_MAX,
     RESPONSE_BYTES_MAX,
@@ -106,6 +107,7 @@ class Transport:
                 headers["Content-Type"] = "application/json"
             try:
                 status = connection.request(call.method, path, headers, content)
+                NOTICES.take(connection.notices)
                 if status < 400:
                     return connection
                 content = connection.read_all(RESPONSE_BYTES_MAX)

@@ -25,6 +25,14 @@ COOKIE_SECONDS = 30 * 86400
 COOKIES_MAX = 4
 _HEADERS = (b"authorization", b"x-api-key", b"api-key", b"x-gpulayer-key")
 _KEY = re.compile(PREFIX + rb"[\w-]{16}")
+_CAUSES = {
+    "key": ("is suspended", "its owner or an admin can run gpulayer token restore {id}"),
+    "owner": ("is suspended with its owner's access", "an admin can run gpulayer cluster restore-person {owner}"),
+    "access": (
+        "has expired with its owner's access",
+        "it works again once an admin has run gpulayer cluster extend-person {owner} --for 90d",
+    ),
+}
 
 
 class Grant:
@@ -204,7 +212,10 @@ class Keys:
         if key.expires_at_utc is not None and key.expires_at_utc <= time.time():
             grant.former_key = key
             grant.problem = "has expired"
-            if key.lapses:
+            if key.cause is not None:
+                grant.problem, remedy = _CAUSES[key.cause]
+                grant.remedy = remedy.format(id=key.id, owner=key.rules.owner)
+            elif key.lapses:
                 page = self.sign_in_url or "the cluster's web page"
                 grant.problem = "is suspended, because its owner has not signed in for too long"
                 grant.remedy = f"sign in at {page} to use the same key again"

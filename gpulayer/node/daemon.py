@@ -291,6 +291,7 @@ class Daemon:
             advertise=config.advertise,
             bind_address=config.bind,
             proxy_url=config.gateway.proxy_url,
+            user_group=config.user_group,
             env=dict(config.env),
             service_ports=range(config.service_ports[0], config.service_ports[1] + 1),
             cluster=self._cluster,

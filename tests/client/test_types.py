@@ -22,11 +22,11 @@ RESULT_TYPES = [getattr(types, name) for name in types.__all__]
 # These handle options, request bodies, files or undecoded JSON, whose keys no type describes.
 WITH_UNTYPED_DICTS = {
     *(f"cli/{name}" for name in ("check_options", "job_file", "job_options", "plain_arguments")),
-    *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "people", "resources", "systemd", "updates")),
+    *(f"cli/commands/{name}" for name in ("doctor", "job_logs", "resources", "sign_in", "systemd", "updates")),
     *(f"client/{name}" for name in ("bundle_notes", "job_calls", "model_calls", "run_again", "weight_upload")),
     *(f"cli/doctor/{name}" for name in ("gpu_test", "report")),
     *(f"cli/description/{name}" for name in ("files", "models", "to_json", "to_toml")),
-    *("cli/commands/sbatch", "cli/later", "client/admin_calls", "client/executor"),
+    *("cli/commands/sbatch", "cli/later", "cli/people_report", "client/admin_calls", "client/executor"),
     *("cli/run/advice", "cli/run/command", "client/origin"),
     *(f"cli/sbatch/{name}" for name in ("nodes", "options", "submit_line", "translation")),
     *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),

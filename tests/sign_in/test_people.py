@@ -20,6 +20,8 @@ FOR_CONSUMERS = {
     "create_token",
     "update_token",
     "revoke_token",
+    "suspend_key",
+    "restore_key",
     "token_usage",
     "recent_requests",
     "chat",

@@ -15,16 +15,21 @@ from gpulayer.core.cluster.commands import (
     DrainNode,
     RequeueAttempts,
     RestartReplicas,
+    RestorePerson,
     ScaleJob,
+    SetEndDate,
     SetQuota,
     StopJob,
     StopReplica,
     SubmitJob,
+    SuspendPerson,
     UnblockNode,
     UncordonNode,
     UpdateBatch,
     UpdateJob,
 )
+from gpulayer.core.leader.access_ends import AccessEnds
+from gpulayer.model.access.standing import record_of
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.check import HealthCheck
 from gpulayer.model.jobs.job import JobSpec
@@ -179,18 +184,44 @@ class BatchUsers(People):
 
 
 class Owners(BatchUsers):
-    """Three owners who submit both batch jobs and services, and an administrator who changes their quotas."""
+    """Three owners who submit both batch jobs and services, and an administrator who limits and suspends them."""
 
     def __init__(self, working: Working) -> None:
         super().__init__(working)
+        self._access_chance = working.stream("access")
+        self._access_ends = AccessEnds()
         for at in range(3, 70, 5):
             working.timeline.after(at, self._set_quota)
             working.timeline.after(at + 1, People._submit, self)
+            working.timeline.after(at + 2, self._change_access)
 
     def end(self) -> None:
         super().end()
         for owner in OWNERS:
             self._ask(SetQuota(owner=owner, gpus_milli=None))
+
+    def _change_access(self) -> None:
+        """Lock an owner out, by a suspension or by an end date, and let them in again a few seconds later."""
+        if self.is_over:
+            return
+        name = self._access_chance.choice(OWNERS)
+        ending = SetEndDate(name=name, end_date_utc=self.working.now_utc + 0.5)
+        self._ask(self._access_chance.choice((SuspendPerson(name=name), ending)))
+        self.working.timeline.after(1.0, self._pass_end_dates)
+        self.working.timeline.after(4.0, self._readmit, name)
+
+    def _pass_end_dates(self) -> None:
+        led = self.working.leading()
+        for due in self._access_ends.due(led.machine.state, self.working.now_utc) if led and led.machine else ():
+            self._ask(due)
+
+    def _readmit(self, name: str) -> None:
+        """A fault may lose a request, or commit the suspension late, so this keeps checking."""
+        led = self.working.leading()
+        if led and led.machine and record_of(led.machine.state, name).is_restricted:
+            self._ask(SetEndDate(name=name, end_date_utc=None))
+            self._ask(RestorePerson(name=name))
+        self.working.timeline.after(20.0, self._readmit, name)
 
     def _set_quota(self) -> None:
         milli = self._chance.choice((None, 0, 500, 1000, 1000, 2000, 3000))

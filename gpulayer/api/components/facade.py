@@ -56,6 +56,7 @@ class NodeFacade:
     """The node's `[env]`."""
     proxy_url: str = ""
     """The cluster's public address, if it may also lead to the API."""
+    user_group: str = ""
     started_at_utc: float = field(default_factory=time.time)
 
     cluster: Cluster

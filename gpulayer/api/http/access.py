@@ -7,6 +7,7 @@ from gpulayer.api.http.operations import Operation
 from gpulayer.api.http.problems import no_such_path
 from gpulayer.core.job_rights import is_sibling
 from gpulayer.core.views.resolve import check_sole_owner, job_of_model, resolve_job, resolve_number
+from gpulayer.model.access.standing import signed_in_person
 from gpulayer.model.errors import GpulayerError, PermissionDenied
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.state.cluster import ROLES, ClusterState, Job, Role
@@ -65,7 +66,7 @@ def _is_open_to(role: Role, operation: Operation) -> bool:
 
 def may_hold_keys(state: ClusterState, caller: Caller) -> bool:
     """A token with the role read is often a monitor's. A person with that role may also have matched consumer."""
-    return caller.role != "read" or caller.name in state.people
+    return caller.role != "read" or signed_in_person(state, caller.name) is not None
 
 
 def job_for_caller(state: ClusterState, caller: Caller, operation: Operation, text: str) -> str:

@@ -1,12 +1,13 @@
 """The ASGI application: authenticate, route, check the role and the body size, then run or forward the operation.
 
-All checks use the header alone, before the body is read. It is plain ASGI, because one layer of Starlette's
+The credential is checked before the body is read. It is plain ASGI, because one layer of Starlette's
 BaseHTTPMiddleware costs more than a whole handler. problems.py converts the errors that handlers raise.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
@@ -15,6 +16,7 @@ from typing import TypeAlias
 
 import structlog
 import trio
+from msgspec.structs import replace
 from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.responses import Response
@@ -24,6 +26,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.access import check_role, job_for_caller
 from gpulayer.api.http.auth import TokenValidator, caller_of, digest_in
 from gpulayer.api.http.caller import ACTOR, Caller
+from gpulayer.api.http.cancellation import cancel_after
 from gpulayer.api.http.compression import accepts_gzip, compressing
 from gpulayer.api.http.feature_gate import require_leader_support
 from gpulayer.api.http.job_callers import confirmed, forwarded_job_caller, local_job_caller
@@ -33,6 +36,8 @@ from gpulayer.api.http.operations import BINARY, Operation, operation, operation
 from gpulayer.api.http.page import is_page_request, page_response
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
 from gpulayer.api.http.request_context import BODY, CALLER, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
+from gpulayer.api.http.socket_tokens import is_token_required, token_or_account
+from gpulayer.api.http.standings import Standings, depends_on_standing
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.http.upload_relay import UPLOAD_HEADERS, other_upload_node, relay_upload
 from gpulayer.api.remote.leaders_view import catch_up_with_leader
@@ -72,6 +77,7 @@ from gpulayer.api.routes import (
     overview,
     owner_jobs,
     people,
+    person_access,
     playground,
     policy,
     prefetch,
@@ -98,6 +104,8 @@ from gpulayer.api.routes import (
     weights,
 )
 from gpulayer.core.fair_slots import FairSlots
+from gpulayer.model.access.headers import ACCESS_ENDS_HEADER, IGNORED, TOKEN_HEADER
+from gpulayer.model.access.logins import NOTICE_SECONDS
 from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, Unreachable
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Json, invalid, shown
 from gpulayer.wire.peer.messages import RequestHead
@@ -149,6 +157,7 @@ OPERATIONS = operations_in(
     join_tokens,
     sign_in,
     people,
+    person_access,
     owner_jobs,
     policy,
     model_routes,
@@ -199,13 +208,14 @@ def make_app(node: NodeFacade, *, trusted: bool, over_tls: bool = False) -> ASGI
     """
     tokens = TokenValidator(node)
     if trusted:  # server.py limits the connections of each account
-        return _Application(node, tokens, _at_socket, streams=None)
+        return _Application(node, tokens, partial(_at_socket, node, tokens), streams=None)
     return _Application(node, tokens, partial(_by_token, tokens, over_tls=over_tls), streams=FairSlots(STREAMS_MAX))
 
 
 def make_job_app(node: NodeFacade) -> ASGIApp:
     """Return the application for the sockets of all attempts. server.py limits the connections of each."""
-    return _Application(node, TokenValidator(node), partial(_at_job_socket, node), streams=None)
+    tokens = TokenValidator(node)
+    return _Application(node, tokens, partial(_at_job_socket, node, tokens), streams=None)
 
 
 def make_peer_app(node: NodeFacade) -> ASGIApp:
@@ -216,11 +226,17 @@ def make_peer_app(node: NodeFacade) -> ASGIApp:
 # --- authentication ---------------------------------------------------------------------------------------------------
 
 
-async def _at_socket(scope: Scope, headers: Headers) -> Caller:
-    return await local_caller(scope["state"]["uid"], scope["state"]["user_gid"])
+async def _at_socket(node: NodeFacade, tokens: TokenValidator, scope: Scope, headers: Headers) -> Caller:
+    account = await local_caller(scope["state"]["uid"], scope["state"]["user_gid"])
+    if scope["path"] in _PUBLIC_PATHS:
+        return account
+    return await token_or_account(node, tokens, headers, account)
 
 
-async def _at_job_socket(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
+async def _at_job_socket(node: NodeFacade, tokens: TokenValidator, scope: Scope, headers: Headers) -> Caller:
+    # A job inherits $GPULAYER_TOKEN from a shell, and must still be itself at its own socket.
+    if is_token_required(headers):
+        return await tokens.validate(digest_in(headers))
     return local_job_caller(node, scope["state"]["attempt"])
 
 
@@ -255,6 +271,7 @@ class _Application:
     ) -> None:
         self._node = node
         self._tokens = tokens
+        self._standings = Standings(node)
         self._streams = streams
         self._authenticate = authenticate
         self._views = ViewFactory(node)
@@ -269,6 +286,8 @@ class _Application:
             has_started = True
             if message["type"] == "http.response.start":
                 _log_response(scope, message["status"])
+                if notices := _notice_headers(scope.get(CALLER)):
+                    message = {**message, "headers": [*message["headers"], *notices]}
             await send(message)
 
         try:
@@ -306,18 +325,32 @@ class _Application:
             receive = _after({"type": "http.request", "body": rest, "more_body": has_more}, receive)
         scope[VIEWS] = self._views
         scope[BODY] = body
+        # After the body, so that a slow one does not outlast a suspension.
+        if caller is not None and depends_on_standing(caller, operation):
+            caller = await self._admitted(caller)
+            scope[WAIT_FOR_REVOCATION] = partial(self._wait_until_refused, caller)
         scope[CALLER] = caller
         ACTOR.set(caller.name if caller else "")
         if operation.compresses and accepts_gzip(headers):
             send = compressing(send)
-        if caller is not None and caller.digest:
-            scope[WAIT_FOR_REVOCATION] = partial(self._tokens.wait_for_revocation, caller)
         with self._stream_slot(operation, caller):
             if operation.served_by == "any_node":
                 await self._confirm_token(operation, caller)
                 await self._serve_without_log(operation, scope, headers, receive, send)
             else:
                 await self._serve_from_log(operation, scope, receive, send, has_started)
+
+    async def _admitted(self, caller: Caller) -> Caller:
+        end_date_utc = (await self._standings.admit(caller.name)).end_date_utc
+        if end_date_utc is None:
+            return caller
+        return replace(caller, access_ends_at_utc=min(end_date_utc, caller.access_ends_at_utc or math.inf))
+
+    async def _wait_until_refused(self, caller: Caller) -> None:
+        async with trio.open_nursery() as nursery:
+            cancel_after(nursery, partial(self._standings.wait_until_refused, caller.name))
+            if caller.digest:
+                cancel_after(nursery, partial(self._tokens.wait_for_revocation, caller))
 
     def _stream_slot(self, operation: Operation, caller: Caller | None) -> AbstractContextManager[None]:
         if self._streams is None or caller is None or not operation.is_stream:
@@ -401,6 +434,18 @@ class _Application:
                 hint="try again in a few seconds",
             )
         await forward(self._node, scope, scope[BODY], receive, send, caller)
+
+
+def _notice_headers(caller: Caller | None) -> list[tuple[bytes, bytes]]:
+    """Return the headers from which a client warns its user about their credential."""
+    if caller is None or caller.job is not None:
+        return []
+    headers = []
+    if caller.has_ignored_token:
+        headers.append((TOKEN_HEADER.encode(), IGNORED.encode()))
+    if caller.access_ends_at_utc is not None and caller.access_ends_at_utc <= time.time() + NOTICE_SECONDS:
+        headers.append((ACCESS_ENDS_HEADER.encode(), b"%d" % caller.access_ends_at_utc))
+    return headers
 
 
 def _log_response(scope: Scope, status: int) -> None:

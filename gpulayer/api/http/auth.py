@@ -25,6 +25,7 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.cancellation import cancel_after
 from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.model.access.logins import deserves_notice
 from gpulayer.model.access.owners import token_owner
 from gpulayer.model.access.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
 from gpulayer.model.errors import Unreachable
@@ -62,11 +63,11 @@ class TokenValidator:
         if self._node.cluster.leads:
             return caller_of(digest, self._node)
         seconds = APPROVED_SECONDS if age_seconds_max is None else age_seconds_max
-        if (caller := self._known(digest, seconds)) is None:
+        if (caller := self._unexpired(digest, seconds)) is None:
             is_patient = self._known(digest, APPROVED_SECONDS_ALONE) is None
             async with self._lookups[is_patient]:
                 # A concurrent request may have validated it meanwhile.
-                caller = self._known(digest, seconds) or await self._ask_or_recall(digest, is_patient=is_patient)
+                caller = self._unexpired(digest, seconds) or await self._ask_or_recall(digest, is_patient=is_patient)
         return _unless_expired(caller)
 
     async def confirm(self, caller: Caller, *, is_patient: bool) -> None:
@@ -83,10 +84,9 @@ class TokenValidator:
 
     async def wait_for_revocation(self, caller: Caller) -> None:
         """Wait until the token is revoked, expires, or can no longer be validated. Streams and sessions end then."""
-        with trio.move_on_after(max(0.0, (caller.expires_at_utc or math.inf) - time.time())):
-            async with trio.open_nursery() as nursery:
-                cancel_after(nursery, partial(self._wait_until_unlisted, caller))
-                cancel_after(nursery, partial(self._poll_until_refused, caller))
+        async with trio.open_nursery() as nursery:
+            cancel_after(nursery, partial(self._wait_until_unlisted, caller))
+            cancel_after(nursery, partial(self._poll_until_refused, caller))
 
     async def _wait_until_unlisted(self, caller: Caller) -> None:
         """Wait until this node's own log has removed the token. The log may not have received the token yet."""
@@ -100,6 +100,11 @@ class TokenValidator:
             while True:
                 await trio.sleep(RECHECK_SECONDS)
                 await self.validate(caller.digest, age_seconds_max=RECHECK_SECONDS / 2)
+
+    def _unexpired(self, digest: str, seconds: float) -> Caller | None:
+        """Return a recent approval, unless its token has expired. An admin may have extended it since."""
+        caller = self._known(digest, seconds)
+        return caller if caller is not None and time.time() < (caller.expires_at_utc or math.inf) else None
 
     def _known(self, digest: str, seconds: float) -> Caller | None:
         found = self._approved.get(digest)
@@ -134,6 +139,7 @@ class TokenValidator:
             token=TokenId(document["id"]),
             digest=digest,
             expires_at_utc=document.get("expires_at_utc"),
+            access_ends_at_utc=document.get("access_ends_at_utc"),
         )
         self._approved[digest] = _Approved(caller, trio.current_time(), caller.token in self._node.cluster.state.tokens)
         self._approved.move_to_end(digest)
@@ -187,7 +193,12 @@ def caller_of(digest: str, node: NodeFacade) -> Caller:
             hint="it may have been revoked; sign in again, or ask an admin for one from gpulayer token create",
         )
     caller = Caller(
-        role=found.role, name=found.owner, token=found.id, digest=digest, expires_at_utc=found.expires_at_utc
+        role=found.role,
+        name=found.owner,
+        token=found.id,
+        digest=digest,
+        expires_at_utc=found.expires_at_utc,
+        access_ends_at_utc=found.expires_at_utc if deserves_notice(found) else None,
     )
     return _unless_expired(caller)
 
@@ -195,5 +206,5 @@ def caller_of(digest: str, node: NodeFacade) -> Caller:
 def _unless_expired(caller: Caller) -> Caller:
     if caller.expires_at_utc is not None and caller.expires_at_utc <= time.time():
         when = format_time(caller.expires_at_utc, seen_from_utc=time.time())
-        raise NotAuthenticated(f"this token expired at {when}", hint="sign in again, or ask an admin for a new one")
+        raise NotAuthenticated(f"this token expired at {when}", hint="sign in again, or ask an admin to extend it")
     return caller

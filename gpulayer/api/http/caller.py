@@ -22,6 +22,10 @@ class Caller(Struct, frozen=True, kw_only=True):
     digest: str = ""
     """The digest of the token's secret."""
     expires_at_utc: float | None = None
+    access_ends_at_utc: float | None = None
+    """The end date, or the expiry of a login that was made for more than a day, whichever comes first."""
+    has_ignored_token: bool = False
+    """It has sent a token that this cluster does not accept, and is identified by its Unix account."""
     is_node: bool = False
     """Another daemon of the cluster."""
     job: AttemptId | None = None

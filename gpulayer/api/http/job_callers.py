@@ -10,7 +10,9 @@ from msgspec.structs import replace
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
+from gpulayer.core.cluster.model_access import is_removed
 from gpulayer.model.access.people import includes
+from gpulayer.model.access.standing import signed_in_person
 from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.job import JobSpec
@@ -46,8 +48,8 @@ def confirmed(state: ClusterState, caller: Caller, operation: Operation) -> Call
     if copy is None or (copy.withdrawn is not None and operation.jobs != "self"):
         raise _not_current(attempt)
     caller = _acting_for(caller, job.owner, job.spec)
-    person = state.people.get(job.owner)
-    if job.owner in state.removed_people or (person is not None and not includes(person.role, caller.role)):
+    person = signed_in_person(state, job.owner)
+    if is_removed(state, job.owner) or (person is not None and not includes(person.role, caller.role)):
         raise PermissionDenied(f"{job.owner}, who owns this job, may no longer submit it", hint="ask an admin")
     return caller
 

@@ -48,7 +48,7 @@ CALLER = "gpulayer.caller"
 PEER_REQUEST = "gpulayer.asked_by_peer"
 """The RequestHead of a request that came from another node."""
 WAIT_FOR_REVOCATION = "gpulayer.refused_later"
-"""Waits until the request's token is revoked. Absent if the request needed no token."""
+"""Waits until the caller loses their token or their access. Absent for a caller who cannot lose either."""
 
 
 # Describing 200 nodes with eight GPUs each takes 25 ms, so requests within this time share the result.

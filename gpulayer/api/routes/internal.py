@@ -17,12 +17,15 @@ from starlette.requests import Request
 from gpulayer.api.http.auth import TOKEN_PATH, caller_of
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, body_of, node_of
+from gpulayer.api.http.standings import STANDING_PATH
 from gpulayer.api.logs.interleave import BATCH_CHARS, BATCH_LINES, REPLICAS_MAX
 from gpulayer.api.logs.reader_cache import ReaderCache, ReaderPosition
 from gpulayer.api.logs.remote import ExactnessJson, exactness
 from gpulayer.api.logs.tail import last_outputs
+from gpulayer.api.remote import local_accounts
 from gpulayer.api.remote.leaders_view import RESERVED_PATH
 from gpulayer.api.remote.replica_owner import ATTEMPTS_PATH, KEPT_PATH, LOGS_PATH, revisions_kept
+from gpulayer.model.access.standing import standing_of
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.jobs.check import status_to_json
@@ -45,7 +48,29 @@ async def peer_token(request: Request) -> Json:
     """Describe the token whose digest came with the request."""
     head: RequestHead = request.scope[PEER_REQUEST]
     caller = caller_of(head.token_digest, node_of(request))
-    return {"id": caller.token, "role": caller.role, "name": caller.name, "expires_at_utc": caller.expires_at_utc}
+    return {
+        "id": caller.token,
+        "role": caller.role,
+        "name": caller.name,
+        "expires_at_utc": caller.expires_at_utc,
+        "access_ends_at_utc": caller.access_ends_at_utc,
+    }
+
+
+class _NameQuery(msgspec.Struct, frozen=True):
+    name: str = ""
+
+
+@operation("GET", STANDING_PATH, role="peer")
+async def peer_standing(request: Request, query: _NameQuery) -> Json:
+    """Say whether a person is suspended or removed, and when their access ends."""
+    return dict(msgspec.to_builtins(standing_of(node_of(request).cluster.state, query.name)))
+
+
+@operation("GET", local_accounts.PATH, role="peer", served_by="any_node")
+async def peer_accounts(request: Request, query: _NameQuery) -> Json:
+    """List the Unix accounts that need no token on this node."""
+    return dict(msgspec.to_builtins(await local_accounts.own_accounts(node_of(request), query.name)))
 
 
 @operation("GET", RESERVED_PATH, role="peer", served_by="any_node")

@@ -1,119 +1,177 @@
-"""List, remove, restore and link the people who sign in."""
+"""List the people of the cluster, and describe one. person_access.py changes their access."""
 
 import os
-from collections import Counter
+import time
+from collections.abc import Iterable
 
 from starlette.requests import Request
-from starlette.responses import Response
 
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.local_callers import admin_name
-from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
-from gpulayer.core.cluster.commands import LinkPerson, RemovePerson, RestorePerson
-from gpulayer.core.views.owners import roles_by_owner
+from gpulayer.api.remote.local_accounts import accounts_by_node
+from gpulayer.api.routes.quotas import quota_of
+from gpulayer.core.cluster.person_access import serves_others
+from gpulayer.core.views.people import LocalAccounts, PersonView, people_of
 from gpulayer.model.access.calendar import day_of, spent_in
+from gpulayer.model.access.logins import coming_ends, usual_login
 from gpulayer.model.access.owners import USER_PATTERN
-from gpulayer.model.access.people import Person
+from gpulayer.model.access.standing import extension_hint
 from gpulayer.model.access.token_counts import Spent
-from gpulayer.model.errors import NotFound, Refused
+from gpulayer.model.errors import NotFound
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.wire.api.fields import shown
-from gpulayer.wire.api.responses.people import ListedOwner, PeopleJson, PersonJson, RemovedPersonJson
-from gpulayer.wire.api.sign_in import LinkPersonBody
+from gpulayer.wire.api.responses.people import (
+    BelongingsJson,
+    ListedOwner,
+    LoginJson,
+    PeopleJson,
+    PersonJson,
+    PersonStatusJson,
+)
+
+NAMES_MAX = 100
 
 
 @operation("GET", "/v1/people", role="admin", compresses=True)
 async def people(request: Request) -> PeopleJson:
-    """List the people who have signed in, including the removed ones, and what each owner has spent."""
-    state = node_of(request).cluster.state
-    keys = _keys_by_owner(state)
-    everybody = {**state.people, **state.removed_people}
+    """List everybody who has access or owns something as `owners`, and the records of single sign-on as `people`."""
+    node = node_of(request)
+    accounts = await accounts_by_node(node)
+    views = people_of(node.cluster.state, accounts)
     return {
-        "people": [_described(state, name, each, keys) for name, each in sorted(everybody.items()) if each.subject],
-        "owners": _owners(state, keys, node_of(request).cluster.time_utc()),
+        "people": [sign_in_json(name, view) for name, view in views.items() if view.record.signs_in],
+        "owners": [_listed(node, name, view) for name, view in views.items()],
     }
 
 
-@operation("DELETE", "/v1/people/{person}", role="admin", errors=(404, 409, 507))
-async def remove_person(request: Request) -> RemovedPersonJson:
-    """End a person's tokens, keys and schedules, and refuse their sign-ins. It also works for a token's user."""
-    cluster = node_of(request).cluster
-    name = _name(request)
-    _refuse_local_admin(name, "whose keys and schedules are the cluster's own", "revoke single tokens instead")
-    await cluster.propose(RemovePerson(name=name))
-    live_jobs = sum(job.owner == name for job in cluster.state.live_jobs())
-    return {"name": name, "live_jobs": live_jobs, "secrets": len(cluster.state.secrets.get(name, {}))}
+@operation("GET", "/v1/people/{person}", role="admin", errors=(404,))
+async def person(request: Request) -> PersonStatusJson:
+    """Describe a person's access, and list their jobs, shared models, files and secrets."""
+    node = node_of(request)
+    name = name_in(request)
+    return status_json(node, name, await accounts_by_node(node, name))
 
 
-@operation("POST", "/v1/people/{person}/restore", role="admin", responses={204: Content()}, errors=(404, 409, 507))
-async def restore_person(request: Request) -> Response:
-    """Let a removed person sign in again, under the same name."""
-    await node_of(request).cluster.propose(RestorePerson(name=_name(request)))
-    return Response(status_code=204)
-
-
-@operation("POST", "/v1/people/{person}/link", role="admin", errors=(404, 409, 507))
-async def link_person(request: Request, body: LinkPersonBody) -> PersonJson:
-    """Give a person the name of an existing owner or Unix account. They keep their keys, and must sign in again."""
-    cluster = node_of(request).cluster
-    _refuse_local_admin(body.owner, "whose secrets the person could use", "choose another name")
-    return _current((await cluster.propose(LinkPerson(name=_name(request), owner=body.owner))).name, cluster.state)
-
-
-def _name(request: Request) -> str:
+def name_in(request: Request) -> str:
     name: str = request.path_params["person"]
     if not USER_PATTERN.fullmatch(name):
-        raise NotFound(f"there is no person {shown(name)}", hint="gpulayer cluster people shows the names")
+        raise no_such_person(name)
     return name
 
 
-def _refuse_local_admin(name: str, why: str, hint: str) -> None:
-    if name in ("root", admin_name(os.geteuid())):
-        raise Refused(f"{name} is the name of the unix socket's admin, {why}", hint=hint)
+def no_such_person(name: str) -> NotFound:
+    return NotFound(f"there is no person {shown(name)}", hint="gpulayer cluster people shows the names")
 
 
-def _current(name: str, state: ClusterState) -> PersonJson:
-    if name not in state.people:
-        raise Refused(f"another request has changed {name} meanwhile", hint="see gpulayer cluster people")
-    return _described(state, name, state.people[name], _keys_by_owner(state))
+def is_local_admin(name: str) -> bool:
+    return name in ("root", admin_name(os.geteuid()))
 
 
-def _keys_by_owner(state: ClusterState) -> Counter[str]:
-    return Counter(token.rules.owner for token in state.tokens.values() if token.rules is not None)
+def status_json(node: NodeFacade, name: str, accounts: dict[str, LocalAccounts]) -> PersonStatusJson:
+    state = node.cluster.state
+    if (view := people_of(state, accounts).get(name)) is None:
+        raise no_such_person(name)
+    listed = _listed(node, name, view)
+    if listed["state"] in ("ended", "expired"):
+        listed["notes"].append(f"the access of {name} has {listed['state']}; {extension_hint(name)}")
+    return {**listed, "belongings": _belongings(state, name, view)}
 
 
-def _described(state: ClusterState, name: str, person: Person, keys: Counter[str]) -> PersonJson:
+def sign_in_json(name: str, view: PersonView) -> PersonJson:
+    record = view.record
     return {
         "name": name,
-        "issuer": person.issuer,
-        "subject": person.subject,
-        "email": person.email or None,
-        "role": person.role,
-        "removed": name in state.removed_people,
-        "signed_in_at_utc": person.signed_in_at_utc,
-        "keys_lapse_at_utc": person.keys_lapse_at_utc,
-        "keys": keys[name],
+        "issuer": record.issuer,
+        "subject": record.subject,
+        "email": record.email or None,
+        "role": record.role,
+        "removed": view.was_removed,
+        "signed_in_at_utc": record.signed_in_at_utc,
+        "keys_lapse_at_utc": record.keys_lapse_at_utc,
+        "keys": len(view.keys),
     }
 
 
-def _owners(state: ClusterState, keys: Counter[str], now_utc: float) -> list[ListedOwner]:
-    day = day_of(now_utc)
-    owners: list[ListedOwner] = []
-    for name, role in roles_by_owner(state, now_utc).items():
-        person = state.people.get(name) or state.removed_people.get(name, Person())
-        spent = state.token_ledger.spent_by_owner.get(name, Spent())
-        outside = state.token_ledger.spent_outside.get(name, Spent())
-        owners.append(
-            {
-                "name": name,
-                "email": person.email or None,
-                "role": role,
-                # A new token brings a removed name back.
-                "removed": name in state.removed_people and role is None,
-                "keys": keys[name],
-                "tokens_today": spent_in(spent, "day", day),
-                "tokens_this_month": spent_in(spent, "month", day),
-                "outside_tokens_this_month": spent_in(outside, "month", day),
-            }
+def _listed(node: NodeFacade, name: str, view: PersonView) -> ListedOwner:
+    state = node.cluster.state
+    now_utc = time.time()
+    day = day_of(node.cluster.time_utc())
+    record = view.record
+    spent = state.token_ledger.spent_by_owner.get(name, Spent())
+    outside = state.token_ledger.spent_outside.get(name, Spent())
+    person_state = view.state(now_utc)
+    return {
+        "name": name,
+        "email": record.email or None,
+        "role": view.role(now_utc),
+        "removed": person_state == "removed",
+        "keys": len(view.keys),
+        "tokens_today": spent_in(spent, "day", day),
+        "tokens_this_month": spent_in(spent, "month", day),
+        "outside_tokens_this_month": spent_in(outside, "month", day),
+        "state": person_state,
+        "ways_in": view.ways_in(now_utc),
+        "logins": _logins(view),
+        "end_date_utc": record.end_date_utc,
+        "ends_at_utc": view.ends_at_utc(now_utc),
+        "ends_soon": person_state == "active" and bool(coming_ends(record, view.logins, now_utc)),
+        "keys_lapse_at_utc": record.keys_lapse_at_utc if record.signs_in and not view.was_removed else None,
+        "last_active_at_utc": min(view.last_active_at_utc, now_utc) or None,
+        "live_jobs": sum(job.is_live for job in view.jobs),
+        "max_gpus": quota_of(state, name),
+        "can_be_locked_out": bool(USER_PATTERN.fullmatch(name)) and not is_local_admin(name),
+        "notes": _open_ways(name, view),
+    }
+
+
+def _logins(view: PersonView) -> list[LoginJson]:
+    usual = usual_login(view.record, view.logins)
+    return [
+        {
+            "id": each.id,
+            "role": each.role,
+            "label": each.label,
+            "expires_at_utc": each.expires_at_utc,
+            "is_usual": each is usual,
+        }
+        for each in view.logins[-NAMES_MAX:]
+    ]
+
+
+def _open_ways(name: str, view: PersonView) -> list[str]:
+    """Name the ways in that a suspension or a removal has not closed."""
+    notes = []
+    if view.runs_daemons and (view.record.is_restricted or view.was_removed):
+        nodes = ", ".join(view.runs_daemons)
+        notes.append(f"the account {name} runs the daemon on {nodes}, and is always an admin there")
+    is_partly_removed = view.was_removed and not view.record.is_restricted and not view.logins
+    if is_partly_removed and view.is_in_user_group:
+        notes.append(
+            f"{name} was removed before every node ran 0.7.0, and still gets in through user_group; "
+            f"once they all do, repeat gpulayer cluster remove-person {name}"
         )
-    return owners
+    return notes
+
+
+def _belongings(state: ClusterState, name: str, view: PersonView) -> BelongingsJson:
+    jobs = [job for job in view.jobs if job.stands_in_for is None]
+    live = [job for job in jobs if job.is_live and job.stopping is None]
+    own = [job for job in live if not serves_others(job)]
+    ended = [job for job in jobs if not job.is_live or job.stopping is not None]
+    with_files = [job for job in ended if job.attempts and not job.retention.is_empty]
+    return {
+        "jobs": _some(job.name for job in own),
+        "job_count": len(own),
+        "held_jobs": sum(job.is_held_for_owner for job in own),
+        "shared_services": _some(job.name for job in live if serves_others(job)),
+        "ended_jobs": _some(job.name for job in with_files),
+        "ended_job_count": len(with_files),
+        "schedules": _some(each.name for each in state.schedules.values() if each.owner == name),
+        "secrets": _some(state.secrets.get(name, {})),
+    }
+
+
+def _some(names: Iterable[str]) -> list[str]:
+    return sorted(names)[:NAMES_MAX]

@@ -18,19 +18,20 @@ from gpulayer.api.http.local_callers import admin_name
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
 from gpulayer.api.routes.quotas import Gpus, quota_of
-from gpulayer.core.cluster.commands import CreateToken, RevokeToken, SetLimits
+from gpulayer.core.cluster.commands import CreateToken, RevokeToken, SetLimits, SuspendKey
 from gpulayer.core.cluster.keys import opens_any_owner
 from gpulayer.core.gateway.key_reach import reach_of
 from gpulayer.model.access.calendar import day_of, spent_in
 from gpulayer.model.access.keys import FIRST_OWNER, KeyRules, KeyScope, Limits
 from gpulayer.model.access.owners import USER_PATTERN, token_owner
 from gpulayer.model.access.people import is_derived_name
+from gpulayer.model.access.standing import record_of, signed_in_person, standing_of
 from gpulayer.model.access.token_counts import Spent
 from gpulayer.model.errors import NotFound, PermissionDenied, Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, TokenId
 from gpulayer.model.state.cluster import ROLES, ClusterState, Role, Token
 from gpulayer.model.state.features import level_of
-from gpulayer.model.units import DURATION_MAX, MILLI
+from gpulayer.model.units import DURATION_MAX, MILLI, format_time
 from gpulayer.wire.api.fields import Json, invalid, shown
 from gpulayer.wire.api.limits import GivenLimits, limits_json
 from gpulayer.wire.api.request_structs import hint
@@ -104,6 +105,7 @@ async def whoami(request: Request) -> CallerJson:
         "role": caller.role,
         "name": caller.name,
         "expires_at_utc": caller.expires_at_utc,
+        "access_ends_at_utc": caller.access_ends_at_utc,
         "token": caller.token,
         "node": node_of(request).node_name,
     }
@@ -123,6 +125,7 @@ def _listed(node: NodeFacade, token: Token) -> ListedToken:
     rules = token.rules or KeyRules()
     spent = state.token_ledger.spent.get(token.id, Spent())
     day = day_of(node.cluster.time_utc())
+    person = signed_in_person(state, rules.owner)
     return {
         "id": token.id,
         "role": token.role,
@@ -133,7 +136,10 @@ def _listed(node: NodeFacade, token: Token) -> ListedToken:
         "created_at_utc": token.created_at_utc,
         "uses_left": None,
         "expires_at_utc": token.expires_at_utc,
-        "lapses_at_utc": state.people[rules.owner].keys_lapse_at_utc if rules.owner in state.people else None,
+        "lapses_at_utc": None if person is None else person.keys_lapse_at_utc,
+        "suspended_by": token.suspended_by,
+        "is_owner_barred": record_of(state, token.holder).is_barred,
+        "last_used_at_utc": None,
         "node": None,
         "limits": limits_json(rules.limits) if is_key else None,
         "own_services_only": rules.is_own_only if is_key else None,
@@ -165,6 +171,9 @@ async def tokens(request: Request) -> TokensJson:
             "uses_left": token.uses_left,
             "expires_at_utc": token.expires_at_utc,
             "lapses_at_utc": None,
+            "suspended_by": None,
+            "is_owner_barred": False,
+            "last_used_at_utc": None,
             "node": state.nodes[token.node].name if token.node is not None else None,
             "limits": None,
             "own_services_only": None,
@@ -210,7 +219,9 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
     _check_user_name(state, role, body.user)
     holder = _holder(state, caller, body.user)
     rules = _rules(state, caller, body) if is_key else None
-    expires_at_utc = _expiry_utc(state, caller, body.lasts_seconds)
+    asked_utc = None if body.lasts_seconds is None else time.time() + body.lasts_seconds
+    expires_at_utc = _expiry_utc(state, caller, asked_utc)
+    may_be_extended = expires_at_utc != asked_utc and state.feature_level >= level_of("ExtendPerson")
     secret = "gpl_" + token_urlsafe(32)
     token_id = new_token_id()
     digest = sha256(secret.encode()).hexdigest()
@@ -223,10 +234,12 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
         user="" if rules else holder or "",
         rules=rules,
         expires_at_utc=expires_at_utc,
+        asked_until_utc=asked_utc if may_be_extended else None,
         max_gpus_milli=None if body.max_gpus is None else round(body.max_gpus * MILLI),
     )
     await node.cluster.propose(command)
     reach = reach_of(node.cluster.state, body.job or "", rules or KeyRules()) if is_key else None
+    notes = _role_notes(node, role) if reach is None else list(reach.notes)
     document: NewTokenJson = {
         "id": token_id,
         "role": role,
@@ -237,11 +250,21 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
         "expires_at_utc": command.expires_at_utc,
         "manages": bool(body.manages) if is_key else None,
         "opens": None if reach is None else list(reach.models),
-        "notes": _role_notes(node, role) if reach is None else list(reach.notes),
+        "notes": notes + _access_notes(node.cluster.state, rules.owner if rules else command.user, expires_at_utc),
         "login_url": None if is_key else node.proxy_url or None,
         "token": secret,
     }
     return json_response(document, 201, {"Cache-Control": "no-store"})
+
+
+def _access_notes(state: ClusterState, holder: str, expires_at_utc: float | None) -> list[str]:
+    """Say so if the holder's record gives a new token less than its own expiry promises."""
+    standing = standing_of(state, holder)
+    if (refusal := standing.refusal(holder, time.time())) is not None:
+        return [f"it does not work yet, because {refusal.message}; {refusal.hint}"]
+    if standing.end_date_utc is not None and standing.end_date_utc < (expires_at_utc or math.inf):
+        return [f"it works until the access of {holder} ends, at {format_time(standing.end_date_utc, seen_from_utc=0)}"]
+    return []
 
 
 def _role_notes(node: NodeFacade, role: str) -> list[str]:
@@ -263,7 +286,7 @@ def _check_user_name(state: ClusterState, role: Role, user: str | None) -> None:
     if role in ("user", "consumer") and user in ("root", admin_name(os.geteuid())):
         problem = f"{user} is the name of the unix socket's admin, whose secrets the token could use"
         raise Refused(f"user: {problem}", hint="choose another name", field="user")
-    if user and is_derived_name(user) and user not in state.people:
+    if user and is_derived_name(user) and signed_in_person(state, user) is None:
         problem = f"nobody has signed in as {user}, and only single sign-on gives out such names"
         raise Refused(f"user: {problem}", hint="see gpulayer cluster people, or choose another name", field="user")
 
@@ -273,18 +296,17 @@ def _holder(state: ClusterState, caller: Caller, user: str | None) -> str | None
     if user:
         return user
     # Otherwise the token would outlive that person's removal, and nothing would show whose it is.
-    if caller.name in state.people:
+    if signed_in_person(state, caller.name) is not None:
         return caller.name
     return None
 
 
-def _expiry_utc(state: ClusterState, caller: Caller, lasts_seconds: float | None) -> float | None:
+def _expiry_utc(state: ClusterState, caller: Caller, asked: float | None) -> float | None:
     """Return when a new token expires. Unless the caller is an admin, it does not outlast the caller's own."""
-    asked = None if lasts_seconds is None else time.time() + lasts_seconds
     if caller.role == "admin" or caller.expires_at_utc is None:
         return asked
     # The key of a person who signs in lapses instead (core/gateway/catalog.py).
-    if caller.name in state.people:
+    if signed_in_person(state, caller.name) is not None:
         return asked
     return min(caller.expires_at_utc, asked or math.inf)
 
@@ -362,6 +384,33 @@ async def update_token(request: Request, body: LimitsRequestBody) -> ListedToken
     )
     key = node.cluster.state.tokens.get(key.id, key)
     return {**_listed(node, key), "notes": list(reach_of(node.cluster.state, key.job, key.rules or KeyRules()).notes)}
+
+
+@operation("POST", "/v1/tokens/{token_id}/suspend", role="submit", users="all", consumers=True, errors=(404, 409, 507))
+async def suspend_key(request: Request) -> ListedToken:
+    """Refuse a gateway key until it is restored. Only an admin can suspend more than their own keys."""
+    return await _set_suspension(request, is_suspended=True)
+
+
+@operation("POST", "/v1/tokens/{token_id}/restore", role="submit", users="all", consumers=True, errors=(404, 409, 507))
+async def restore_key(request: Request) -> ListedToken:
+    """Accept a suspended gateway key again. Only an admin can undo an admin's suspension."""
+    return await _set_suspension(request, is_suspended=False)
+
+
+async def _set_suspension(request: Request, *, is_suspended: bool) -> ListedToken:
+    node = node_of(request)
+    caller = caller_of_request(request)
+    is_admin = caller.role == "admin"
+    _check_may_hold_keys(node, caller)
+    key = node.cluster.state.tokens.get(TokenId(request.path_params["token_id"]))
+    if not is_admin and not (key and _owns(caller, key)):
+        raise _needs_admin(caller, "suspend or restore anything but the caller's own keys")
+    if key is None or key.role != "invoke":
+        problem = f"there is no gateway key {shown(request.path_params['token_id'])}"
+        raise NotFound(problem, hint="keys have the role invoke; for a login, use gpulayer cluster suspend-person")
+    await node.cluster.propose(SuspendKey(token=key.id, is_suspended=is_suspended, by="admin" if is_admin else "owner"))
+    return _listed(node, node.cluster.state.tokens.get(key.id, key))
 
 
 @operation(

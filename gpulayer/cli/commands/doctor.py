@@ -185,7 +185,7 @@ def _findings(config: Config, query: DriverQuery, daemon: _Daemon) -> Iterator[F
 def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:
     """Return the daemon's answers, and the finding that says whether it is running."""
     from gpulayer.cli.doctor.cluster import why_not_running
-    from gpulayer.client.sync import connect
+    from gpulayer.client.sync import connect_as_account
     from gpulayer.model.nodes.finding import Finding
     from gpulayer.runtime.storage.last_failure import last_failure
 
@@ -198,7 +198,7 @@ def _ask_daemon(config: Config) -> tuple[_Daemon, Finding]:
         hint = "start it, or run this command as its user or with its --data-dir"
         return daemon, why_not_running(config.data_dir) or Finding("daemon", "skipped", text, hint)
     try:
-        client = connect(data_dir=str(config.data_dir))
+        client = connect_as_account(str(config.data_dir))
         daemon.connectivity, daemon.pid = client.check_connectivity(), client.daemon_pid()
         daemon.status = client.status()
         daemon.nodes = daemon.status["nodes"]

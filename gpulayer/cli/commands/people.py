@@ -1,246 +1,182 @@
-"""gpulayer cluster sign-in, people, remove-person, restore-person and link-person."""
+"""gpulayer cluster people, and the commands that change a person's access."""
 
 from __future__ import annotations
 
-import os
-import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
+from typing import Annotated, TypeAlias
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
 from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
-from gpulayer.cli.render import Row, ago, note, print_json, print_line, print_table
-from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_text
-from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused
-from gpulayer.model.units import counted, format_duration, parse_duration
-
-if TYPE_CHECKING:
-    from gpulayer.client.sync import Client
-    from gpulayer.wire.api.responses.people import PersonJson, SignInSettingsJson
+from gpulayer.cli.people_report import (
+    belonging_lines,
+    note_all,
+    note_extension,
+    note_removal,
+    print_people,
+    print_person,
+)
+from gpulayer.cli.render import note, print_json, utc
+from gpulayer.client.sync import Client, request_json
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound
+from gpulayer.model.units import parse_duration
 
 _Name: TypeAlias = Annotated[str, Parameter(help="The person's name, as gpulayer cluster people shows it.")]
 
 
 @Help(
-    examples={
-        "Show the settings.": "gpulayer cluster sign-in",
-        "Connect a provider.": "gpulayer cluster sign-in --issuer https://id.example.org --client-id gpulayer",
-        "Let the members of a group run jobs.": "gpulayer cluster sign-in --also-allow user=group:ml",
-    },
-    common_options="--issuer --client-id --client-secret-file --allow --also-allow",
-    sections={
-        "Connect the provider": "--issuer --client-id --client-secret-file --public-client --ca-file --page-url --off",
-        "Admit people": "--allow --also-allow --groups-claim --scope --tokens-for --keys-for",
-    },
+    examples={"List everyone.": "gpulayer cluster people", "Show one person.": "gpulayer cluster people alice"},
+    arguments="[NAME]",
 )
-def cluster_sign_in(
+def cluster_people(
+    name: str | None = None,
+    /,
     *,
-    issuer: Annotated[str | None, Parameter(metavar="URL")] = None,
-    client_id: Annotated[str | None, Parameter(metavar="ID")] = None,
-    client_secret_file: Annotated[str | None, Parameter(metavar="FILE")] = None,
-    public_client: Annotated[bool, Parameter(negative=())] = False,
-    allow: Annotated[tuple[str, ...], Parameter(metavar="RULE")] = (),
-    also_allow: Annotated[tuple[str, ...], Parameter(metavar="RULE")] = (),
-    page_url: Annotated[tuple[str, ...], Parameter(metavar="URL")] = (),
-    groups_claim: Annotated[str | None, Parameter(metavar="NAME")] = None,
-    scope: Annotated[tuple[str, ...], Parameter(metavar="NAME")] = (),
-    ca_file: Annotated[str | None, Parameter(metavar="FILE")] = None,
-    tokens_for: Annotated[str | None, Parameter(metavar="DURATION")] = None,
-    keys_for: Annotated[str | None, Parameter(metavar="DURATION")] = None,
-    off: Annotated[bool, Parameter(negative=())] = False,
+    everyone: Annotated[bool, Parameter(name="--all", negative=())] = False,
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Show or change single sign-on with an OpenID Connect provider.
-
-    A setting that you leave out keeps its value. The value none resets --allow, --page-url, --scope and --ca-file.
+    """List everyone who has access or jobs, with their state and their last activity.
 
     Parameters
     ----------
-    issuer
-        The provider's issuer, such as https://accounts.google.com.
-    client_id
-        The id under which the provider knows this cluster.
-    client_secret_file
-        A file that holds the client secret, or - for stdin or a hidden prompt.
-    public_client
-        Delete the stored client secret.
-    allow
-        ROLE=group:NAME, ROLE=domain:DOMAIN or ROLE=email:ADDRESS, where ROLE is consumer, read, user, submit or admin.
-        Repeatable. It replaces all earlier rules, and asks first on a terminal. Default: nobody gets in.
-    also_allow
-        Add a rule, and keep the others. Repeatable.
-    page_url
-        The address at which people open the page, such as a proxy's. Repeatable. Default: each node's own.
-    groups_claim
-        The claim that lists a person's groups, such as roles or realm_access.roles. Default: groups.
-    scope
-        A scope to request besides openid. Repeatable. Default: email, profile and groups, if the provider has them.
-    ca_file
-        The certificate of the provider's private CA.
-    tokens_for
-        How long a sign-in lasts. Default: 12h.
-    keys_for
-        How long a person's keys work after their latest sign-in. Default: 30d.
-    off
-        Turn single sign-on off, and delete its settings.
+    name
+        Show this person, with their logins, jobs, shared models, files and secrets.
+    everyone
+        With --json: list everyone, as the table does. Default: only the records of single sign-on.
     """
-    if public_client and client_secret_file is not None:
-        raise InvalidRequest("a public client has no secret", hint="omit --public-client or --client-secret-file")
-    changes: dict[str, Any] = {
-        "issuer": issuer,
-        "client_id": client_id,
-        "client_secret": _client_secret(client_secret_file, is_public=public_client),
-        "allow": _repeated(allow + also_allow),
-        "page_urls": _repeated(page_url),
-        "groups_claim": groups_claim,
-        "scopes": _repeated(scope),
-        "ca_pem": _ca_pem(ca_file),
-        "token_seconds": None if tokens_for is None else parse_duration(tokens_for, "tokens-for"),
-        "key_seconds": None if keys_for is None else parse_duration(keys_for, "keys-for"),
-    }
-    has_changes = any(value is not None for value in changes.values())
-    if off and has_changes:
-        raise InvalidRequest("--off deletes all settings, so it takes no others", hint="give it alone")
     client = connection.client()
-    if off:
-        client.remove_sign_in()
-    if changes["allow"] is not None and (earlier := client.sign_in_settings()) is not None:
-        if allow:
-            _confirm_dropping([rule for rule in earlier["allow"] if rule not in changes["allow"]])
-        else:
-            changes["allow"] = earlier["allow"] + changes["allow"]
-    settings = client.set_sign_in(**changes) if has_changes else client.sign_in_settings()
+    if name is not None:
+        with _suggesting_names(client, name):
+            person = client.person(name)
+        print_json(person) if json else print_person(person)
+    elif json and not everyone:
+        # Released scripts take every element for somebody who signs in, and may remove those who have not lately.
+        print_json(client.people())
+        note("note: this lists the people who sign in; --all lists everyone")
+    elif json:
+        print_json(client.everyone())
+    else:
+        print_people(request_json(client, "GET", "/v1/people"))
+
+
+@Help(
+    examples={
+        "Give a colleague 90 days from now.": "gpulayer cluster extend-person alice --for 90d",
+        "Extend an admin's token.": "gpulayer cluster extend-person bob --until 2027-12-31 --login t-4c1d2e3f",
+    }
+)
+def cluster_extend_person(
+    name: _Name,
+    /,
+    *,
+    lasts: Annotated[str | None, Parameter(name="--for", metavar="DURATION")] = None,
+    until: Annotated[str | None, Parameter(metavar="DATE")] = None,
+    login: Annotated[tuple[str, ...], Parameter(metavar="ID")] = (),
+    json: Json = False,
+    connection: Connection = LOCAL,
+) -> None:
+    """Extend a person's login, the keys that expire with it, and their end date if they have one.
+
+    The token and the keys stay the same, so their tools need no change. It also works after they have expired.
+
+    Parameters
+    ----------
+    lasts
+        How long the access lasts from now, such as 90d.
+    until
+        Its last day, such as 2027-06-30.
+    login
+        The id of a token to extend. Repeatable. Default: their last one with the role user or consumer.
+    """
+    if (lasts is None) == (until is None):
+        raise InvalidRequest("give either --for or --until", hint="for example, --for 90d")
+    if lasts is not None:
+        parse_duration(lasts, "--for")
+    with _suggesting_names(client := connection.client(), name):
+        person = client.extend_person(name, f"+{lasts}" if until is None else until, logins=login or None)
+    print_json(person) if json else note_extension(person)
+
+
+@Help(
+    examples={
+        "End a visitor's access after their last day.": "gpulayer cluster end-date alice 2027-06-30",
+        "Remove the end date.": "gpulayer cluster end-date alice none",
+    }
+)
+def cluster_end_date(name: _Name, date: str, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Set the day on which a person's access ends. From then on they are treated as suspended.
+
+    It extends no token and no key; extend-person does that.
+
+    Parameters
+    ----------
+    date
+        Their last day, such as 2027-06-30, a time such as 2027-06-30T18:00 or +90d, or none.
+    """
+    with _suggesting_names(client := connection.client(), name):
+        person = client.set_end_date(name, None if date == "none" else date)
     if json:
-        print_json(settings)
-    elif settings is None:
-        print_line("single sign-on is off; --issuer and --client-id turn it on")
-    else:
-        _print_settings(settings)
-
-
-def _confirm_dropping(rules: list[str]) -> None:
-    """Name the rules that --allow would drop. On a terminal, raise Refused unless the user agrees."""
-    if not rules:
+        print_json(person)
         return
-    note("--allow drops these rules, which --also-allow would keep:")
-    for rule in rules:
-        note(f"  {rule}")
-    if not (os.isatty(0) and os.isatty(2)):
-        return
-    note("Drop them? [y/N]")
-    if sys.stdin.readline(100).strip().lower() not in ("y", "yes"):
-        raise Refused("nothing was changed", hint="add a rule with --also-allow")
+    end_utc = person["end_date_utc"]
+    note(f"{name} has no end date" if end_utc is None else f"the access of {name} ends at {utc(end_utc)}")
+    note_all(person["notes"])
 
 
-def _client_secret(file: str | None, *, is_public: bool) -> str | None:
-    """Return the new secret. An empty one deletes the stored secret, and None keeps it."""
-    if is_public:
-        return ""
-    return None if file is None else _secret(file)
+@Help(examples={"Lock a person out.": "gpulayer cluster suspend-person alice"})
+def cluster_suspend_person(name: _Name, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Refuse a person's tokens, keys, sign-ins and Unix account, and hold their queued jobs and schedules.
 
-
-def _ca_pem(file: str | None) -> str | None:
-    """Return the new CA certificate. An empty one deletes the stored certificate, and None keeps it."""
-    if file is None:
-        return None
-    return "" if file == "none" else read_text(file, "ca-file")
-
-
-def _repeated(values: tuple[str, ...]) -> list[str] | None:
-    return [each for each in values if each != "none"] if values else None
-
-
-def _secret(path: str) -> str:
-    if path != "-":
-        try:
-            text = read_text(path, "client-secret-file")
-        except InvalidRequest:  # its message has the path, which may be the secret itself
-            raise InvalidRequest("client-secret-file: cannot read it as text", hint="check the path") from None
-    elif os.isatty(0):
-        from getpass import getpass
-
-        text = getpass("Client secret (not shown): ")
-    else:
-        text = decode_text(sys.stdin.buffer.read(TEXT_BYTES_MAX), "client-secret-file: standard input")
-    if not text.strip():
-        raise InvalidRequest("the client secret is empty", hint="for a client without one, use --public-client")
-    return text.strip()
-
-
-def _print_settings(settings: SignInSettingsJson) -> None:
-    secret = "with a secret" if settings["has_client_secret"] else "public"
-    tokens = format_duration(settings["token_seconds"])
-    keys = format_duration(settings["key_seconds"])
-    lines = [
-        ("issuer", settings["issuer"] + (" (private CA)" if settings["has_ca"] else "")),
-        ("client", f"{settings['client_id']} ({secret})"),
-        ("scopes", " ".join(settings["scopes"])),
-        ("groups claim", settings["groups_claim"]),
-        ("lifetimes", f"tokens {tokens}, keys {keys} after a sign-in"),
-        *(("allow", rule) for rule in settings["allow"] or ["nobody; add a rule with --allow"]),
-        *(("redirect URI", uri) for uri in settings["redirect_uris"]),
-    ]
-    for label, text in lines:
-        print_line(f"{label:<14}{text}")
-    advice = "" if settings["page_urls"] else "; for a proxy or a DNS name, set --page-url"
-    note(f"register each redirect URI at the provider{advice}")
-
-
-@Help(examples={"List the people.": "gpulayer cluster people"})
-def cluster_people(*, json: Json = False, connection: Connection = LOCAL) -> None:
-    """List the people who have signed in through the provider. gpulayer token list shows the other users."""
-    found = connection.client().people()
+    Their running jobs go on, and their shared models keep answering. Nothing is deleted.
+    """
+    with _suggesting_names(client := connection.client(), name):
+        person = client.suspend_person(name)
     if json:
-        print_json(found)
+        print_json(person)
         return
-    headers = ("NAME", "EMAIL", "ROLE", "SIGNED IN", "KEYS", "KEYS LAPSE")
-    print_table(headers, list(map(_row, found)), names=("NAME", "EMAIL"), is_whole_elsewhere=True)
-
-
-def _row(person: PersonJson) -> Row:
-    role = "removed" if person["removed"] else person["role"] or "none"
-    lapse_utc = person["keys_lapse_at_utc"]
-    lapse_day = time.strftime("%Y-%m-%d", time.gmtime(lapse_utc))
-    if not person["keys"]:
-        lapse = "-"
-    elif lapse_utc <= time.time():
-        lapse = "lapsed"
-    else:
-        lapse = lapse_day
-    return Row(
-        (person["name"], person["email"] or "-", role, ago(person["signed_in_at_utc"]), str(person["keys"]), lapse)
-    )
+    note(f"suspended {name}; undo that with: gpulayer cluster restore-person {name}")
+    for line in belonging_lines(name, person["belongings"], is_removed=False):
+        note(line)
+    note_all(person["notes"])
 
 
 @Help(examples={"Remove a person who has left.": "gpulayer cluster remove-person alice"})
-def cluster_remove_person(name: _Name, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
-    """End a person's tokens, keys and schedules, and refuse their sign-ins.
+def cluster_remove_person(
+    name: _Name,
+    /,
+    *,
+    cancel_jobs: Annotated[bool, Parameter(negative=())] = False,
+    json: Json = False,
+    connection: Connection = LOCAL,
+) -> None:
+    """End a person's tokens, keys and schedules permanently, and refuse their sign-ins and their Unix account.
 
-    It also works for the --user of a token. Their jobs keep running, and their secrets are kept.
+    Their jobs, shared models, files and secrets stay, and are listed.
+
+    Parameters
+    ----------
+    cancel_jobs
+        Also cancel their jobs, except shared and public services. It works after the removal too.
     """
     with _suggesting_names(client := connection.client(), name):
-        removed = client.remove_person(name)
-    if json:
-        print_json(removed)
-        return
-    note(f"removed {name}, with their tokens, keys and schedules")
-    if removed["live_jobs"]:
-        note(f"still live: {counted(removed['live_jobs'], 'job')}; see gpulayer job cancel --owner {name}")
-    if removed["secrets"]:
-        note(f"kept: {counted(removed['secrets'], 'secret')}; see gpulayer secret list --owner {name}")
+        removed = client.remove_person(name, cancel_jobs=cancel_jobs)
+    print_json(removed) if json else note_removal(removed)
 
 
 @Help(examples={"Admit that person again.": "gpulayer cluster restore-person alice"})
 def cluster_restore_person(name: _Name, /, *, connection: Connection = LOCAL) -> None:
-    """Let a removed person sign in again, under the same name. Their tokens, keys and schedules do not return."""
+    """Let a suspended or removed person in again, and release their jobs.
+
+    After a suspension, everything works as before. After a removal, their tokens, keys and schedules do not return.
+    """
     with _suggesting_names(client := connection.client(), name):
         client.restore_person(name)
     note(f"restored {name}")
+    with suppress(GpulayerError):  # the leader may be of an earlier release, or the name may have nothing left
+        note_all(client.person(name)["notes"])
 
 
 @Help(

@@ -1,4 +1,4 @@
-"""gpulayer token create, list, update and revoke, and gpulayer whoami."""
+"""gpulayer token create, list, update, suspend, restore and revoke, and gpulayer whoami."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import shlex
 import sys
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.help.declaration import Help
@@ -15,7 +15,7 @@ from gpulayer.cli.key_limits import NO_LIMITS, LimitOptions, allowance_lines, li
 from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.options import Json
 from gpulayer.cli.parameter import Parameter
-from gpulayer.cli.render import Row, note, print_json, print_line, print_table, utc
+from gpulayer.cli.render import Row, ago, note, print_json, print_line, print_table, utc
 from gpulayer.client.address import Loopback, Secure, is_loopback, parse_url
 from gpulayer.client.sync import Client
 from gpulayer.model.access.owners import USER_PATTERN
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from gpulayer.wire.api.responses.access import ListedToken, NewJoinTokenJson, NewTokenJson
 
 _NAMES_SHOWN_MAX = 8
+_KeyId: TypeAlias = Annotated[str, Parameter(help="The id from gpulayer token list.")]
 
 
 @Help(
@@ -286,7 +287,12 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
                 _job_of(token),
                 token.get("user") or "-",
                 utc(token["created_at_utc"]),
-                "; ".join(filter(None, (token["label"], _left_of(token), _purpose_of(token), limits_text(token)))),
+                "; ".join(
+                    filter(
+                        None,
+                        (token["label"], _left_of(token), _purpose_of(token), limits_text(token), _last_use(token)),
+                    )
+                ),
             )
         )
         for token in found
@@ -307,7 +313,16 @@ def _purpose_of(token: ListedToken) -> str:
     return "management key" if token.get("manages") else ""
 
 
+def _last_use(token: ListedToken) -> str:
+    used_at_utc = token.get("last_used_at_utc")
+    return f"last used {ago(used_at_utc)}" if used_at_utc else ""
+
+
 def _left_of(token: ListedToken) -> str:
+    if suspender := token.get("suspended_by"):
+        return "suspended by an admin" if suspender == "admin" else "suspended by its owner"
+    if token.get("is_owner_barred"):
+        return "refused while its owner has no access"
     if token["uses_left"] is None:
         is_lapsed = (token.get("lapses_at_utc") or math.inf) <= time.time()
         return "suspended until its owner signs in" if is_lapsed else _expiry(token["expires_at_utc"])
@@ -329,9 +344,8 @@ def whoami(*, json: Json = False, connection: Connection = LOCAL) -> None:
         print_json(found)
         return
     how = "the local socket" if found["token"] is None else f"token {found['token']}"
-    print_line(
-        f"{found['name']}, with the role {found['role']} through {how} {_expiry(found['expires_at_utc'])}".strip()
-    )
+    ends_at_utc = min(filter(None, (found["expires_at_utc"], found.get("access_ends_at_utc"))), default=None)
+    print_line(f"{found['name']}, with the role {found['role']} through {how} {_expiry(ends_at_utc)}".strip())
     # An earlier release lacks the operation, and a cluster without a leader cannot answer.
     with suppress(GpulayerError):
         for line in allowance_lines(client.allowance(), lambda: _saved_authority(client)):
@@ -375,6 +389,20 @@ def token_update(
     print_json(changed) if json else note(f"key {token_id}: {limits_text(changed) or 'no limits'}")
     for text in () if json else changed.get("notes", ()):
         note(f"note: {text}")
+
+
+@Help(examples={"Stop a script that has run away.": "gpulayer token suspend t-4c1d2e3f"})
+def token_suspend(token_id: _KeyId, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Refuse a gateway key until it is restored, and end its open requests."""
+    key = connection.client().suspend_key(token_id)
+    print_json(key) if json else note(f"suspended key {token_id}; undo that with: gpulayer token restore {token_id}")
+
+
+@Help(examples={"Let that script work again.": "gpulayer token restore t-4c1d2e3f"})
+def token_restore(token_id: _KeyId, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Accept a suspended gateway key again. Only an admin can undo an admin's suspension."""
+    key = connection.client().restore_key(token_id)
+    print_json(key) if json else note(f"restored key {token_id}: {_left_of(key) or 'it works again'}")
 
 
 @Help(

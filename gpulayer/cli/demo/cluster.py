@@ -17,7 +17,7 @@ from types import FrameType
 from typing import TypeVar
 
 from gpulayer.cli.render import print_now
-from gpulayer.client.sync import connect
+from gpulayer.client.sync import connect_as_account
 from gpulayer.model.errors import GpulayerError
 from gpulayer.runtime.accelerators.host_root import ROOT_VARIABLE
 
@@ -102,7 +102,7 @@ class Node:
         self._environment[_MARK] = str(directory)
         if token:
             self._environment["GPULAYER_JOIN_TOKEN"] = token
-        self.client = connect(data_dir=str(self.data_dir))
+        self.client = connect_as_account(str(self.data_dir))
         self.start()
 
     def start(self) -> None:

@@ -20,7 +20,7 @@ from gpulayer.cli.render import note
 from gpulayer.cli.run.advice import account_setup
 from gpulayer.cli.run.own_scope import in_own_scope
 from gpulayer.client.address import UnixSocket, is_loopback
-from gpulayer.client.sync import Client, connect, transport_of
+from gpulayer.client.sync import Client, connect_as_account, transport_of
 from gpulayer.client.system_daemon import no_access
 from gpulayer.core.serving import conda_settings
 from gpulayer.files.environments import is_environment
@@ -88,7 +88,7 @@ def revive_own_daemon(connection: Connection, data_dir: Path) -> None:
     """Start the daemon that a crash or a reboot has ended, unless the host has been set up differently since."""
     is_member = (data_dir / "cluster.json").exists()  # not after `gpulayer leave`
     # A container that shares the directory can reach the daemon without seeing its process.
-    if not is_member or connect(data_dir=str(data_dir)).ready() or _other_way_to_start(_config(connection), data_dir):
+    if not is_member or connect_as_account(str(data_dir)).ready() or _other_way_to_start(_config(connection), data_dir):
         return
     if (pid := _start(connection, data_dir)) is not None:
         note(f"gpulayer: started your own daemon again, after a reboot or a crash; `kill {pid}` stops it")
@@ -144,7 +144,7 @@ def _start(connection: Connection, data_dir: Path) -> int | None:
             fcntl.flock(turn, fcntl.LOCK_EX)  # its holder waits for at most START_SECONDS_MAX
             environment = daemon_environment(os.environ) | _free_ports(_config(connection))
             process = None if connection.starting_daemon() else _spawn(data_dir, environment)
-            _wait_until_ready(connect(data_dir=str(data_dir)), connection, process, data_dir)
+            _wait_until_ready(connect_as_account(str(data_dir)), connection, process, data_dir)
     except OSError as error:
         hint = "set GPULAYER_DATA_DIR to a directory on a local disk that you can write to"
         raise GpulayerError(f"cannot start a daemon in {data_dir}: {error.strerror}", hint=hint) from None

@@ -12,7 +12,7 @@ from gpulayer import __version__
 from gpulayer.cli.connection import Connection
 from gpulayer.client.address import UnixSocket
 from gpulayer.client.discovery import find_address
-from gpulayer.client.sync import connect
+from gpulayer.client.sync import connect_as_account
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.locations import OWN_LOG_NAME, SOCKET_NAME, default_data_dir
 
@@ -26,7 +26,7 @@ def upgrade_advice(connection: Connection) -> str:
     if data_dir is None or pid is None or not is_own_daemon(pid, data_dir):
         return ""
     try:
-        running = connect(data_dir=str(data_dir)).status()["version"]
+        running = connect_as_account(str(data_dir)).status()["version"]
     except GpulayerError:
         return ""  # the command's own request reports the problem
     if _numbers(running) >= _numbers(__version__):

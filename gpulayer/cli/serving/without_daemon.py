@@ -15,7 +15,7 @@ from gpulayer.cli.model_access import ModelAccess
 from gpulayer.cli.render import note
 from gpulayer.cli.serving.report import print_access
 from gpulayer.cli.serving.start import ModelStart, StartFailed
-from gpulayer.client.sync import Client, Job, connect
+from gpulayer.client.sync import Client, Job, connect_as_account
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.locations import SOCKET_NAME, default_data_dir
 from gpulayer.model.serving.plan_record import PlanRecord, record_in
@@ -46,7 +46,7 @@ def local_models(connection: Connection) -> Iterator[LocalModel]:
         directory = os.path.dirname(socket)
         found = []
         with suppress(GpulayerError):  # a killed run leaves its socket behind
-            client = connect(data_dir=directory)
+            client = connect_as_account(directory)
             jobs = [Job(client, each["id"], each["name"]) for each in client.jobs() if each["state"] != "stopping"]
             found = [(job, record_in(job.spec()["env"])) for job in jobs]
         yield from (LocalModel(client, job, record, directory) for job, record in found if record is not None)

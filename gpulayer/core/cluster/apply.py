@@ -49,6 +49,7 @@ from gpulayer.core.cluster import (
     notifications,
     owner_limits,
     people,
+    person_access,
     plans,
     policy,
     registry,
@@ -98,6 +99,7 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
         is_named = isinstance(entry.command, cmd.StopJob | cmd.StopJobs)
         events = tuple(event.made_by(entry.by, is_named=is_named) for event in events)
     after = policy.charged(stamped, applied.state)
+    after = person_access.after_request(after, entry, applied.result)
     after = directories.recorded(stamped, after)
     after = got_revisions.recorded(stamped, after)
     after = interruptions.recorded(after, events)
@@ -146,7 +148,10 @@ def _end_blocks(state: ClusterState, command: cmd.EndBlocks) -> Applied:
 
 def _create_token(state: ClusterState, command: cmd.CreateToken) -> Applied:
     refusal = command.rules and people.refusal_for_removed(state, command.rules.owner)
-    return refusal or credentials.create_token(state, command)
+    applied = refusal or credentials.create_token(state, command)
+    if command.user in state.removed_people and isinstance(applied.result, Accepted):  # the token readmits the name
+        return replace(applied, state=person_access.with_holds(applied.state, command.user))
+    return applied
 
 
 def _set_schedule(state: ClusterState, command: cmd.SetSchedule) -> Applied:
@@ -238,6 +243,12 @@ HANDLERS = dict(
         _handles(cmd.RemovePerson, people.remove_person),
         _handles(cmd.RestorePerson, people.restore_person),
         _handles(cmd.LinkPerson, people.link_person),
+        _handles(cmd.SuspendPerson, person_access.suspend_person),
+        _handles(cmd.SetEndDate, person_access.set_end_date),
+        _handles(cmd.ExtendPerson, person_access.extend_person),
+        _handles(cmd.NoteEndDate, person_access.note_end_date),
+        _handles(cmd.AnnounceEnd, person_access.announce_end),
+        _handles(cmd.SuspendKey, person_access.suspend_key),
         _handles(cmd.SetSecret, secrets.set_secret),
         _handles(cmd.RemoveSecret, secrets.remove_secret),
         _handles(cmd.SetQuota, owner_limits.set_quota),

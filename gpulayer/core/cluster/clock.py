@@ -25,6 +25,7 @@ from gpulayer.model.units import format_duration
 DAY_SECONDS = 86400.0
 # Clocks that differ by less would set the time back and forth with each change of the leader.
 REWIND_SECONDS_MIN = 600.0
+_CHOSEN_TIMES = ("begin_utc", "end_date_utc")
 _LEVEL = level_of("RewindTime")
 _DOUBT_LEVEL = level_of("NoteShutdown")
 
@@ -103,8 +104,8 @@ def _is_of_wrong_clock(made_utc: float, ends_utc: float | None, now_utc: float) 
 
 
 def _with_times(value: Any, corrected: Callable[[float], float], name: str = "") -> Any:
-    """Correct every field whose name ends in `_utc`. Users have chosen the times of schedules and of `--begin`."""
-    if isinstance(value, JobSpec | Schedule) or name == "begin_utc":
+    """Correct every field whose name ends in `_utc`. Users have chosen the times of schedules and _CHOSEN_TIMES."""
+    if isinstance(value, JobSpec | Schedule) or name in _CHOSEN_TIMES:
         return value
     if isinstance(value, int | float) and name.endswith("_utc"):
         return corrected(value)

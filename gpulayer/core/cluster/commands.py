@@ -11,7 +11,7 @@ from typing import ClassVar, Literal, TypeAlias
 
 from msgspec import Struct
 
-from gpulayer.model.access.keys import Batch, KeyRules, Limits
+from gpulayer.model.access.keys import Batch, KeyRules, Limits, Suspender
 from gpulayer.model.access.people import PersonRole, SignInSettings
 from gpulayer.model.access.trust import Authority, CaStep, GossipKey
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
@@ -848,6 +848,15 @@ class CreateToken(Struct, frozen=True, kw_only=True):
     max_gpus_milli: int | None = None
     """Also set the quota of the token's owner."""
     rules: KeyRules | None = None
+    asked_until_utc: float | None = None
+
+
+class SuspendKey(Struct, frozen=True, kw_only=True):
+    """Suspend or restore a gateway key. Its owner cannot undo an admin's suspension."""
+
+    token: TokenId
+    is_suspended: bool
+    by: Suspender
 
 
 class SetLimits(Struct, frozen=True, kw_only=True):
@@ -1069,10 +1078,44 @@ class WithdrawRole(Struct, frozen=True, kw_only=True):
 
 class RemovePerson(Struct, frozen=True, kw_only=True):
     name: str
+    is_complete: bool = False
+    """Also close the local socket. The name then needs no token, because it may be that of a Unix account."""
 
 
 class RestorePerson(Struct, frozen=True, kw_only=True):
+    """Undo a suspension or a removal."""
+
     name: str
+
+
+class SuspendPerson(Struct, frozen=True, kw_only=True):
+    name: str
+
+
+class SetEndDate(Struct, frozen=True, kw_only=True):
+    name: str
+    end_date_utc: float | None
+
+
+class ExtendPerson(Struct, frozen=True, kw_only=True):
+    name: str
+    until_utc: float
+    logins: tuple[TokenId, ...] = ()
+
+
+class NoteEndDate(Struct, frozen=True, kw_only=True):
+    """Record whether a person's end date has passed, by the leader's clock."""
+
+    name: str
+    end_date_utc: float
+    has_passed: bool
+
+
+class AnnounceEnd(Struct, frozen=True, kw_only=True):
+    """Tell the admins that a person's end date or the expiry of their login is near."""
+
+    name: str
+    ends_at_utc: float
 
 
 class LinkPerson(Struct, frozen=True, kw_only=True):
@@ -1154,6 +1197,12 @@ Command: TypeAlias = (
     | RemovePerson
     | RestorePerson
     | LinkPerson
+    | SuspendPerson
+    | SetEndDate
+    | ExtendPerson
+    | NoteEndDate
+    | AnnounceEnd
+    | SuspendKey
     | SetQuota
     | SetSecret
     | RemoveSecret

@@ -24,18 +24,18 @@ def hold_job(state: ClusterState, command: HoldJob) -> Applied:
     if job.outcome is not None or job.stopping is not None:
         return rejected(state, "refused", f"job {job.name} {'is stopping' if job.is_live else 'has ended'}", see_status)
     accepted = Accepted(job=job.id, name=job.name)
-    if job.is_on_hold == command.held:
+    if job.is_on_hold == command.held and not job.is_held_for_owner:
         return Applied(state=state, result=accepted, events=())
     if not command.held:
         # The time on hold is no wait that would let it go ahead of other owners.
-        job = replace(job, is_on_hold=False, turn_at_utc=state.time_utc)
+        job = replace(job, is_on_hold=False, is_held_for_owner=False, turn_at_utc=state.time_utc)
     elif job.spec.kind != "batch":
         return rejected(state, "refused", f"{job.name} is a service, which is held one replica at a time", see_status)
     elif any(replica.instances or replica.awaited_instance for replica in job.replicas):
         text = f"{job.name} has started, and a batch job can be held only while it is queued"
         return rejected(state, "refused", text, "use gpulayer job shell to inspect it, or gpulayer job cancel")
     else:
-        job = replace(job, is_on_hold=True, claims=(), reservation=None)
+        job = replace(job, is_on_hold=True, is_held_for_owner=False, claims=(), reservation=None)
     kind, text = ("job.held", "held") if command.held else ("job.hold_released", "hold released")
     event = event_of(state, kind, f"{job.name}: {text}", job=job.id)
     return Applied(state=with_job(state, job), result=accepted, events=(event,))

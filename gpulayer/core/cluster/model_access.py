@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Rejected
+from gpulayer.model.access.standing import signed_in_person
 from gpulayer.model.ids import JobId
 from gpulayer.model.jobs.job import JobSpec
 from gpulayer.model.jobs.replica import Reason
@@ -108,7 +109,7 @@ def jobs_keeping(state: ClusterState, model: Job) -> list[Job]:
 
 def may_be_admin(state: ClusterState, owner: str) -> bool:
     """The state has the roles only of the people who sign in."""
-    person = state.people.get(owner)
+    person = signed_in_person(state, owner)
     return person is None or person.role == "admin"
 
 

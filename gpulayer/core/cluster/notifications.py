@@ -177,6 +177,8 @@ def _news(before: ClusterState, after: ClusterState, event: Event) -> Iterator[_
         yield _News(replace(notice, job=schedule.name, owner=schedule.owner), schedule.spec.notify, trouble)
     elif kind.startswith("results."):  # of uploaded weights, or of a job that the cluster has forgotten
         yield _News(replace(notice, job_id=event.job, owner=data["owner"]))
+    elif "person" in data:
+        yield _News(replace(notice, owner=data["person"]))
     else:
         yield _News(notice, data.get("destination"), trouble)
 

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.model_access import is_removed
+from gpulayer.core.cluster.person_access import end_suspension, has_room_for, with_holds
 from gpulayer.core.cluster.secrets import set_secret
 from gpulayer.model.access.people import (
     CLIENT_SECRET_NAME,
@@ -30,6 +31,7 @@ from gpulayer.model.access.people import (
     PersonRole,
     includes,
 )
+from gpulayer.model.access.standing import extension_hint, record_of, signed_in_person, standing_of
 from gpulayer.model.jobs.schedule import Schedule
 from gpulayer.model.state.cluster import ClusterState, Token
 from gpulayer.model.state.event import Event
@@ -72,8 +74,11 @@ def obstacle_to_sign_in(state: ClusterState, issuer: str, subject: str) -> Rejec
     if (name := name_of(state.removed_people, issuer, subject)) is not None:
         hint = f"an admin can undo that with gpulayer cluster restore-person {name}"
         return Rejected(code="permission_denied", message=f"{name} was removed from this cluster", hint=hint)
-    if _is_full(state) and name_of(state.people, issuer, subject) is None:
-        return _too_many()
+    if (name := name_of(state.people, issuer, subject)) is None:
+        return _too_many() if _is_full(state) else None
+    person = state.people[name]
+    if person.is_barred and (refusal := standing_of(state, name).refusal(name, state.time_utc)) is not None:
+        return Rejected(code=refusal.code, message=refusal.message, hint=refusal.hint)
     return None
 
 
@@ -86,7 +91,8 @@ def sign_in(state: ClusterState, command: cmd.SignIn) -> Applied:
     assert state.sign_in is not None
     name = name_of(state.people, command.issuer, command.subject) or _unused_name(state, command.stem)
     before = state.people.get(name)
-    person = Person(
+    person = replace(
+        before or Person(),
         issuer=command.issuer,
         subject=command.subject,
         email=command.email,
@@ -205,7 +211,10 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
     ended_tokens = len(state.tokens) - len(tokens)
     ended_schedules = len(state.schedules) - len(schedules)
     person = state.people.get(name)
-    if person is None and not ended_tokens and not ended_schedules:
+    closes_socket = command.is_complete and not record_of(state, name).removed_at_utc
+    if closes_socket and not has_room_for(state, name):
+        return Applied(state=state, result=_too_many())
+    if person is None and not ended_tokens and not ended_schedules and not closes_socket:
         problem = "was already removed" if name in state.removed_people else "has no sign-in, token, key or schedule"
         return rejected(state, "not_found", f"{name} {problem}", _LIST_HINT)
     removed = dict(state.removed_people)
@@ -213,6 +222,10 @@ def remove_person(state: ClusterState, command: cmd.RemovePerson) -> Applied:
         removed[name] = replace(person, role=None, keys_lapse_at_utc=state.time_utc)
     elif not _is_full(state):
         removed.setdefault(name, Person())
+    if command.is_complete:
+        # Whoever is admitted again starts without restrictions. Jobs that are held stay so until then.
+        unrestricted = replace(removed[name], is_suspended=False, end_date_utc=None, has_ended=False)
+        removed[name] = replace(unrestricted, removed_at_utc=state.time_utc)
     people = _without(state.people, name)
     changed = replace(state, tokens=tokens, schedules=schedules, people=people, removed_people=removed)
     what = f"removed, with {ended_tokens} of their tokens and keys, and {counted(ended_schedules, 'schedule')}"
@@ -230,13 +243,18 @@ def refusal_for_removed(state: ClusterState, owner: str) -> Applied | None:
 
 
 def restore_person(state: ClusterState, command: cmd.RestorePerson) -> Applied:
-    person = state.removed_people.get(command.name)
-    if person is None:
-        return rejected(state, "not_found", f"{command.name} is not a removed person", _LIST_HINT)
-    people = {**state.people, command.name: person} if person.subject else state.people
-    changed = replace(state, people=people, removed_people=_without(state.removed_people, command.name))
-    event = _event(state, "person.restored", command.name, "restored")
-    return Applied(state=changed, result=Accepted(name=command.name), events=(event,))
+    name = command.name
+    person = record_of(state, name)
+    if person.is_suspended and not standing_of(state, name).is_removed:
+        return end_suspension(state, name)
+    if name not in state.removed_people:
+        hint = f"their access has ended; {extension_hint(name)}" if person.has_ended else _LIST_HINT
+        return rejected(state, "not_found", f"{name} is neither suspended nor removed", hint)
+    person = replace(person, removed_at_utc=0.0, is_suspended=False)
+    people = {**state.people, name: person} if person.signs_in or person.is_restricted else state.people
+    changed = replace(state, people=people, removed_people=_without(state.removed_people, name))
+    event = _event(state, "person.restored", name, "restored")
+    return Applied(state=with_holds(changed, name), result=Accepted(name=name), events=(event,))
 
 
 def link_person(state: ClusterState, command: cmd.LinkPerson) -> Applied:
@@ -254,13 +272,25 @@ def link_person(state: ClusterState, command: cmd.LinkPerson) -> Applied:
     # The old name stays taken. If a removed person had the new one, they get the old one, and so stay removed.
     removed = {**_without(state.removed_people, owner), name: state.removed_people.get(owner, Person())}
     changed = replace(state, people=_without(state.people, name), removed_people=removed, tokens=tokens)
-    changed = _with_person(changed, owner, state.people[name])
+    person = _with_restrictions_of(record_of(state, owner), state.people[name])
+    changed = with_holds(_with_person(changed, owner, person), owner)
     event = _event(state, "person.linked", name, f"is now {owner}")
     return Applied(state=changed, result=Accepted(name=owner), events=(event,))
 
 
+def _with_restrictions_of(other: Person, person: Person) -> Person:
+    """A link lifts neither name's suspension or end date."""
+    end_dates = [each.end_date_utc for each in (person, other) if each.end_date_utc is not None]
+    return replace(
+        person,
+        is_suspended=person.is_suspended or other.is_suspended,
+        end_date_utc=min(end_dates, default=None),
+        has_ended=person.has_ended or other.has_ended,
+    )
+
+
 def _obstacle_to_link(state: ClusterState, name: str, owner: str) -> Rejected | None:
-    if name not in state.people:
+    if signed_in_person(state, name) is None:
         return Rejected(code="not_found", message=f"nobody has signed in as {name}", hint=_LIST_HINT)
     # After a change of provider, a person takes over their name from the earlier one.
     if owner in state.people and state.people[owner].issuer == state.people[name].issuer:

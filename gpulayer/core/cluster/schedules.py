@@ -9,6 +9,7 @@ from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of,
 from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.cluster.submission import admitted, submit_job
 from gpulayer.model.access.owners import share_names
+from gpulayer.model.access.standing import record_of
 from gpulayer.model.jobs.schedule import PER_OWNER_MAX, SCHEDULES_MAX, Schedule
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.event import Event
@@ -83,6 +84,12 @@ def run_schedule(state: ClusterState, command: cmd.RunSchedule) -> Applied:
         if found.is_paused or command.due_utc != found.next_utc:
             return rejected(state, "refused", f"that time of schedule {found.name} is not due")
         found = replace(found, next_utc=command.next_utc, served=command.served)
+    if record_of(state, found.owner).is_barred:
+        message = f"the access of {found.owner} was suspended or had ended"
+        if command.due_utc is None:
+            return rejected(state, "refused", message, f"see gpulayer cluster people {found.owner}")
+        # An admin has wanted this, so it needs no event, which would notify them at every due time.
+        return _changed(state, replace(found, problem=message))
     if found.last_job is not None and (last := state.jobs.get(found.last_job)) is not None and last.is_live:
         message = f"the previous run of {found.name}, {last.id}, has not ended"
         run = rejected(state, "refused", message, f"wait for it, or run gpulayer job cancel {last.id}")

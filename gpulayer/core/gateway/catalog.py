@@ -16,6 +16,9 @@ from gpulayer.core.serving.engines import BUILT_IN
 from gpulayer.core.views.gossiped_jobs import KnownJob, KnownReplica, known_jobs
 from gpulayer.model.access.closed_services import is_closed
 from gpulayer.model.access.keys import KeyRules, UseLimits
+from gpulayer.model.access.logins import follows, logins_by_name
+from gpulayer.model.access.people import Person
+from gpulayer.model.access.standing import record_of, signed_in_person
 from gpulayer.model.access.token_counts import HOUR_SECONDS
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.jobs.replica import Endpoint
@@ -27,6 +30,7 @@ from gpulayer.model.serving.gateway import (
     AWAITED_MAX,
     TEXT_BYTES_MAX,
     Catalog,
+    EndCause,
     ExposedService,
     GatewayKey,
     Route,
@@ -43,6 +47,8 @@ _NO_RULES = KeyRules()
 # A worker of an earlier release can outlive its daemon's upgrade, and ignores a key's scope. No job can have this name,
 # so the key opens nothing there.
 _NO_SERVICE = "(scoped)"
+# A suspended key is sent as an expired one. That adds no check to a request, and such a worker refuses it too.
+_LONG_AGO_UTC = 1.0
 
 
 def catalog_of(state: ClusterState) -> Catalog:
@@ -73,13 +79,30 @@ def keys_of(state: ClusterState) -> tuple[GatewayKey, ...]:
     """Return the gateway keys. They depend only on the state's tokens, policy, people and `calling_owners`."""
     tokens = sorted((token for token in state.tokens.values() if token.role == "invoke"), key=lambda token: token.id)
     limits_of = cache(state.policy.use_limits)
-    keys = [_key(state, token, limits_of((token.rules or _NO_RULES).owner)) for token in tokens]
-    return (*keys, *(_template_for_jobs(state, owner) for owner in calling_owners(state)))
+    logins = logins_by_name(state)
+    keys = [
+        _key(state, token, limits_of((token.rules or _NO_RULES).owner), logins.get(token.holder, []))
+        for token in tokens
+    ]
+    templates = [_template_for_jobs(state, owner) for owner in calling_owners(state)]
+    return tuple(_within_access_of(record_of(state, key.rules.owner), key) for key in (*keys, *templates))
+
+
+def _within_access_of(owner: Person, key: GatewayKey) -> GatewayKey:
+    if owner.is_suspended:
+        return _ended(key, _LONG_AGO_UTC, "owner")
+    if owner.end_date_utc is not None and owner.end_date_utc < (key.expires_at_utc or math.inf):
+        return _ended(key, owner.end_date_utc, "access")
+    return key
+
+
+def _ended(key: GatewayKey, at_utc: float, cause: EndCause) -> GatewayKey:
+    return replace(key, expires_at_utc=at_utc, cause=cause, lapses=False)
 
 
 def _template_for_jobs(state: ClusterState, owner: str) -> GatewayKey:
     """Return what the keys of an owner's jobs have in common (job_keys.py). No secret has its digest."""
-    person = state.people.get(owner)
+    person = signed_in_person(state, owner)
     return GatewayKey(
         digest="",
         service=_NO_SERVICE,
@@ -99,10 +122,10 @@ def in_shards(keys: Iterable[GatewayKey]) -> dict[int, tuple[GatewayKey, ...]]:
     return {shard: tuple(shards[shard]) for shard in sorted(shards)}
 
 
-def _key(state: ClusterState, token: Token, owner_limits: UseLimits) -> GatewayKey:
+def _key(state: ClusterState, token: Token, owner_limits: UseLimits, logins: Iterable[Token]) -> GatewayKey:
     rules = token.rules or _NO_RULES
     expires_at_utc = key_expiry(state, token)
-    return GatewayKey(
+    key = GatewayKey(
         digest=token.digest,
         service=_NO_SERVICE if rules.scope else token.job,
         id=token.id,
@@ -113,11 +136,16 @@ def _key(state: ClusterState, token: Token, owner_limits: UseLimits) -> GatewayK
         stays_inside=state.policy.stays_inside(rules.owner),
         lapses=expires_at_utc != token.expires_at_utc,
     )
+    if token.suspended_by:
+        return _ended(key, _LONG_AGO_UTC, "key")
+    if not key.lapses and any(follows(token, login) for login in logins):
+        return replace(key, cause="access")
+    return key
 
 
 def key_expiry(state: ClusterState, token: Token) -> float | None:
     """Return when a key stops working: at its own expiry, or when its owner has not signed in for too long."""
-    person = None if token.rules is None else state.people.get(token.rules.owner)
+    person = None if token.rules is None else signed_in_person(state, token.rules.owner)
     if person is None:
         return token.expires_at_utc
     return min(person.keys_lapse_at_utc, token.expires_at_utc or math.inf)

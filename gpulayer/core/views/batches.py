@@ -94,6 +94,9 @@ def reason_of_stranded(job: Job, replica: Replica, nodes: Mapping[NodeId, Node])
 
 def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
     """Return why an unplaced replica is not in the queue, if it waits for something other than resources."""
+    if job.is_held_for_owner:
+        hint = f"an admin sees why with `gpulayer cluster people {job.owner}`"
+        return Reason(code="held", text=f"held while {job.owner} has no access", hint=hint)
     if job.is_on_hold:
         return Reason(code="held", text="held by a user", hint="`gpulayer job release JOB` returns it to the queue")
     if job.begin_utc:

@@ -77,6 +77,7 @@ class Limits(Struct, frozen=True, kw_only=True):
         )
 
 
+Suspender: TypeAlias = Literal["owner", "admin"]
 KeyScope: TypeAlias = Literal["own_models", "shared_models"]
 # No owner has this name.
 FIRST_OWNER = "?"

@@ -1,6 +1,6 @@
-"""The people who sign in through an OpenID Connect provider, and the settings that admit them.
+"""The record of a person, and the settings that admit people through an OpenID Connect provider.
 
-See docs/operate/sign-in.md.
+See docs/operate/users.md and docs/operate/sign-in.md.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ KEY_SECONDS = 30 * 86400.0
 
 
 class Person(Struct, frozen=True, kw_only=True):
-    """The issuer and the subject identify a person. Their name in the cluster is their key in the state."""
+    """What the cluster records about a name, which is the record's key in the state.
+
+    The first six fields are set only for a person who signs in, whom the issuer and the subject identify.
+    """
 
     issuer: str = ""
     subject: str = ""
@@ -41,6 +44,27 @@ class Person(Struct, frozen=True, kw_only=True):
     signed_in_at_utc: float = 0.0
     keys_lapse_at_utc: float = 0.0
     """From then on their gateway keys are refused, until they sign in again."""
+    is_suspended: bool = False
+    end_date_utc: float | None = None
+    has_ended: bool = False
+    """The leader has seen the end date pass."""
+    announced_end_utc: float = 0.0
+    """The latest end date or expiry of a login about which the admins were told."""
+    removed_at_utc: float = 0.0
+    """It is 0 after a removal by a release before 0.7.0, which has left the local socket open to them."""
+
+    @property
+    def signs_in(self) -> bool:
+        return bool(self.subject)
+
+    @property
+    def is_restricted(self) -> bool:
+        return self.is_suspended or self.end_date_utc is not None or bool(self.removed_at_utc)
+
+    @property
+    def is_barred(self) -> bool:
+        """Whether their queued jobs and their schedules are held."""
+        return self.is_suspended or self.has_ended
 
 
 class Rule(Struct, frozen=True, kw_only=True):

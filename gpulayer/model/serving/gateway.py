@@ -18,6 +18,11 @@ from gpulayer.model.nodes.address import Address
 from gpulayer.model.serving.model_route import ModelRoute
 
 Policy: TypeAlias = Literal["least", "round-robin", "prefix", "session", "gpu"]
+EndCause: TypeAlias = Literal[
+    "key",  # the key is suspended
+    "owner",  # its owner is suspended
+    "access",  # its owner's end date, or the expiry of their login
+]
 
 HOLD_SECONDS = 600.0
 DRAIN_SECONDS = 300.0
@@ -119,6 +124,8 @@ class GatewayKey(Struct, frozen=True, kw_only=True):
     """None of its requests may go to a URL."""
     used_models: tuple[UsedModel, ...] = ()
     """Set for a job's key, which opens only these services (core/gateway/job_keys.py)."""
+    cause: EndCause | None = None
+    """What has set `expires_at_utc`, if an admin can undo it."""
 
     @property
     def flow(self) -> str:
@@ -139,6 +146,8 @@ class Catalog(Struct, frozen=True, kw_only=True):
     sign_in_url: str = ""
     """Where people sign in, if an admin has set the page's address."""
     is_gateway_only: bool = False
+    standings_version: int = 0
+    """It changes with any person's standing, and is 0 while nobody is restricted (api/http/standings.py)."""
 
     def target_names(self) -> dict[JobId, str]:
         """Return the name of each service and each URL, by the id under which its traffic is counted."""

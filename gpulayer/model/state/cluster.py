@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
 from gpulayer.model import ranges
-from gpulayer.model.access.keys import KeyRules
+from gpulayer.model.access.keys import KeyRules, Suspender
 from gpulayer.model.access.owners import token_owner
 from gpulayer.model.access.people import Person, SignInSettings
 from gpulayer.model.access.token_counts import TokenLedger
@@ -416,7 +416,9 @@ class Job(Struct, frozen=True, kw_only=True):
     dropped_update: Reason | None = None
     """Why its last pending revision was given up. The next revision clears it."""
     is_on_hold: bool = False
-    """A user has held it before it was placed. It stays out of the queue until its release."""
+    """Nothing more of it is placed until its release."""
+    is_held_for_owner: bool = False
+    """No user has asked for the hold. It lasts until the job's owner has access again."""
     missing_update: MissingUpdate | None = None
     weight_sources: tuple[WeightSource, ...] = ()
     """Those of its retained revisions, oldest first."""
@@ -731,6 +733,9 @@ class Token(Struct, frozen=True, kw_only=True):
     rules: KeyRules | None = None
     """For the invoke role, from 0.3.0 on."""
     is_from_sign_in: bool = False
+    asked_until_utc: float | None = None
+    """For a key that its login's expiry has cut short: the end that its creator asked for, if they named one."""
+    suspended_by: Suspender | None = None
 
     @property
     def owner(self) -> str:
@@ -801,7 +806,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By the name of the set, then by the object's place in its files, such as `services.web`."""
     ca_rotation: CaRotation | None = None
     people: Mapping[str, Person] = {}
-    """Those who have signed in through the identity provider, by owner name."""
+    """By owner name. A record does not mean that the person signs in (model/access/standing.py)."""
     removed_people: Mapping[str, Person] = {}
     """Those who may not sign in any more. Their names are never given to a new person.
 
@@ -813,6 +818,8 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """Once the numbers have wrapped around: the end of the unused ones that begin at `next_job_number`."""
     longest_jump_seconds: float = 0.0
     """The longest time between two entries, if over a day. The cluster was idle or off, or a clock was wrong."""
+    last_changes: Mapping[str, float] = {}
+    """When each person last changed something. It is not in `people`, from which the gateways' keys are derived."""
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

@@ -412,6 +412,19 @@ _ROWS: tuple[Feature, ...] = (
     Feature(level=6, name="holding a queued job", formats=("HoldJob", "Job.is_on_hold")),
     Feature(
         level=6,
+        name="managing people's access",
+        formats=(
+            *("SuspendPerson", "SetEndDate", "ExtendPerson", "NoteEndDate", "AnnounceEnd", "RemovePerson.is_complete"),
+            *("Person.is_suspended", "Person.end_date_utc", "Person.has_ended", "Person.announced_end_utc"),
+            *("Person.removed_at_utc", "Job.is_held_for_owner", "ClusterState.last_changes"),
+            *("Token.asked_until_utc", "CreateToken.asked_until_utc", "Catalog.standings_version"),
+        ),
+    ),
+    Feature(level=6, name="suspending a key", formats=("SuspendKey", "Token.suspended_by")),
+    # Not gated: an older gateway only gives a less helpful error.
+    Feature(level=0, name="naming why a key has ended", formats=("GatewayKey.cause",)),
+    Feature(
+        level=6,
         name="a record of where weights have come from",
         formats=(
             *("Job.weight_sources", "SettleWeights.sources", "Job.got_revisions", "Job.missing_update"),

@@ -34,6 +34,7 @@ LATER_TROUBLE = (
     "job.stalled",
     "node.disk_low",
     "node.cannot_free_space",
+    "person.ending",
 )
 KINDS = (*TROUBLE, "job.succeeded", "job.cancelled", *LATER_TROUBLE, "results.expired", "job.interrupted")
 TEST = "notification.test"

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from gpulayer.core.cluster.model_access import calling_owners
 from gpulayer.core.gateway.catalog import in_shards, keys_of, model_routes_of, services_of, sign_in_url_of
 from gpulayer.core.orders.messages import OrderStamp
+from gpulayer.model.access.standing import Standing, restricted_standings
 from gpulayer.model.ids import NodeId
 from gpulayer.model.serving.gateway import Catalog, GatewayKey
 from gpulayer.model.state.cluster import ClusterState
@@ -33,6 +34,8 @@ class CatalogPublisher:
         self._keys: tuple[GatewayKey, ...] = ()
         self._sources: tuple[object, ...] = ()
         """The parts of the state that the keys were derived from."""
+        self._standings: dict[str, Standing] = {}
+        self._standings_version = 0
 
     def advanced(self, state: ClusterState) -> None:
         if state.feature_level < _LEVEL:
@@ -44,6 +47,7 @@ class CatalogPublisher:
             routes=model_routes_of(state),
             sign_in_url=sign_in_url_of(state),
             is_gateway_only=state.policy.is_gateway_only,
+            standings_version=self._standings_version,
         )
         before = self._given
         given = CatalogGiven(stamp=OrderStamp.of(state), catalog=catalog, key_shards=tuple(self._shards))
@@ -60,15 +64,23 @@ class CatalogPublisher:
 
     def _update_keys(self, state: ClusterState) -> list[int]:
         """Derive the keys unless their sources are unchanged, and return the shards that have changed."""
-        sources = (state.tokens, state.policy, state.people, state.feature_level, calling_owners(state))
+        people = (state.people, state.removed_people)
+        sources = (state.tokens, state.policy, people, state.feature_level, calling_owners(state))
         if sources == self._sources:  # quick, because a tuple first compares its items by identity
             return []
         self._sources, before = sources, self._shards
+        self._update_standings(state)
         if state.feature_level < _SHARDS_LEVEL:
             self._keys = keys_of(state)
             return []
         self._keys, self._shards = (), in_shards(keys_of(state))
         return [shard for shard, keys in self._shards.items() if keys != before.get(shard)]
+
+    def _update_standings(self, state: ClusterState) -> None:
+        standings = restricted_standings(state)
+        if standings != self._standings:
+            self._standings = standings
+            self._standings_version = state.index if standings else 0
 
     def _frames(self, given: CatalogGiven, shards: Iterable[int]) -> list[PeerFrame]:
         return [*(KeysGiven(stamp=given.stamp, shard=shard, keys=self._shards[shard]) for shard in shards), given]

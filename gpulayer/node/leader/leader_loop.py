@@ -22,6 +22,7 @@ from gpulayer.core.cluster.credentials import KEY_BYTES
 from gpulayer.core.cluster.key_rotation import next_step
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
+from gpulayer.core.leader.access_ends import AccessEnds
 from gpulayer.core.leader.autoscaler import Autoscaler, AutoscalerEvent
 from gpulayer.core.leader.core import ClosedNodesChanged, Leader, LeaderEvent, ProposalFailed, Propose, StateAdvanced
 from gpulayer.core.leader.crash_loops import CrashLoops
@@ -411,9 +412,12 @@ class LeaderLoop:
 
     async def _keep_timetable(self) -> None:
         timetable = Timetable(_first_after, lambda: ids.job_id(secrets.token_bytes(8)))
+        access_ends = AccessEnds()
         while True:
             await next_tick(TIMETABLE_POLL_SECONDS)
-            commands = timetable.due(self.raft.state.value, self.raft.callbacks.now_utc())
+            state = self.raft.state.value
+            now_utc = self.raft.callbacks.now_utc()
+            commands: list[Command] = [*access_ends.due(state, now_utc), *timetable.due(state, now_utc)]
             for proposal in [self.raft.propose_nowait(command) for command in commands]:
                 with suppress(GpulayerError):  # the next round decides again
                     await proposal.wait()

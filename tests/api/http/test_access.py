@@ -7,6 +7,7 @@ from gpulayer.api.http.access import check_role, job_for_caller, may_hold_keys
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Operation
 from gpulayer.core.cluster.commands import CreateCluster
+from gpulayer.model.access.people import Person
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.state.cluster import ROLES
@@ -93,7 +94,8 @@ def test_the_number_of_a_task_does_not_become_its_whole_array(state):
 
 def test_a_reader_holds_keys_only_as_a_person(state):
     assert [role for role in ROLES if not may_hold_keys(state, CALLERS[role])] == ["read"]
-    assert may_hold_keys(replace(state, people={"ann": None}), CALLERS["read"])
+    assert may_hold_keys(replace(state, people={"ann": Person(subject="1")}), CALLERS["read"])
+    assert not may_hold_keys(replace(state, people={"ann": Person()}), CALLERS["read"])
 
 
 def test_only_users_and_consumers_are_limited_to_their_own():

@@ -72,7 +72,7 @@ def test_the_submit_and_the_gateway_agree_on_who_may_call(access, owner, by_admi
     world.run(60)
     used = UsedModel(name="judge", job="j-judge", revision=1)
     spec = replace(job(), used_models=(used,), may_use_unshared=by_admin)
-    state = replace(world.state, people={owner: Person(role=role, keys_lapse_at_utc=7.0)})
+    state = replace(world.state, people={owner: Person(subject="1", role=role, keys_lapse_at_utc=7.0)})
     order = Order(assignment=None, spec=spec, job_name="eval", owner=owner)
     (key,) = keys_of_jobs(b"seed", {"j-eval": order}, keys_of(state))
     judge, other = services_of(state)

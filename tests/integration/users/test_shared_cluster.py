@@ -8,6 +8,7 @@ import subprocess
 import time
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -27,8 +28,8 @@ GPUS = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "8GiB"\ncount 
 def site():
     with open_directory() as home:
         accounts = Accounts(home / "accounts")
-        ids = {name: accounts.add(name) for name in ("alice", "bob", "mallory")}
-        group = accounts.add_group("team", "alice", "bob")
+        ids = {name: accounts.add(name) for name in ("alice", "bob", "carol", "mallory")}
+        group = accounts.add_group("team", "alice", "bob", "carol")
         hosts = Hosts(home, 3, config=GPUS)
         for node in hosts.all:
             node.command = [*accounts.command()]
@@ -72,6 +73,30 @@ def test_a_member_of_the_group_is_a_user_at_the_socket(site):
     assert at_socket(site, "mallory", "/v1/whoami", is_member=False)[0] == 0
     # As in a session that began before the account was removed from the group.
     assert at_socket(site, "mallory", "/v1/whoami")[0] == 403
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("state", ["removed", "suspended", "ended"])
+def test_a_member_of_the_group_gets_in_only_while_she_is_active(site, state):
+    admin = site.leader.client()
+    close, reopen = {
+        "removed": (("remove-person", "carol"), ("restore-person", "carol")),
+        "suspended": (("suspend-person", "carol"), ("restore-person", "carol")),
+        "ended": (("end-date", "carol", "+1s"), ("extend-person", "carol", "--for", "30d")),
+    }[state]
+    assert at_socket(site, "carol", "/v1/whoami")[0] == 200
+    with ThreadPoolExecutor() as threads:
+        stream = threads.submit(at_socket, site, "carol", "/v1/events?follow=1")
+        assert (done := site.leader.cli("cluster", *close)).returncode == 0, done.stderr
+        stream.result()  # it ends
+
+    assert at_socket(site, "carol", "/v1/jobs", {"command": ["true"], "gpus": 1})[0] == 403
+    wait_for(lambda: at_socket(site, "carol", "/v1/whoami")[0] == 403)
+    assert at_socket(site, "bob", "/v1/whoami")[0] == 200
+    assert {each["name"]: each["state"] for each in admin.everyone()}["carol"] == state
+    assert site.leader.cli("cluster", *reopen).returncode == 0
+    assert at_socket(site, "carol", "/v1/whoami")[0] == 200
+    assert admin.person("carol")["ways_in"] == ["account"]
 
 
 @pytest.mark.root

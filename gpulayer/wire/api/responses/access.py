@@ -19,6 +19,9 @@ class ListedToken(TypedDict):
     uses_left: Annotated[Count | None, doc("For a join token.")]
     expires_at_utc: Utc | None
     lapses_at_utc: Annotated[Utc | None, doc("When a key is suspended, unless its owner signs in before.")]
+    suspended_by: NotRequired[Annotated[Literal["owner", "admin"] | None, doc("Null unless it is a suspended key.")]]
+    is_owner_barred: NotRequired[Annotated[bool, doc("Its holder is suspended, or past their end date.")]]
+    last_used_at_utc: NotRequired[Annotated[Utc | None, doc("When a gateway last accepted a key, if that is known.")]]
     node: Annotated[str | None, doc("The member that a join token readmits; null if it admits new hosts.")]
     limits: Annotated[LimitsJson | None, doc("Null unless it is a gateway key, like the next four.")]
     own_services_only: Annotated[bool | None, doc("Its user has created it, so it opens only theirs and shared ones.")]
@@ -64,7 +67,10 @@ class CallerJson(TypedDict):
     role: Role
     name: Annotated[str, doc("The owner of the caller's jobs and secrets.")]
     expires_at_utc: Utc | None
-    token: Annotated[str | None, doc("The token's id; null on the unix socket.")]
+    access_ends_at_utc: NotRequired[
+        Annotated[Utc | None, doc("The caller's end date or the expiry of their login, which an admin can extend.")]
+    ]
+    token: Annotated[str | None, doc("The token's id; null for an account at a unix socket.")]
     node: Annotated[str, doc("The responding node.")]
 
 

@@ -1,9 +1,9 @@
 """The responses about single sign-on and people."""
 
-from typing import Annotated, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 from gpulayer.model.access.people import PersonRole
-from gpulayer.wire.api.schema import Count, Utc, doc
+from gpulayer.wire.api.schema import Count, Share, Utc, doc
 
 
 class SignInOfferJson(TypedDict):
@@ -55,21 +55,67 @@ class PersonJson(TypedDict):
     keys: Count
 
 
+class LoginJson(TypedDict):
+    id: str
+    role: str
+    label: str
+    expires_at_utc: Utc | None
+    is_usual: Annotated[bool, doc("An extension covers it, unless the request names other logins.")]
+
+
 class ListedOwner(TypedDict):
     name: str
     email: str | None
-    role: Annotated[PersonRole | None, doc("The highest that their sign-in or one of their tokens gives.")]
+    role: Annotated[PersonRole | None, doc("The highest that one of their credentials gives.")]
     removed: bool
     keys: Count
     tokens_today: Count
     tokens_this_month: Count
     outside_tokens_this_month: Annotated[Count, doc("The part that was used at URLs outside the cluster.")]
+    state: Annotated[
+        Literal["active", "suspended", "ended", "removed", "expired"],
+        doc("`ended`: their end date has passed. `expired`: their logins have, and they have no other way in."),
+    ]
+    ways_in: list[Literal["sign-in", "token", "account", "key"]]
+    logins: Annotated[list[LoginJson], doc("The API tokens that an admin has created for them.")]
+    end_date_utc: Utc | None
+    ends_at_utc: Annotated[Utc | None, doc("Their end date or the expiry of their login, whichever comes first.")]
+    ends_soon: Annotated[bool, doc("That is within a week.")]
+    keys_lapse_at_utc: Annotated[Utc | None, doc("Null unless they sign in.")]
+    last_active_at_utc: Annotated[Utc | None, doc("Their last sign-in, change through the API, or use of a key.")]
+    live_jobs: Count
+    max_gpus: Annotated[Share | None, doc("Their GPU quota.")]
+    can_be_locked_out: Annotated[bool, doc("False for root, the leader's account, and a token without a user.")]
+    notes: Annotated[list[str], doc("What an admin should know, such as a way in that cannot be closed.")]
+
+
+class BelongingsJson(TypedDict):
+    """Each list has at most 100 names."""
+
+    jobs: Annotated[list[str], doc("Their live jobs, without the shared services.")]
+    job_count: Count
+    held_jobs: Annotated[Count, doc("Those of which nothing more starts while they have no access.")]
+    shared_services: Annotated[list[str], doc("Their live services with --shared or --public.")]
+    ended_jobs: Annotated[list[str], doc("Their ended jobs that may have files.")]
+    ended_job_count: Count
+    schedules: list[str]
+    secrets: list[str]
+
+
+class PersonStatusJson(ListedOwner):
+    belongings: BelongingsJson
+
+
+class ExtendedPersonJson(PersonStatusJson):
+    extended_logins: list[str]
+    extended_keys: list[str]
+    is_end_date_moved: bool
 
 
 class PeopleJson(TypedDict):
     people: list[PersonJson]
     owners: NotRequired[
-        Annotated[list[ListedOwner], doc("Every name that has a sign-in, a token, a key, a limit or recent spending.")]
+        Annotated[list[ListedOwner], doc("Every name that has access, jobs, secrets, a limit or recent spending.")]
     ]
 
 
@@ -77,3 +123,6 @@ class RemovedPersonJson(TypedDict):
     name: str
     live_jobs: Annotated[Count, doc("Their jobs, which keep running.")]
     secrets: Annotated[Count, doc("Their secrets, which are kept.")]
+    cancelled_jobs: NotRequired[Count]
+    belongings: NotRequired[BelongingsJson]
+    notes: NotRequired[list[str]]

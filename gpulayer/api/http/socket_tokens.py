@@ -1,0 +1,45 @@
+"""Apply a token that comes with a request at a unix socket, where the caller's account would need none.
+
+`GPULAYER_TOKEN=READ_ONLY gpulayer job cancel train` must be refused on the daemon's host as it is anywhere else. But
+that variable may also be left over from another cluster, and must then lock nobody out of their own daemon.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+from starlette.datastructures import Headers
+
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.auth import TokenValidator, caller_of, digest_in
+from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.problems import NotAuthenticated
+from gpulayer.model.access.headers import REQUIRED, TOKEN_HEADER
+from gpulayer.model.errors import Unreachable
+
+
+def is_token_required(headers: Headers) -> bool:
+    return headers.get(TOKEN_HEADER) == REQUIRED
+
+
+async def token_or_account(node: NodeFacade, tokens: TokenValidator, headers: Headers, account: Caller) -> Caller:
+    if is_token_required(headers):
+        return await tokens.validate(digest_in(headers))
+    if "authorization" not in headers:
+        return account
+    try:
+        caller = await _validated(node, tokens, digest_in(headers))
+    except NotAuthenticated:
+        return replace(account, has_ignored_token=True)
+    is_gateway_key = caller.role == "invoke"
+    return replace(account, has_ignored_token=True) if is_gateway_key else caller
+
+
+async def _validated(node: NodeFacade, tokens: TokenValidator, digest: str) -> Caller:
+    try:
+        return await tokens.validate(digest)
+    except Unreachable as error:
+        if node.cluster.has_log:
+            caller_of(digest, node)  # raises for a token that is not this cluster's
+        # The token may be valid, and then it must not get the account's rights.
+        error.hint = "to use the rights of your account, unset GPULAYER_TOKEN"
+        raise

@@ -1,0 +1,140 @@
+"""Print people, their belongings, and the results of changes to their access."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from gpulayer.cli.render import Row, ago, note, print_line, print_table, utc
+from gpulayer.model.units import counted
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.people import (
+        BelongingsJson,
+        ExtendedPersonJson,
+        PeopleJson,
+        PersonStatusJson,
+        RemovedPersonJson,
+    )
+
+_NAMES_SHOWN_MAX = 8
+_HEADERS = ("NAME", "EMAIL", "ROLE", "STATE", "ENDS", "LAST ACTIVE", "JOBS", "KEYS", "KEYS LAPSE")
+
+
+def print_people(found: PeopleJson) -> None:
+    # A leader of an earlier release has fewer keys in `owners`, or only `people`.
+    people: dict[str, dict[str, Any]] = {}
+    for each in (*found["people"], *found.get("owners", ())):
+        people.setdefault(each["name"], {}).update(each)
+    rows = [_row(people[name]) for name in sorted(people)]
+    print_table(_HEADERS, rows, names=("NAME", "EMAIL"), is_whole_elsewhere=True)
+    if ending := [name for name, person in people.items() if person.get("ends_soon")]:
+        note(f"note: access ends within a week: {_some(ending)}; see gpulayer cluster extend-person")
+    for person in people.values():
+        note_all(person.get("notes", ()))
+
+
+def _row(person: Mapping[str, Any]) -> Row:
+    active_utc = person.get("last_active_at_utc") or person.get("signed_in_at_utc")
+    lapse_utc = person.get("keys_lapse_at_utc") if person["keys"] else None
+    return Row(
+        (
+            person["name"],
+            person["email"] or "-",
+            person["role"] or "none",
+            person.get("state", "removed" if person["removed"] else "active"),
+            _day(person.get("ends_at_utc")),
+            ago(active_utc) if active_utc else "-",
+            str(person.get("live_jobs", "-")),
+            str(person["keys"]),
+            "lapsed" if lapse_utc and lapse_utc <= time.time() else _day(lapse_utc),
+        )
+    )
+
+
+def _day(at_utc: float | None) -> str:
+    return "-" if at_utc is None else time.strftime("%Y-%m-%d", time.localtime(at_utc))
+
+
+def print_person(person: PersonStatusJson) -> None:
+    print_line(f"{person['name']}: {person['state']}, with the role {person['role'] or 'none'}")
+    print_line(f"credentials: {', '.join(person['ways_in']) or 'none'}")
+    if person["end_date_utc"] is not None:
+        print_line(f"end date: {utc(person['end_date_utc'])}")
+    if person["last_active_at_utc"] is not None:
+        print_line(f"last active: {ago(person['last_active_at_utc'])}")
+    for login in person["logins"]:
+        until = "it is revoked" if login["expires_at_utc"] is None else utc(login["expires_at_utc"])
+        print_line(f"login {login['id']}: role {login['role']}, until {until}")
+    for line in belonging_lines(person["name"], person["belongings"], is_removed=person["removed"]):
+        print_line(line)
+    note_all(person["notes"])
+
+
+def belonging_lines(name: str, has: BelongingsJson, *, is_removed: bool) -> Iterator[str]:
+    """Yield what a person still has. After a removal, each kind is followed by the command that deals with it."""
+    jobs = _some(has["jobs"], has["job_count"])
+    if has["held_jobs"]:
+        jobs += f" ({has['held_jobs']} held: what runs goes on, and nothing more starts)"
+    shared = has["shared_services"]
+    kinds = (
+        ("shared services", _some(shared), f"hand one over with: gpulayer job give {_only(shared)} OWNER"),
+        ("live jobs", jobs, f"cancel them with: gpulayer cluster remove-person {name} --cancel-jobs"),
+        (
+            "files of ended jobs",
+            _some(has["ended_jobs"], has["ended_job_count"]),
+            f"delete them with: gpulayer job prune --free --owner {name}",
+        ),
+        (
+            "secrets",
+            _some(has["secrets"]),
+            f"delete one with: gpulayer secret remove --owner {name} {_only(has['secrets'])}",
+        ),
+        ("schedules", _some(has["schedules"]), "see gpulayer schedule list"),
+    )
+    for label, names, remedy in kinds:
+        if names:
+            yield f"{label}: {names}"
+            if is_removed:
+                yield f"  {remedy}"
+
+
+def note_extension(person: ExtendedPersonJson) -> None:
+    for login in person["logins"]:
+        if login["id"] in person["extended_logins"]:
+            note(f"extended login {login['id']}, with the role {login['role']}, to {utc(login['expires_at_utc'] or 0)}")
+    if person["extended_keys"]:
+        note(f"extended {counted(len(person['extended_keys']), 'key')}")
+    if person["is_end_date_moved"]:
+        note(f"moved the end date to {utc(person['end_date_utc'] or 0)}")
+    if not (person["extended_logins"] or person["extended_keys"] or person["is_end_date_moved"]):
+        note(f"nothing has changed: the login of {person['name']} already lasts that long")
+    note_all(person["notes"])
+
+
+def note_removal(removed: RemovedPersonJson) -> None:
+    name = removed["name"]
+    note(f"removed {name}, with their tokens, keys and schedules")
+    if cancelled := removed.get("cancelled_jobs"):
+        note(f"cancelled {counted(cancelled, 'job')}")
+    if "belongings" in removed:
+        for line in belonging_lines(name, removed["belongings"], is_removed=True):
+            note(line)
+    elif removed["live_jobs"] or removed["secrets"]:  # from a leader of an earlier release
+        note(f"they still have {counted(removed['live_jobs'], 'live job')} and {counted(removed['secrets'], 'secret')}")
+    note_all(removed.get("notes", ()))
+
+
+def note_all(notes: Iterable[str]) -> None:
+    for text in notes:
+        note(f"note: {text}")
+
+
+def _some(names: list[str], count: int = 0) -> str:
+    more = (count or len(names)) - _NAMES_SHOWN_MAX
+    return ", ".join(names[:_NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def _only(names: list[str]) -> str:
+    return names[0] if len(names) == 1 else "NAME"

@@ -1,0 +1,10 @@
+"""The HTTP headers with which a client and a daemon talk about the caller's credential."""
+
+TOKEN_HEADER = "gpulayer-token"
+REQUIRED = "required"
+"""In a request at a unix socket: refuse an invalid token, instead of using the caller's account."""
+IGNORED = "ignored"
+"""In a response at a unix socket: the token was invalid, and the caller's account was used."""
+
+ACCESS_ENDS_HEADER = "gpulayer-access-ends"
+"""In a response during the last week of the caller's access: its end, in UTC seconds."""
