@@ -6,7 +6,7 @@ import { h, redraw } from "../dom.js";
 import { NONE, date, number, sentence } from "../format.js";
 import { nowUtc } from "../live.js";
 import { hasRole, session } from "../session.js";
-import { badge, card, errorBox, loaded, meter, pager, searchField, searchMatcher, table } from "../widgets.js";
+import { ago, badge, card, errorBox, loaded, meter, pager, searchField, searchMatcher, table } from "../widgets.js";
 import { allowanceCard, pollAllowance } from "./allowance.js";
 import { clientSettings } from "./client_settings.js";
 import { LIMITS, checkField, limitFields, namesIn, textField } from "./key_form.js";
@@ -113,6 +113,22 @@ const revoke = (key, done) => ({
   done,
 });
 
+function suspendOrRestore(key, done) {
+  const [label, verb] = key.suspended_by ? ["Restore", "restore"] : ["Suspend", "suspend"];
+  return {
+    label,
+    role: "admin",
+    isAllowed: isOwn(key) && key.suspended_by !== "admin",
+    title: `${label} ${key.label || key.id}?`,
+    text: key.suspended_by ? "The same key works again." : "Its requests are refused until you restore it.",
+    isDestructive: () => !key.suspended_by,
+    command: () => ["token", verb, key.id],
+    path: `/v1/tokens/${key.id}/${verb}`,
+    result: () => `${key.suspended_by ? "Restored" : "Suspended"} ${key.id}`,
+    done,
+  };
+}
+
 function limitsOf({ limits }) {
   const parts = [
     limits.requests_per_minute && `${number(limits.requests_per_minute)} requests/min`,
@@ -132,7 +148,9 @@ function spent({ limits, tokens_today: today, tokens_this_month: month }) {
     : `${number(month)} this month`;
 }
 
-function expiry({ expires_at_utc: expires, lapses_at_utc: lapses }) {
+function expiry({ expires_at_utc: expires, lapses_at_utc: lapses, suspended_by: by, is_owner_barred: isBarred }) {
+  if (by) return [badge("suspended", "warn"), h("div.hint", by === "admin" ? "by an admin" : "by its owner")];
+  if (isBarred) return [badge("suspended", "warn"), h("div.hint", "while its owner has no access")];
   const [expiresAt, lapsesAt] = [expires ?? Infinity, lapses ?? Infinity];
   if (expiresAt <= nowUtc()) return badge("expired", "warn");
   if (lapsesAt <= nowUtc()) return [badge("suspended", "warn"), h("div.hint", "until its owner signs in")];
@@ -146,12 +164,20 @@ function expiry({ expires_at_utc: expires, lapses_at_utc: lapses }) {
 const keysLapse = (owner, keys) =>
   owner.endsWith("@sso") || keys.some((key) => key.user === owner && key.lapses_at_utc != null);
 
+/** Say how long a key lasts if the form names no time. */
+function usualLifetime(lapses) {
+  if (lapses) return "until it lapses";
+  const { expires_at_utc: expires, access_ends_at_utc: ends } = session.caller;
+  return (expires || ends) && !hasRole("admin") ? "as long as your access" : "until revoked";
+}
+
 const COLUMNS = [
   ["Key", (key) => [h("b", key.label), " ", h("code.nowrap", key.id), " ", key.manages && badge("manages", "warn")]],
   ["Owner", (key) => key.user ?? NONE],
   ["Service", (key) => key.job ?? key.scope?.replace("_", " ") ?? (key.own_services_only ? "own and shared" : "all")],
   ["Limits", limitsOf],
   ["Tokens", spent],
+  ["Last used", (key) => ago(key.last_used_at_utc)],
   ["Expires", expiry],
 ];
 
@@ -162,7 +188,11 @@ export function keysTab(signal) {
   let changeCount = 0;
   const done = () => changeCount++;
   const form = createForm(done);
-  const actions = (key) => h("div.buttons", actionButton(edit(key, done)), actionButton(revoke(key, done)));
+  const actions = (key) =>
+    h(
+      "div.buttons",
+      [edit, suspendOrRestore, revoke].map((action) => actionButton(action(key, done))),
+    );
 
   function list(found) {
     const matches = searchMatcher();
@@ -229,7 +259,7 @@ function createForm(done) {
         textField(values, "days", "Valid for days", {
           type: "number",
           min: 1,
-          placeholder: lapses ? "until it lapses" : "until revoked",
+          placeholder: usualLifetime(lapses),
         }),
         hasRole("admin") && textField(values, "user", "Owner", { placeholder: "you" }),
       ),

@@ -134,7 +134,13 @@ function waysToSignIn() {
     ),
     h("label.check", h("input", { name: "remember", type: "checkbox" }), "Remember it in this browser"),
     h("button", { type: "submit", class: !issuer && "primary" }, issuer ? "Use this token" : "Sign in"),
-    !issuer && h("div.hint", "An admin issues one with ", h("code", "gpulayer token create --role read"), "."),
+    !issuer &&
+      h(
+        "div.hint",
+        "An admin issues one under People, or with ",
+        h("code", "gpulayer token create --role user --user NAME"),
+        ".",
+      ),
   ];
 }
 

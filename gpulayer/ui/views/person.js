@@ -1,0 +1,115 @@
+// One person: their access, their limits, and what they have in the cluster.
+
+import { actionButton } from "../actions.js";
+import { poll } from "../api.js";
+import { h } from "../dom.js";
+import { commandLine, date, gpuCount, number, sentence } from "../format.js";
+import { nowUtc } from "../live.js";
+import { session } from "../session.js";
+import { ago, badge, card, copyable, facts, loaded } from "../widgets.js";
+import { editBudgets, limitsSetFor } from "./budgets.js";
+import * as change from "./person_actions.js";
+
+const POLL_SECONDS = 15;
+const NOTICE_SECONDS = 7 * 86400;
+const TONES = { active: "good", suspended: "warn", ended: "warn", expired: "warn", removed: "bad" };
+
+/** A leader before 0.7.0 sends only `removed`. */
+export function stateBadge({ removed, state = removed ? "removed" : "active" }) {
+  return badge(state, TONES[state]);
+}
+
+/** Tell the caller during the last week of their own access. */
+export function accessNotice() {
+  const end = session.caller?.access_ends_at_utc;
+  if (!end || end > nowUtc() + NOTICE_SECONDS) return null;
+  return h("div.notice.warn", `Your access ends on ${date(end)}. Ask an admin to extend it.`);
+}
+
+/** Return the actions that the person's state allows. */
+export function actionsFor(person, policy, done) {
+  if (person.removed) return [change.restore(person, done)];
+  const maySuspend = person.can_be_locked_out && person.name !== session.caller.name;
+  const offered = [
+    change.hasEnd(person) && change.extend(person, done),
+    person.role !== "consumer" && change.setQuota(person, limitsSetFor(policy, person.name).max_gpus, done),
+    editBudgets(person.name, policy, done),
+    person.state === "suspended" ? change.restore(person, done) : maySuspend && change.suspend(person, done),
+    person.can_be_locked_out !== false && change.remove(person, done),
+  ];
+  return offered.filter(Boolean);
+}
+
+function accessCard(person) {
+  const loginText = ({ id, role, expires_at_utc: end }) =>
+    h("div", `${id} (${role}), until ${end ? date(end) : "revoked"}`);
+  return card(
+    "Access",
+    facts({
+      Role: person.role,
+      Email: person.email,
+      Credentials: person.ways_in.join(", ") || "none",
+      Logins: person.logins.length > 0 && person.logins.map(loginText),
+      Keys: number(person.keys),
+      "End date": person.end_date_utc ? date(person.end_date_utc) : "none",
+      "Last active": ago(person.last_active_at_utc),
+      "GPU quota": person.max_gpus === null ? "none" : gpuCount(person.max_gpus),
+    }),
+  );
+}
+
+function names(some, count = some.length) {
+  const more = count > some.length ? ` and ${number(count - some.length)} more` : "";
+  return some.join(", ") + more || "none";
+}
+
+export function belongingsCard(person, done) {
+  const { name, removed, belongings: has } = person;
+  const command = (...words) => copyable(commandLine(["gpulayer", ...words]));
+  const actions = [
+    ...has.shared_services.map((service) => change.giveService(service, done)),
+    ...(removed && has.job_count ? [change.cancelJobs(person, done)] : []),
+  ];
+  return card(
+    removed ? `What ${name} still has` : `What ${name} has`,
+    facts({
+      "Shared services": names(has.shared_services),
+      "Live jobs": names(has.jobs, has.job_count),
+      "Held jobs": has.held_jobs > 0 && number(has.held_jobs),
+      "Files of ended jobs": names(has.ended_jobs, has.ended_job_count),
+      Schedules: !removed && names(has.schedules),
+      Secrets: names(has.secrets),
+    }),
+    actions.length > 0 && h("div.buttons", actions.map(actionButton)),
+    removed &&
+      has.ended_job_count > 0 &&
+      h("div.field", "Delete the files", command("job", "prune", "--free", "--owner", name)),
+    removed &&
+      has.secrets.length > 0 &&
+      h("div.field", "Delete a secret", command("secret", "remove", "--owner", name, has.secrets[0])),
+  );
+}
+
+export function personView(name, signal) {
+  const person = poll(signal, change.personPath(name), POLL_SECONDS);
+  const policy = poll(signal, "/v1/policy", POLL_SECONDS);
+  let changeCount = 0;
+  const done = () => changeCount++;
+
+  function describe(found) {
+    const actions = policy.data ? actionsFor(found, policy.data, done) : [];
+    if (found.can_be_locked_out && !found.removed) actions.unshift(change.setEndDate(found, done));
+    return [
+      h("div.heading", h("h1", found.name), stateBadge(found), h("div.buttons", actions.map(actionButton))),
+      found.notes.map((text) => h("div.notice.warn", sentence(text))),
+      accessCard(found),
+      belongingsCard(found, done),
+    ];
+  }
+
+  return () => {
+    person.refreshOn(changeCount);
+    policy.refreshOn(changeCount);
+    return loaded(person, describe);
+  };
+}

@@ -1,0 +1,208 @@
+// The changes that an admin can make to a person's access. Each takes a row of /v1/people.
+
+import { h } from "../dom.js";
+import { counted, date } from "../format.js";
+import { nowUtc } from "../live.js";
+import { session } from "../session.js";
+import { checkField, textField } from "./key_form.js";
+
+const DAY_SECONDS = 86400;
+const USUAL_DAYS = "90";
+const DAYS = { type: "number", min: 1, max: 3650 };
+const GPUS = { type: "number", min: 0, step: "any" };
+const ROLES = {
+  user: "user: notebooks, jobs and models",
+  consumer: "consumer: only shared models",
+  admin: "admin: everything",
+};
+
+export const personPath = (name) => `/v1/people/${encodeURIComponent(name)}`;
+const withNotes = (text, { notes = [] }) => [text, ...notes].join(". Note: ");
+
+function roleField(values) {
+  const onchange = (event) => (values.role = event.target.value);
+  const options = Object.entries(ROLES).map(([value, text]) => h("option", { value }, text));
+  return h("label.field", "Role", h("select", { value: values.role, onchange }, options));
+}
+
+/** `show` gets the new token, which the cluster returns only once. */
+export function addPerson(people, show) {
+  const quotaOf = ({ role, gpus }) => (role === "consumer" ? "" : gpus);
+  const isTaken = (name) => people.some((each) => each.name === name.trim());
+  return {
+    label: "Add a person",
+    confirmation: "Add",
+    role: "admin",
+    title: "Add a person",
+    text: "You get a login to send them. If they have a Unix account on the nodes, use its name.",
+    form: {
+      values: () => ({ name: "", role: "user", days: USUAL_DAYS, gpus: "" }),
+      describe: (values) => [
+        textField(values, "name", "Name", { required: true, autofocus: true, autocapitalize: "none" }),
+        isTaken(values.name) && h("div.notice.warn", "This name is in use. The login opens its jobs and secrets."),
+        roleField(values),
+        h(
+          "div.fields",
+          textField(values, "days", "Valid for days", { ...DAYS, placeholder: "until revoked" }),
+          values.role !== "consumer" && textField(values, "gpus", "GPU quota", { ...GPUS, placeholder: "default" }),
+        ),
+      ],
+    },
+    command: (values) => [
+      ...["token", "create", "--role", values.role, "--user", values.name.trim() || "NAME"],
+      ...(values.days ? ["--for", `${values.days}d`] : []),
+      ...(quotaOf(values) ? ["--max-gpus", values.gpus] : []),
+    ],
+    path: "/v1/tokens",
+    body: (values) => ({
+      role: values.role,
+      user: values.name.trim(),
+      lasts_seconds: values.days ? values.days * DAY_SECONDS : undefined,
+      max_gpus: quotaOf(values) ? +values.gpus : undefined,
+    }),
+    result: (made) => `Added ${made.user}`,
+    done: show,
+  };
+}
+
+export const hasEnd = (person) => person.end_date_utc != null || person.logins?.some((each) => each.expires_at_utc);
+
+export function extend({ name, logins }, done) {
+  const offered = logins.filter((each) => each.expires_at_utc || each.is_usual);
+  const chosen = (values) => offered.filter((each) => values[each.id]).map((each) => each.id);
+  const isUsual = (values) => offered.every((each) => values[each.id] === each.is_usual);
+  const labelOf = ({ id, role, expires_at_utc: end }) => `Login ${id} (${role}), until ${end ? date(end) : "revoked"}`;
+  return {
+    label: "Extend",
+    role: "admin",
+    title: `Extend the access of ${name}`,
+    text: "This moves their end date, their login, and the keys that expire with it. Their tools need no change.",
+    form: {
+      values: () => ({ days: USUAL_DAYS, ...Object.fromEntries(offered.map((each) => [each.id, each.is_usual])) }),
+      describe: (values) => [
+        textField(values, "days", "Days from now", { ...DAYS, required: true, autofocus: true }),
+        offered.map((each) => checkField(values, each.id, labelOf(each))),
+      ],
+    },
+    command: (values) => [
+      ...["cluster", "extend-person", name, "--for", `${values.days || "N"}d`],
+      ...(isUsual(values) ? [] : chosen(values).flatMap((id) => ["--login", id])),
+    ],
+    path: `${personPath(name)}/extend`,
+    body: (values) => ({
+      until_utc: nowUtc() + values.days * DAY_SECONDS,
+      logins: isUsual(values) ? undefined : chosen(values),
+    }),
+    result: (made) => withNotes(extensionText(made), made),
+    done,
+  };
+}
+
+function extensionText({ name, extended_logins: logins, extended_keys: keys, is_end_date_moved: isMoved }) {
+  if (!isMoved && !logins.length && !keys.length) return `Nothing has changed for ${name}`;
+  return `Extended the access of ${name}, with ${counted(logins.length, "login")} and ${counted(keys.length, "key")}`;
+}
+
+/** Return the local day of a time as a date field wants it, which is also how Sweden writes it. */
+export const dayOf = (utc) => new Date(utc * 1000).toLocaleDateString("sv");
+
+export const setEndDate = ({ name, end_date_utc: end }, done) => ({
+  label: "End date",
+  confirmation: "Save",
+  role: "admin",
+  title: `End date of ${name}`,
+  text: "After this day they are treated as suspended. It extends no login. Leave it empty for no end date.",
+  form: {
+    values: () => ({ day: end ? dayOf(end) : "" }),
+    describe: (values) => textField(values, "day", "Last day", { type: "date", min: dayOf(nowUtc()) }),
+  },
+  command: ({ day }) => ["cluster", "end-date", name, day || "none"],
+  path: `${personPath(name)}/end-date`,
+  body: ({ day }) => ({ end_date_utc: day ? new Date(`${day}T23:59:59`) / 1000 : null }),
+  result: (made) => withNotes(`Changed the end date of ${name}`, made),
+  done,
+});
+
+export const setQuota = ({ name }, own, done) => ({
+  label: "Quota",
+  confirmation: "Save",
+  role: "admin",
+  title: `GPU quota of ${name}`,
+  text: "Further work waits, and nothing that runs is stopped. Leave it empty for the cluster's default.",
+  field: { ...GPUS, label: "GPUs at a time", value: typeof own === "number" ? String(own) : "" },
+  command: (value) => ["policy", "set", "--owner", name, "--max-gpus", value || "default"],
+  path: "/v1/policy",
+  body: (value) => ({ owner: name, limits: { max_gpus: value ? +value : null } }),
+  result: () => `Changed the quota of ${name}`,
+  done,
+});
+
+export const suspend = ({ name }, done) => ({
+  label: "Suspend",
+  role: "admin",
+  title: `Suspend ${name}?`,
+  text:
+    "They are locked out, and their queued jobs and schedules are held, until you restore them. " +
+    "Their running jobs go on, and their shared models keep answering.",
+  isDestructive: () => true,
+  command: () => ["cluster", "suspend-person", name],
+  path: `${personPath(name)}/suspend`,
+  result: (made) => withNotes(`Suspended ${name}`, made),
+  done,
+});
+
+export const restore = ({ name, removed }, done) => ({
+  label: "Restore",
+  role: "admin",
+  title: `Restore ${name}`,
+  text: removed
+    ? "They can sign in again. Their tokens, keys and schedules do not return."
+    : "Their login and their keys work again, and their held jobs return to the queue.",
+  command: () => ["cluster", "restore-person", name],
+  path: `${personPath(name)}/restore`,
+  result: () => `Restored ${name}`,
+  done,
+});
+
+export const remove = ({ name }, done) => ({
+  label: "Remove",
+  role: "admin",
+  title: name === session.caller.name ? "Remove yourself?" : `Remove ${name}?`,
+  text: "They are locked out, and their tokens, keys and schedules end permanently. Their jobs, files and secrets stay.",
+  isDestructive: () => true,
+  command: () => ["cluster", "remove-person", name],
+  method: "DELETE",
+  path: personPath(name),
+  result: (made) => withNotes(`Removed ${name}`, made),
+  done,
+});
+
+export const cancelJobs = ({ name, belongings }, done) => ({
+  label: "Cancel their jobs",
+  role: "admin",
+  title: `Cancel ${counted(belongings.job_count, "job")} of ${name}?`,
+  text: "Their shared and public services keep running. This cannot be undone.",
+  isDestructive: () => true,
+  command: () => ["cluster", "remove-person", name, "--cancel-jobs"],
+  method: "DELETE",
+  path: `${personPath(name)}?cancel_jobs=1`,
+  result: (made) => `Cancelled ${counted(made.cancelled_jobs, "job")}`,
+  done,
+});
+
+export const giveService = (service, done) => ({
+  label: `Give ${service} away`,
+  confirmation: "Give",
+  role: "admin",
+  title: `Give ${service} to another owner`,
+  text: "Its replicas are replaced one at a time. The same keys and routes work afterwards.",
+  form: {
+    values: () => ({ owner: session.caller.name }),
+    describe: (values) => textField(values, "owner", "New owner", { required: true, autofocus: true }),
+  },
+  command: ({ owner }) => ["job", "give", service, owner || "OWNER"],
+  path: `/v1/jobs/${service}/give`,
+  body: ({ owner }) => ({ owner: owner.trim() }),
+  result: () => `Handing ${service} over`,
+  done,
+});
