@@ -94,6 +94,7 @@ class Worker:
         self._job_port = JobPort(loop, partial(self.clients.accept, is_plain=True))
         self._job_keys: frozenset[str] = frozenset()
         self._updates = 0
+        self._catalog_stamp: tuple[int, ...] = ()
         self._access: tuple[tuple[GatewayKey, ...], set[tuple[JobId, bool, bool, bool]], object] = (), set(), ()
         """The keys, which services are public, private or shared, and the routes. These seldom change."""
         self._authorized_at_utc = time.time()
@@ -162,6 +163,7 @@ class Worker:
             # Clients have waited in the listen queue so far, instead of being told that their service is unknown.
             self._listeners.append(Listener(self.loop, self._http, self.clients.accept))
         self._updates += 1
+        self._catalog_stamp = routes.catalog_stamp
         if self._exit_at is None:
             self._job_port.move_to(routes.job_port)
         self._bind_relays()
@@ -197,6 +199,7 @@ class Worker:
                 unlisted=tuple(each for service in services for each in service.unlisted()),
                 requests=self.clients.recent.take(),
                 job_keys=self._job_keys if self._job_port.is_listening else None,
+                catalog_stamp=self._catalog_stamp,
             )
             self._daemon.send(status)
 

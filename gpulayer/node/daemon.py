@@ -320,6 +320,7 @@ class Daemon:
             events=self._events,
             usage=usage,
             catalog=self._catalogs.catalog,
+            gateway=self._gateway,
             ca_pem=lambda: self._certificates.ca_pem,
         )
 

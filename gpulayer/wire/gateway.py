@@ -91,6 +91,8 @@ class Routes(Struct, frozen=True, kw_only=True, tag=True):
     """What they may ask for."""
     job_port: int = 0
     """The port on loopback, without TLS, for this node's jobs with `--uses`. 0 while there are none."""
+    catalog_stamp: tuple[int, ...] = ()
+    """The log position of the catalog that these come from, as in OrderStamp."""
 
 
 class UseGiven(Struct, frozen=True, tag=True):
@@ -129,6 +131,8 @@ class WorkerStatus(Struct, frozen=True, kw_only=True, tag=True):
     """The newest requests that have ended since the previous status."""
     job_keys: frozenset[str] | None = None
     """The digests of the jobs' keys that it has. None unless it listens on `Routes.job_port`."""
+    catalog_stamp: tuple[int, ...] | None = None
+    """That of the Routes that it has applied last. None from a worker of release 0.6.0."""
 
 
 class Notice(Struct, frozen=True, kw_only=True, tag=True):

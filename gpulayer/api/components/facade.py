@@ -10,6 +10,7 @@ from typing import Protocol
 from gpulayer.api.components.changes import Changes
 from gpulayer.api.components.cluster import Cluster
 from gpulayer.api.components.disk import Disk
+from gpulayer.api.components.gateway import LocalGateway
 from gpulayer.api.components.lifecycle import Lifecycle
 from gpulayer.api.components.metrics import Metrics
 from gpulayer.api.components.peers import Peers
@@ -82,5 +83,6 @@ class NodeFacade:
     usage: UsageLedger
     catalog: Watch[Catalog]
     """The exposed services and gateway keys, as last received from a leader."""
+    gateway: LocalGateway | None = None
     ca_pem: Callable[[], str]
     """Returns the cluster's CA certificate; empty if it has none yet."""

@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterable
 
 from gpulayer.core.cluster.model_access import calling_owners
 from gpulayer.core.gateway.catalog import in_shards, keys_of, model_routes_of, services_of, sign_in_url_of
-from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.access.standing import Standing, restricted_standings
+from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp
 from gpulayer.model.ids import NodeId
 from gpulayer.model.serving.gateway import Catalog, GatewayKey
 from gpulayer.model.state.cluster import ClusterState
 from gpulayer.model.state.features import level_of
+from gpulayer.runtime.watch import Watch
 from gpulayer.wire.peer.messages import CatalogGiven, KeysGiven, PeerFrame
 
 _LEVEL = level_of("CatalogGiven")
@@ -36,8 +37,15 @@ class CatalogPublisher:
         """The parts of the state that the keys were derived from."""
         self._standings: dict[str, Standing] = {}
         self._standings_version = 0
+        self._index = Watch(0)
+
+    async def stamp_at(self, index: int) -> OrderStamp:
+        """Wait for the state at a log index, and return the stamp of its catalog, which may have been sent earlier."""
+        await self._index.wait_for(lambda seen: seen >= index)
+        return BEFORE_ALL if self._given is None else self._given.stamp
 
     def advanced(self, state: ClusterState) -> None:
+        self._index.set(state.index)
         if state.feature_level < _LEVEL:
             return
         changed = self._update_keys(state)

@@ -27,6 +27,8 @@ class CatalogStore:
         self._path = data_dir / FILE_NAME
         # The stamp is not stored: a damaged one could shut out every later catalog.
         self._stamp = BEFORE_ALL
+        self.catalog_stamp = BEFORE_ALL
+        """That of `catalog`. Shards with a later one may have arrived already."""
         self._loaded = Catalog()
         self.is_known = False
         try:
@@ -57,6 +59,7 @@ class CatalogStore:
             self._shards = {shard: self._shards.get(shard, ()) for shard in given.key_shards}
             catalog = replace(catalog, keys=tuple(key for keys in self._shards.values() for key in keys))
         self.is_known = True
+        self.catalog_stamp = given.stamp
         if catalog != self.catalog.value:
             self.catalog.set(catalog)
 

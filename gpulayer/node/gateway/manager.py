@@ -26,6 +26,7 @@ from gpulayer.core.gateway.job_keys import calling_jobs, digest_of, keys_of_jobs
 from gpulayer.core.gateway.recent_requests import worth_logging
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.core.gateway.tunnels import members_of, own_runs
+from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.gateway.listeners import listen
 from gpulayer.model.access.keys import UseUpdate
 from gpulayer.model.access.trust import KeyRing
@@ -165,6 +166,7 @@ class Gateway:
                 url_keys=self._url_keys_of(catalog),
                 outbound=self._outbound,
                 sign_in_url=catalog.sign_in_url or self._own_page_url(),
+                catalog_stamp=msgspec.structs.astuple(self._store.catalog_stamp),
             )
             if catalog.services:
                 routes = self._with_replicas(routes, catalog)
@@ -174,6 +176,19 @@ class Gateway:
             await trio.sleep(min(POLL_SECONDS, (perf_counter() - began) * PAUSE_FACTOR))
             with trio.move_on_after(POLL_SECONDS):
                 await self._changes.wait(seen)
+
+    async def published_stamp(self, index: int) -> OrderStamp | None:
+        loop = self._context.leader_loop
+        return None if loop is None else await loop.catalog.stamp_at(index)
+
+    async def wait_for_catalog(self, stamp: OrderStamp) -> None:
+        wanted = msgspec.structs.astuple(stamp)
+        await self._changes.wait_until(lambda: self._store.catalog_stamp >= stamp)
+        # A worker that is still starting accepts no client before it has the routes.
+        await self._routes.wait_for(lambda routes: routes is None or routes.catalog_stamp >= wanted)
+        await self._workers_changed.wait_for(
+            lambda _: all(each.catalog_stamp is None or each.catalog_stamp >= wanted for each in self._serving())
+        )
 
     def _own_page_url(self) -> str:
         facts = self._context.record(self._context.own).facts

@@ -181,7 +181,7 @@ class LeaderLoop:
         self._given = AssignmentPublisher(
             send=callbacks.send, propose=raft.propose_nowait, state=lambda: raft.state.value
         )
-        self._catalog = CatalogPublisher(raft.own, send=callbacks.send, broadcast=callbacks.broadcast)
+        self.catalog = CatalogPublisher(raft.own, send=callbacks.send, broadcast=callbacks.broadcast)
         self._url_keys = UrlKeySealer()
         self.members = VoterManager(
             raft,
@@ -281,7 +281,7 @@ class LeaderLoop:
             log.debug("orders.not_given", node=node, reason=error.message)  # the node retries
         else:
             self._given.from_node(node, asked)
-            self._catalog.send_to(node)
+            self.catalog.send_to(node)
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -348,7 +348,7 @@ class LeaderLoop:
             self._losses_inbox.put_nowait(StateAdvanced(state=state))
             self._autoscaler_inbox.put_nowait(StateAdvanced(state=state))
             self._given.advanced(state)
-            self._catalog.advanced(self._url_keys.with_keys(state))
+            self.catalog.advanced(self._url_keys.with_keys(state))
             if ring_is_new:
                 self._callbacks.broadcast(KeyRingGiven(ring=state.key_ring))
 
