@@ -17,6 +17,7 @@ from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.local_callers import admin_name
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
+from gpulayer.api.routes.gateway_sync import wait_for_gateways
 from gpulayer.api.routes.quotas import Gpus, quota_of
 from gpulayer.core.cluster.commands import CreateToken, RevokeToken, SetLimits, SuspendKey
 from gpulayer.core.cluster.keys import opens_any_owner
@@ -238,8 +239,9 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
         max_gpus_milli=None if body.max_gpus is None else round(body.max_gpus * MILLI),
     )
     await node.cluster.propose(command)
+    gateway_notes = await wait_for_gateways(request) if is_key else []
     reach = reach_of(node.cluster.state, body.job or "", rules or KeyRules()) if is_key else None
-    notes = _role_notes(node, role) if reach is None else list(reach.notes)
+    notes = _role_notes(node, role) if reach is None else [*reach.notes, *gateway_notes]
     document: NewTokenJson = {
         "id": token_id,
         "role": role,

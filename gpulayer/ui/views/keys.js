@@ -21,11 +21,9 @@ export const mayCreateKeys = (allowance) =>
   hasRole("submit") || session.caller?.role === "consumer" || Boolean(allowance?.may_create_keys);
 const isOwn = (key) => key.user === session.caller?.name;
 
-/** Create a key that expires, and wait until the gateways have it. */
-async function temporaryKey(label, job, seconds) {
-  const key = await request("POST", "/v1/tokens", { body: { role: "invoke", label, job, lasts_seconds: seconds } });
-  await new Promise((resolve) => setTimeout(resolve, 500));
-  return key;
+/** Create a key that expires. */
+function temporaryKey(label, job, seconds) {
+  return request("POST", "/v1/tokens", { body: { role: "invoke", label, job, lasts_seconds: seconds } });
 }
 
 /** A button that opens a service in a new tab, signed in with a key that only this service accepts. */
