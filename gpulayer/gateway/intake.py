@@ -141,7 +141,9 @@ class Intake(Call):
             target = destination.target
         path = target.partition(b"?")[0]
         uses_tokens = has_models and is_charged(request.method, path)
-        client.clients.router.metering.check_any(self._grant.keys, client.loop.now, uses_tokens=uses_tokens)
+        client.clients.router.metering.check_any(
+            self._grant.keys, client.loop.now, is_model=has_models, uses_tokens=uses_tokens
+        )
 
     def _listed(self, reply: Reply) -> None:
         current: object = self._client.exchange

@@ -25,9 +25,9 @@ class Metering:
         self.limiter = Limiter(worker)
         self._models: dict[tuple[JobId, str], ModelMeter] = {}
 
-    def admit(self, key: GatewayKey, now: float, *, uses_tokens: bool) -> KeyMeters | None:
+    def admit(self, key: GatewayKey, now: float, *, is_model: bool, uses_tokens: bool) -> KeyMeters | None:
         """Count a request, and return its meters if any limit applies. Raises Refusal."""
-        meters = self.limiter.of_key.get(key.id)
+        meters = (self.limiter.of_key if is_model else self.limiter.of_key_for_apps).get(key.id)
         if meters is None or (exceeded := meters.admit(now, time.time(), uses_tokens=uses_tokens)) is None:
             return meters
         raise _refusal(key, meters, exceeded, now)
@@ -56,11 +56,11 @@ class Metering:
         )
         return Refusal(429, "insufficient_quota", text, hint, exceeded.retry_seconds, b"X-Should-Retry: false\r\n")
 
-    def check_any(self, keys: Sequence[GatewayKey], now: float, *, uses_tokens: bool) -> None:
+    def check_any(self, keys: Sequence[GatewayKey], now: float, *, is_model: bool, uses_tokens: bool) -> None:
         """Raise Refusal if `admit` would, whichever of a request's keys pays for it. Count nothing."""
         refusals = []
         for key in keys:
-            meters = self.limiter.of_key.get(key.id)
+            meters = (self.limiter.of_key if is_model else self.limiter.of_key_for_apps).get(key.id)
             if meters is None or (exceeded := meters.exceeded(now, time.time(), uses_tokens)) is None:
                 return
             refusals.append(_refusal(key, meters, exceeded, now))

@@ -104,12 +104,11 @@ class RequestPlan:
             self._open_ids(grant)
             spec = self.destination.access
         if (key := grant.key_for(spec)) is not None:
-            uses_tokens = bool(spec.models) and (
-                self._request.is_websocket or is_charged(self._request.method, self._path)
-            )
+            is_model = bool(spec.models)
+            uses_tokens = is_model and (self._request.is_websocket or is_charged(self._request.method, self._path))
             if (key.outside_budget or key.stays_inside) and first.route is not None:
                 self._keep_to_outside_budget(metering, key, now)
-            self._key, self._meter = key, metering.admit(key, now, uses_tokens=uses_tokens)
+            self._key, self._meter = key, metering.admit(key, now, is_model=is_model, uses_tokens=uses_tokens)
 
     def _keep_to_outside_budget(self, metering: Metering, key: GatewayKey, now: float) -> None:
         """Once that budget is spent, leave only the targets in the cluster. Raises Refusal if there is none."""
@@ -263,7 +262,8 @@ class RequestPlan:
 
     def recheck(self, metering: Metering, now: float) -> None:
         """Raise Refusal if the key's tokens have run out while the request has waited. No target then gets it."""
-        if self._key is not None and (self.inference is not None or self._request.is_websocket):
+        is_socket_to_model = self._request.is_websocket and bool(self.destination.service.spec.models)
+        if self._key is not None and (self.inference is not None or is_socket_to_model):
             try:
                 metering.recheck(self._key, self._meter, now)
                 if self.destination.service.is_url and (refusal := metering.why_not_outside(self._key, now)):

@@ -222,6 +222,8 @@ class Limiter:
         """By key id, `owner_meter` or `outside_meter`."""
         self.of_key: dict[str, KeyMeters] = {}
         """By the id of each key to which any limit applies."""
+        self.of_key_for_apps: dict[str, KeyMeters] = {}
+        """The same for a service without models, to which only the key's own limits apply."""
         self._without_keys: dict[str, Meter] = {}
         """Those meters whose owners have no key now. Otherwise, a new key would be free until the leader answers."""
         self._unknown: set[str] = set()
@@ -247,6 +249,7 @@ class Limiter:
         before = self.meters
         self.meters = {}
         self.of_key = {}
+        self.of_key_for_apps = {}
         had_keys = before.keys() - self._without_keys.keys()
         owners = set()
         for key in keys:
@@ -267,6 +270,8 @@ class Limiter:
                         self._unknown.add(id)
             if meters:
                 self.of_key[key.id] = KeyMeters(tuple(meters))
+            if key.id in self.meters:
+                self.of_key_for_apps[key.id] = KeyMeters((self.meters[key.id],))
         self._unknown &= self.meters.keys()
         keyless = [(id, meter) for id, meter in before.items() if meter.owner and meter.owner not in owners]
         self._without_keys = dict(keyless[-KEYLESS_OWNERS_MAX:])
