@@ -190,6 +190,14 @@ class Keys:
             head.passed = b"".join(line for line in head.passed.splitlines(keepends=True) if not _KEY.search(line))
         return grant
 
+    def take_used(self) -> list[GatewayKey]:
+        """Return the valid keys that were presented since the last call. This costs a request nothing."""
+        grant = Grant()
+        for secret in self._verified:
+            self.check(secret, grant)
+        self._verified = {}
+        return grant.keys
+
     def recheck(self, grant: Grant) -> None:
         """Remove from an earlier grant the keys that have been revoked or have expired."""
         grant.former_key = next(iter(grant.keys), grant.former_key)

@@ -431,6 +431,7 @@ _ROWS: tuple[Feature, ...] = (
             *("AcceptWeights", "Job.first_run", "SubmitJob.rerun_of"),
         ),
     ),
+    Feature(level=6, name="the last use of keys", formats=("Batch.used_at_utc", "TokenLedger.used_at_utc")),
     # Add new features above this line.
 )
 
