@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
+import time
 from urllib.parse import parse_qs, unquote
 
 from gpulayer.core.gateway.balancer import Balancer
@@ -47,8 +48,13 @@ class Router:
         self._suffix = b"." + domain.encode() if domain else b""
         self._by_name: dict[bytes, Service] = {}
 
+    def note_used_keys(self) -> None:
+        ids = (key.id for key in self.keys.take_used() if not key.used_models)  # no list shows a job's key
+        self.metering.limiter.key_uses.note(ids, self._context.loop.now, time.time())
+
     def update(self, routes: Routes) -> None:
         if routes.keys != self._key_list:
+            self.note_used_keys()
             self._key_list, self.keys = routes.keys, Keys(routes.keys)
             self.metering.limiter.set_keys(routes.keys, self._context.loop.now)
         self.keys.sign_in_url = routes.sign_in_url

@@ -204,6 +204,7 @@ class Worker:
             self._daemon.send(status)
 
     def _report_use(self) -> None:
+        self.router.note_used_keys()
         if self._daemon is not None:
             demand = {name: count for each in self.router.services.values() for name, count in each.demand().items()}
             if (report := self._limiter.report(self.loop.now, demand, is_last=self._exit_at is not None)) is not None:

@@ -136,4 +136,5 @@ def _ledger_at(ledger: TokenLedger, now_utc: float) -> TokenLedger:
         spent=until_today(ledger.spent),
         spent_by_owner=until_today(ledger.spent_by_owner),
         spent_outside=until_today(ledger.spent_outside),
+        used_at_utc={id: min(at_utc, now_utc) for id, at_utc in ledger.used_at_utc.items()},
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain, groupby
 
 from msgspec.structs import replace
@@ -77,11 +77,38 @@ def count_tokens(state: ClusterState, command: CountTokens) -> Applied:
     outside, outside_events = _charge_outside(state, rows, day)
     periods = _with_rows(ledger.periods, hour, rows, certain_hour=int(state.certain_time_utc // HOUR_SECONDS))
     ledger = TokenLedger(
-        periods=periods, spent=spent, workers=workers, users=users, spent_by_owner=by_owner, spent_outside=outside
+        periods=periods,
+        spent=spent,
+        workers=workers,
+        users=users,
+        spent_by_owner=by_owner,
+        spent_outside=outside,
+        used_at_utc=_with_uses(state, command),
     )
     return Applied(
         state=replace(state, token_ledger=ledger), result=Accepted(), events=(*events, *owner_events, *outside_events)
     )
+
+
+def last_use_of_key(state: ClusterState, token_id: str) -> float | None:
+    """Return when a gateway last accepted a key, to within five minutes, or None if no use is recorded."""
+    ledger = state.token_ledger
+    if token_id in ledger.used_at_utc:
+        return ledger.used_at_utc[token_id]
+    # Release 0.6.0 has recorded only the day on which a key last called a model.
+    spent = ledger.spent.get(token_id)
+    return None if spent is None else float(spent.day * DAY_HOURS * HOUR_SECONDS)
+
+
+def _with_uses(state: ClusterState, command: CountTokens) -> Mapping[str, float]:
+    uses = [use for batch in command.batches for use in batch.used_at_utc.items()]
+    if not uses:
+        return state.token_ledger.used_at_utc
+    latest = dict(state.token_ledger.used_at_utc)
+    for id, at_utc in uses:
+        # A gateway's clock may be ahead, and one that was cut off reports late.
+        latest[id] = max(latest.get(id, 0.0), min(state.time_utc, at_utc))
+    return {id: at_utc for id, at_utc in latest.items() if id in state.tokens}
 
 
 def _charge_owners(state: ClusterState, rows: dict[Account, Counts], day: int) -> tuple[dict[str, Spent], list[Event]]:

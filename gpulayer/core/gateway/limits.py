@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
+from gpulayer.core.gateway.key_uses import KeyUses
 from gpulayer.model.access.calendar import day_of, renews_at_utc, spent_in
 from gpulayer.model.access.keys import (
     NO_USE_LIMITS,
@@ -228,6 +229,7 @@ class Limiter:
         """Those meters whose owners have no key now. Otherwise, a new key would be free until the leader answers."""
         self._unknown: set[str] = set()
         """The meters whose level the leader has yet to send."""
+        self.key_uses = KeyUses()
         self._worker = worker
         self._pending: dict[Account, list[int]] = {}
         self._batch: Batch | None = None
@@ -239,7 +241,7 @@ class Limiter:
 
     @property
     def has_counts(self) -> bool:
-        return bool(self._pending) or self._batch is not None
+        return bool(self._pending) or (self._batch is not None and bool(self._batch.rows))
 
     def ask_for_all(self) -> None:
         """Get every level again, because updates may have been missed."""
@@ -361,7 +363,7 @@ class Limiter:
         if self._batch is not None:  # only one is unacknowledged at a time
             return False
         if not self._pending:
-            return False
+            return bool(self.key_uses.unsent) and (is_last or now >= self.key_uses.due_at)
         return self._is_urgent or is_last or now - self._cut_at >= BATCH_SECONDS
 
     def _cut_batch(self, now: float) -> None:
@@ -369,7 +371,7 @@ class Limiter:
         accounts = list(self._pending)[:BATCH_ROWS_MAX]
         rows = {account: tuple(self._pending.pop(account)) for account in accounts}
         self._number += 1
-        self._batch = Batch(self._worker, self._number, rows)
+        self._batch = Batch(self._worker, self._number, rows, self.key_uses.take(BATCH_ROWS_MAX))
         self._cut_at = now
         self._sent_at = -math.inf  # so that it is sent at once
         self._is_urgent = bool(self._pending)  # rows that did not fit follow as soon as this batch is acknowledged

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from gpulayer.core.cluster.model_access import calling_owners
 from gpulayer.core.gateway.limits import BATCH_ROWS_MAX, STALE_SECONDS, Bucket, bucket_for
 from gpulayer.model.access.keys import (
@@ -25,6 +27,7 @@ from gpulayer.model.access.keys import (
 from gpulayer.model.access.token_counts import Spent
 from gpulayer.model.ids import NodeId, TokenId
 from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.features import level_of
 
 # Keeps a log entry below 1 MB.
 ENTRY_ROWS_MAX = 2 * BATCH_ROWS_MAX
@@ -32,6 +35,7 @@ ENTRY_ROWS_MAX = 2 * BATCH_ROWS_MAX
 UPDATE_LEVELS_MAX = 2000
 # If more nodes than this ask for all levels, as after an election, one broadcast is cheaper.
 ASKING_NODES_MAX = 4
+_LAST_USE_LEVEL = level_of("Batch.used_at_utc")
 
 
 @dataclass(slots=True)
@@ -59,8 +63,10 @@ class SharedLimits:
         """By job and worker, with the time of its report."""
 
     def receive(self, state: ClusterState, node: NodeId, report: UseReport, now: float) -> None:
-        if report.batch is not None:
-            self._batches[report.worker] = node, report.batch
+        if (batch := report.batch) is not None:
+            if state.feature_level < _LAST_USE_LEVEL:  # the log would refuse the counts too
+                batch = replace(batch, used_at_utc={})
+            self._batches[report.worker] = node, batch
         if report.wanted:
             self._changed.update(report.wanted)
         elif report.wants_all:
@@ -82,9 +88,10 @@ class SharedLimits:
         batches = list[Batch]()
         rows = 0
         for _, batch in self._batches.values():
-            if not _is_counted(state, batch) and (not batches or rows + len(batch.rows) <= ENTRY_ROWS_MAX):
+            size = len(batch.rows) + len(batch.used_at_utc)
+            if not _is_counted(state, batch) and (not batches or rows + size <= ENTRY_ROWS_MAX):
                 batches.append(batch)
-                rows += len(batch.rows)
+                rows += size
         return tuple(batches)
 
     def updates(self, state: ClusterState, now: float) -> list[tuple[NodeId | None, UseUpdate]]:

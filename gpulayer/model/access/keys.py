@@ -117,6 +117,8 @@ class Batch(Struct, frozen=True):
     worker: str
     number: int
     rows: Mapping[Account, Counts]
+    used_at_utc: Mapping[str, float] = {}
+    """By key id, also for requests without tokens (core/gateway/key_uses.py)."""
 
 
 class UseReport(Struct, frozen=True, kw_only=True):

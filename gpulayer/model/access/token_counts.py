@@ -52,6 +52,8 @@ class TokenLedger(Struct, frozen=True, kw_only=True):
     """For those who have used a model this month, whether or not their keys still exist."""
     spent_outside: Mapping[str, Spent] = {}
     """The part of `spent_by_owner` that was used at URLs."""
+    used_at_utc: Mapping[str, float] = {}
+    """By key id: its last use. A revoked key goes when the next use of any key is recorded."""
 
 
 def is_outside(account: Account) -> bool:
