@@ -95,6 +95,7 @@ class Gateway:
             self.worker = WorkerProcess.start(directory, made, 0, [http_socket, chooser])
         self.process = self.worker.process
         self.control = socket.socket(socket.AF_UNIX)
+        self.used_keys = []
         self.control.connect(str(self.worker.path))
         threading.Thread(target=self._read, daemon=True).start()
 
@@ -113,6 +114,7 @@ class Gateway:
     def _take_use(self, report):
         self.demand |= report.demand
         if report.batch is not None:
+            self.used_keys += report.batch.used_at_utc
             self.batches[report.batch.number] = report.batch.rows
             if self.acknowledges:
                 self.give(UseUpdate(counted={report.worker: report.batch.number}))

@@ -42,6 +42,16 @@ def test_requests_per_minute(gateway, serve):
     assert ask(gateway, "rpm", f"/s/llm{CHAT}").status == 429
 
 
+def test_the_use_of_a_valid_key_is_reported_once_also_for_a_web_app(gateway, serve):
+    keys = key_of("gpl_app"), key_of("gpl_unused"), key_of("gpl_expired", expires_at_utc=1.0)
+    serve(*keys, models=())
+    assert [ask(gateway, key, f"/s/llm{CHAT}").status for key in ("expired", "app", "app")] == [401, 200, 200]
+    serve(*keys, key_of("gpl_model"))  # new keys lose no use, and a model's counts take it along
+    assert ask(gateway, "model").status == 200
+    wait_for(lambda: "model" in gateway.used_keys)
+    assert [id for id in gateway.used_keys if id in ("app", "unused", "expired", "model")] == ["app", "model"]
+
+
 def test_tokens_per_minute_are_a_debt(gateway, serve):
     serve(key_of("gpl_tpm", tokens_per_minute=100))
     assert ask(gateway, "tpm", max_tokens=290).status == 200

@@ -1,0 +1,47 @@
+"""The last use of a key travels from a worker to the replicated state, in few entries."""
+
+import pytest
+
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.token_counts import last_use_of_key
+from gpulayer.core.gateway.limits import Limiter
+from gpulayer.core.gateway.shared_limits import SharedLimits
+from gpulayer.model.access.keys import Batch
+from gpulayer.model.state.features import features_needed
+from tests.core.cluster.states import Cluster
+
+
+def with_keys(level=6):
+    keys = (cmd.CreateToken(token=f"t-{each}", role="invoke", digest=each * 64) for each in "ab")
+    return Cluster(cmd.CreateCluster(cluster_id="c-1", feature_level=level), *keys)
+
+
+@pytest.mark.parametrize(("level", "recorded"), [(5, None), (6, 3300)])
+def test_an_hour_in_a_web_app_costs_twelve_entries(level, recorded):
+    cluster, worker, leader = with_keys(level), Limiter("w"), SharedLimits()
+    first = cluster.state.index
+    for now in range(3600):
+        worker.key_uses.note(["t-a"], now, now)
+        if report := worker.report(now):
+            leader.receive(cluster.state, "n", report, now)
+            command = cmd.CountTokens(batches=leader.to_commit(cluster.state))
+            assert not features_needed(command, above=level)
+            cluster.do(command, seconds_later=now - cluster.state.time_utc)
+            for _, update in leader.updates(cluster.state, now):
+                worker.update(update, now)
+    assert cluster.state.index - first == 12
+    assert [last_use_of_key(cluster.state, id) for id in ("t-a", "t-b")] == [recorded, None]
+
+
+def test_a_wrong_clock_a_late_report_and_a_revoked_key_leave_no_trace():
+    cluster = with_keys()
+    batches = Batch("ahead", 1, {}, {"t-a": 1e12}), Batch("late", 1, {}, {"t-a": 1.0, "t-gone": 1.0})
+    cluster.do(cmd.CountTokens(batches=batches))
+    assert cluster.state.token_ledger.used_at_utc == {"t-a": cluster.state.time_utc}
+
+
+def test_a_key_from_before_the_upgrade_shows_the_day_of_its_last_tokens():
+    cluster = with_keys(5)
+    batch = Batch("w", 1, {("t-a", "", "m", "j"): (1, 1, 0, 1, 0)})
+    cluster.do(cmd.CountTokens(batches=(batch,)), seconds_later=100_000)
+    assert last_use_of_key(cluster.state, "t-a") == 86400
