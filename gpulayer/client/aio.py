@@ -411,6 +411,7 @@ class Job:
     stop = _method(job_calls.stop)
     update = _method(job_calls.update)
     rollback = _method(job_calls.rollback)
+    give = _method(job_calls.give)
 
     async def endpoints(self, wait: float | bool | None = None) -> list[str]:
         """Return `host:port` of each ready replica, by index.

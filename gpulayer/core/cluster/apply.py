@@ -47,6 +47,7 @@ from gpulayer.core.cluster import (
     moves,
     node_blocks,
     notifications,
+    owner_changes,
     owner_limits,
     people,
     person_access,
@@ -100,6 +101,7 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
         events = tuple(event.made_by(entry.by, is_named=is_named) for event in events)
     after = policy.charged(stamped, applied.state)
     after = person_access.after_request(after, entry, applied.result)
+    after = owner_changes.followed(stamped, after)
     after = directories.recorded(stamped, after)
     after = got_revisions.recorded(stamped, after)
     after = interruptions.recorded(after, events)
@@ -189,6 +191,7 @@ HANDLERS = dict(
         _handles(cmd.Autoscale, autoscaling.autoscale),
         _handles(cmd.StopReplica, scaling.stop_replica),
         _handles(cmd.UpdateJob, job_weights.update_job),
+        _handles(cmd.GiveJob, owner_changes.give_job),
         _handles(cmd.SettleWeights, job_weights.settle_weights),
         _handles(cmd.AcceptWeights, missing_updates.accept_weights),
         _handles(cmd.ReplaceReplicas, updates.replace_replicas),

@@ -272,6 +272,17 @@ class UpdateJob(Struct, frozen=True, kw_only=True):
     """The requester has changed single options, and has not given a complete specification."""
 
 
+class GiveJob(Struct, frozen=True, kw_only=True):
+    """Like UpdateJob, with a revision that belongs to another owner. `spec` has that owner's account."""
+
+    job: JobId
+    owner: str
+    spec: JobSpec
+    revision: int
+    max_unavailable: int = 1
+    min_healthy_seconds: float = 5.0
+
+
 class ReplaceReplicas(Struct, frozen=True, kw_only=True):
     """Place instances of the latest revision for these replicas. Each takes over once it is ready.
 
@@ -1151,6 +1162,7 @@ Command: TypeAlias = (
     | StopReplica
     | RequeueAttempts
     | UpdateJob
+    | GiveJob
     | ReplaceReplicas
     | EndRollout
     | PostponeRollout

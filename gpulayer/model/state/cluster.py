@@ -226,6 +226,8 @@ class PastRevision(Struct, frozen=True, kw_only=True):
     """Why it was rolled back automatically; None if a user replaced it."""
     was_complete: bool = True
     """Whether all replicas ran it. Otherwise it was replaced in mid-update, and may never have worked."""
+    owner: str | None = None
+    """Set once the job has changed its owner. Use `Job.owner_of`."""
 
 
 class Rollout(Struct, frozen=True, kw_only=True):
@@ -360,7 +362,7 @@ class Job(Struct, frozen=True, kw_only=True):
     preempted: tuple[str, ...] = ()
     """The latest replicas that were preempted for this job, as NAME.N."""
     owner: str = ""
-    """Who submitted it. Empty for a job from before feature level 1."""
+    """Who submitted it, or was given it. Empty for a job from before feature level 1."""
     claims: tuple[Claim, ...] = ()
     """Oldest first, and at most one for each replica that needs a placement."""
     displaced: tuple[str, ...] = ()
@@ -560,6 +562,23 @@ class Job(Struct, frozen=True, kw_only=True):
         if revision == self.revision:
             return self.spec
         return next((past.spec for past in self.past if past.number == revision), self.spec)
+
+    def owner_of(self, revision: int) -> str:
+        """Return whose secrets and caches a revision's instances use (core/cluster/owner_changes.py)."""
+        for past in self.past:
+            if past.number == revision and past.owner is not None:
+                return past.owner
+        return self.owner
+
+    @property
+    def owner_after_rollback(self) -> str:
+        if self.rollout is None or self.rollout.back_to is None:
+            return self.owner
+        return self.owner_of(self.rollout.back_to)
+
+    @property
+    def is_changing_owner(self) -> bool:
+        return self.owner_after_rollback != self.owner
 
     def sources_of(self, revision: int) -> tuple[WeightSource, ...]:
         """Return the jobs that have produced the weights of a revision."""

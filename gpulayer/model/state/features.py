@@ -432,6 +432,7 @@ _ROWS: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=6, name="the last use of keys", formats=("Batch.used_at_utc", "TokenLedger.used_at_utc")),
+    Feature(level=6, name="giving a model away", formats=("GiveJob", "PastRevision.owner", "KeyRules.given_away")),
     # Add new features above this line.
 )
 
