@@ -365,6 +365,16 @@ def rollback(
     return post(f"{job_path(self.id)}/rollback", body)
 
 
+def give(
+    self: Handle, owner: str, *, trust: bool = False, max_unavailable: int = 1, min_healthy: float = 5.0
+) -> Call[UpdatedJson]:
+    """Start giving a shared model to another owner, by a rolling update. Needs the role admin.
+
+    `trust` lets a user's model run under the account of the roles admin and submit.
+    """
+    return post(f"{job_path(self.id)}/give", _pace(max_unavailable, min_healthy) | {"owner": owner, "trust": trust})
+
+
 def _pace(max_unavailable: int, min_healthy: float) -> dict[str, object]:
     return {"max_unavailable": _whole(max_unavailable, "max_unavailable"), "min_healthy_seconds": min_healthy}
 

@@ -37,7 +37,7 @@ from gpulayer.model.jobs.batch import COMPLETIONS_MAX
 from gpulayer.model.jobs.limits import STRING_BYTES_MAX
 from gpulayer.model.jobs.session import MEDIA_TYPE, RESUME_HEADER
 from gpulayer.runtime.process.local_end import local_end
-from gpulayer.runtime.process.sandbox_account import account_in
+from gpulayer.runtime.process.sandbox_account import account_in, is_of_another
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.api.fields import Json, invalid
 from gpulayer.wire.api.jobs import full_status
@@ -119,6 +119,8 @@ class _Place(Struct, frozen=True, kw_only=True):
     """Such as web.2."""
     node: NodeId
     workdir: str | None = None
+    user: str | None = None
+    """The caller, if they have the role user."""
 
 
 class _FoundJob(Struct, frozen=True, kw_only=True):
@@ -260,6 +262,7 @@ async def _on_its_node(
     """Serve a session on the replica's node."""
     place = await _place_of(request, replica, attempt, source, needs_workdir=False)
     if _is_here(request, place):
+        await _require_own_attempt(request, place)
         return SessionResponse(_attended(request, place, await begin(place)))
     return RelayResponse(node_of(request), place.node, _relayed(request, place), reports_leaving=reports_leaving)
 
@@ -275,9 +278,20 @@ async def _copy_on_its_node(
     place = await _place_of(request, replica, attempt, source, needs_workdir=True)
     key = request.headers.get(RESUME_HEADER, "")
     if _is_here(request, place):
+        await _require_own_attempt(request, place)
         return CopyResponse(_attended(request, place, await begin(place)), str(place.attempt) if key else "")
     head = _relayed(request, place, CHANNEL_HEADER, (RESUME_HEADER, key))
     return CopyRelayResponse(node_of(request), place.node, head)
+
+
+async def _require_own_attempt(request: Request, place: _Place) -> None:
+    """A session has its attempt's account, which is the former owner's in a model that was given to the caller."""
+    if place.user is None:
+        return
+    sandbox = node_of(request).replicas.supervisor.sandbox_path(place.attempt)
+    if await trio.to_thread.run_sync(is_of_another, sandbox, place.user, abandon_on_cancel=True):
+        message = f"attempt {place.attempt.attempt} of {place.name} belongs to a former owner"
+        raise PermissionDenied(message, hint="use the instance that replaces it, or ask an admin")
 
 
 def _is_here(request: Request, place: _Place) -> bool:
@@ -294,6 +308,7 @@ async def _place_of(
     place = await _locate(
         current, request.path_params["job"], replica, caller_of_request(request), needs_workdir, source, attempt
     )
+    place = msgspec.structs.replace(place, user=caller_of_request(request).user)
     if _is_here(request, place):
         return place
     seen = current.table.nodes[place.node]

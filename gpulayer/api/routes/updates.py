@@ -10,7 +10,7 @@ from starlette.requests import Request
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import node_of
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.weight_sets import with_pinned_weights
 from gpulayer.api.routes.explain import require_pinned_node
@@ -18,7 +18,7 @@ from gpulayer.api.routes.jobs import GIT_HEADERS, warning_of, with_git
 from gpulayer.api.routes.missing_updates import refuse_if_failed
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
-from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
+from gpulayer.core.cluster.commands import EndRollout, UpdateBatch, UpdateJob
 from gpulayer.core.cluster.exposure import check_relayed_port
 from gpulayer.core.cluster.submission import BATCH_UPDATES
 from gpulayer.core.placement.gpu_models import with_gpu_models
@@ -27,6 +27,7 @@ from gpulayer.core.weights.job_sources import records_failure, resolve_sources
 from gpulayer.core.weights.wants import live_specs
 from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.jobs.job import JobSpec
+from gpulayer.model.jobs.replica import Reason
 from gpulayer.model.serving.fallback import BUILD_REPLACED
 from gpulayer.model.state.cluster import Job, PastRevision
 from gpulayer.model.trees.job_paths import is_job_path
@@ -94,8 +95,24 @@ async def _updated_batch(node: NodeFacade, job: Job, spec: JobSpec) -> UpdatedJs
 async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
     """Update a service to an earlier revision."""
     job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
+    if job.is_changing_owner and body.to is None and caller_of_request(request).role == "admin":
+        return await _returned(node_of(request), job)
     earlier = _earlier(job, body.to)
+    former_owner = job.owner_of(earlier.number)
+    if body.to is None and former_owner != job.owner:
+        raise Refused(
+            f"revision {earlier.number} of {job.name} belonged to {former_owner or 'nobody'}",
+            hint="an admin changes the owner with gpulayer job give; --to N restores only a revision's options",
+        )
     return await _updated(request, job, earlier.spec, body, back_to=earlier.number)
+
+
+async def _returned(node: NodeFacade, job: Job) -> UpdatedJson:
+    """End a change of owner as if it had failed."""
+    why = Reason(code="cancelled", text=f"an admin has stopped giving it to {job.owner}")
+    await node.cluster.propose(EndRollout(job=job.id, revision=job.revision, failed=why))
+    was = job.revision
+    return {"id": job.id, "name": job.name, "revision": was + 1, "was": was, "changed": ["owner"], "warning": None}
 
 
 def _earlier(job: Job, number: int | None) -> PastRevision:
@@ -189,20 +206,23 @@ async def history(request: Request) -> _History:
     job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
     revisions = [*job.past, PastRevision(number=job.revision, spec=job.spec, since_utc=since_utc)]
-    listed = [
-        _revision(job, each, revisions[place - 1].spec if place else None) for place, each in enumerate(revisions)
-    ]
+    listed = [_revision(job, each, revisions[place - 1] if place else None) for place, each in enumerate(revisions)]
     return listed[::-1]
 
 
-def _revision(job: Job, each: PastRevision, before: JobSpec | None) -> ListedRevision:
+def _revision(job: Job, each: PastRevision, before: PastRevision | None) -> ListedRevision:
+    changed = []
+    if before is not None:
+        # Scaling creates no revision, so the replica count is not listed as a change.
+        changed = _changed(replace(before.spec, replicas=each.spec.replicas), each.spec)
+        if job.owner_of(before.number) != job.owner_of(each.number):
+            changed.insert(0, "owner")
     return {
         "revision": each.number,
         "since_utc": each.since_utc,
         "state": _revision_state(job, each),
         "reason": reason_to_json(each.failed),
-        # Scaling creates no revision, so the replica count is not listed as a change.
-        "changed": _changed(replace(before, replicas=each.spec.replicas), each.spec) if before is not None else [],
+        "changed": changed,
         "image_digest": image_digest(each.spec),
         "weight_sources": [source_to_json(source) for source in job.sources_of(each.number)],
         "specification": spec_to_json(each.spec) | {"revision": each.number},

@@ -1,4 +1,4 @@
-"""gpulayer job update, rollback and history."""
+"""gpulayer job update, rollback, give and history."""
 
 # No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
 import shlex
@@ -340,6 +340,47 @@ def job_rollback(
     written.note_left_by_update()
     _note_removed(spec, handle.spec())
     _followed(handle, before, response, wait_seconds, detach=detach, json=json, otherwise="cancelling the renewal")
+
+
+@Help(
+    examples={
+        "Give a colleague's model to bob.": "gpulayer job give llm bob",
+        "Take it over as root, after checking what it runs.": "gpulayer job give llm root --trust",
+        "Replace two replicas at a time.": "gpulayer job give llm bob --max-unavailable 2",
+    }
+)
+def job_give(
+    job: JobName,
+    owner: str,
+    /,
+    *,
+    trust: bool = False,
+    max_unavailable: _MaxUnavailable = 1,
+    min_healthy: _MinHealthy = "5s",
+    wait: Wait = None,
+    detach: Detach = False,
+    json: Json = False,
+    connection: Connection = LOCAL,
+) -> None:
+    """Give a shared model to another owner. Its keys and routes keep working. Needs the role admin.
+
+    A rolling update starts it with the new owner's account, secrets and limits. If a new replica fails, the model
+    returns to its former owner and the command exits with 1.
+
+    Parameters
+    ----------
+    owner
+        The new owner, who must be allowed to run jobs.
+    trust
+        Let a user's model run under the account of the roles admin and submit.
+    """
+    whole_job(job, "give")
+    wait_seconds = wait_limit(wait, detach)
+    healthy = parse_duration(min_healthy, "min-healthy")
+    handle = connection.client().job(job)
+    before = handle.status()
+    response = handle.give(owner, trust=trust, max_unavailable=max_unavailable, min_healthy=healthy)
+    _followed(handle, before, response, wait_seconds, detach=detach, json=json)
 
 
 @Help(examples={"List the revisions.": "gpulayer job history web"})

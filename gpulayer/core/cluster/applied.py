@@ -93,7 +93,11 @@ def event_of(
 def namesake_of(state: ClusterState, name: str, owner: str) -> Job | None:
     """Return the live job that keeps an owner from using a name. Up to 0.2.0, every name is global."""
     is_global = state.feature_level < _OWN_NAMES_LEVEL
-    return next((job for job in state.live_jobs_named(name) if is_global or share_names(owner, job.owner)), None)
+    for job in state.live_jobs_named(name):
+        # A model that is being given away may yet return.
+        if is_global or share_names(owner, job.owner) or share_names(owner, job.owner_after_rollback):
+            return job
+    return None
 
 
 def has_rights_over(wanted: JobSpec, other: JobSpec) -> bool:

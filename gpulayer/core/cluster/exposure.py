@@ -100,7 +100,8 @@ def key_bytes(key: Token) -> int:
     if key.rules is None:
         return _KEY_BYTES
     job_owner = () if key.rules.job_owner is None else ("job_owner", key.rules.job_owner)
-    return _KEY_BYTES + _RULES_BYTES + _bytes_of((*key.rules.limits.models, *job_owner))
+    given_away = ("given_away", *key.rules.given_away) if key.rules.given_away else ()
+    return _KEY_BYTES + _RULES_BYTES + _bytes_of((*key.rules.limits.models, *job_owner, *given_away))
 
 
 def _bytes_of(names: Iterable[str]) -> int:

@@ -41,6 +41,20 @@ def with_keys_bound(state: ClusterState, job: Job) -> ClusterState:
     return replace(state, tokens={**state.tokens, **bound}) if bound else state
 
 
+def with_keys_following(state: ClusterState, job: Job, former_owner: str) -> ClusterState:
+    """Keep a model open to the keys that depend on its owner, such as the one that `serve` has printed."""
+    tokens = dict(state.tokens)
+    for id, key in state.tokens.items():
+        if (rules := key.rules) is None:
+            continue
+        if (key.job, rules.job_owner) == (job.name, former_owner):
+            tokens[id] = replace(key, rules=replace(rules, job_owner=job.owner))
+        elif (rules.scope, rules.owner) == ("own_models", former_owner):
+            live = (each for each in rules.given_away if each in state.job_table.active)
+            tokens[id] = replace(key, rules=replace(rules, given_away=tuple(sorted({*live, job.id}))))
+    return replace(state, tokens=tokens)
+
+
 def surplus_key(state: ClusterState, new: Token) -> Rejected | None:
     """Return a rejection if a state with the new key has too many."""
     keys = [each for each in state.tokens.values() if each.role == "invoke"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -52,11 +53,14 @@ def charged(before: ClusterState, after: ClusterState) -> ClusterState:
         if old is None:
             continue
         ended = (instance for instance in _removed(old, new) if instance.placed_at_utc and not instance.awaits_files)
-        if units := sum(
-            faded(milli_of(each) * UNITS_PER_MILLI, now_utc - each.placed_at_utc, policy) for each in ended
-        ):
-            units += uses[old.owner].at(now_utc, policy) if old.owner in uses else 0
-            uses = {**uses, old.owner: PastUse(units=units, at_utc=now_utc)}
+        by_owner = Counter[str]()
+        for each in ended:
+            seconds = now_utc - each.placed_at_utc
+            by_owner[old.owner_of(each.revision)] += faded(milli_of(each) * UNITS_PER_MILLI, seconds, policy)
+        for owner, units in by_owner.items():
+            if units:
+                earlier = uses[owner].at(now_utc, policy) if owner in uses else 0
+                uses = {**uses, owner: PastUse(units=units + earlier, at_utc=now_utc)}
     if len(uses) > OWNERS_MAX:
         uses = dict(sorted(uses.items(), key=lambda item: (-item[1].at(now_utc, policy), item[0]))[:OWNERS_MAX])
     return after if uses is after.past_use else replace(after, past_use=uses)

@@ -5,6 +5,7 @@ Anybody can take a free name for a model or a service, so a name alone must neve
 - A target is bound once, when it is first written into the route. It keeps its binding for as long as it stays in the
   route, as a weighted target or as a fallback.
 - A name that two owners have is refused. NAME@OWNER says which one is meant, and is also how a target changes hands.
+- A binding follows a service that an admin gives to another owner.
 - A target that names a route or a URL needs no binding, because only admins set routes.
 
 The leader calls `bound` before it proposes SetRoute, so that the command keeps the effect that it had in 0.3.0.
@@ -20,7 +21,7 @@ from gpulayer.core.cluster.applied import Rejected
 from gpulayer.core.cluster.exposure import catalog_overflow
 from gpulayer.core.cluster.model_routes import BINDINGS_LEVEL, names_in, obstacle_to_urls, resolver_of
 from gpulayer.model.serving.model_route import Binding, ModelRoute, Resolver, Served
-from gpulayer.model.state.cluster import ClusterState
+from gpulayer.model.state.cluster import ClusterState, Job
 from gpulayer.model.state.features import level_of
 
 
@@ -60,6 +61,23 @@ def with_bound_routes(state: ClusterState) -> ClusterState:
     routes = {name: _with_bindings(route, _bindings_of(resolver, route)) for name, route in state.routes.items()}
     changed = replace(state, routes=routes)
     return state if catalog_overflow(changed) is not None else changed
+
+
+def with_routes_following(before: ClusterState, after: ClusterState, job: Job) -> ClusterState:
+    """Bind the targets that have led to a job to its new owner. NAME@OWNER keeps its spelling, as files have it."""
+    resolver = resolver_of(before)
+    routes = dict(after.routes)
+    for name, route in after.routes.items():
+        old = _bindings_of(resolver, route)
+        new = tuple(replace(each, owner=job.owner) if _leads_to(resolver, each, job) else each for each in old)
+        if new != old:
+            routes[name] = _with_bindings(route, new)
+    return replace(after, routes=routes)
+
+
+def _leads_to(resolver: Resolver, binding: Binding, job: Job) -> bool:
+    service = resolver.bound_service(binding)
+    return service is not None and service.job == job.id
 
 
 def _with_proxies(state: ClusterState, wanted: ModelRoute) -> ModelRoute:

@@ -101,6 +101,7 @@ def uses(state: ClusterState, owner: str) -> dict[str, list[tuple[Job, int]]]:
         }
         if job.open_rollout is not None:
             revisions.update(job.open_rollout.other_revisions)
+        revisions = {each for each in revisions if job.owner_of(each) == owner}
         pins = sorted({pin for revision in revisions for pin in job.spec_of(revision).secret_pins}, reverse=True)
         for name, index in dict(pins).items():
             found.setdefault(name, []).append((job, index))
@@ -130,18 +131,19 @@ def pinned(state: ClusterState, owner: str, spec: JobSpec, kept: tuple[tuple[str
     return spec if tuple(pins) == spec.secret_pins else replace(spec, secret_pins=tuple(pins))
 
 
-def assigned_secrets(state: ClusterState, job: Job, spec: JobSpec) -> tuple[AssignedSecret, ...]:
+def assigned_secrets(state: ClusterState, job: Job, revision: int) -> tuple[AssignedSecret, ...]:
     """Return the values for the instances of one of the job's revisions."""
     found = []
-    for name, index in spec.secret_pins:
-        secret = state.secrets.get(job.owner, {}).get(name)
+    for name, index in job.spec_of(revision).secret_pins:
+        secret = state.secrets.get(job.owner_of(revision), {}).get(name)
         if secret is not None and (version := secret.version_at(index)) is not None:
             found.append(AssignedSecret(name=name, value=version.value))
     return tuple(found)
 
 
 def _live_jobs(state: ClusterState, owner: str) -> Iterator[Job]:
-    return (job for job in state.live_jobs() if job.owner == owner)
+    """Return the live jobs of which any revision is the owner's."""
+    return (job for job in state.live_jobs() if job.owner == owner or any(past.owner == owner for past in job.past))
 
 
 def _size(secrets: Mapping[str, Secret]) -> int:

@@ -68,6 +68,9 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
+    if job.is_changing_owner:  # a rollback would carry some of the new owner's options into the former one's account
+        hint = f"wait for that; an admin can end it with gpulayer job rollback {job.name}"
+        return rejected(state, "refused", f"{job.name} is being given to {job.owner}", hint)
     size = _size_after(job, command)
     spec = replace(command.spec, replicas=size or job.spec.replicas)
     if spec.image == job.spec.image and spec.image_pin is None and not command.renews and not command.back_to:
@@ -346,15 +349,20 @@ def rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tup
     if state.feature_level >= level_of("Job.claims"):
         # A rollback cannot fail, so a trial period would only keep the failed revision serving, possibly for ever.
         rollout = replace(rollout, min_healthy_seconds=0.0)
+    target = f"{back_to} of {job.owner_after_rollback or 'nobody'}" if job.is_changing_owner else str(back_to)
     event = event_of(
         state,
         "job.rolled_back",
-        f"rolling {job.name} back to revision {back_to}; revision {number} failed: {failed.text or failed.code}",
+        f"rolling {job.name} back to revision {target}; revision {number} failed: {failed.text or failed.code}",
         job=job.id,
         data=(("revision", str(number + 1)), ("failed", str(number)), ("reason", failed.code)),
     )
     job = replace(job, missing_update=after_rollback(state, job, spec, failed))
-    return _revised(state, job, spec, rollout, failed), (event,)
+    return _revised(state, job, spec, rollout, failed, owner=job.owner_after_rollback), (event,)
+
+
+def revised_for_owner(state: ClusterState, job: Job, owner: str, spec: JobSpec, rollout: Rollout | None) -> Job:
+    return _revised(state, job, spec, rollout, None, adopts=False, owner=owner)
 
 
 def _no_more_open_than(current: JobSpec, earlier: JobSpec) -> JobSpec:
@@ -374,7 +382,14 @@ def _as_stateful_as(current: JobSpec, earlier: JobSpec) -> JobSpec:
 
 
 def _revised(
-    state: ClusterState, job: Job, spec: JobSpec, rollout: Rollout | None, failed: Reason | None, *, adopts: bool = True
+    state: ClusterState,
+    job: Job,
+    spec: JobSpec,
+    rollout: Rollout | None,
+    failed: Reason | None,
+    *,
+    adopts: bool = True,
+    owner: str | None = None,
 ) -> Job:
     """Add a revision. `failed` is why the current one failed; `adopts` keeps instances that are unchanged."""
     since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
@@ -384,6 +399,9 @@ def _revised(
     revised = replace(
         job, revision=job.revision + 1, spec=spec, revised_at_utc=state.time_utc, past=(*job.past, before)
     )
+    if owner is not None and owner != job.owner:
+        past = tuple(replace(each, owner=job.owner_of(each.number)) for each in revised.past)
+        revised = replace(revised, owner=owner, past=past)
     if state.feature_level >= level_of("Job.declared_access"):
         revised = replace(revised, declared_access=declared_after(job.declared_access, job.spec, spec))
     alike = _revisions_that_run_alike(revised) if adopts else set()
@@ -407,7 +425,8 @@ def _revisions_that_run_alike(job: Job) -> set[int]:
     """Return the past revisions whose instances the current one can adopt."""
     # A rejected check does not count against the processes that it was tried on.
     sound = [past for past in job.past if past.failed is None or past.failed.code == "check_rejected"]
-    return {past.number for past in sound if runs_alike(past.spec, job.spec)}
+    own = [past for past in sound if job.owner_of(past.number) == job.owner]
+    return {past.number for past in own if runs_alike(past.spec, job.spec)}
 
 
 def _last_proven_revision(state: ClusterState, job: Job, rollout: Rollout | None) -> int:

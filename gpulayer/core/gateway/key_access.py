@@ -9,7 +9,8 @@ from gpulayer.model.serving.gateway import ExposedService, GatewayKey
 def covers(key: GatewayKey, service: ExposedService) -> bool:
     """Return whether a key opens a service that is not public."""
     if key.rules.scope == "own_models":
-        return bool(service.models) and key.rules.owner == service.owner != ""
+        is_own = key.rules.owner == service.owner != ""
+        return bool(service.models) and (is_own or (service.is_for_all_users and service.job in key.rules.given_away))
     if key.rules.scope == "shared_models":
         return bool(service.models) and service.is_for_all_users
     if key.used_models:
@@ -39,6 +40,6 @@ def may_manage(key: GatewayKey, service: ExposedService) -> bool:
 
 
 def _opens_unshared(key: GatewayKey, service: ExposedService) -> bool:
-    if service.is_private or key.rules.is_own_only:
+    if service.is_private or key.rules.is_own_only or key.rules.given_away:
         return key.rules.owner == service.owner != ""
     return True

@@ -528,7 +528,7 @@ def _changes_every_occupancy(old: Job, new: Job) -> bool:
 
 def _replicas_only_in(job: Job, other: Job | None) -> Sequence[Replica]:
     """Return the replicas that another version of the job does not share. They are immutable, so identity suffices."""
-    if other is None or not other.is_live:
+    if other is None or not other.is_live or other.owner != job.owner:
         return job.replicas
     shared = set(map(id, other.replicas))
     return [replica for replica in job.replicas if id(replica) not in shared]

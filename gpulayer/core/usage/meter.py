@@ -43,6 +43,10 @@ def hold_changes(before: ClusterState, after: ClusterState) -> list[HoldChange]:
     for old, new in differences(before.job_table.active, after.job_table.active):
         had, has = map(_holders, _changed(old.replicas if old else (), new.replicas if new else ()))
         at_ms = to_ms(after.time_utc)
+        if old is not None and new is not None and old.owner != new.owner:
+            # Every hold ends, and begins again for the new owner.
+            changes += [HoldChange(at_ms, attempt) for attempt in _holders(old.replicas)]
+            had, has = {}, _holders(new.replicas)
         changes += [HoldChange(at_ms, attempt) for attempt in had if attempt not in has]
         if new is not None:
             changes += [

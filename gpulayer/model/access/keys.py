@@ -96,6 +96,8 @@ class KeyRules(Struct, frozen=True, kw_only=True):
     """The only kind of service that it opens. Such a key names no service."""
     job_owner: str | None = None
     """Whose service it names: FIRST_OWNER until one has that name. A key from before 0.6.0 opens anybody's."""
+    given_away: tuple[str, ...] = ()
+    """With the scope own_models: the ids of its owner's former models, which it opens while they are shared."""
 
     @property
     def bound_owner(self) -> str | None:

@@ -55,6 +55,8 @@ def measured_start(job: Job) -> float | None:
 
 def keeps_proven_revision(state: ClusterState, job: Job) -> bool:
     """Return whether a service can return to its old revision when an update finds it without a replica."""
+    if job.is_changing_owner:  # that revision has another account
+        return False
     return measured_start(job) is not None and state.feature_level >= level_of("Job.paused_rollout")
 
 

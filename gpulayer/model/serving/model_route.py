@@ -91,6 +91,9 @@ class Resolver:
             return next(allowed, None)
         if (binding := stored.binding_of(target)) is None:
             return None
+        return self.bound_service(binding)
+
+    def bound_service(self, binding: Binding) -> Served | None:
         own = [each for each in self.named(binding.name) if each.owner == binding.owner]
         return next(reversed(own) if binding.is_service else iter(own), None)
 

@@ -79,8 +79,10 @@ class NoticeDetails:
         """Return the secrets that the job was given, or None if one is no longer known and so cannot be masked."""
         specs = (job.spec, *(past.spec for past in job.past))
         values = {value for spec in specs for name, value in dict(spec.env).items() if looks_secret(name)}
-        for name, index in {pin for spec in specs for pin in spec.secret_pins}:
-            secret = state.secrets.get(job.owner, {}).get(name)
+        revisions = (job.revision, *(past.number for past in job.past))
+        pins = {(job.owner_of(each), pin) for each in revisions for pin in job.spec_of(each).secret_pins}
+        for owner, (name, index) in pins:
+            secret = state.secrets.get(owner, {}).get(name)
             version = None if secret is None else secret.version_at(index)
             if version is None:
                 return None

@@ -33,6 +33,14 @@ def account_in(sandbox: Path) -> Account | None:
         raise ValueError("attempt.json is missing or damaged") from None
 
 
+def is_of_another(sandbox: Path, user: str) -> bool:
+    """Return whether the sandbox is recorded as somebody else's. Without a record, nothing can enter it anyway."""
+    try:
+        return bool(json.loads((sandbox / "attempt.json").read_bytes()).get("user") != user)
+    except (OSError, ValueError, AttributeError, RecursionError):
+        return False
+
+
 def enter_sandbox(sandbox: Path) -> None:
     """Make this process see and own what the sandbox's job does. After an OSError or a ValueError, it must exit."""
     if (account := account_in(sandbox)) is None:

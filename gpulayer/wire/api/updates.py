@@ -8,6 +8,7 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.jobs import check
 from gpulayer.model.jobs.limits import REPLICAS_MAX
 from gpulayer.model.units import DURATION_MAX
+from gpulayer.wire.api.description import Owner
 from gpulayer.wire.api.fields import Fields, Json
 from gpulayer.wire.api.job_spec import SPEC_KEYS
 from gpulayer.wire.api.schema import doc
@@ -54,6 +55,11 @@ class RollbackBody(Pace, frozen=True, kw_only=True):
     to: Annotated[
         _Revision | None, doc("Default: the revision before the current update, or else the last complete one.")
     ] = None
+
+
+class GiveBody(Pace, frozen=True, kw_only=True):
+    owner: Owner
+    trust: Annotated[bool, doc("Let a user's model run under the account of the roles admin and submit.")] = False
 
 
 class CancelBody(Struct, frozen=True):
