@@ -30,4 +30,4 @@ def test_keys_work_and_tokens_are_counted_in_a_mixed_cluster(release, tmp_path, 
             wait_for(lambda port=port: ask(port, key).status == 200)
         wait_for(lambda: row_of(leader, key).get("requests") == 2)
         leader.client().create_token("submit", user="ops")
-        assert "upgrade" in leader.cli("job", "give", "llm", "ops").stderr
+        assert "upgrade" in hosts[upgraded].cli("job", "give", "llm", "ops").stderr
