@@ -235,6 +235,7 @@ HISTORY = """
 0.7.0 POST /v1/jobs/*/accept-weights
 0.7.0 POST /v1/jobs/*/directories/discard attempt replica
 0.7.0 POST /v1/jobs/*/directories/restore attempt replica
+0.7.0 POST /v1/jobs/*/give max_unavailable min_healthy_seconds owner trust
 0.7.0 POST /v1/jobs/*/move empty node replica
 0.7.0 POST /v1/jobs/*/rerun origin.code origin.code.basis origin.code.basis=files origin.code.basis=git
 0.7.0 POST /v1/jobs/*/rerun origin.code.basis=unknown origin.code.changes origin.code.commit origin.code.program
