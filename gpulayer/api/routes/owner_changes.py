@@ -1,18 +1,17 @@
 """Give a model to another owner. The rules are in core/cluster/owner_changes.py; this asks the nodes and the hub."""
 
-import os
-
 import trio
 from msgspec import Struct
 from starlette.requests import Request
 
 from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
-from gpulayer.api.http.local_callers import admin_name
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of, views_of
+from gpulayer.api.remote.local_accounts import accounts_by_node
 from gpulayer.api.remote.replica_owner import LOCAL_PREFIX
 from gpulayer.api.remote.weight_sets import pinned_reference
+from gpulayer.api.routes.people import is_local_admin
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.series import parsed_peer_body
 from gpulayer.api.routes.user_jobs import for_user
@@ -73,7 +72,7 @@ async def _checked_command(request: Request, job: Job, body: GiveBody) -> GiveJo
     if job.spec.inputs or any(id in node.cluster.state.jobs for id in SANDBOX_PATH.findall(paths_of(job))):
         hint = "serve it with --weights JOB:PATH, which makes a copy that stays with the model"
         raise Refused(f"{job.name} reads the files of another job, which stay with their owner", hint=hint)
-    spec = for_user(job.intended_spec, _user_for(request, job, body))
+    spec = for_user(job.intended_spec, await _user_for(request, job, body))
     command = GiveJob(
         job=job.id,
         owner=body.owner,
@@ -89,13 +88,15 @@ async def _checked_command(request: Request, job: Job, body: GiveBody) -> GiveJo
     return command
 
 
-def _user_for(request: Request, job: Job, body: GiveBody) -> str | None:
+async def _user_for(request: Request, job: Job, body: GiveBody) -> str | None:
     """Return the `Requirements.user` that a job of the new owner would have."""
     cluster = node_of(request).cluster
     owner = body.owner
     roles = roles_for_jobs(cluster.state, owner, cluster.time_utc())
-    if owner in ("root", admin_name(os.geteuid()), caller_of_request(request).name):
+    if is_local_admin(owner) or owner == caller_of_request(request).name:
         roles.add("admin")
+    if not roles and any(each.members for each in (await accounts_by_node(node_of(request), owner)).values()):
+        roles.add("user")
     if not roles:
         hint = f"check the name in gpulayer cluster people, or run gpulayer token create --role user --user {owner}"
         raise Refused(f"the cluster knows no {owner} who may run jobs", hint=hint, field="owner")

@@ -12,6 +12,7 @@ from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.remote.local_accounts import accounts_by_node
+from gpulayer.api.routes.gateway_sync import wait_for_gateways
 from gpulayer.api.routes.owner_jobs import JOBS_PER_ENTRY
 from gpulayer.api.routes.people import NAMES_MAX, is_local_admin, name_in, no_such_person, sign_in_json, status_json
 from gpulayer.api.routes.usage import Time
@@ -64,7 +65,7 @@ async def extend_person(request: Request, body: ExtendPersonBody) -> ExtendedPer
     after = node.cluster.state
     own = [each for each in after.tokens.values() if each.holder == name]
     extended = [each for each in own if expiry_of(each) > expiry_of(before.tokens.get(each.id, each))]
-    status = await _status(node, name)
+    status = await _status_after_change(request, name)
     status["notes"] += _not_extended(after, name, body.until_utc)
     return {
         **status,
@@ -120,7 +121,7 @@ async def set_end_date(request: Request, body: EndDateBody) -> PersonStatusJson:
         _refuse_local_admin(name, "who is never locked out", "revoke single tokens instead")
         _require_future(body.end_date_utc, f"to lock them out now, run gpulayer cluster suspend-person {name}")
     await node.cluster.propose(cmd.SetEndDate(name=name, end_date_utc=body.end_date_utc))
-    status = await _status(node, name)
+    status = await _status_after_change(request, name)
     ends_at_utc = status["ends_at_utc"] or math.inf
     if time.time() < ends_at_utc < (body.end_date_utc or math.inf):
         when = format_time(ends_at_utc, seen_from_utc=0)
@@ -138,7 +139,7 @@ async def suspend_person(request: Request) -> PersonStatusJson:
         raise Refused("you cannot suspend yourself", hint="ask another admin")
     await _require_person(node, name)
     await node.cluster.propose(cmd.SuspendPerson(name=name))
-    return await _status(node, name)
+    return await _status_after_change(request, name)
 
 
 @operation("DELETE", "/v1/people/{person}", role="admin", errors=_ERRORS)
@@ -154,7 +155,7 @@ async def remove_person(request: Request, query: _RemovalQuery) -> RemovedPerson
     if not is_only_for_jobs:
         await cluster.propose(cmd.RemovePerson(name=name, is_complete=is_complete))
     cancelled = await _cancel_own_jobs(node, name, caller_of_request(request).name) if query.cancel_jobs else 0
-    status = await _status(node, name)
+    status = await _status_after_change(request, name)
     if not is_complete:
         status["notes"].append("until every node runs 0.7.0, a removal does not keep out a member of user_group")
     return {
@@ -183,6 +184,7 @@ async def restore_person(request: Request) -> Response:
     """Let a suspended or removed person in again, under the same name."""
     node = node_of(request)
     await node.cluster.propose(cmd.RestorePerson(name=name_in(request)))
+    await wait_for_gateways(request)
     return Response(status_code=204)
 
 
@@ -207,8 +209,16 @@ async def _require_person(node: NodeFacade, name: str) -> None:
         raise no_such_person(name)
 
 
-async def _status(node: NodeFacade, name: str) -> PersonStatusJson:
-    return status_json(node, name, await accounts_by_node(node, name))
+async def _status_after_change(request: Request, name: str) -> PersonStatusJson:
+    """Wait until the gateways have the change, and name the nodes that may still go by the earlier state."""
+    node = node_of(request)
+    notes = await wait_for_gateways(request)
+    members = (each for each in node.peers.table().nodes.values() if each.is_member)
+    if away := sorted(each.name for each in members if each.state not in ("alive", "suspect")):
+        notes.append(f"{counted(len(away), 'node')} out of reach, such as {away[0]}, will learn of this only later")
+    status = status_json(node, name, await accounts_by_node(node, name))
+    status["notes"] += notes
+    return status
 
 
 def _require_future(at_utc: float, hint: str) -> None:

@@ -21,6 +21,7 @@ from gpulayer.api.routes.gateway_sync import wait_for_gateways
 from gpulayer.api.routes.quotas import Gpus, quota_of
 from gpulayer.core.cluster.commands import CreateToken, RevokeToken, SetLimits, SuspendKey
 from gpulayer.core.cluster.keys import opens_any_owner
+from gpulayer.core.cluster.token_counts import last_use_of_key
 from gpulayer.core.gateway.key_reach import reach_of
 from gpulayer.model.access.calendar import day_of, spent_in
 from gpulayer.model.access.keys import FIRST_OWNER, KeyRules, KeyScope, Limits
@@ -140,7 +141,7 @@ def _listed(node: NodeFacade, token: Token) -> ListedToken:
         "lapses_at_utc": None if person is None else person.keys_lapse_at_utc,
         "suspended_by": token.suspended_by,
         "is_owner_barred": record_of(state, token.holder).is_barred,
-        "last_used_at_utc": None,
+        "last_used_at_utc": last_use_of_key(state, token.id),
         "node": None,
         "limits": limits_json(rules.limits) if is_key else None,
         "own_services_only": rules.is_own_only if is_key else None,
@@ -412,7 +413,8 @@ async def _set_suspension(request: Request, *, is_suspended: bool) -> ListedToke
         problem = f"there is no gateway key {shown(request.path_params['token_id'])}"
         raise NotFound(problem, hint="keys have the role invoke; for a login, use gpulayer cluster suspend-person")
     await node.cluster.propose(SuspendKey(token=key.id, is_suspended=is_suspended, by="admin" if is_admin else "owner"))
-    return _listed(node, node.cluster.state.tokens.get(key.id, key))
+    notes = await wait_for_gateways(request)
+    return {**_listed(node, node.cluster.state.tokens.get(key.id, key)), "notes": notes}
 
 
 @operation(

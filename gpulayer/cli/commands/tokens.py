@@ -396,6 +396,8 @@ def token_suspend(token_id: _KeyId, /, *, json: Json = False, connection: Connec
     """Refuse a gateway key until it is restored, and end its open requests."""
     key = connection.client().suspend_key(token_id)
     print_json(key) if json else note(f"suspended key {token_id}; undo that with: gpulayer token restore {token_id}")
+    for text in () if json else key.get("notes", ()):
+        note(f"note: {text}")
 
 
 @Help(examples={"Let that script work again.": "gpulayer token restore t-4c1d2e3f"})

@@ -22,14 +22,12 @@ from gpulayer.core.cluster.commands import (
     UseKey,
 )
 from gpulayer.core.cluster.key_rotation import reaches_removed_node
-from gpulayer.core.cluster.keys import surplus_key
+from gpulayer.core.cluster.keys import surplus_key, without_expired_keys
 from gpulayer.core.cluster.owner_limits import set_quota
-from gpulayer.model.access.logins import expiry_of, is_renewable, logins_by_name
 from gpulayer.model.access.owners import USER_PATTERN
 from gpulayer.model.access.trust import JOIN_SECONDS_MAX, JOIN_USES_MAX, GossipKey, JoinToken, KeyRing, Rotation
 from gpulayer.model.ids import NAME_PATTERN, TokenId
 from gpulayer.model.state.cluster import ROLES, ClusterState, Token
-from gpulayer.model.state.features import level_of
 from gpulayer.model.units import counted, format_duration
 
 KEY_BYTES = 32
@@ -167,7 +165,7 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
         rules=command.rules,
         asked_until_utc=command.asked_until_utc,
     )
-    created = replace(state, tokens={**_without_expired_keys(state), token.id: token})
+    created = replace(state, tokens={**without_expired_keys(state), token.id: token})
     if token.role == "invoke" and (wrong_count := surplus_key(created, token)) is not None:
         return Applied(state=state, result=wrong_count)
     label = f" ({token.label})" if token.label else ""
@@ -183,17 +181,6 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
     if isinstance(limited.result, Rejected):
         return Applied(state=state, result=limited.result)
     return replace(limited, events=(event, *limited.events))
-
-
-def _without_expired_keys(state: ClusterState) -> dict[TokenId, Token]:
-    """Drop the keys that have expired, such as those of the web UI, unless an extension may bring them back."""
-    logins = logins_by_name(state) if state.feature_level >= level_of("ExtendPerson") else {}
-
-    def is_kept(token: Token) -> bool:
-        is_expired_key = token.rules is not None and expiry_of(token) <= state.time_utc
-        return not is_expired_key or is_renewable(token, logins.get(token.holder, []), state.time_utc)
-
-    return {id: token for id, token in state.tokens.items() if is_kept(token)}
 
 
 def create_join_token(state: ClusterState, command: CreateJoinToken) -> Applied:

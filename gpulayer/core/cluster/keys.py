@@ -8,21 +8,25 @@ from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of,
 from gpulayer.core.cluster.commands import SetLimits
 from gpulayer.core.cluster.exposure import SHARDS_LEVEL, catalog_overflow, key_bytes
 from gpulayer.model.access.keys import FIRST_OWNER, OWN_KEYS_MAX, KeyRules
+from gpulayer.model.access.logins import expiry_of, is_renewable, logins_by_name
+from gpulayer.model.ids import TokenId
 from gpulayer.model.serving.gateway import CATALOG_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX, UNSHARDED_KEYS_MAX, shard_of
 from gpulayer.model.state.cluster import ClusterState, Job, Token
+from gpulayer.model.state.features import level_of
 
 _OWNER_LIMITS_BYTES = 170
 _REVOKE_SOME = "revoke unused ones with gpulayer token revoke"
 
 
-def without_expired_keys(state: ClusterState) -> ClusterState:
-    """Remove the keys that have expired, such as those of the web page. Their counts stay."""
-    tokens = {
-        id: token
-        for id, token in state.tokens.items()
-        if token.rules is None or token.expires_at_utc is None or token.expires_at_utc > state.time_utc
-    }
-    return replace(state, tokens=tokens)
+def without_expired_keys(state: ClusterState) -> dict[TokenId, Token]:
+    """Drop the keys that have expired, such as those of the web UI, unless an extension may bring them back."""
+    logins = logins_by_name(state) if state.feature_level >= level_of("ExtendPerson") else {}
+
+    def is_kept(token: Token) -> bool:
+        is_expired_key = token.rules is not None and expiry_of(token) <= state.time_utc
+        return not is_expired_key or is_renewable(token, logins.get(token.holder, []), state.time_utc)
+
+    return {id: token for id, token in state.tokens.items() if is_kept(token)}
 
 
 def opens_any_owner(key: Token) -> bool:

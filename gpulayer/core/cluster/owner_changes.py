@@ -20,7 +20,9 @@ from gpulayer.core.cluster.scaling import changeable
 from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
 from gpulayer.core.cluster.termination import finish
 from gpulayer.core.cluster.updates import revised_for_owner
+from gpulayer.model.access.logins import expiry_of
 from gpulayer.model.access.owners import share_names
+from gpulayer.model.access.standing import record_of
 from gpulayer.model.scheduling.quota import amount_of, command_to_allow, limits_of
 from gpulayer.model.shared_map import differences
 from gpulayer.model.state.cluster import ClusterState, Job, Rollout
@@ -64,17 +66,10 @@ def followed(before: ClusterState, after: ClusterState) -> ClusterState:
 
 
 def roles_for_jobs(state: ClusterState, name: str, now_utc: float) -> set[str]:
-    """Return the roles with which the cluster knows that somebody may run jobs."""
+    """Return the roles with which somebody's tokens and sign-in may run jobs. Only the nodes know `user_group`."""
     tokens = [each for each in state.tokens.values() if each.role != "invoke" and each.owner == name]
-    roles: set[str] = {each.role for each in tokens if each.expires_at_utc is None or each.expires_at_utc > now_utc}
-    person = state.people.get(name)
-    if person is not None and person.role is not None:
-        roles.add(person.role)
-    signs_in = person is not None and bool(person.subject)
-    # A member of user_group has no credential in the state.
-    if not tokens and not signs_in and any(job.spec.requirements.user == name for job in state.jobs.values()):
-        roles.add("user")
-    return roles & {"admin", "submit", "user"}
+    roles = {record_of(state, name).role, *(each.role for each in tokens if expiry_of(each) > now_utc)}
+    return {role for role in ("admin", "submit", "user") if role in roles}
 
 
 def obstacle_to_giving(state: ClusterState, job: Job, owner: str) -> Rejected | None:
@@ -105,6 +100,8 @@ def _obstacle_in_job(state: ClusterState, job: Job) -> Rejected | None:
 def _obstacle_in_owner(state: ClusterState, job: Job, owner: str) -> Rejected | None:
     if is_removed(state, owner):
         return _refused(f"{owner} was removed", "choose somebody from gpulayer cluster people")
+    if record_of(state, owner).is_barred:
+        return _refused(f"{owner} is suspended or past their end date", "choose somebody from gpulayer cluster people")
     for other in state.live_jobs_named(job.name):
         if other.id != job.id and share_names(owner, other.owner):
             message = f"{other.owner} already has a job named {job.name}"

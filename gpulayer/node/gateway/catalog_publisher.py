@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 
 from gpulayer.core.cluster.model_access import calling_owners
 from gpulayer.core.gateway.catalog import in_shards, keys_of, model_routes_of, services_of, sign_in_url_of
-from gpulayer.model.access.standing import Standing, restricted_standings
 from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp
+from gpulayer.model.access.standing import Standing, restricted_standings
 from gpulayer.model.ids import NodeId
 from gpulayer.model.serving.gateway import Catalog, GatewayKey
 from gpulayer.model.state.cluster import ClusterState

@@ -197,12 +197,12 @@ export const giveService = (service, done) => ({
   title: `Give ${service} to another owner`,
   text: "Its replicas are replaced one at a time. The same keys and routes work afterwards.",
   form: {
-    values: () => ({ owner: session.caller.name }),
-    describe: (values) => textField(values, "owner", "New owner", { required: true, autofocus: true }),
+    values: () => ({ owner: "", trust: false }),
+    describe: (values) => [textField(values, "owner", "New owner", { required: true, autofocus: true }), checkField(values, "trust", "I have checked its command, so it may run with an admin's rights")],
   },
-  command: ({ owner }) => ["job", "give", service, owner || "OWNER"],
+  command: ({ owner, trust }) => ["job", "give", service, owner || "OWNER", ...(trust ? ["--trust"] : [])],
   path: `/v1/jobs/${service}/give`,
-  body: ({ owner }) => ({ owner: owner.trim() }),
+  body: ({ owner, trust }) => ({ owner: owner.trim(), trust }),
   result: () => `Handing ${service} over`,
   done,
 });

@@ -178,7 +178,8 @@ def test_each_run_of_a_schedule_and_each_rerun_finds_the_model_again(daemon, tmp
     for path in ("/v1/schedules/nightly/run", "/v1/jobs/nightly/rerun", "/v1/schedules/nightly/run"):
         model = serve(daemon, "judge")
         daemon.call("POST", path, {})
-        assert daemon.wait_ended("nightly")["uses"] == [{"name": "judge", "job": model, "revision": 1}]
+        (used,) = daemon.wait_ended("nightly")["uses"]
+        assert (used["name"], used["job"], used["revision"]) == ("judge", model, 1)
         assert daemon.output("nightly") == ["org/judge"]
         daemon.cancel(model)
         daemon.wait_ended(model)

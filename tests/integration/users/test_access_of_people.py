@@ -54,7 +54,7 @@ def test_after_her_login_has_expired_an_extension_brings_back_the_same_token_and
 
     days = {each["id"]: round((each["expires_at_utc"] - time.time()) / DAY) for each in alice.tokens()}
     assert days == {key["id"]: 90, for_a_day["id"]: 1}
-    wait_for(lambda: ask(port, key, "team").status == 200)
+    assert ask(port, key, "team").status == 200
 
 
 def test_a_suspension_holds_her_queue_and_schedules_while_her_shared_model_answers(hosts, port, tmp_path):
@@ -118,7 +118,9 @@ def test_a_key_that_an_admin_has_suspended_stays_so_until_an_admin_restores_it(h
     with pytest.raises(gl.PermissionDenied):
         erin.client.restore_key(key["id"])
     run(hosts[1], "token", "restore", key["id"])
-    wait_for(lambda: ask(port, key, "team").status == 200)
+    assert ask(port, key, "team").status == 200
+    wait_for(lambda: all(each["last_used_at_utc"] for each in erin.client.tokens()))
+    assert erin.cli("token", "list").stdout.count("last used") == 2
 
 
 def test_a_mistyped_name_and_the_daemons_account_are_refused(hosts):
