@@ -11,6 +11,7 @@ import shutil
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
+from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,7 +27,7 @@ log = structlog.get_logger()
 
 FILE_NAME = "ports.nft"
 COMMAND_SECONDS_MAX = 10.0
-# A reload of the host's firewall may flush every table.
+# A reload of the host's firewall may flush every table, or bring back a saved copy of ours.
 VERIFY_SECONDS = 5.0
 _SYSTEM_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
 # Open connections may finish when a running service is closed.
@@ -48,12 +49,18 @@ def ruleset(table: str, closed: Mapping[AttemptId, ClosedPorts], own_uids: froze
         lines += [
             f"add chain inet {table} {hook} {{ type filter hook {hook} priority 0; }}" for hook in ("input", "output")
         ]
+    comment = f'comment "{_digest(closed)}"'
     for ports, uid, _ in sorted(closed.values()):
         match = f"{_NEW} tcp dport {{ {', '.join(map(str, ports))} }}"
         uids = ", ".join(map(str, sorted({uid, *own_uids})))
-        lines.append(f"add rule inet {table} input iif != lo {match} reject with tcp reset")
+        lines.append(f"add rule inet {table} input iif != lo {match} reject with tcp reset {comment}")
         lines.append(f"add rule inet {table} output oif lo {match} meta skuid != {{ {uids} }} reject with tcp reset")
     return "".join(f"{line}\n" for line in lines)
+
+
+def _digest(closed: Mapping[AttemptId, ClosedPorts]) -> str:
+    """Return a text by which a listing of these rules can be told from that of earlier ones."""
+    return blake2b(repr(sorted(closed.values())).encode(), digest_size=8).hexdigest()
 
 
 class PortFilter:
@@ -71,13 +78,20 @@ class PortFilter:
         self._changed = changed
         self._lock = trio.Lock()
         self._applied: Mapping[AttemptId, ClosedPorts] = {}
-        self._may_have_table = self._path.exists()
+        # The file stays, because a saved firewall can bring the table back at any later time.
+        self._has_had_table = self._path.exists()
+        self._is_stale = self._has_had_table
+        self._listing = ""
+        """How nft has printed the applied rules. Its wording differs from the script's, and between versions."""
         self._error = ""
 
     def state_of(self, attempt: AttemptId) -> Filtered:
         if (applied := self._applied.get(attempt)) is None:
             return "nothing"
         return "machines" if applied.is_account_shared else "machines and accounts"
+
+    def fails_to_close(self, attempt: AttemptId) -> bool:
+        return attempt not in self._applied and attempt in self._closed()
 
     def allows(self, uid: int, port: int) -> bool:
         """Return whether the daemon may connect to a local port on behalf of an account. This needs no table."""
@@ -89,34 +103,46 @@ class PortFilter:
             return
         async with self._lock:
             closed = self._closed()
-            if closed == self._applied and self._may_have_table == bool(closed):
+            if closed == self._applied and not self._is_stale:
                 return
             script = ruleset(self._table, closed, await trio.to_thread.run_sync(_own_uids))
             with suppress(OSError):  # a full disk must not leave a port open
                 self._path.write_text(script)
-            error = await _nft(script)
+            self._has_had_table = True
+            self._is_stale = True  # in case this call is cancelled
+            error = (await _nft(script)).error
+            self._listing = await self._list() if closed and not error else ""
+            if closed and not error and _digest(closed) not in self._listing:
+                error = "nft does not list the rules that it has just accepted"
             if error and error != self._error:
                 log.warning("ports.not_filtered", reason=error)
             self._error = error
-            self._may_have_table = bool(closed)
+            self._is_stale = False
             self._applied = {} if error else closed
-            if not closed:
-                with suppress(OSError):
-                    self._path.unlink()
             self._changed()
 
     async def run(self) -> None:
-        """Restore a table that was deleted, and drop the ports of ended runs, until cancelled."""
+        """Restore a table that was deleted or changed, and drop the ports of ended runs, until cancelled."""
         try:
             while True:
                 await next_tick(VERIFY_SECONDS)
-                if self._applied and await _nft(f"list chain inet {self._table} input\n"):
-                    self._applied = {}
+                await self._verify()
                 await self.update()
         finally:
             with trio.CancelScope(shield=True):
                 if not self._closed():
                     await self.update()
+
+    async def _verify(self) -> None:
+        async with self._lock:
+            if self._has_had_table and await self._list() != self._listing:
+                if not self._error:
+                    log.warning("ports.filter_changed", reason="another program has changed the rules; restoring them")
+                self._is_stale = True
+
+    async def _list(self) -> str:
+        """Return the table as the kernel has it, or an empty string if there is none."""
+        return (await _nft(f"list table inet {self._table}\n")).output
 
 
 @cache
@@ -125,15 +151,21 @@ def _own_uids() -> frozenset[int]:
     return frozenset([0, gateway_uid() or 0])
 
 
-async def _nft(script: str) -> str:
-    """Run a script, and return its error, if any."""
+class _Result(NamedTuple):
+    output: str = ""
+    error: str = ""
+
+
+async def _nft(script: str) -> _Result:
     if (program := shutil.which("nft") or shutil.which("nft", path=_SYSTEM_PATH)) is None:
-        return "nft is not installed"
+        return _Result(error="nft is not installed")
     try:
         with trio.fail_after(COMMAND_SECONDS_MAX):
             done = await trio.run_process(
                 [program, "-f", "-"], stdin=script.encode(), capture_stdout=True, capture_stderr=True, check=False
             )
     except (OSError, trio.TooSlowError) as error:
-        return f"cannot run nft: {error or 'it does not finish'}"
-    return "" if done.returncode == 0 else f"nft has failed: {done.stderr.decode(errors='replace'):.300}"
+        return _Result(error=f"cannot run nft: {error or 'it does not finish'}")
+    if done.returncode != 0:
+        return _Result(error=f"nft has failed: {done.stderr.decode(errors='replace'):.300}")
+    return _Result(output=done.stdout.decode(errors="replace"))
