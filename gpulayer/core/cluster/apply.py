@@ -256,6 +256,7 @@ HANDLERS = dict(
         _handles(cmd.RemoveSecret, secrets.remove_secret),
         _handles(cmd.SetQuota, owner_limits.set_quota),
         _handles(cmd.SetGatewayOnly, policy.set_gateway_only),
+        _handles(cmd.SetCloseExposed, policy.set_close_exposed),
         _handles(cmd.SetPolicy, policy.set_policy),
         _handles(cmd.SetLimits, keys.set_limits),
         _handles(cmd.SetOwnerLimits, owner_limits.set_limits),

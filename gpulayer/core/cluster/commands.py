@@ -908,6 +908,12 @@ class SetPolicy(Struct, frozen=True, kw_only=True):
     idle_timeout_seconds: float | None = None
 
 
+class SetCloseExposed(Struct, frozen=True, kw_only=True):
+    """Close the exposed services that need a key to direct connections, or open them."""
+
+    is_on: bool
+
+
 class SetGatewayOnly(Struct, frozen=True, kw_only=True):
     """Close models and private services to direct connections, or open them."""
 
@@ -1224,6 +1230,7 @@ Command: TypeAlias = (
     | ReportIdleGpus
     | SetPolicy
     | SetGatewayOnly
+    | SetCloseExposed
     | SetOwnerLimits
     | BeginJob
     | SetSchedule

@@ -58,6 +58,7 @@ def catalog_of(state: ClusterState) -> Catalog:
         routes=model_routes_of(state),
         sign_in_url=sign_in_url_of(state),
         is_gateway_only=state.policy.is_gateway_only,
+        closes_exposed=state.policy.closes_exposed,
     )
 
 

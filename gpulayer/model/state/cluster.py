@@ -385,6 +385,8 @@ class Job(Struct, frozen=True, kw_only=True):
     """It was stopped in favour of another service, which may have its model names and its port while it drains."""
     declared_access: tuple[str, ...] = ()
     """The options of access that a complete specification has turned on (model/jobs/access_options.py)."""
+    closes_by_access: bool = False
+    """It is a service that was submitted or updated at level 6 or later (model/access/closed_services.py)."""
     outlasts_outages: bool = False
     """It is a batch from feature level 4 or later, and so has the times of core/cluster/outages.py."""
     save_seconds_max: float = 0.0

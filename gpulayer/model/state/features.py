@@ -401,6 +401,16 @@ _ROWS: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=6, name="attempts that share a directory", formats=("Job.overlaps", "Replica.unstarted_attempts")),
+    Feature(
+        level=6,
+        name="closing exposed services to direct connections",
+        formats=(
+            *("SetCloseExposed", "ClusterPolicy.closes_exposed", "Catalog.closes_exposed"),
+            *("Job.closes_by_access", "Assignment.may_use_loopback"),
+        ),
+    ),
+    # Not gated: older nodes ignore the field.
+    Feature(level=0, name="reporting where a replica listens", formats=("ReplicaStatus.listener",)),
     Feature(level=6, name="notifications about disks", formats=("AnnounceDisk",)),
     Feature(
         level=6,
