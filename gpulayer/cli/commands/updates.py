@@ -25,7 +25,7 @@ from gpulayer.cli.pending_weights import wait_for_weights
 from gpulayer.cli.preflight import STATEFUL_CONTAINER, comma_notes, secret_notes
 from gpulayer.cli.render import Row, ago, note, note_hint, print_json, print_table, reason_sentence
 from gpulayer.cli.upload_progress import UploadPrinter
-from gpulayer.cli.urls import url_lines
+from gpulayer.cli.urls import lines_after_update
 from gpulayer.client.requests import JobRequest, as_limit_of_stateful, changes_of
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
@@ -297,9 +297,8 @@ def _followed(
         summary = f"updating {response['name']} to revision {response['revision']} ({what})"
     revision = response["revision"] if response["revision"] != response["was"] else 0
     follow_change(job, before, response, summary, wait_seconds, detach=detach, json=json, revision=revision)
-    if not {"expose", "model", "expose_port"}.isdisjoint(response["changed"]) and job.status().get("gateway"):
-        for line in url_lines(job, wait=True):
-            note(line)
+    for line in lines_after_update(job, response["changed"]):
+        note(line)
 
 
 @Help(

@@ -47,6 +47,7 @@ from gpulayer.core.cluster.scaling import changeable, resized
 from gpulayer.core.cluster.secrets import pinned
 from gpulayer.core.cluster.submission import admitted
 from gpulayer.core.cluster.termination import finish
+from gpulayer.model.access.closed_services import closes_by_access
 from gpulayer.model.jobs.access_options import declared_after
 from gpulayer.model.jobs.declarations import OPTIONS
 from gpulayer.model.jobs.job import JobSpec
@@ -129,6 +130,7 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
         data=(("revision", str(job.revision + 1)), ("was", str(job.revision))),
     )
     revised = _revised(state, job, spec, rollout, None, adopts=not command.renews)
+    revised = replace(revised, closes_by_access=closes_by_access(state))
     if command.is_patch:
         revised = replace(revised, declared_access=job.declared_access)
     return finish(state, revised, (*events, event))

@@ -56,6 +56,7 @@ class CatalogPublisher:
             sign_in_url=sign_in_url_of(state),
             is_gateway_only=state.policy.is_gateway_only,
             standings_version=self._standings_version,
+            closes_exposed=state.policy.closes_exposed,
         )
         before = self._given
         given = CatalogGiven(stamp=OrderStamp.of(state), catalog=catalog, key_shards=tuple(self._shards))
