@@ -161,6 +161,7 @@ function summary(job, address) {
           " ",
           isLink && !address.public && openButton(job, address.url),
         ],
+        "Open port": job.open_port && [job.open_port.text, hint(job.open_port.hint)],
         Models: address?.base_url && [address.models.join(", "), " ", muted(`at ${address.base_url}`)],
         Image: job.image && h("code", job.image.reference),
         Command: job.command.length > 0 && h("code.command", commandLine(job.command)),

@@ -41,7 +41,8 @@ function* ofIdleGpus() {
 }
 
 export function notices(paging) {
-  const listed = new Set(live.overview.problems?.map((problem) => problem.job_id));
+  const faults = live.overview.problems?.filter((problem) => problem.code !== "open_port");
+  const listed = new Set(faults?.map((problem) => problem.job_id));
   const jobs = live.jobs.filter((job) => job.ended_at_utc === null && !listed.has(job.id));
   const found = [
     ...jobs.flatMap((job) => [...ofJob(job)]),
